@@ -51,7 +51,7 @@ FRESH = (1, 0.5, 0.9, 0.4)
 def training(data=INPUTS, is_fresh=False):
     model = SimpleNamespace(flat=np.asarray, point=np.asarray)
     x = np.float32([0.5] * 80 + [-20] * 10)
-    stage = {"is_fresh": is_fresh, "has_ended": False}
+    stage = {"is_fresh": is_fresh, "has_schedule_ended": False}
     return SimpleNamespace(x=x, size=90, layers=LAYERS, batches=[data], model=model, optimizer=None, **stage)
 
 

@@ -97,11 +97,12 @@ class LowerLevel:
         )
 
     def minimize(self, preconditioner_factor: PreconditionerFactor) -> _Newton:
-        """Minimize the lower objective g in y by Newton's steps, each halved until it lowers g. Return the last state.
+        """Minimize the lower objective g in y by Newton's method with step halving.
 
-        The Newton systems are solved by conjugate gradients. `preconditioner_factor` is the factor P of their
-        preconditioner P Pᵀ, or None. The state has the best `y`, the next `step` from there, and whether the iteration
-        converged (`is_solved`).
+        Conjugate gradients solve the Newton systems. `preconditioner_factor` is the factor P of the preconditioner
+        P Pᵀ, or None.
+
+        Return the last state. It holds the best `y`, the next `step` from that y, and the convergence flag `is_solved`.
         """
         rounding = _ROUNDING_EPSILONS * self.eps
 
@@ -114,19 +115,21 @@ class LowerLevel:
             # For a rejected y the right-hand side is 0, which costs no Hessian–vector products.
             step, products = self.solve_system(y, jnp.where(is_lower, -gradient, 0), preconditioner_factor)
 
-            # The iteration has converged when the predicted gain or the step is lost in rounding. The step must also
-            # point downhill, as it does where the curvature is positive, unless there was nothing to solve.
+            # The iteration has converged when the Newton decrement or the step is lost in rounding.
             decrement = -jnp.vdot(gradient, step)
             largest_decrement = jnp.maximum(state.largest_decrement, decrement)
-            is_small = decrement <= rounding * (jnp.abs(value) + rounding * largest_decrement)
-            is_small |= jnp.all(jnp.abs(step) <= rounding * jnp.abs(y))
+            is_decrement_small = decrement <= rounding * (jnp.abs(value) + rounding * largest_decrement)
+            is_step_small = jnp.all(jnp.abs(step) <= rounding * jnp.abs(y))
+            is_small = is_decrement_small | is_step_small
+
+            # Positive curvature makes the step point downhill. A system that took no products had nothing to solve.
             has_curvature = (decrement > 0) | (products == 0)
 
-            state = state._replace(trials=state.trials + 1, products=state.products + products)
-            accepted = state._replace(
+            counted = state._replace(trials=state.trials + 1, products=state.products + products)
+            accepted = counted._replace(
                 y=y, value=value, step=step, largest_decrement=largest_decrement, is_solved=is_small & has_curvature
             )
-            rejected = state._replace(step=state.step / 2)
+            rejected = counted._replace(step=state.step / 2)
             return jax.tree.map(lambda a, b: jnp.where(is_lower, a, b), accepted, rejected)
 
         # The first trial is a step of 0 from an infinite value, so it only evaluates the start.

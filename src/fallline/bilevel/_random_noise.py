@@ -53,11 +53,13 @@ class _Validated(NamedTuple):
 
 
 def _fit_softmax(rows: Rows, likelihoods: np.ndarray, penalty: float, start: Model) -> Model:
-    """Fit a softmax regression to noisy labels by L-BFGS from the model `start`, and return its matrix.
+    """Fit a softmax regression to noisy labels by L-BFGS from the model `start`, and return the model's matrix.
 
-    It maximizes the mean of log Σ_c p(c | row) likelihoods[row, c], where `likelihoods` is the probability of the row's
-    label if its true class is c. The rows end with a constant 1, so the model's last row is the bias. All other rows
-    have the ridge `penalty`.
+    `likelihoods[i, c]` is the probability of the label of row i if the true class is c. The fit maximizes
+
+        mean_i log Σ_c p(c | row i) likelihoods[i, c].
+
+    Each data row ends with a constant 1, so the last row of the model is the bias. The ridge `penalty` spares the bias.
     """
     is_penalized = np.arange(len(start))[:, None] < len(start) - 1
 
@@ -92,7 +94,11 @@ def _compute_likelihoods(labels: Labels, classes: int, error_rate: float) -> np.
 
 
 def _estimate_error_rate(probabilities: np.ndarray, labels: Labels) -> float:
-    """Estimate the fraction of wrong labels, from those that contradict each class's most confident predictions."""
+    """Estimate the fraction of wrong labels from a model's class probabilities.
+
+    The most confident predictions of each class are taken to be true. The estimate is the fraction of these predictions
+    that the labels contradict.
+    """
     predictions = np.argmax(probabilities, axis=1)
     confidence = np.max(probabilities, axis=1)
     is_confident = np.zeros(len(labels), bool)
@@ -122,26 +128,28 @@ def fit_label_noise_model(
 
     Return None if there are too few examples, or if the trusted rows show that some labels are wrong systematically.
     """
-    # Append a column of ones for the bias. The plain model takes all labels to be right.
-    rows, trusted_rows = (np.column_stack([part, np.ones(len(part), part.dtype)]) for part in (rows, trusted_rows))
+    rows = _append_ones(rows)
+    trusted_rows = _append_ones(trusted_rows)
     classes = int(labels.max()) + 1
     zero_model = np.zeros((rows.shape[1], classes))
     folds = rng.permutation(len(labels)) % _NUM_FOLDS
+
+    # The plain model takes all labels to be right.
     plain_model = _fit_softmax(rows, np.eye(classes)[labels], _FIXED_PENALTY, zero_model)
     if len(rows) < 2 * _NUM_FOLDS:
         return None
 
-    # Choose the penalty and the error rate by cross-validation. `best.steps` numbers the penalty from 1, and
-    # `best.chances` has each example's held-out class probabilities.
+    # Choose the penalty and the error rate by cross-validation.
     trusted_likelihoods = np.eye(classes)[trusted_labels]
     best = _cross_validate(rows, labels, folds, trusted_rows, trusted_likelihoods)
     penalty = _PENALTIES[best.steps - 1]
+    held_out_probabilities = best.chances
     likelihoods = _compute_likelihoods(labels, classes, best.rate)
 
     # Fit a model without the trusted rows, so that they can test it. Skip the test if the user has stopped the run.
     examples_only_model = _fit_softmax(rows, likelihoods, penalty, plain_model)
     trusted_predictions = _predict_classes(trusted_rows, examples_only_model)
-    example_predictions = np.argmax(best.chances, axis=1)
+    example_predictions = np.argmax(held_out_probabilities, axis=1)
     if not current_stop_reason() and _has_systematic_errors(
         example_predictions, labels, trusted_predictions, trusted_labels, classes
     ):
@@ -151,7 +159,7 @@ def fit_label_noise_model(
         return float(np.mean(predictions == trusted_labels))
 
     # By Bayes' rule, the posterior of a class is proportional to its probability times the label's likelihood.
-    joint = best.chances * likelihoods
+    joint = held_out_probabilities * likelihoods
     all_likelihoods = np.vstack([likelihoods, trusted_likelihoods])
     return RandomNoise(
         weights=joint[np.arange(len(labels)), labels] / joint.sum(axis=1),
@@ -163,49 +171,62 @@ def fit_label_noise_model(
     )
 
 
+def _append_ones(rows: Rows) -> Rows:
+    """Append a column of ones, whose coefficient is the bias of a model."""
+    return np.column_stack([rows, np.ones(len(rows), rows.dtype)])
+
+
 def _cross_validate(
     rows: Rows, labels: Labels, folds: Labels, trusted_rows: Rows, trusted_likelihoods: np.ndarray
 ) -> _Validated:
-    """Lower the ridge penalty while the held-out likelihood of the labels rises, and estimate their error rate.
+    """Choose the ridge penalty of a softmax regression by cross-validation, and estimate the labels' error rate.
 
-    Return the result for the best penalty: each fold's model, the error `rate`, the held-out class probabilities
-    (`chances`), the mean log-`likelihood`, and in `steps` the number of that penalty, counted from 1.
+    The penalty is lowered for as long as the held-out likelihood of the labels rises. `folds` has the fold of each row.
+
+    Return the result for the best penalty. Its field `chances` holds the held-out class probabilities, and its field
+    `steps` is the position of the penalty in `_PENALTIES`, counted from 1.
     """
     classes = trusted_likelihoods.shape[1]
 
-    # Each fold's model also sees the trusted rows: where nearly half of the labels are wrong, these say the most.
+    # Each fold's model also trains on the trusted rows, which matter most if nearly half of the labels are wrong.
     training_rows = [np.vstack([rows[folds != fold], trusted_rows]) for fold in range(_NUM_FOLDS)]
 
     def try_penalty(best: _Validated, step: int) -> _Validated:
-        """Refit each fold's model with the penalty number `step`, and keep the result if it is better."""
+        """Refit each fold's model with the next penalty, and keep the result if it is better."""
         models = []
         probabilities = np.empty((len(rows), classes))
         for fold, start in enumerate(best.models):
-            likelihoods = np.vstack(
-                [_compute_likelihoods(labels[folds != fold], classes, best.rate), trusted_likelihoods]
-            )
+            training_likelihoods = _compute_likelihoods(labels[folds != fold], classes, best.rate)
+            likelihoods = np.vstack([training_likelihoods, trusted_likelihoods])
             model = _fit_softmax(training_rows[fold], likelihoods, _PENALTIES[step - 1], start)
             probabilities[folds == fold] = _predict_probabilities(rows[folds == fold], model)
             models.append(model)
 
         rate = _estimate_error_rate(probabilities, labels)
-        log_likelihood = np.mean(np.log(np.sum(probabilities * _compute_likelihoods(labels, classes, rate), axis=1)))
+        label_probabilities = np.sum(probabilities * _compute_likelihoods(labels, classes, rate), axis=1)
+        log_likelihood = np.mean(np.log(label_probabilities))
         if log_likelihood <= best.likelihood:
-            return best  # its count of steps has not grown, which ends the loop
-        return _Validated(models, rate, probabilities, float(log_likelihood), step)
+            return best  # The loop ends when the count of steps does not grow.
+        return _Validated(models, rate=rate, chances=probabilities, likelihood=float(log_likelihood), steps=step)
 
     zero_model = np.zeros((rows.shape[1], classes))
-    return run_host_loop(
+    initial_state = _Validated(
+        models=[zero_model] * _NUM_FOLDS,
+        rate=_INITIAL_ERROR_RATE,
+        chances=_predict_probabilities(rows, zero_model),
+        likelihood=-np.inf,
+        steps=0,
+    )
+    loop = run_host_loop(
         "example_weights",
-        _Validated(
-            [zero_model] * _NUM_FOLDS, _INITIAL_ERROR_RATE, _predict_probabilities(rows, zero_model), -np.inf, 0
-        ),
+        initial_state,
         try_penalty,
         len(_PENALTIES),
         count=lambda best: best.steps,
         compute_metrics=lambda best: {"value": -best.likelihood},
         get_point=lambda best: best.chances,
-    ).state
+    )
+    return loop.state
 
 
 def _predict_by_other_folds(rows: Rows, likelihoods: np.ndarray, folds: Labels) -> Labels:
@@ -222,10 +243,10 @@ def _predict_by_other_folds(rows: Rows, likelihoods: np.ndarray, folds: Labels) 
 def _has_systematic_errors(
     predictions: Labels, labels: Labels, trusted_predictions: Labels, trusted_labels: Labels, classes: int
 ) -> bool:
-    """Test whether some class is mislabeled systematically, by the confusion matrices of examples and of trusted rows.
+    """Test whether some class of the training examples is mislabeled systematically.
 
-    Entry (c, k) of a confusion matrix counts the rows with the label c that a model predicts as class k. There are two
-    signs of systematic errors, and either is enough.
+    The test compares a model's confusion matrix on the examples with its confusion matrix on the trusted rows, whose
+    labels are correct. Entry (c, k) counts the rows that have the label c and are predicted as class k.
     """
 
     def count_confusions(given: Labels, predicted: Labels) -> np.ndarray:
@@ -235,12 +256,15 @@ def _has_systematic_errors(
     trusted_confusion = count_confusions(trusted_labels, trusted_predictions)
     trusted_totals = trusted_confusion.sum(axis=1, keepdims=True)
 
-    # First: the trusted rows of c are taken for another class significantly more often than the examples labeled c are.
-    # This is a one-sided binomial test against the examples' smoothed rates.
+    # The first sign is a confusion (c, k) that is significantly more frequent in the trusted rows than in the examples.
+    # A one-sided binomial test detects this.
     expected_rates = (confusion + 1 / classes) / (confusion.sum(axis=1, keepdims=True) + 1)
     p_values = scipy.special.bdtrc(trusted_confusion - 1, trusted_totals, expected_rates)  # P(count ≥ observed)
-    is_significant = p_values[~np.eye(classes, dtype=bool)] < _SYSTEMATIC_P_VALUE
+    is_off_diagonal = ~np.eye(classes, dtype=bool)
+    is_significant = p_values[is_off_diagonal] < _SYSTEMATIC_P_VALUE
 
-    # Second: another class is predicted for most trusted rows of c, and more often than c for the examples labeled c.
-    is_taken_over = (2 * trusted_confusion > trusted_totals) & (confusion > np.diag(confusion)[:, None])
-    return bool(is_taken_over.any() or is_significant.any())
+    # The second sign is a label c for which the model prefers another class k, in both sets of rows.
+    is_trusted_majority = 2 * trusted_confusion > trusted_totals
+    exceeds_correct_count = confusion > np.diag(confusion)[:, None]
+    prefers_other_class = is_trusted_majority & exceeds_correct_count
+    return bool(prefers_other_class.any() or is_significant.any())

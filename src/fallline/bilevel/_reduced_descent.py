@@ -78,11 +78,13 @@ class ReducedDescent(Solver):
         return None
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> ReducedState:
-        """Build the initial state, whose first step has the length 0 and so only solves the lower level at the start.
+        """Build the initial state from the pair `x` of the upper and the lower variable.
 
-        `x` is the pair of the upper and the lower variable. The best value so far (`least`) is infinite, so that this
-        first trial is accepted. `m` will hold the hypergradient and `z` the solution of ∇²_yy g · z = ∇_y f. `root` is
-        the factor of the lower level's preconditioner, which the first step improves `stages_due` times.
+        The first step has the length 0, and so only solves the lower level at the start. These fields need explanation:
+        - `least`: the lowest value so far. It is infinite, so that the first step is accepted.
+        - `m`: the hypergradient.
+        - `z`: the solution of ∇²_yy g · z = ∇_y f, for the upper objective f and the lower objective g.
+        - `root`: the factor of the lower level's preconditioner, which the next step improves `stages_due` times.
         """
         outer, y = x
         flat_outer = trees.flatten(outer)
@@ -107,22 +109,25 @@ class ReducedDescent(Solver):
         )
 
     def step(self, problem: Problem, state: ReducedState, *, key: Array | None) -> ReducedState:
-        """Solve the lower level at the next trial x. Accept it if f is lower there, and otherwise shorten the step.
+        """Try the next step of x: accept the step if it lowers the upper objective, and otherwise shorten the step.
 
-        In the state, `move` is the step to try, `radius` bounds its entries, `least` is the best value of f, and `m` is
-        the hypergradient there. The run is done after `_PATIENCE` steps in a row that promise a negligible gain.
-        `is_blocked` records that the lower level could not be solved at some trial since the last real gain.
+        In the state, `move` is the step to try, `radius` bounds the entries of a step, and `least` is the lowest value
+        so far. `root` is the factor of the lower level's preconditioner, or None.
         """
         problem = cast(Bilevel, problem)
         x, y = state.x
 
-        # Improve the factor of the lower level's preconditioner as often as the previous step asked for. It asks for
-        # one improvement if its conjugate gradients were slow.
+        # Improve the preconditioner as many times as the previous step requested.
         root = state.root
         calls = state.calls
         if root is not None:
             level = LowerLevel(problem, x, y)
-            root = jax.lax.fori_loop(0, state.stages_due, lambda _, root: level.improve_preconditioner(root)[0], root)
+
+            def improve(_: Array, root: Array) -> Array:
+                improved_root, _eigenvalues = level.improve_preconditioner(root)
+                return improved_root
+
+            root = jax.lax.fori_loop(0, state.stages_due, improve, root)
             calls += Calls(lower_product=state.stages_due * len(root))
 
         trial_x = _project(problem, trees.flatten(x) + state.move, x)
@@ -135,18 +140,16 @@ class ReducedDescent(Solver):
         rejected = dataclasses.replace(state, move=state.move / 4, radius=step_length / 2)
         new_state = jax.tree.map(lambda a, b: jnp.where(is_better, a, b), accepted, rejected)
 
-        # The comparison is negated so that a predicted gain of NaN counts as none.
-        negligible_gain = _estimate_negligible_gain(new_state)
-        predicted_gain = jnp.abs(jnp.vdot(trees.flatten(new_state.m), new_state.move))
-        idle_steps = jnp.where(~(predicted_gain > negligible_gain), state.idle_steps + 1, 0)
-        has_gained = state.least - new_state.least > negligible_gain
+        # Slow conjugate gradients request one improvement of the preconditioner.
+        needs_improvement = is_better & (trial.cg_steps > _MAX_CG_STEPS)
+        idle_steps, is_blocked = _track_progress(state, new_state, trial.is_solved)
         return dataclasses.replace(
             new_state,
             calls=calls + trial.calls,
             root=root,
-            stages_due=(is_better & (trial.cg_steps > _MAX_CG_STEPS)).astype(jnp.int32),
+            stages_due=needs_improvement.astype(jnp.int32),
             idle_steps=idle_steps,
-            is_blocked=~trial.is_solved | (state.is_blocked & ~has_gained),
+            is_blocked=is_blocked,
             count=state.count + 1,
             done=idle_steps >= _PATIENCE,
         )
@@ -162,19 +165,21 @@ def _accept_trial(
 ) -> ReducedState:
     """Move the state to the flat point `trial_x`, update the L-BFGS memory, and choose the next step within `radius`.
 
-    `trial` is the solution of the lower level there, with the value and the hypergradient of the upper one. In the
-    state, `m` is the hypergradient, `least` the best value, and `move` the next step to try.
+    `trial` holds the solution of the lower level at `trial_x`, the upper objective's value, and the hypergradient.
+    In the state, `m` is the hypergradient, `least` is the lowest value, and `move` is the next step to try.
     """
     x, y = state.x
 
-    # An entry is not free if it lies on a bound of the box and the descent direction points outward. Then the
-    # projection undoes a long step in that direction.
+    # An entry is fixed if it lies on a bound of the box and the descent direction points outward.
+    # The projection undoes a long descent step in exactly these entries. All other entries are free.
     long_step = jnp.sign(trial.hypergradient) * (radius + jnp.abs(trial_x))
     is_free = _project(problem, trial_x - long_step, x) != trial_x
 
-    # L-BFGS works on the free entries only. Its memory gets the changes of the point and of the gradient.
+    # L-BFGS works on the free entries only.
     gradient = is_free * trial.hypergradient
-    memory = state.memory.add_pair(trial_x - trees.flatten(x), gradient - is_free * trees.flatten(state.m))
+    x_change = trial_x - trees.flatten(x)
+    gradient_change = gradient - is_free * trees.flatten(state.m)
+    memory = state.memory.add_pair(x_change, gradient_change)
     return dataclasses.replace(
         state,
         x=(trees.unflatten(trial_x, x), trees.unflatten(trial.y, y)),
@@ -187,6 +192,22 @@ def _accept_trial(
         memory=memory,
         hypergradient_norm=trees.norm(gradient),
     )
+
+
+def _track_progress(old: ReducedState, new: ReducedState, is_lower_solved: Array) -> tuple[Array, Array]:
+    """Return the number of idle steps in a row, and whether the descent is blocked, after a step from `old` to `new`.
+
+    A step is idle if the next move promises only a negligible gain. The descent is blocked if the lower level could
+    not be solved at some trial since the last real gain.
+    """
+    negligible_gain = _estimate_negligible_gain(new)
+    hypergradient = trees.flatten(new.m)
+    predicted_gain = jnp.abs(jnp.vdot(hypergradient, new.move))
+    promises_gain = predicted_gain > negligible_gain  # This is false for NaN.
+    idle_steps = jnp.where(~promises_gain, old.idle_steps + 1, 0)
+
+    has_gained = old.least - new.least > negligible_gain
+    return idle_steps, ~is_lower_solved | (old.is_blocked & ~has_gained)
 
 
 def _choose_move(memory: Memory, gradient: Array, radius: Array) -> Array:
@@ -212,23 +233,25 @@ def _make_initial_preconditioner(y: PyTree) -> Array | None:
 
 
 def try_reduced_descent(solver: Solver, problem: Bilevel, point: PyTree) -> Solver | None:
-    """Return L-BFGS on x ↦ f(x, y*(x)) as a replacement for a solver with default settings, or None if it does not fit.
+    """Return L-BFGS on x ↦ f(x, y*(x)) as a replacement for `solver`, or None if L-BFGS does not suit the problem.
 
-    It needs a plain `Bilevel` problem without minibatches, in float32 or float64 throughout, with no set but a box for
-    x. The lower level must have a smooth, strict minimum, which is tested at the initial `point` (x, y).
+    The problem must be a plain `Bilevel` without minibatches, all in float32 or all in float64. Its only set may be a
+    box for x. The lower level must have a smooth, strict minimum, which is tested at the initial `point` (x, y).
     """
     x, y = point
     dtypes = {leaf.dtype.name for leaf in jax.tree.leaves(point)}
     if type(problem) is not Bilevel or problem.random or dtypes not in ({"float32"}, {"float64"}):
         return None
     has_at_most_box = problem.y_set is None and isinstance(problem.x_set, Box | None)
-    if (
-        not has_at_most_box or is_resuming_legacy_run()
-    ):  # a checkpoint of an older release goes on with the paper's steps
+    if not has_at_most_box:
         return None
 
-    # Refuse a kink at y = 0: Newton's method may solve a lasso at the first x, and fail at the x where an entry of y
-    # reaches 0. A run that is resumed from a checkpoint keeps the solver that it had.
+    # A checkpoint of an older release continues with the original solver.
+    if is_resuming_legacy_run():
+        return None
+
+    # Newton's method may solve a lasso at the first x, and fail later when an entry of y reaches the kink at 0.
+    # But a run that is resumed from a checkpoint keeps its solver.
     if has_kink_at_zero(problem, x, y, problem.lower_data) and not _resumes_reduced_descent():
         return None
 
@@ -249,26 +272,26 @@ def _resumes_reduced_descent() -> bool:
 def _test_lower_level(problem: Bilevel, point: PyTree, probe: Array) -> tuple[Array, Calls]:
     """Test whether the lower level's Hessian is positive definite and Newton's method converges at the pair `point`.
 
-    Return the verdict and the oracle calls that it took. For a small y, the Hessian is tested by building its dense
-    preconditioner, whose factor is `root`. For a large y, a system with the random right side `probe` must be solvable.
+    `probe` is a random vector with the size of y. Return the result of the test, and the oracle calls that it made.
     """
     x, y = point
-    level = LowerLevel(problem, x if problem.x_set is None else problem.x_set(x, 1.0), y)
-    root = _make_initial_preconditioner(y)
-    if root is None:
+    feasible_x = x if problem.x_set is None else problem.x_set(x, 1.0)
+    level = LowerLevel(problem, feasible_x, y)
+    factor = _make_initial_preconditioner(y)
+    if factor is None:
+        # A large y has no preconditioner, so solve a system with the probe as its right-hand side.
+        # If the Hessian is singular, the probe's components in the null space remain in the residual.
         solution, products = level.solve_system(level.start, probe, None)
-
-        # If the Hessian is singular, the probe's components in its null space remain in the residual.
         residual = level.multiply_hessian(level.start, solution) - probe
         is_definite = trees.norm(residual) < 0.01 * trees.norm(probe)
     else:
-        root, eigenvalues = jax.lax.scan(
-            lambda root, _: level.improve_preconditioner(root), root, length=NUM_INITIAL_HESSIANS
+        # For a small y, build the dense preconditioner in stages.
+        # Unless the Hessian is singular, the preconditioned Hessian ends with eigenvalues near 1.
+        factor, eigenvalues_by_stage = jax.lax.scan(
+            lambda factor, _: level.improve_preconditioner(factor), factor, length=NUM_INITIAL_HESSIANS
         )
-        products = NUM_INITIAL_HESSIANS * len(root)
+        products = NUM_INITIAL_HESSIANS * len(factor)
+        is_definite = jnp.all(jnp.abs(eigenvalues_by_stage[-1] - 1) < 0.1)
 
-        # These are the last stage's eigenvalues of the preconditioned Hessian. They are near 1 unless it is singular.
-        is_definite = jnp.all(jnp.abs(eigenvalues[-1] - 1) < 0.1)
-
-    newton = level.minimize(root)
+    newton = level.minimize(factor)
     return is_definite & newton.is_solved, Calls(lower_gradient=newton.trials, lower_product=products + newton.products)

@@ -130,8 +130,7 @@ class _Penalty(Solver):
         calls = Calls(upper_gradient=0, lower_gradient=0)
         curvatures = None
         if self.lower_step_size is None:
-            # The gradients are pairs (in x, in y). `estimate_max_curvature` takes `NUM_POWER_ITERATIONS` power
-            # iterations.
+            # Each gradient oracle returns a pair (gradient in x, gradient in y).
             upper_rows = problem.curvature_rows(problem.upper_data)
             lower_rows = problem.curvature_rows(problem.lower_data)
             upper_curvature, _ = estimate_max_curvature(lambda y: problem.upper_gradient(outer, y, upper_rows)[1], y)
@@ -161,29 +160,27 @@ class _Penalty(Solver):
     def _choose_lower_rate(
         self, problem: Bilevel, state: PenaltyState, sigma: Array, proximal_weight: Number = 0.0
     ) -> tuple[Number, Metric | None, Calls]:
-        """Return the step size γ of the lower variables y and z, their preconditioner, and the calls spent on
-        refreshing it.
+        """Choose the step size and the preconditioner of the lower variables.
 
-        γ is the user's if there is one, in which case no curvatures were measured. Otherwise it is half the inverse of
-        the largest curvature of σ f + g with its proximal term. The preconditioner is refreshed every
-        `REFRESH_INTERVAL` steps.
+        The default step size is 1/(2L). L estimates the largest curvature of σ f + g plus a proximal term, after
+        preconditioning. Here f is the upper objective, and g is the lower objective.
+
+        Return the step size, the preconditioner or None, and the oracle calls that refreshed the preconditioner.
         """
+        # No curvatures are measured if the user has given the step size.
         if state.curvatures is None:
             assert self.lower_step_size is not None
             return self.lower_step_size, None, Calls()
-        upper_curvature, lower_curvature = state.curvatures
-        x, y = state.x
-        is_due = state.count % REFRESH_INTERVAL == REFRESH_INTERVAL - 1
-        metric, products = refresh_preconditioner(
-            state.metric, _make_penalized_gradient(problem, x, sigma, proximal_weight), y, is_due
-        )
 
-        # `preconditioned_curvature` returns the curvature after preconditioning, or its last argument if no
-        # preconditioner is used.
-        max_curvature = preconditioned_curvature(
-            metric, problem.batch_size, lower_curvature + sigma * upper_curvature + proximal_weight / 2
-        )
-        return 1 / (2 * max_curvature), metric, _count_on_both_levels(products)
+        x, y = state.x
+        is_refresh_due = state.count % REFRESH_INTERVAL == REFRESH_INTERVAL - 1
+        penalized_gradient = _make_penalized_gradient(problem, x, sigma, proximal_weight)
+        metric, products = refresh_preconditioner(state.metric, penalized_gradient, y, is_refresh_due)
+
+        upper_curvature, lower_curvature = state.curvatures
+        plain_curvature = lower_curvature + sigma * upper_curvature + proximal_weight / 2
+        L = preconditioned_curvature(metric, problem.batch_size, plain_curvature)
+        return 1 / (2 * L), metric, _count_on_both_levels(products)
 
 
 def _make_penalized_gradient(
@@ -224,22 +221,64 @@ class DoubleLoop(_Penalty):
         return PenaltyState(**self._make_common_fields(cast(Bilevel, problem), x, 1 / self.proximity))
 
     def step(self, problem: Problem, state: PenaltyState, *, key: Array | None) -> PenaltyState:
-        """Take inner steps on two copies of the lower variable, and then one step in x along the estimated
-        hypergradient.
+        """Take inner steps on two copies of the lower variable, and then one hypergradient step in x.
 
-        For the upper objective f, the lower objective g and the penalty parameter σ, w starts at y and descends on σ f
-        + g, and u starts at z and descends on g. Proximal terms may hold each near its start. The hypergradient is ∇_x
-        f(x, w) + (∇_x g(x, w) − ∇_x g(x, u))/σ. Finally y and z move the fraction `averaging` of the way to w and u.
+        Let f be the upper objective, g the lower objective, and σ the penalty parameter. The copy w starts at y and
+        descends on σ f + g. The copy u starts at z and descends on g. The hypergradient is estimated as
+
+            ∇_x f(x, w) + (∇_x g(x, w) − ∇_x g(x, u)) / σ.
+
+        Finally y moves toward w and z moves toward u, by the fraction `averaging` of the distance.
         """
         problem = cast(Bilevel, problem)
         x, y = state.x
-        z = state.z
         sigma = self._compute_sigma(state)
+        rate, metric, metric_calls = self._choose_lower_rate(problem, state, sigma, proximal_weight=1 / self.proximity)
+        w, u = self._run_inner_loop(problem, state, sigma, rate, metric, key)
+
+        upper_sample, lower_sample = _draw_samples(problem, key)
+        f_x, _ = problem.upper_gradient(x, w, upper_sample)
+        g_x_at_w, _ = problem.lower_gradient(x, w, lower_sample)
+        g_x_at_u, _ = problem.lower_gradient(x, u, lower_sample)
+        hypergradient = jax.tree.map(lambda f, at_w, at_u: f + (at_w - at_u) / sigma, f_x, g_x_at_w, g_x_at_u)
+        new_x = take_projected_step(x, hypergradient, self.step_size, problem.x_set)
+
+        # The norm of the gradient mapping measures the stationarity of x.
+        hypergradient_norm = trees.norm(subtract(x, new_x)) / self.step_size
+        is_stationary = self._is_stationary(state, (w, u), hypergradient_norm, sigma, rate)
+
+        calls = Calls(upper_gradient=self.lower_steps + 1, lower_gradient=2 * self.lower_steps + 2)
+        return PenaltyState(
+            x=(new_x, interpolate(y, w, self.averaging)),
+            calls=state.calls + metric_calls + calls,
+            z=interpolate(state.z, u, self.averaging),
+            curvatures=state.curvatures,
+            count=state.count + 1,
+            hypergradient_norm=hypergradient_norm,
+            metric=metric,
+            # Only a run with a constant σ and exact gradients can be declared converged.
+            done=is_stationary & (self.decay == 0) & (not problem.random),
+        )
+
+    def _run_inner_loop(
+        self,
+        problem: Bilevel,
+        state: PenaltyState,
+        sigma: Array,
+        rate: Number,
+        metric: Metric | None,
+        key: Array | None,
+    ) -> tuple[PyTree, PyTree]:
+        """Take projected gradient steps on two copies w and u of the lower variable, and return (w, u).
+
+        For the upper objective f and the lower objective g, w starts at y and descends on σ f + g. The copy u starts at
+        `state.z` and descends on g. A proximal term holds each copy near its start. `metric` is a preconditioner.
+        """
+        x, y = state.x
+        z = state.z
         proximal_weight = 1 / self.proximity
-        rate, metric, metric_calls = self._choose_lower_rate(problem, state, sigma, proximal_weight)
 
         def take_inner_step(t: Array, pair: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
-            """Take one projected, preconditioned gradient step in w and in u, on a shared sample."""
             w, u = pair
             upper_sample, lower_sample = _draw_samples(problem, None if key is None else jax.random.fold_in(key, t))
             _, f_w = problem.upper_gradient(x, w, upper_sample)
@@ -247,34 +286,11 @@ class DoubleLoop(_Penalty):
             _, g_u = problem.lower_gradient(x, u, lower_sample)
             w_gradient = jax.tree.map(lambda f, g, w, y: sigma * f + g + proximal_weight * (w - y), f_w, g_w, w, y)
             u_gradient = jax.tree.map(lambda g, u, z: g + proximal_weight * (u - z), g_u, u, z)
-            w = take_projected_step(w, apply_preconditioner(metric, w_gradient), rate, problem.y_set)
-            return w, take_projected_step(u, apply_preconditioner(metric, u_gradient), rate, problem.y_set)
+            new_w = take_projected_step(w, apply_preconditioner(metric, w_gradient), rate, problem.y_set)
+            new_u = take_projected_step(u, apply_preconditioner(metric, u_gradient), rate, problem.y_set)
+            return new_w, new_u
 
-        w, u = jax.lax.fori_loop(0, self.lower_steps, take_inner_step, (y, z))
-
-        # Step in x. Its projected step, over the step size, measures the stationarity.
-        upper_sample, lower_sample = _draw_samples(problem, key)
-        f_x, _ = problem.upper_gradient(x, w, upper_sample)
-        g_x_at_w, _ = problem.lower_gradient(x, w, lower_sample)
-        g_x_at_u, _ = problem.lower_gradient(x, u, lower_sample)
-        hypergradient = jax.tree.map(lambda f, at_w, at_u: f + (at_w - at_u) / sigma, f_x, g_x_at_w, g_x_at_u)
-        new_x = take_projected_step(x, hypergradient, self.step_size, problem.x_set)
-        hypergradient_norm = trees.norm(subtract(x, new_x)) / self.step_size
-
-        is_stationary = self._is_stationary(state, (w, u), hypergradient_norm, sigma, rate)
-
-        # Only a run with a constant σ and exact gradients can be declared converged.
-        calls = Calls(upper_gradient=self.lower_steps + 1, lower_gradient=2 * self.lower_steps + 2)
-        return PenaltyState(
-            x=(new_x, interpolate(y, w, self.averaging)),
-            calls=state.calls + metric_calls + calls,
-            z=interpolate(z, u, self.averaging),
-            curvatures=state.curvatures,
-            count=state.count + 1,
-            hypergradient_norm=hypergradient_norm,
-            metric=metric,
-            done=is_stationary & (self.decay == 0) & (not problem.random),
-        )
+        return jax.lax.fori_loop(0, self.lower_steps, take_inner_step, (y, z))
 
     def _is_stationary(
         self,
@@ -284,19 +300,25 @@ class DoubleLoop(_Penalty):
         sigma: Array,
         rate: Number,
     ) -> Array:
-        """Return whether x, y and z have all stopped moving, within the tolerance or the rounding errors of ∇g."""
+        """Test whether the gradients in x, y and z are all within the tolerance or within their rounding errors.
+
+        `new_y_and_z` is the result of the inner loop, whose step size is `rate`. `sigma` is the penalty parameter σ.
+        """
         x, y = state.x
         inner_gradient_norm = trees.norm(subtract(new_y_and_z, (y, state.z))) / rate
-        rounding = 0.0
+
+        # The rounding error of the lower gradient is about ε · curvature · ‖(y, z)‖, up to a fixed cap.
+        gradient_error = 0.0
         if state.curvatures is not None:
             _, lower_curvature = state.curvatures
-            rounding = (
-                _ROUNDING_EPSILONS * jnp.finfo(trees.real_dtype(x)).eps * lower_curvature * trees.norm(new_y_and_z)
-            )
-            rounding = jnp.minimum(rounding, _MAX_TOLERANCES * self.tolerance * sigma)
+            eps = jnp.finfo(trees.real_dtype(x)).eps
+            estimated_error = _ROUNDING_EPSILONS * eps * lower_curvature * trees.norm(new_y_and_z)
+            gradient_error = jnp.minimum(estimated_error, _MAX_TOLERANCES * self.tolerance * sigma)
 
-        is_x_stationary = hypergradient_norm <= jnp.maximum(self.tolerance, rounding / sigma)
-        return is_x_stationary & (inner_gradient_norm <= jnp.maximum(self.tolerance, rounding))
+        # The hypergradient divides a difference of lower gradients by σ, which magnifies the error.
+        is_x_stationary = hypergradient_norm <= jnp.maximum(self.tolerance, gradient_error / sigma)
+        are_y_and_z_stationary = inner_gradient_norm <= jnp.maximum(self.tolerance, gradient_error)
+        return is_x_stationary & are_y_and_z_stationary
 
 
 class MomentumState(PenaltyState):
@@ -325,10 +347,14 @@ class SingleLoop(_Penalty):
         return MomentumState(**fields, estimates=estimates, before=trees.copy_tree(point))
 
     def step(self, problem: Problem, state: MomentumState, *, key: Array | None) -> MomentumState:
-        """Update the gradient estimates by recursive momentum (STORM), and move each of x, y and z by one step.
+        """Update the gradient estimates by recursive momentum (STORM), and take one step in each of x, y and z.
 
-        For the upper objective f, the lower objective g and the penalty parameter σ, y descends on σ f + g, z on g, and
-        x along ∇_x f + (∇_x g(x, y) − ∇_x g(x, z))/σ. y and z take only the fraction `averaging` of their steps.
+        For the upper objective f, the lower objective g and the penalty parameter σ:
+        - y descends on σ f + g.
+        - z descends on g.
+        - x descends along ∇_x f + (∇_x g(x, y) − ∇_x g(x, z)) / σ.
+
+        The variables y and z take only the fraction `averaging` of their steps.
         """
         problem = cast(Bilevel, problem)
         x, y = state.x

@@ -90,14 +90,19 @@ class BilevelBlocks(Bilevel):
         return {**DEFAULT_ORACLE_COSTS, "upper_gradient": price, "lower_gradient": price, "lower_product": 2 * price}
 
     def samples(self, chosen: Int[Array, " I"], key: Array | None) -> tuple[PyTree, PyTree]:
-        """Draw rows of both levels for the blocks with the indices `chosen`, the same ones for the same key."""
+        """Draw a minibatch of the upper data and one of the lower data, for each block with an index in `chosen`.
+
+        A block contributes all of its rows if there is no key, or no batch size below its number of rows.
+        """
 
         def draw_rows(data: PyTree, keys: Array | None) -> PyTree:
+            # The arrays of the data have the axes (block, row, …).
             row_count = 0 if data is None else np.shape(jax.tree.leaves(data)[0])[1]
             batch_size = self.batch_size
             if keys is None or batch_size is None or batch_size >= row_count:
                 return jax.tree.map(lambda array: jnp.take(array, chosen, axis=0), data)
-            # One gather of the drawn rows: taking the blocks first would copy all their rows.
+
+            # Select blocks and rows in one gather, since selecting the blocks first would copy all their rows.
             rows = jax.vmap(lambda key: jax.random.randint(key, (batch_size,), 0, row_count))(keys)
             return jax.tree.map(lambda array: jnp.asarray(array)[chosen[:, None], rows], data)
 

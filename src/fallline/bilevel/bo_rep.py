@@ -157,17 +157,15 @@ class BoRep(Solver):
             largest_curvature, curvature_direction = estimate_max_curvature(lower_gradient, y)
             calls += Calls(lower_gradient=NUM_POWER_ITERATIONS)
 
-        # If both are, a small y also gets a preconditioner, unless its steps are confined to a ball.
+        # With two default step sizes, a small y also gets a preconditioner, unless its steps are confined to a ball.
         metric = None
         if self.lower_step_size is None and self.system_step_size is None:
             metric = compute_preconditioner(lower_gradient, y, is_wanted=jnp.isinf(self.radius))
             calls += Calls(lower_gradient=0 if metric is None else NUM_INITIAL_HESSIANS * len(metric.root))
 
-        # `preconditioned_curvature` returns the curvature after preconditioning, or its last argument if no
-        # preconditioner is used.
-        rate = _choose_rate(
-            self.lower_step_size, preconditioned_curvature(metric, problem.batch_size, largest_curvature)
-        )
+        # The default step size of y follows the largest curvature after preconditioning.
+        effective_curvature = preconditioned_curvature(metric, problem.batch_size, largest_curvature)
+        rate = _choose_rate(self.lower_step_size, effective_curvature)
         return BoRepState(
             x=(outer, self._refine(problem, outer, y, rate, metric, key)),
             calls=counts_as_int32(calls + Calls(lower_gradient=self.refinement)),
@@ -183,7 +181,11 @@ class BoRep(Solver):
     def _refine(
         self, problem: Bilevel, x: PyTree, y: PyTree, rate: Number, metric: Metric | None, key: Array | None
     ) -> PyTree:
-        """Descend on the lower level in epochs. Each doubles the steps, halves the rate, and shrinks the ball."""
+        """Bring y near the minimum of the lower level by `self.refinement` gradient steps, and return the new y.
+
+        The steps are grouped in epochs, and y stays in a ball during each epoch. From one epoch to the next, the
+        number of steps doubles, the step size `rate` halves, and the ball shrinks by √2. `metric` is a preconditioner.
+        """
 
         def count_steps_before(epoch: Array) -> Array:
             return (2**epoch - 1) * self.refinement // (2**_REFINEMENT_EPOCHS - 1)
@@ -192,52 +194,45 @@ class BoRep(Solver):
             steps = count_steps_before(epoch + 1) - count_steps_before(epoch)
             epoch_key = None if key is None else jax.random.fold_in(key, epoch)
             radius = self.radius / 2 ** (epoch / 2)
-            return _descend_lower_level(problem, x, y, steps, rate / 2**epoch, radius, epoch_key, metric)
+            epoch_rate = rate / 2**epoch
+            return _descend_lower_level(problem, x, y, steps, epoch_rate, radius, epoch_key, metric)
 
         return jax.lax.fori_loop(0, _REFINEMENT_EPOCHS, run_epoch, y)
 
     def step(self, problem: Problem, state: BoRepState, *, key: Array | None) -> BoRepState:
-        """Update y, the solution z of ∇²_yy g · z = ∇_y f, the average m of the hypergradient, and then x.
+        """Take one step of BO-REP, which updates y, z, the averaged hypergradient m, and x in turn.
 
-        f is the upper objective and g the lower one. The hypergradient is ∇_x f − ∇²_xy g · z. `lower_product(x, y, v,
-        …)` returns the pair (∇²_xy g · v, ∇²_yy g · v), and `upper_gradient` the pair (∇_x f, ∇_y f).
+        For the upper objective f and the lower objective g, the hypergradient is
+
+            ∇_x f − ∇²_xy g · z, where z solves ∇²_yy g · z = ∇_y f.
         """
         problem = cast(Bilevel, problem)
         x, y = state.x
         y_key, hessian_key, target_key, direct_key, cross_key = [None] * 5 if key is None else jax.random.split(key, 5)
         hessian_sample = problem.lower_sample(hessian_key)
 
-        # Track the largest curvature of g in y by one power iteration, and now and then refresh the preconditioner.
-        largest_curvature = state.steepness
-        curvature_direction = state.steepest
-        if self.uses_measured_curvature:
-            curvature_direction, largest_curvature = power_iteration_step(
-                lambda v: problem.lower_product(x, y, v, hessian_sample)[1], curvature_direction
-            )
+        # The default step sizes follow the largest curvature of g in y, after preconditioning.
+        curvature_direction, largest_curvature = self._track_curvature(problem, state, hessian_sample)
         is_refresh_due = state.count % REFRESH_INTERVAL == REFRESH_INTERVAL - 1
-        metric, products = refresh_preconditioner(
-            state.metric, bind_lower_gradient(problem, x, problem.lower_data), y, is_refresh_due
-        )
-        max_curvature = preconditioned_curvature(metric, problem.batch_size, largest_curvature)
+        lower_gradient = bind_lower_gradient(problem, x, problem.lower_data)
+        metric, products = refresh_preconditioner(state.metric, lower_gradient, y, is_refresh_due)
+        effective_curvature = preconditioned_curvature(metric, problem.batch_size, largest_curvature)
 
         # y takes a few gradient steps once in every `period` steps.
         lower_steps = jnp.where(state.count % self.period == 0, self.lower_steps, 0)
-        lower_rate = _choose_rate(self.lower_step_size, max_curvature)
-        y = _descend_lower_level(problem, x, y, lower_steps, lower_rate, self.radius, y_key, metric)
+        lower_rate = _choose_rate(self.lower_step_size, effective_curvature)
+        new_y = _descend_lower_level(problem, x, y, lower_steps, lower_rate, self.radius, y_key, metric)
 
         # z takes one gradient step on its linear system.
-        _, hessian_times_z = problem.lower_product(x, y, state.z, hessian_sample)
-        _, upper_y_gradient = problem.upper_gradient(x, y, problem.upper_sample(target_key))
+        _, hessian_times_z = problem.lower_product(x, new_y, state.z, hessian_sample)
+        _, upper_y_gradient = problem.upper_gradient(x, new_y, problem.upper_sample(target_key))
         residual = apply_preconditioner(metric, subtract(hessian_times_z, upper_y_gradient))
-        z = take_projected_step(state.z, residual, _choose_rate(self.system_step_size, max_curvature))
+        z = take_projected_step(state.z, residual, _choose_rate(self.system_step_size, effective_curvature))
 
-        # Average the hypergradient with momentum. If `normalized`, x moves by a fixed length along that average.
-        direct_term, _ = problem.upper_gradient(x, y, problem.upper_sample(direct_key))
-        cross_term, _ = problem.lower_product(x, y, z, problem.lower_sample(cross_key))
-        hypergradient = subtract(direct_term, cross_term)
-        m = jax.tree.map(
-            lambda old, new: (old + (1 - self.momentum) * (new - old)).astype(old.dtype), state.m, hypergradient
-        )
+        # x moves against the moving average of the hypergradient, by a fixed length if `normalized`.
+        direct_term, _ = problem.upper_gradient(x, new_y, problem.upper_sample(direct_key))
+        cross_term, _ = problem.lower_product(x, new_y, z, problem.lower_sample(cross_key))
+        m = self._update_average(state.m, subtract(direct_term, cross_term))
         m_norm = trees.norm(m)
         step_size = self.step_size / jnp.where(m_norm > 0, m_norm, 1) if self.normalized else self.step_size
 
@@ -247,7 +242,7 @@ class BoRep(Solver):
             lower_product=3 if self.uses_measured_curvature else 2,
         )
         return BoRepState(
-            x=(take_projected_step(x, m, step_size, problem.x_set), y),
+            x=(take_projected_step(x, m, step_size, problem.x_set), new_y),
             calls=state.calls + calls,
             z=z,
             m=m,
@@ -257,6 +252,29 @@ class BoRep(Solver):
             hypergradient_norm=m_norm / (1 - self.momentum ** (state.count + 1.0)),
             metric=metric,
         )
+
+    def _track_curvature(self, problem: Bilevel, state: BoRepState, sample: PyTree) -> tuple[PyTree, Array]:
+        """Update the top eigenvector and eigenvalue of the lower level's Hessian in y by one power iteration.
+
+        Return the state's old pair if no step size depends on the curvature.
+        """
+        if not self.uses_measured_curvature:
+            return state.steepest, state.steepness
+        x, y = state.x
+
+        def multiply_hessian(v: PyTree) -> PyTree:
+            _, product = problem.lower_product(x, y, v, sample)
+            return product
+
+        return power_iteration_step(multiply_hessian, state.steepest)
+
+    def _update_average(self, average: PyTree, hypergradient: PyTree) -> PyTree:
+        """Add a hypergradient to an exponential moving average whose decay is `self.momentum`."""
+
+        def update_leaf(old: Array, new: Array) -> Array:
+            return (old + (1 - self.momentum) * (new - old)).astype(old.dtype)
+
+        return jax.tree.map(update_leaf, average, hypergradient)
 
 
 def _choose_rate(step_size: Number | None, max_curvature: Number) -> Number:

@@ -107,11 +107,14 @@ class CoupledBilevel(Bilevel):
         return jax.tree_util.Partial(_reduced_value, self, (outer, y)), outer
 
     def check(self, x: PyTree) -> None:
+        """Check that the projection and the constraint can be traced at `x`, and that the constraint is real."""
         super().check(x)
         outer, y = split_pair(x)
-        call_or_raise_input_error(
-            "both", type(self.both).__name__, lambda: jax.eval_shape(lambda x: self.both(x, 1.0), x)
-        )
+
+        def project(pair: PyTree) -> PyTree:
+            return self.both(pair, 1.0)  # The proximal map of a set is its projection, for any step.
+
+        call_or_raise_input_error("both", type(self.both).__name__, lambda: jax.eval_shape(project, x))
         excess = call_or_raise_input_error("constraint", "a function", lambda: jax.eval_shape(self.excess, outer, y))
         if not jnp.issubdtype(excess.dtype, jnp.floating):
             raise InputError(
@@ -126,48 +129,51 @@ def _solve_lower_level(
 ) -> tuple[PyTree, Bool[Array, " l"], Bool[Array, ""]]:
     """Minimize the lower objective g(x, ·) under linear constraints, by projected Newton steps from `y_start`.
 
-    Return y, a mask of the active constraints, and whether y is a strict minimum. The Hessian H is represented by a
-    factor P (`root`) that each iteration improves toward Pᵀ H P = I.
+    The Hessian H is represented by a factor P, which each iteration improves toward Pᵀ H P = I.
+
+    Return y, a mask of the active constraints, and whether y is a strict minimum.
     """
-    # The constraints' matrix has the columns of x first, and then those of y.
+    # The matrix of the constraints has the columns of x first, and then the columns of y.
     y_columns = cast(Linear, problem.both).matrix[:, trees.flat_size(x) :]
     dtype = trees.real_dtype(y_start)
 
     def gradient(y: PyTree) -> PyTree:
-        return jax.grad(problem.total_lower, 1)(x, y)
+        return jax.grad(problem.total_lower, argnums=1)(x, y)
 
-    def step(state: tuple[Array, Array], moves: Array) -> tuple[tuple[Array, Array], tuple[Array, Array]]:
-        """Improve P, and take a step if `moves`. Also emit the multipliers and the step's predicted gain."""
-        flat_y, root = state
-        y = trees.unflatten(flat_y, y_start)
-        root, eigenvalues = improve_preconditioner_factor(gradient, y, root)
-
-        # In the variables of `root` the Hessian is the identity, so Newton's step is a projected gradient step.
-        unconstrained_step = -trees.flatten(gradient(y)) @ root
-
-        # Project that step on the constraints. Their rows are scaled to norm 1, and `excess` is their violation after
-        # the free step.
-        rows = y_columns @ root
+    def project_step(step: Array, y: PyTree, P: Array) -> tuple[Array, Array]:
+        """Project a step s so that y + P s is feasible, and return the projected step and the multipliers."""
+        rows = y_columns @ P
         norms = jnp.linalg.norm(rows, axis=1)
-        excess = (problem.excess(x, y) + rows @ unconstrained_step) / norms
-        rows = rows / norms[:, None]
-        rounding = 8 * jnp.finfo(dtype).eps * jnp.abs(excess).max()
-        multipliers = find_multipliers(rows @ rows.T, excess, jnp.asarray(problem.equal), rounding)
-        projected_step = unconstrained_step - multipliers @ rows
+        violation = (problem.excess(x, y) + rows @ step) / norms
+        unit_rows = rows / norms[:, None]
+        rounding = 8 * jnp.finfo(dtype).eps * jnp.abs(violation).max()
+        multipliers = find_multipliers(unit_rows @ unit_rows.T, violation, jnp.asarray(problem.equal), rounding)
+        return step - multipliers @ unit_rows, multipliers
 
-        # The gain means something only once Pᵀ H P is near the identity, which needs a positive definite H.
+    def iterate(state: tuple[Array, Array], should_move: Array) -> tuple[tuple[Array, Array], tuple[Array, Array]]:
+        """Improve P, and take a step if `should_move`. Also return the multipliers and the step's predicted gain."""
+        flat_y, old_P = state
+        y = trees.unflatten(flat_y, y_start)
+        P, eigenvalues = improve_preconditioner_factor(gradient, y, old_P)
+
+        # In the variables s of y + P s, the Hessian is the identity, so Newton's step is a projected gradient step.
+        step, multipliers = project_step(-trees.flatten(gradient(y)) @ P, y, P)
+
+        # The gain is valid only if Pᵀ H P is near the identity, which needs a positive definite H.
         is_definite = jnp.all(jnp.abs(eigenvalues - 1) < 0.5)
-        gain = jnp.where(is_definite, projected_step @ projected_step / 2, jnp.inf)
-        return (jnp.where(moves, flat_y + root @ projected_step, flat_y), root), (multipliers, gain)
+        gain = jnp.where(is_definite, step @ step / 2, jnp.inf)
+        new_y = jnp.where(should_move, flat_y + P @ step, flat_y)
+        return (new_y, P), (multipliers, gain)
 
-    # The first `NUM_INITIAL_HESSIANS` iterations only build P, and the next `NUM_NEWTON_STEPS` ones also move y.
+    # The first iterations only build P. The remaining iterations also move y.
     start = (trees.flatten(y_start), jnp.eye(trees.flat_size(y_start), dtype=dtype))
+    should_move = jnp.arange(NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS) >= NUM_INITIAL_HESSIANS
     with jax.default_matmul_precision("highest"):
-        (flat_y, _), (multipliers, gains) = jax.lax.scan(
-            step, start, jnp.arange(NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS) >= NUM_INITIAL_HESSIANS
-        )
+        (flat_y, _), (multipliers, gains) = jax.lax.scan(iterate, start, should_move)
+
     y = trees.unflatten(flat_y, y_start)
-    return y, (multipliers[-1] > 0) | problem.equal, is_negligible_gain(gains[-1], problem.total_lower(x, y))
+    is_active = (multipliers[-1] > 0) | problem.equal
+    return y, is_active, is_negligible_gain(gains[-1], problem.total_lower(x, y))
 
 
 def _reduced_value(problem: CoupledBilevel, reference: tuple[PyTree, PyTree], x: PyTree) -> Float[Array, ""]:

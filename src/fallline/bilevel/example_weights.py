@@ -212,25 +212,23 @@ def example_weights(
 def _prepare_data(
     X: ArrayLike, y: ArrayLike, trusted: tuple[ArrayLike, ArrayLike]
 ) -> tuple[_Data, np.ndarray, Balance]:
-    """Check the examples (X, y) and the `trusted` pair of rows and labels, and scale the columns of both alike.
+    """Check the examples (X, y) and the `trusted` pair (X, y), and scale the columns of both in the same way.
 
-    Return the data with class indices for labels and a cross-validation fold for each trusted row, the sorted classes,
-    and the scaling that was applied to the columns.
+    Return the prepared data, the sorted classes, and the scaling of the columns. In the prepared data, a label is the
+    index of a class.
     """
     rows = _check_rows("X", X)
     is_pair = isinstance(trusted, tuple | list) and len(trusted) == 2 and all(part is not None for part in trusted)  # pyright: ignore[reportUnnecessaryComparison]
     if not is_pair:
         raise InputError("trusted", got=type(trusted).__name__, expected="a pair (X, y): rows and their true classes")
-    trusted_rows = _check_rows("trusted[0]", reorder_columns("trusted[0]", trusted[0], column_names(X)), rows.shape[1])
-    classes, labels = np.unique(_check_labels("y", y, len(rows)), return_inverse=True)
-    trusted_classes = _check_labels("trusted[1]", trusted[1], len(trusted_rows))
-    _check_same_classes(classes, trusted_classes)
+    trusted_X, trusted_y = trusted
+    reordered_X = reorder_columns("trusted[0]", trusted_X, column_names(X))
+    trusted_rows = _check_rows("trusted[0]", reordered_X, rows.shape[1])
 
-    # The trusted rows are dealt to the folds class by class, so that each fold has some of each.
+    classes, labels = np.unique(_check_labels("y", y, len(rows)), return_inverse=True)
+    trusted_classes = _check_labels("trusted[1]", trusted_y, len(trusted_rows))
+    _check_same_classes(classes, trusted_classes)
     trusted_labels = np.searchsorted(classes, trusted_classes)
-    trusted_count = len(trusted_rows)
-    folds = np.empty(trusted_count, np.int32)
-    folds[np.argsort(trusted_labels, kind="stable")] = np.arange(trusted_count) % min(_NUM_FOLDS, trusted_count)
 
     scaling = _choose_scaling(rows)
     dtype = jax.dtypes.canonicalize_dtype(float)
@@ -239,9 +237,18 @@ def _prepare_data(
         labels=labels.astype(np.int32),
         trusted_rows=scaling(trusted_rows).astype(dtype),
         trusted_labels=trusted_labels.astype(np.int32),
-        folds=folds,
+        folds=_assign_stratified_folds(trusted_labels),
     )
     return data, classes, scaling
+
+
+def _assign_stratified_folds(labels: np.ndarray) -> np.ndarray:
+    """Return a cross-validation fold for each row, so that each class is spread evenly over the folds."""
+    row_count = len(labels)
+    rows_by_class = np.argsort(labels, kind="stable")
+    folds = np.empty(row_count, np.int32)
+    folds[rows_by_class] = np.arange(row_count) % min(_NUM_FOLDS, row_count)
+    return folds
 
 
 def _check_same_classes(classes: np.ndarray, trusted_classes: np.ndarray) -> None:
@@ -334,52 +341,63 @@ def _bound_curvature(rows: Float[Array, "n d"], weights: Float[Array, " n"]) -> 
 
 
 def _fit_weighted_softmax(rows: Array, labels: Array, weights: Array, classes: int) -> Model:
-    """Fit the softmax regression for fixed weights of the rows, by Nesterov's accelerated gradient descent.
+    """Fit a softmax regression to weighted rows by Nesterov's accelerated gradient descent.
 
-    The model is a pair (slopes, offsets). The slopes have a ridge penalty of strength `FITTING_RIDGE`, which is also
-    the strong convexity that sets the momentum.
+    Return the model as a pair (slopes, offsets). The slopes have a ridge penalty of strength `FITTING_RIDGE`.
     """
 
     def objective(model: Model) -> Array:
+        slopes, _ = model
         mean_loss = jnp.sum(weights * _compute_losses(model, rows, labels)) / jnp.sum(weights)
-        return mean_loss + FITTING_RIDGE / 2 * jnp.sum(model[0] ** 2)
+        return mean_loss + FITTING_RIDGE / 2 * jnp.sum(slopes**2)
 
+    # The momentum is (1 − √q) / (1 + √q), where q is the ridge penalty divided by the largest curvature.
     max_curvature = _bound_curvature(rows, weights)
-    root_inverse_condition = jnp.sqrt(FITTING_RIDGE / max_curvature)
-    momentum = (1 - root_inverse_condition) / (1 + root_inverse_condition)
+    sqrt_q = jnp.sqrt(FITTING_RIDGE / max_curvature)
+    momentum = (1 - sqrt_q) / (1 + sqrt_q)
 
     def step(_: Array, state: tuple[Model, Model]) -> tuple[Model, Model]:
         """Take a gradient step from the lookahead point. Return the new model and the next lookahead point."""
         previous, lookahead = state
-        model = jax.tree.map(
-            lambda leaf, slope: leaf - slope / max_curvature, lookahead, jax.grad(objective)(lookahead)
-        )
-        return model, jax.tree.map(lambda new, old: new + momentum * (new - old), model, previous)
+        gradient = jax.grad(objective)(lookahead)
+        model = jax.tree.map(lambda leaf, g: leaf - g / max_curvature, lookahead, gradient)
+        next_lookahead = jax.tree.map(lambda new, old: new + momentum * (new - old), model, previous)
+        return model, next_lookahead
 
     start = _make_zero_model(rows, classes)
-    model_and_lookahead = jax.lax.fori_loop(0, _FIT_STEPS, step, (start, start))
-    return model_and_lookahead[0]
+    model, _ = jax.lax.fori_loop(0, _FIT_STEPS, step, (start, start))
+    return model
 
 
 def _solve_bilevel(data: _Data, key: Array, classes: int) -> tuple[Array, Model, Array, int]:
-    """Learn the examples' weights by the bilevel solver BO-REP, once with all trusted rows and once without each fold.
+    """Learn the weights of the examples by the bilevel solver BO-REP, with cross-validation on the trusted rows.
 
-    The runs advance side by side, on a leading axis of the states, with the run on all trusted rows first. Each point
-    is a pair (logits of the weights, model). Return that first run's weights and model, the marks of `_evaluate_runs`
-    for the correctly classified trusted rows, and the number of steps.
+    Run 0 uses all trusted rows, and each further run leaves out one fold. The states of the runs are stacked.
+
+    Return the weights of run 0, the model of run 0, a Boolean array that marks the correctly classified trusted rows
+    (see `_evaluate_runs`), and the number of steps.
     """
-    data = jax.device_put(data)
-    solver, states = _start_runs(data, key, classes=classes)
+    device_data = jax.device_put(data)
+    solver, initial_states = _start_runs(device_data, key, classes=classes)
+
+    def advance(states: PyTree, last_step: int) -> PyTree:
+        return jax.block_until_ready(_advance_runs(device_data, key, solver, states, last_step))
+
+    def weights_of_first_run(states: PyTree) -> Array:
+        logits, _ = states.x
+        return jax.nn.sigmoid(logits[0])
+
     loop = run_host_loop(
         "example_weights: bilevel",
-        states,
-        lambda states, until: jax.block_until_ready(_advance_runs(data, key, solver, states, until)),
-        _count_steps(len(data.rows)),
+        initial_states,
+        advance,
+        _count_steps(len(device_data.rows)),
         chunk=_CHUNK_STEPS,
-        get_point=lambda states: jax.nn.sigmoid(states.x[0][0]),  # the weights of the run with all trusted rows
+        get_point=weights_of_first_run,
     )
     logits, _ = loop.state.x
-    return *_evaluate_runs(data, logits, classes=classes), loop.step
+    weights, model, is_correct = _evaluate_runs(device_data, logits, classes=classes)
+    return weights, model, is_correct, loop.step
 
 
 def _mask_trusted_rows(data: _Data) -> Float[Array, "folds+1 trusted"]:
@@ -399,23 +417,24 @@ def _make_problem(data: _Data, is_used: Array) -> Bilevel:
 
 @eqx.filter_jit
 def _start_runs(data: _Data, key: Array, *, classes: int) -> tuple[PyTree, PyTree]:
-    """Build the bilevel solver BO-REP, and its initial state for each run, stacked on a leading axis.
+    """Build the bilevel solver BO-REP, and return it with the stacked initial states of all runs.
 
-    The first run uses all trusted rows, and each other run leaves out one fold. The upper variable has a logit for each
-    example's weight, and the lower one is the softmax regression.
+    The first run uses all trusted rows, and each further run leaves out one fold. The upper variable has a logit for
+    each example's weight, and the lower variable is the softmax regression.
     """
     rows = data.rows
     example_count = len(rows)
-    rate = 1 / _bound_curvature(rows, jnp.ones(example_count, rows.dtype))
+    lower_rate = 1 / _bound_curvature(rows, jnp.ones(example_count, rows.dtype))
+
+    # For n examples, a step of length √n moves each logit by about 1.
+    step_size = _LOGIT_TRAVEL * example_count**0.5 / _count_steps(example_count)
     solver = BoRep(
-        step_size=_LOGIT_TRAVEL
-        * example_count**0.5
-        / _count_steps(example_count),  # a step of length √n moves each logit by about 1
+        step_size=step_size,
         momentum=0.9,
         period=2,
         lower_steps=3,
-        lower_step_size=rate,
-        system_step_size=rate,
+        lower_step_size=lower_rate,
+        system_step_size=lower_rate,
         radius=np.inf,
         refinement=_REFINEMENT_STEPS,
         normalized=True,
@@ -423,11 +442,13 @@ def _start_runs(data: _Data, key: Array, *, classes: int) -> tuple[PyTree, PyTre
     solver = numbers_as_arrays(solver, rows.dtype)
 
     start = (jnp.full(example_count, _INITIAL_LOGIT, rows.dtype), _make_zero_model(rows, classes))
-    start_key = key if example_count > _BATCH_SIZE else None  # only minibatches need a key
-    states = jax.vmap(lambda is_used: init_solver_state(solver, _make_problem(data, is_used), start, start_key))(
-        _mask_trusted_rows(data)
-    )
-    return solver, states
+    uses_minibatches = example_count > _BATCH_SIZE
+    start_key = key if uses_minibatches else None
+
+    def start_run(trusted_mask: Array) -> PyTree:
+        return init_solver_state(solver, _make_problem(data, trusted_mask), start, start_key)
+
+    return solver, jax.vmap(start_run)(_mask_trusted_rows(data))
 
 
 @jax.jit
@@ -452,32 +473,38 @@ def _advance_runs(data: _Data, key: Array, solver: PyTree, states: PyTree, last_
 
 @functools.partial(jax.jit, static_argnames="classes")
 def _evaluate_runs(data: _Data, logits: Array, *, classes: int) -> tuple[Array, Model, Array]:
-    """Fit a model with each run's example weights, and test the models on the trusted rows.
+    """Fit a model with the example weights of each run, and cross-validate the models on the trusted rows.
 
-    `logits` has a row for each run. Run 0 saw all trusted rows, and run k + 1 all but fold k. Return the weights and
-    the model of run 0, and three rows that mark which trusted rows are classified correctly when held out: by the
-    weighted models, by a model without weights, and by models of the other trusted rows alone.
+    `logits` has a row for each run. Run 0 used all trusted rows, and run k + 1 left out fold k.
+
+    Return the weights of run 0, the model of run 0, and a Boolean array with a column for each trusted row. The three
+    rows of that array say whether the held-out trusted row is classified correctly
+    - by the model with the learned weights,
+    - by the model with equal weights,
+    - by a model of the remaining trusted rows alone.
     """
     rows, labels, trusted_rows, trusted_labels, folds = data
     all_rows = jnp.concatenate([rows, trusted_rows])
     all_labels = jnp.concatenate([labels, trusted_labels])
-    is_used = _mask_trusted_rows(data)
-    weights = jax.nn.sigmoid(logits)
+    trusted_masks = _mask_trusted_rows(data)
+    learned_weights = jax.nn.sigmoid(logits)
 
-    # Each run's model weighs the examples by its sigmoids, and its trusted rows by 1. The model without weights, which
-    # sees no trusted row, is fitted along with them as the last.
-    plain_weights = jnp.concatenate([jnp.ones(len(rows), rows.dtype), jnp.zeros(len(trusted_rows), rows.dtype)])
-    weights_by_model = jnp.concatenate([jnp.concatenate([weights, is_used], axis=1), plain_weights[None]])
-    models = jax.vmap(lambda weights: _fit_weighted_softmax(all_rows, all_labels, weights, classes))(weights_by_model)
-    trusted_models = jax.vmap(lambda weights: _fit_weighted_softmax(trusted_rows, trusted_labels, weights, classes))(
-        is_used
-    )
+    # Each run weighs its trusted rows by 1. The last model has equal weights, and sees no trusted row.
+    equal_weights = jnp.concatenate([jnp.ones(len(rows), rows.dtype), jnp.zeros(len(trusted_rows), rows.dtype)])
+    weights_by_run = jnp.concatenate([learned_weights, trusted_masks], axis=1)
+    weights_by_model = jnp.concatenate([weights_by_run, equal_weights[None]])
 
+    fit_to_all_rows = jax.vmap(lambda weights: _fit_weighted_softmax(all_rows, all_labels, weights, classes))
+    fit_to_trusted_rows = jax.vmap(lambda mask: _fit_weighted_softmax(trusted_rows, trusted_labels, mask, classes))
+    models = fit_to_all_rows(weights_by_model)
+    trusted_models = fit_to_trusted_rows(trusted_masks)
+
+    # For each trusted row, `held_out` selects the run that left the row out.
     mark_correct_by_model = jax.vmap(lambda model: _mark_correct(model, trusted_rows, trusted_labels))
     is_correct = mark_correct_by_model(models)
-    held_out = (folds + 1, jnp.arange(len(trusted_rows)))  # for each trusted row, the run that lacked it
+    held_out = (folds + 1, jnp.arange(len(trusted_rows)))
     results = jnp.stack([is_correct[held_out], is_correct[-1], mark_correct_by_model(trusted_models)[held_out]])
-    return weights[0], jax.tree.map(lambda leaf: leaf[0], models), results
+    return learned_weights[0], jax.tree.map(lambda leaf: leaf[0], models), results
 
 
 def _make_zero_model(rows: Array, classes: int) -> Model:

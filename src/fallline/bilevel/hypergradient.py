@@ -90,35 +90,39 @@ def _compute_with_kinks(
 ) -> PyTree:
     """Compute the hypergradient, treating the kinks of the lower level on which y lies as active constraints.
 
-    y is only approximate, so the kinks within a growing distance of it are held as constraints, until Newton's step on
-    the lower level crosses no other. `active` gives the user's further constraints, `min_curvature` is the relative
-    curvature that counts as 0, and `y_error` is the relative error of y.
+    A kink is the zero of a gap, such as the argument of `abs`, or a group of entries of y whose norm is 0. Since y is
+    only approximate, all kinks near y are held as constraints. The distance that counts as near grows until Newton's
+    step on the lower level crosses no further kink.
 
-    A kink is either the zero of a gap, such as the argument of `abs`, or a group of entries whose norm is 0.
+    **Arguments:**
+    - `active`: the user's active constraints, or None.
+    - `min_curvature`: the relative curvature that counts as 0.
+    - `y_error`: the relative error of y.
     """
-    kinks = find_kink_operations(problem, x, y, problem.lower_data)
 
-    # A smooth lower level needs no search. `_compute_hypergradient` returns (hypergradient, Newton's step).
-    if not (kinks.kink_names or kinks.has_norm):
-        return _compute_hypergradient(problem, x, y, active, _OnKinks(), min_curvature, y_error)[0]
+    def differentiate(y: PyTree, held: _OnKinks) -> tuple[PyTree, Array]:
+        """Return the hypergradient and Newton's step on the lower level, with the kinks `held` as constraints."""
+        return _compute_hypergradient(problem, x, y, active, held, min_curvature, y_error)
+
+    kinks = find_kink_operations(problem, x, y, problem.lower_data)
+    is_smooth = not (kinks.kink_names or kinks.has_norm)
+    if is_smooth:
+        hypergradient, _ = differentiate(y, held=_OnKinks())
+        return hypergradient
 
     def compute_gaps(flat_y: Array) -> Array:
-        return compute_kink_gaps(problem, x, trees.unflatten(flat_y, y))[0]
+        gaps, _ = compute_kink_gaps(problem, x, trees.unflatten(flat_y, y))
+        return gaps
 
     flat_y = trees.flatten(y)
     gaps, is_supported = compute_kink_gaps(problem, x, y)
+    distances, gap_slopes, scale = _estimate_kink_distances(compute_gaps, flat_y, gaps)
 
-    # Estimate the distance to each kink as its gap over the gap's slope, relative to the size of y. An infinite slope,
-    # as of a norm at 0, belongs to a kink that is found by its entries instead.
-    gap_slopes = jnp.linalg.norm(jnp.nan_to_num(jax.jacfwd(compute_gaps)(flat_y), posinf=0, neginf=0), axis=1)
-    scale = jnp.where(flat_y.any(), jnp.max(jnp.abs(flat_y)), 1)
-    distances = jnp.where(gap_slopes > 0, jnp.abs(gaps) / gap_slopes / scale, jnp.inf)
-
-    # Under a transformation no kink can be held, since their number would decide the shapes of arrays. So the result is
-    # NaN on a kink.
+    # Under a JAX transformation no kink can be held, since the number of held kinks would decide the shapes of arrays.
     if is_inside_jax_transform() or is_traced(distances):
-        hypergradient, _ = _compute_hypergradient(problem, x, y, active, _OnKinks(), min_curvature, y_error)
-        return jax.tree.map(lambda leaf: jnp.where(jnp.any(distances <= min_curvature), jnp.nan, leaf), hypergradient)
+        hypergradient, _ = differentiate(y, held=_OnKinks())
+        is_on_kink = jnp.any(distances <= min_curvature)
+        return jax.tree.map(lambda leaf: jnp.where(is_on_kink, jnp.nan, leaf), hypergradient)
 
     for max_distance in _KINK_DISTANCES:
         is_held = np.asarray(distances <= max_distance)
@@ -131,21 +135,37 @@ def _compute_with_kinks(
         if kinks.has_norm:
             is_zero = find_zeros_on_kinks(problem, x, y, np.asarray(jnp.abs(flat_y) <= max_distance * scale))
 
-        # A norm has no derivative at 0, so its entries are held right beside it.
+        # A norm has no derivative at 0, so the entries of a vanishing group are held at a tiny positive value.
         shifted_y = jnp.where(is_zero, jnp.finfo(flat_y.dtype).eps * scale, flat_y)
         held = _OnKinks(gaps=np.flatnonzero(is_held), entries=np.flatnonzero(is_zero))
-        hypergradient, newton_step = _compute_hypergradient(
-            problem, x, trees.unflatten(shifted_y, y), active, held, min_curvature, y_error
-        )
+        hypergradient, newton_step = differentiate(trees.unflatten(shifted_y, y), held)
 
         # Accept the result unless Newton's step, to first order, reaches a kink that is not held.
-        new_gaps = gaps + jax.jvp(compute_gaps, (shifted_y,), (newton_step,))[1]
+        _, gap_changes = jax.jvp(compute_gaps, (shifted_y,), (newton_step,))
+        new_gaps = gaps + gap_changes
         crosses_kink = jnp.any(~is_held & (gap_slopes > 0) & (gaps * new_gaps < 0))
         heads_for_norm_kink = kinks.has_norm and _shrinks_tiny_entry(flat_y, newton_step, is_zero, scale)
         if not crosses_kink and not heads_for_norm_kink and jnp.isfinite(trees.flatten(hypergradient)).all():
             return hypergradient
+
     got = "a y that does not tell on which kinks the solution of the lower level lies"
     raise InputError("point", got, expected="a more accurate solution, or a lower level with smoothed kinks")
+
+
+def _estimate_kink_distances(
+    compute_gaps: Callable[[Array], Array], flat_y: Array, gaps: Array
+) -> tuple[Array, Array, Array]:
+    """Estimate the relative distance from y to each kink, which is the zero of one of the `gaps` = compute_gaps(y).
+
+        distance = |gap| / (‖∇gap‖ · scale), where the scale is max |y|, or 1 for y = 0.
+
+    Return the distances, the slopes ‖∇gap‖, and the scale.
+    """
+    # A norm has an infinite slope at 0. Such a kink is found from the entries of y instead.
+    jacobian = jnp.nan_to_num(jax.jacfwd(compute_gaps)(flat_y), posinf=0, neginf=0)
+    slopes = jnp.linalg.norm(jacobian, axis=1)
+    scale = jnp.where(flat_y.any(), jnp.max(jnp.abs(flat_y)), 1)
+    return jnp.where(slopes > 0, jnp.abs(gaps) / slopes / scale, jnp.inf), slopes, scale
 
 
 def _shrinks_tiny_entry(y: Array, step: Array, is_held: np.ndarray, scale: Array) -> bool:
@@ -166,10 +186,14 @@ def _compute_hypergradient(
 ) -> tuple[PyTree, Float[Array, " d"]]:
     """Compute the hypergradient by implicit differentiation of the lower level's KKT conditions.
 
-    The constraints are the user's `active` ones and the kinks that y lies on: `on_kinks.entries` are entries of y that
-    stay 0, and `on_kinks.gaps` are kink functions that stay 0. Also return Newton's step on the lower level along these
-    constraints. A curvature counts if it is above `min_curvature`, and above its change when y is perturbed by its
-    relative error `y_error`.
+    **Arguments:**
+    - `active`: the user's active constraints, or None.
+    - `on_kinks`: further constraints. Its `entries` index entries of y that stay 0, and its `gaps` index kink functions
+      that stay 0.
+    - `min_curvature`: the relative curvature that counts as 0.
+    - `y_error`: the relative error of y. A curvature also counts as 0 if this error could explain it.
+
+    **Returns:** the hypergradient, and Newton's step on the lower level along the constraints.
     """
     flat_y = trees.flatten(y)
 
@@ -214,34 +238,43 @@ def _compute_hypergradient(
 def _factor_kkt_system(
     hessian: Array, perturbed_hessian: Array, normals: Array, min_curvature: float
 ) -> Callable[[Array], tuple[Array, Array]]:
-    """Return the function that solves [0 N; Nᵀ H] (λ, y) = (0, right side) for (λ, y), by a pseudo-inverse.
+    """Return a function that maps b to the solution (λ, y) of a KKT system, by a pseudo-inverse.
 
-    N has the `normals` of the constraints as rows, and H is the `hessian`. `perturbed_hessian` is H at a point that
-    differs by the error of y. A relative curvature counts as 0 if it is below `min_curvature`, or below the difference
-    between the two Hessians.
+        N y = 0,    Nᵀ λ + H y = b
+
+    H is the `hessian`, and the rows of N are the constraints' `normals`. `perturbed_hessian` is the Hessian at a
+    slightly different point, and so shows the error of H. A relative curvature counts as 0 if it is below
+    `min_curvature` or below that error.
     """
-    # Scale the variables so that H has a unit diagonal. A variable whose diagonal entry is negligible, or mostly error,
-    # is scaled like the one with the largest entry.
+    # Scale the variables so that H has a unit diagonal, and the constraints so that their normals have length 1.
+    scales = _choose_variable_scales(hessian, perturbed_hessian, min_curvature)
+    scaled_hessian = hessian * jnp.outer(scales, scales)
+    scaled_perturbed_hessian = perturbed_hessian * jnp.outer(scales, scales)
+    lengths = jnp.linalg.norm(normals * scales, axis=1)
+    safe_lengths = jnp.where(lengths > 0, lengths, 1)
+    unit_normals = normals * scales / safe_lengths[:, None]
+
+    count = len(unit_normals)
+    dtype = scaled_hessian.dtype
+    system = jnp.block([[jnp.zeros((count, count), dtype), unit_normals], [unit_normals.T, scaled_hessian]])
+    hessian_error = jnp.linalg.norm(scaled_perturbed_hessian - scaled_hessian)
+    inverse = jnp.linalg.pinv(system, rtol=jnp.clip(hessian_error, min_curvature, _FLAT_IN_FLOAT32), hermitian=True)
+
+    def solve(b: Array) -> tuple[Array, Array]:
+        solution = inverse @ jnp.concatenate([jnp.zeros(count, dtype), scales * b])
+        return solution[:count] / safe_lengths, scales * solution[count:]
+
+    return solve
+
+
+def _choose_variable_scales(hessian: Array, perturbed_hessian: Array, min_curvature: float) -> Array:
+    """Return the scales |H_ii|^(−½) of the variables, which give the Hessian H a unit diagonal.
+
+    An entry H_ii is unreliable if it is negligible, or if it differs noticeably from that of `perturbed_hessian`.
+    The largest diagonal entry takes the place of each unreliable entry.
+    """
     diagonal = jnp.abs(jnp.diag(hessian))
     diagonal_error = jnp.abs(jnp.diag(perturbed_hessian - hessian))
     is_reliable = diagonal > jnp.maximum(1e3 * diagonal_error, min_curvature**3 * jnp.max(diagonal))
     default_curvature = jnp.where(diagonal.any(), jnp.max(diagonal), 1)
-    units = jnp.where(is_reliable, diagonal, default_curvature) ** -0.5
-    hessian = hessian * jnp.outer(units, units)
-    perturbed_hessian = perturbed_hessian * jnp.outer(units, units)
-
-    # Scale the constraints to normals of length 1. `solve` undoes both scalings.
-    lengths = jnp.linalg.norm(normals * units, axis=1)
-    lengths = jnp.where(lengths > 0, lengths, 1)
-    normals = normals * units / lengths[:, None]
-
-    count = len(normals)
-    system = jnp.block([[jnp.zeros((count, count), hessian.dtype), normals], [normals.T, hessian]])
-    rank_tolerance = jnp.clip(jnp.linalg.norm(perturbed_hessian - hessian), min_curvature, _FLAT_IN_FLOAT32)
-    inverse = jnp.linalg.pinv(system, rtol=rank_tolerance, hermitian=True)
-
-    def solve(right: Array) -> tuple[Array, Array]:
-        solution = inverse @ jnp.concatenate([jnp.zeros(count, hessian.dtype), units * right])
-        return solution[:count] / lengths, units * solution[count:]
-
-    return solve
+    return jnp.where(is_reliable, diagonal, default_curvature) ** -0.5

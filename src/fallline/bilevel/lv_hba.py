@@ -137,38 +137,29 @@ class LvHba(Solver):
         )
 
     def step(self, problem: Problem, state: LvHbaState, *, key: Array | None) -> LvHbaState:
-        """Move θ and λ toward the saddle point of the lower level's Lagrangian, then the pair (x, y), then z.
+        """Take one step of LV-HBA, which updates three groups of variables in turn.
 
-        θ is a copy of the lower variable y, λ are the multipliers of the constraints, and z is the proximal center of
-        λ. The pair takes a projected gradient step on the upper objective with a penalty for not solving the lower
-        level. The run is done when no variable moves by more than the tolerance times its step size.
+        1. A copy θ of y and the multipliers λ move toward the saddle point of the lower level's Lagrangian.
+        2. The pair (x, y) takes a projected gradient step on the upper objective plus a penalty for the lower level.
+        3. The proximal center z of the multipliers moves toward λ.
         """
         problem = cast(CoupledBilevel, problem)
 
         # Multipliers lie in [0, limit] for inequalities, and in [−limit, limit] for equalities.
         min_multiplier = jnp.where(jnp.asarray(problem.equal), -self.limit, 0)
         theta, multipliers = self._step_to_saddle_point(problem, state, min_multiplier)
+
         gradient = self._compute_penalized_gradient(problem, state, theta, multipliers)
         point = _project(problem, take_projected_step(state.x, gradient, self.step_size), previous=state.x)
+
         z_ascent = (multipliers - state.z) / self.multiplier_proximity
         z = jnp.clip(state.z + self.multiplier_step_size * z_ascent, min_multiplier, self.limit)
 
-        speeds = (
-            trees.norm(subtract(point, state.x)) / self.step_size,
-            trees.norm((subtract(theta, state.theta), multipliers - state.multipliers)) / self.inner_step_size,
-            trees.norm(z - state.z) / self.multiplier_step_size,
-        )
-        max_speed = jnp.max(jnp.stack(speeds))
-
-        # If a step of the tolerance's size is lost in the rounding of the point, standing still proves no convergence.
+        # If a step as small as the tolerance is lost in rounding, a low speed does not prove convergence.
+        max_speed = self._measure_max_speed(state, point, theta, multipliers, z)
         is_tolerance_visible = self.tolerance * self.step_size > jnp.finfo(max_speed.dtype).eps * trees.norm(point)
 
-        # Warn when the first multiplier reaches its limit, since the lower level is then no longer solved.
-        at_limit = jnp.sum((jnp.abs(multipliers) >= self.limit) & jnp.isfinite(multipliers)).astype(jnp.int32)
-        has_just_reached_limit = (at_limit > 0) & (state.at_limit == 0)
-        jax.lax.cond(
-            has_just_reached_limit, lambda: jax.debug.callback(_warn_of_limit, has_just_reached_limit), lambda: None
-        )
+        at_limit = self._count_at_limit(multipliers, previous_count=state.at_limit)
         return LvHbaState(
             x=point,
             calls=state.calls + Calls(upper_gradient=1, lagrangian_gradient=3),
@@ -180,6 +171,29 @@ class LvHba(Solver):
             at_limit=at_limit,
             done=(max_speed <= self.tolerance) & is_tolerance_visible,
         )
+
+    def _measure_max_speed(self, old: LvHbaState, point: PyTree, theta: PyTree, multipliers: Array, z: Array) -> Array:
+        """Return the largest distance that a group of variables has moved from the state `old`, over its step size."""
+        speeds = (
+            trees.norm(subtract(point, old.x)) / self.step_size,
+            trees.norm((subtract(theta, old.theta), multipliers - old.multipliers)) / self.inner_step_size,
+            trees.norm(z - old.z) / self.multiplier_step_size,
+        )
+        return jnp.max(jnp.stack(speeds))
+
+    def _count_at_limit(self, multipliers: Array, previous_count: Array) -> Array:
+        """Count the multipliers that are at their limit, and warn when the count becomes positive.
+
+        With a multiplier at its limit, the lower level is no longer solved.
+        """
+        count = jnp.sum((jnp.abs(multipliers) >= self.limit) & jnp.isfinite(multipliers)).astype(jnp.int32)
+        has_just_reached_limit = (count > 0) & (previous_count == 0)
+
+        def warn() -> None:
+            jax.debug.callback(_warn_of_limit, has_just_reached_limit)
+
+        jax.lax.cond(has_just_reached_limit, warn, lambda: None)
+        return count
 
     def _step_to_saddle_point(
         self, problem: CoupledBilevel, state: LvHbaState, min_multiplier: Array
@@ -195,7 +209,12 @@ class LvHba(Solver):
     def _compute_penalized_gradient(
         self, problem: CoupledBilevel, state: LvHbaState, theta: PyTree, multipliers: Array
     ) -> PyTree:
-        """Compute the gradient in (x, y) of f/c + g − v, for the penalty's weight c and the smoothed lower value v."""
+        """Compute the gradient in (x, y) of the penalized objective f / weight + g − v.
+
+        f is the upper objective and g is the lower objective. v is the smoothed optimal value of the lower level.
+        The gradient of v follows from the approximate saddle point (`theta`, `multipliers`) of the lower Lagrangian.
+        The weight grows with the step count, but its logarithm is at most `rise` times that count.
+        """
         x, y = state.x
         weight = self.penalty * (state.count + 1.0) ** self.growth
         if self.rise is not None:

@@ -54,29 +54,35 @@ def _matmul(a: Array, b: Array) -> Array:
 def improve_preconditioner_factor(
     gradient: Gradient, y: PyTree, root: Array, batch_size: int | None = None
 ) -> tuple[Array, Array]:
-    """Improve the factor P so that Pᵀ H P is nearer to the identity, for the Hessian H at y of a function's `gradient`.
+    """Improve the factor P = `root` of a preconditioner, so that Pᵀ H P is nearer to the identity.
 
-    Also return the eigenvalues of Pᵀ H P for the old P, scaled to a diagonal of ±1.
+    H is the Hessian at y of the function with the given `gradient`. `batch_size` columns of H P are computed at once.
+
+    Return the new P, and the eigenvalues of the old Pᵀ H P after scaling that matrix to a diagonal of ±1.
     """
 
     def multiply_hessian(v: Array) -> Array:
-        return trees.flatten(jax.jvp(gradient, (y,), (trees.unflatten(v, y),))[1])
+        _, product = jax.jvp(gradient, (y,), (trees.unflatten(v, y),))
+        return trees.flatten(product)
 
-    hessian = _matmul(root.T, jax.lax.map(multiply_hessian, root.T, batch_size=batch_size).T)
-    scales = jnp.abs(jnp.diag(hessian)) ** -0.5
-    eigenvalues, eigenvectors = jnp.linalg.eigh(scales[:, None] * hessian * scales)
+    hessian_times_root = jax.lax.map(multiply_hessian, root.T, batch_size=batch_size).T
+    preconditioned = _matmul(root.T, hessian_times_root)
+    scales = jnp.abs(jnp.diag(preconditioned)) ** -0.5
+    eigenvalues, eigenvectors = jnp.linalg.eigh(scales[:, None] * preconditioned * scales)
 
-    # A tiny eigenvalue is mostly rounding. It is corrected only in part, and the next stage sees it more clearly.
-    floor = jnp.finfo(root.dtype).eps ** 0.4
-    return _matmul(root * scales, eigenvectors / jnp.maximum(eigenvalues, floor) ** 0.5), eigenvalues
+    # A tiny eigenvalue is mostly rounding error, so it is corrected only in part. The next call measures it better.
+    min_eigenvalue = jnp.finfo(root.dtype).eps ** 0.4
+    new_root = _matmul(root * scales, eigenvectors / jnp.maximum(eigenvalues, min_eigenvalue) ** 0.5)
+    return new_root, eigenvalues
 
 
 def compute_preconditioner(gradient: Gradient, y: PyTree, is_wanted: bool | Array = True) -> Metric | None:
-    """Compute a preconditioner P Pᵀ ≈ H⁻¹, for the Hessian H at y of the function with this `gradient`.
+    """Compute a preconditioner P Pᵀ ≈ H⁻¹, where H is the Hessian at y of the function with the given `gradient`.
 
-    Return None if y is a scalar or has more than `MAX_PRECONDITIONED_SIZE` entries. The result is marked as used only
-    if it `is_wanted`, and H is positive definite and badly conditioned. Otherwise its factor P (`root`) is the
-    identity.
+    The preconditioner is marked as used only if `is_wanted` is true and H is positive definite and badly conditioned.
+    An unused preconditioner has the identity as its factor P, which is called `root`.
+
+    Return None if y has one entry, or more than `MAX_PRECONDITIONED_SIZE` entries.
     """
     size = trees.flat_size(y)
     if not 1 < size <= MAX_PRECONDITIONED_SIZE:
@@ -103,28 +109,31 @@ def compute_preconditioner(gradient: Gradient, y: PyTree, is_wanted: bool | Arra
 
 
 def minimize_by_newton(gradient: Gradient, y: PyTree) -> tuple[PyTree, Float[Array, ""]]:
-    """Minimize the function with this `gradient` by Newton's steps from y. Return the point and the last step's gain.
+    """Minimize the function with the given `gradient` by a fixed number of Newton steps from y.
 
-    The gain is the predicted decrease of the function. It is infinite unless the Hessian H is positive definite. H is
-    represented by a factor P (`root`) that each iteration improves toward Pᵀ H P = I, so that H⁻¹ ≈ P Pᵀ.
+    The inverse Hessian is represented as H⁻¹ ≈ P Pᵀ, and each iteration improves the factor P.
+
+    Return the final point, and the predicted decrease of the last step. That decrease is infinite unless H is positive
+    definite.
     """
 
-    def step(state: tuple[Array, Array], moves: Array) -> tuple[tuple[Array, Array], Array]:
-        """Improve P, and take a Newton step if `moves`. Also emit that step's gain."""
-        flat_y, root = state
+    def iterate(state: tuple[Array, Array], should_move: Array) -> tuple[tuple[Array, Array], Array]:
+        flat_y, old_P = state
         point = trees.unflatten(flat_y, y)
-        root, eigenvalues = improve_preconditioner_factor(gradient, point, root)
-        scaled_gradient = _matmul(root.T, trees.flatten(gradient(point)))
-        is_definite = jnp.all(jnp.abs(eigenvalues - 1) < 0.5)
-        gain = jnp.where(is_definite, scaled_gradient @ scaled_gradient / 2, jnp.inf)
-        return (jnp.where(moves, flat_y - _matmul(root, scaled_gradient), flat_y), root), gain
+        P, eigenvalues = improve_preconditioner_factor(gradient, point, old_P)
+        scaled_gradient = _matmul(P.T, trees.flatten(gradient(point)))
 
-    # The first `NUM_INITIAL_HESSIANS` iterations only build P, and the next `NUM_NEWTON_STEPS` ones also move y.
+        # The eigenvalues of Pᵀ H P can be near 1 only if H is positive definite.
+        is_definite = jnp.all(jnp.abs(eigenvalues - 1) < 0.5)
+        decrease = jnp.where(is_definite, scaled_gradient @ scaled_gradient / 2, jnp.inf)
+        new_y = jnp.where(should_move, flat_y - _matmul(P, scaled_gradient), flat_y)
+        return (new_y, P), decrease
+
+    # The first iterations only build P. The remaining iterations also move y.
     start = (trees.flatten(y), jnp.eye(trees.flat_size(y), dtype=trees.real_dtype(y)))
-    (flat_y, _), gains = jax.lax.scan(
-        step, start, jnp.arange(NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS) >= NUM_INITIAL_HESSIANS
-    )
-    return trees.unflatten(flat_y, y), gains[-1]
+    should_move = jnp.arange(NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS) >= NUM_INITIAL_HESSIANS
+    (flat_y, _), decreases = jax.lax.scan(iterate, start, should_move)
+    return trees.unflatten(flat_y, y), decreases[-1]
 
 
 def refresh_preconditioner(

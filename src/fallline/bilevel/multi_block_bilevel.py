@@ -155,45 +155,45 @@ class MultiBlockBilevel(Solver):
         warn_of_kink(self.name, problem, outer, first_y, first_data)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> BlocksState:
-        """Measure what the default step sizes need, and start all estimates from one sample of each of the m blocks.
+        """Choose the default step size, and start all estimates from one sample of each block.
 
-        For the upper objectives f and the lower ones g, the state estimates each block's ∇_y g in `s` and the
-        hypergradient in `z`. With `matrices`, `system` estimates each block's Hessian ∇²_yy g, whose eigenvalues are
-        kept above `smallest`. Otherwise `v` follows the solution of ∇²_yy g · v = ∇_y f, and `system` estimates its
-        residual.
+        For the upper objectives f and the lower objectives g, the state has these fields:
+        - `s`: an estimate of each block's ∇_y g.
+        - `z`: an estimate of the hypergradient.
+        - `v`: each block's approximate solution of ∇²_yy g · v = ∇_y f, or None with `matrices`.
+        - `system`: an estimate of the residual of that equation, or with `matrices` of the Hessian ∇²_yy g.
         """
         problem = cast(BilevelBlocks, problem)
         outer, y = x
-        m = problem.blocks
+        block_count = problem.blocks
         dtype = trees.real_dtype(x)
         max_curvature, metrics, calls = self._measure_blocks(problem, x)
 
-        # The default step of y is 1/(2L) for the largest curvature L, spread over the mean time between a block's
-        # visits.
-        lower_rate = (
-            self._count_drawn(problem) / (2 * m * max_curvature)
-            if self.lower_step_size is None
-            else self.lower_step_size
-        )
-        min_curvature = (
-            max_curvature / _DEFAULT_CONDITION if self.smallest_curvature is None else self.smallest_curvature
-        )
-        min_curvature = jnp.asarray(min_curvature, dtype)
+        # The default step size of y is 1/(2 · max_curvature), divided by the mean time between a block's visits.
+        lower_rate = self.lower_step_size
+        if lower_rate is None:
+            lower_rate = self._count_drawn(problem) / (2 * block_count * max_curvature)
 
-        samples = problem.samples(jnp.arange(m), key)
+        # The eigenvalues of estimated Hessians are kept above this bound.
+        if self.smallest_curvature is None:
+            min_curvature = jnp.asarray(max_curvature / _DEFAULT_CONDITION, dtype)
+        else:
+            min_curvature = jnp.asarray(self.smallest_curvature, dtype)
+
+        samples = problem.samples(jnp.arange(block_count), key)
         v = None if self.matrices else jax.tree.map(jnp.zeros_like, y)
         derivatives = self._differentiate(problem, (outer, y, v), samples)
         system = _raise_eigenvalues(derivatives.system, min_curvature) if self.matrices else derivatives.system
         z = self._average_hypergradients(problem, outer, y, system, derivatives, samples)
         return BlocksState(
             x=x,
-            calls=counts_as_int32(self._count_calls(x, m, evaluations=m) + calls),
+            calls=counts_as_int32(self._count_calls(x, block_count, evaluations=block_count) + calls),
             s=derivatives.lower_gradient,
             system=system,
             v=v,
             z=z,
             before=trees.copy_tree((outer, y, v)),
-            visited=jnp.zeros(m, jnp.int32),
+            visited=jnp.zeros(block_count, jnp.int32),
             count=jnp.int32(0),
             rate=jnp.asarray(lower_rate, dtype),
             smallest=min_curvature,
@@ -231,11 +231,11 @@ class MultiBlockBilevel(Solver):
         return max_curvature, metrics, Calls(lower_gradient=products)
 
     def step(self, problem: Problem, state: BlocksState, *, key: Array | None) -> BlocksState:
-        """Draw some blocks, update their estimates and the hypergradient z by recursive momentum, and move x and y.
+        """Draw some blocks, update the estimates of their derivatives, and take a gradient step in x and y.
 
-        For the upper objectives f and the lower ones g, `s` estimates each block's ∇_y g. With `matrices`, `system`
-        estimates each block's Hessian ∇²_yy g. Otherwise `v` follows the solution of ∇²_yy g · v = ∇_y f, and `system`
-        estimates its residual. The estimates of the drawn blocks are updated by MSVR, and z by STORM.
+        In the state, `s` estimates each block's lower gradient ∇_y g, and `z` estimates the hypergradient. The
+        hypergradient needs the solution v of a linear system for each block. `system` estimates the residual of that
+        system, or with `matrices` its matrix.
         """
         assert key is not None
         problem = cast(BilevelBlocks, problem)
@@ -245,39 +245,19 @@ class MultiBlockBilevel(Solver):
         drawn = jax.random.choice(block_key, problem.blocks, (drawn_count,), replace=False)
         samples = problem.samples(drawn, sample_key)
 
-        # Both estimators evaluate the same sample at this point and at the previous (x, y, v), which is `state.before`.
-        old_x = state.before[0]
         drawn_y, drawn_v = _take_blocks((y, state.v), drawn)
-        old_y, old_v = _take_blocks(state.before[1:], drawn)
-        new_derivatives = self._differentiate(problem, (x, drawn_y, drawn_v), samples)
-        old_derivatives = self._differentiate(problem, (old_x, old_y, old_v), samples)
+        drawn_s, drawn_system, z = self._update_estimates(problem, state, drawn, (x, drawn_y, drawn_v), samples)
+        s = _set_blocks(state.s, drawn, drawn_s)
 
-        gamma = 1 - self.weight if self.gamma is None else self.gamma
-        old_system = _take_blocks(state.system, drawn)
-        s = msvr(
-            _take_blocks(state.s, drawn),
-            new_derivatives.lower_gradient,
-            old_derivatives.lower_gradient,
-            self.weight,
-            gamma,
-        )
-        system = msvr(old_system, new_derivatives.system, old_derivatives.system, self.weight, gamma)
+        # With matrices, y moves in all blocks. Otherwise y and v move in the drawn blocks only.
         if self.matrices:
-            system = _raise_eigenvalues(system, state.smallest)
-        new_hypergradient = self._average_hypergradients(problem, x, drawn_y, system, new_derivatives, samples)
-        old_hypergradient = self._average_hypergradients(problem, old_x, old_y, old_system, old_derivatives, samples)
-        z = storm(state.z, new_hypergradient, old_hypergradient, self.upper_weight)
-
-        # With matrices, the y of all blocks move along their estimates. Otherwise only y and v of the drawn blocks do.
-        all_s = _set_blocks(state.s, drawn, s)
-        if self.matrices:
-            new_y = take_projected_step(y, all_s, state.rate)
+            new_y = take_projected_step(y, s, state.rate)
             new_v = None
             metrics = None
             products = 0
         else:
             metrics, products = _refresh_preconditioners(problem, state, drawn_count)
-            moved = self._move_drawn_blocks(problem, state, drawn, metrics, (drawn_y, drawn_v), (s, system))
+            moved = self._move_drawn_blocks(problem, state, drawn, metrics, (drawn_y, drawn_v), (drawn_s, drawn_system))
             new_y, new_v = _set_blocks((y, state.v), drawn, moved)
 
         calls = self._count_calls(state.x, problem.blocks, evaluations=2 * drawn_count)
@@ -285,8 +265,8 @@ class MultiBlockBilevel(Solver):
             state,
             x=(take_projected_step(x, z, self.step_size, problem.x_set), new_y),
             calls=state.calls + calls + Calls(lower_gradient=products),
-            s=all_s,
-            system=_set_blocks(state.system, drawn, system),
+            s=s,
+            system=_set_blocks(state.system, drawn, drawn_system),
             v=new_v,
             z=z,
             before=(x, y, state.v),
@@ -295,6 +275,40 @@ class MultiBlockBilevel(Solver):
             hypergradient_norm=trees.norm(z),
             metrics=metrics,
         )
+
+    def _update_estimates(
+        self,
+        problem: BilevelBlocks,
+        state: BlocksState,
+        drawn: Array,
+        point: tuple[PyTree, PyTree, PyTree],
+        samples: tuple[PyTree, PyTree],
+    ) -> tuple[PyTree, PyTree, PyTree]:
+        """Update the state's estimates by recursive momentum, from `samples` of the blocks with the indices `drawn`.
+
+        `point` is the current (x, y, v), restricted to the drawn blocks. Recursive momentum evaluates the same samples
+        at this point and at the previous point, `state.before`.
+
+        Return the drawn blocks' lower gradients `s` and linear systems `system`, and the hypergradient `z`.
+        """
+        x, y, _ = point
+        old_x, all_old_y, all_old_v = state.before
+        old_y, old_v = _take_blocks((all_old_y, all_old_v), drawn)
+        new = self._differentiate(problem, point, samples)
+        old = self._differentiate(problem, (old_x, old_y, old_v), samples)
+
+        # The estimates of single blocks use the MSVR estimator.
+        gamma = 1 - self.weight if self.gamma is None else self.gamma
+        old_system = _take_blocks(state.system, drawn)
+        s = msvr(_take_blocks(state.s, drawn), new.lower_gradient, old.lower_gradient, self.weight, gamma)
+        system = msvr(old_system, new.system, old.system, self.weight, gamma)
+        if self.matrices:
+            system = _raise_eigenvalues(system, state.smallest)
+
+        # The hypergradient uses the STORM estimator.
+        new_hypergradient = self._average_hypergradients(problem, x, y, system, new, samples)
+        old_hypergradient = self._average_hypergradients(problem, old_x, old_y, old_system, old, samples)
+        return s, system, storm(state.z, new_hypergradient, old_hypergradient, self.upper_weight)
 
     def _move_drawn_blocks(
         self,
@@ -305,32 +319,45 @@ class MultiBlockBilevel(Solver):
         y_and_v: tuple[PyTree, PyTree],
         gradients: tuple[PyTree, PyTree],
     ) -> tuple[PyTree, PyTree]:
-        """Take a gradient step in y and in v for each block with an index in `drawn`, and return their new (y, v).
+        """Take a gradient step in y and in v for each drawn block, and return the new pair (y, v) of these blocks.
 
-        y is a block's lower variable, and v the solution of its linear system, which is kept in a ball. `y_and_v` and
-        `gradients` have these blocks only, while `metrics` has the preconditioners of all m blocks, or is None. A
-        block's step is proportional to its delay, the number of steps since its last visit.
+        **Arguments:**
+        - `drawn`: the indices of the drawn blocks.
+        - `metrics`: the preconditioners of all blocks, or None.
+        - `y_and_v`: the lower variables y of the drawn blocks, and the approximate solutions v of their linear systems.
+        - `gradients`: the gradients for y and for v.
         """
-        m = problem.blocks
+        block_count = problem.blocks
         drawn_count = len(drawn)
 
         def move(metric: Metric | None, delay: Array, y_and_v: PyTree, gradients: PyTree) -> tuple[PyTree, PyTree]:
-            # The default rate is drawn_count / (2 m L) for the largest curvature L. Recover L from it, unless the block
-            # has a preconditioner in use, which changes L.
-            max_curvature = preconditioned_curvature(metric, problem.batch_size, drawn_count / (2 * m * state.rate))
-            rate = delay * (state.rate if metric is None else drawn_count / (2 * m * max_curvature))
-            y = take_projected_step(y_and_v[0], apply_preconditioner(metric, gradients[0]), rate)
-            v = take_projected_step(y_and_v[1], apply_preconditioner(metric, gradients[1]), rate)
-            return y, self._project_onto_ball(v)
+            y, v = y_and_v
+            y_gradient, v_gradient = gradients
 
-        # A delay counts up to twice its mean, or a rare visit would take too long a step.
-        delays = jnp.minimum(state.count + 1 - state.visited[drawn], 2 * m / drawn_count)
+            # The default rate is drawn_count / (2 · block_count · curvature). A preconditioner changes the curvature.
+            plain_curvature = drawn_count / (2 * block_count * state.rate)
+            curvature = preconditioned_curvature(metric, problem.batch_size, plain_curvature)
+            rate_per_step = state.rate if metric is None else drawn_count / (2 * block_count * curvature)
+
+            rate = delay * rate_per_step
+            new_y = take_projected_step(y, apply_preconditioner(metric, y_gradient), rate)
+            new_v = take_projected_step(v, apply_preconditioner(metric, v_gradient), rate)
+            return new_y, self._project_onto_ball(new_v)
+
+        # A block's delay is the number of steps since its last visit. The delay is limited to twice its mean, so that
+        # a rarely visited block does not take too long a step.
+        delays = jnp.minimum(state.count + 1 - state.visited[drawn], 2 * block_count / drawn_count)
         return jax.vmap(move)(_take_blocks(metrics, drawn), delays, y_and_v, gradients)
 
     def _differentiate(
         self, problem: BilevelBlocks, point: tuple[PyTree, PyTree, PyTree], samples: tuple[PyTree, PyTree]
     ) -> _Derivatives:
-        """Compute the derivatives of some blocks at the point (x, y, v), on their samples of both levels."""
+        """Differentiate the upper objective f and the lower objective g of some blocks, on their samples.
+
+        `point` is (x, y, v), where v approximately solves ∇²_yy g · v = ∇_y f. Each block gets four results:
+        - with `matrices`: ∇_y g, the Hessian ∇²_yy g, ∇_x f, and ∇_y f.
+        - otherwise: ∇_y g, the residual ∇²_yy g · v − ∇_y f, the hypergradient ∇_x f − ∇²_xy g · v, and ∇_y f.
+        """
         x, y, v = point
 
         def differentiate_block(y: PyTree, v: PyTree, upper_sample: PyTree, lower_sample: PyTree) -> _Derivatives:
@@ -346,18 +373,26 @@ class MultiBlockBilevel(Solver):
     def _average_hypergradients(
         self, problem: BilevelBlocks, x: PyTree, y: PyTree, system: PyTree, derivatives: _Derivatives, samples: PyTree
     ) -> PyTree:
-        """Average ∇_x f − ∇²_xy g · p over some blocks. In version 1, p = H⁻¹ ∇_y f with the Hessians in `system`."""
+        """Average the hypergradients of some blocks, whose upper objective is f and whose lower objective is g.
 
-        def complete_block(y: PyTree, hessian: Array, f_x: PyTree, f_y: PyTree, lower_sample: PyTree) -> PyTree:
+            hypergradient = ∇_x f − ∇²_xy g · p, where ∇²_yy g · p = ∇_y f
+
+        With `matrices`, `system` holds the Hessians ∇²_yy g, and `derivatives.x_gradient` is only ∇_x f.
+        Otherwise `derivatives.x_gradient` is already the whole hypergradient.
+        """
+
+        def subtract_cross_term(y: PyTree, hessian: Array, f_x: PyTree, f_y: PyTree, lower_sample: PyTree) -> PyTree:
             p = trees.unflatten(jnp.linalg.solve(hessian, trees.flatten(f_y)), y)
-            return subtract(f_x, problem.lower_product(x, y, p, lower_sample)[0])
+            cross_term, _ = problem.lower_product(x, y, p, lower_sample)
+            return subtract(f_x, cross_term)
 
-        hypergradients = derivatives.x_gradient  # in version 2 these are complete
         if self.matrices:
             _, lower_samples = samples
-            hypergradients = jax.vmap(complete_block)(
-                y, system, hypergradients, derivatives.upper_gradient, lower_samples
+            hypergradients = jax.vmap(subtract_cross_term)(
+                y, system, derivatives.x_gradient, derivatives.upper_gradient, lower_samples
             )
+        else:
+            hypergradients = derivatives.x_gradient
         return jax.tree.map(lambda leaf: jnp.mean(leaf, axis=0), hypergradients)
 
     def _project_onto_ball(self, v: PyTree) -> PyTree:

@@ -203,45 +203,44 @@ def find_multipliers(
     rounding: Array,
     guess: Bool[Array, " m"] | None = None,
 ) -> Float[Array, " m"]:
-    """Find the λ with which v − Aᵀλ is the projection of v onto the polyhedron A v ≤ b; NaN if that is empty.
+    """Find the multipliers λ for which v − Aᵀλ is the projection of v onto the polyhedron A v ≤ b.
 
-    `gram` is A Aᵀ, `excess` is A v − b, and `is_equation` marks the rows that are equations. Violations below
-    `rounding` are ignored. With r the scaled excess, Lawson and Hanson's active-set method minimizes ‖[Aᵀ; rᵀ] λ' − [0;
-    1]‖, where λ'_i ≥ 0 for the inequalities. This has the same active rows as the projection, and the extra row rᵀ
-    keeps its systems regular where many constraints meet in a corner. It starts from the equations, and the rows in
-    `guess`, which must be linearly independent.
+    With r the scaled excess, Lawson and Hanson's active-set method solves the nonnegative least-squares problem
+
+        min ‖Aᵀu‖² + (r·u − 1)², where u_i ≥ 0 for the inequalities.
+
+    This problem has the same active rows as the projection, and stays regular where many constraints meet in a corner.
+
+    **Arguments:**
+    - `gram`, `excess`: A Aᵀ and A v − b.
+    - `is_equation`: True for the rows that are equations.
+    - `rounding`: the size below which a violation is ignored.
+    - `guess`: linearly independent rows that are active at the start, in addition to the equations.
+
+    **Returns:** λ, or NaN if the polyhedron is empty.
     """
     m = excess.size
     scale = jnp.maximum(jnp.max(jnp.abs(excess)), rounding)
     r = excess / jnp.where(scale > 0, scale, 1)
     extended_gram = gram + r[:, None] * r
 
-    def solve_active(matrix: Array, is_active: Array) -> Array:
-        """Solve matrix · λ = r on the active rows and columns, with λ = 0 elsewhere."""
-        system = jnp.where(is_active[:, None] & is_active, matrix, jnp.eye(m, dtype=matrix.dtype))
-        return jnp.linalg.solve(system, jnp.where(is_active, r, 0))
-
     def change_active_set(state: _ActiveSet) -> _ActiveSet:
-        """Move λ' toward the solution on the active set, and let one row leave or enter if needed."""
-        old = state.multipliers
-        target = solve_active(extended_gram, state.is_active)
-
-        # If a multiplier would turn negative, λ' goes only as far as it can, and that row leaves.
+        """Move u toward the solution on the active set, and let a row leave or enter if needed."""
+        target = _solve_on_active_rows(extended_gram, r, state.is_active)
         is_blocking = state.is_active & ~is_equation & (target <= 0)
         is_blocked = jnp.any(is_blocking)
-        max_fractions = jnp.where(is_blocking, old / jnp.where(old > target, old - target, 1), 1)
-        fraction = jnp.min(max_fractions)
-        new = jnp.where(is_blocked, old + fraction * (target - old), target)
-        is_leaving = is_blocking & (max_fractions <= fraction)
+        u, is_leaving = _step_until_zero(state.multipliers, target, is_blocking)
 
-        # Otherwise the row that is violated most enters. Its violation in the original units is `violations` · scale /
-        # (1 − r·λ').
-        violations = jnp.where(state.is_active, -jnp.inf, r - jnp.matmul(extended_gram, new, precision="highest"))
-        is_violated = violations * scale > rounding * (1 - r @ new)
+        # After a full step, the most violated row enters. Its unscaled violation is violation · scale / (1 − r·u).
+        violations = jnp.where(state.is_active, -jnp.inf, r - jnp.matmul(extended_gram, u, precision="highest"))
+        is_violated = violations * scale > rounding * (1 - r @ u)
         is_entering = (jnp.arange(m) == jnp.argmax(violations)) & is_violated & ~is_blocked
         is_active = (state.is_active & ~is_leaving) | is_entering
         return _ActiveSet(
-            jnp.where(is_leaving, 0, new), is_active, ~is_blocked & ~jnp.any(is_entering), state.changes + 1
+            multipliers=jnp.where(is_leaving, 0, u),
+            is_active=is_active,
+            is_done=~is_blocked & ~jnp.any(is_entering),
+            changes=state.changes + 1,
         )
 
     first_rows = is_equation if guess is None else is_equation | guess
@@ -249,10 +248,27 @@ def find_multipliers(
     max_changes = _MAX_CHANGES_PER_ROW * (m + 1)
     final = jax.lax.while_loop(lambda state: ~state.is_done & (state.changes < max_changes), change_active_set, start)
 
-    # 1 − r·λ' is the squared residual, which vanishes exactly if the constraints contradict each other. With the active
-    # rows known, λ follows from the plain Gram matrix.
-    is_feasible = final.is_done & (1 - r @ final.multipliers > jnp.finfo(r.dtype).eps ** 0.75)
-    return jnp.where(is_feasible, scale * solve_active(gram, final.is_active), jnp.nan)
+    # The residual vanishes exactly if the constraints contradict each other.
+    squared_residual = 1 - r @ final.multipliers
+    is_feasible = final.is_done & (squared_residual > jnp.finfo(r.dtype).eps ** 0.75)
+    return jnp.where(is_feasible, scale * _solve_on_active_rows(gram, r, final.is_active), jnp.nan)
+
+
+def _solve_on_active_rows(matrix: Array, right_side: Array, is_active: Array) -> Array:
+    """Solve a linear system on its active rows and columns. All other entries of the solution are 0."""
+    system = jnp.where(is_active[:, None] & is_active, matrix, jnp.eye(right_side.size, dtype=matrix.dtype))
+    return jnp.linalg.solve(system, jnp.where(is_active, right_side, 0))
+
+
+def _step_until_zero(start: Array, target: Array, is_blocking: Array) -> tuple[Array, Array]:
+    """Move from `start` toward `target`, and stop when the first blocking entry reaches 0.
+
+    Return the new point, and a mask of the blocking entries that have reached 0.
+    """
+    max_fractions = jnp.where(is_blocking, start / jnp.where(start > target, start - target, 1), 1)
+    fraction = jnp.min(max_fractions)
+    point = jnp.where(jnp.any(is_blocking), start + fraction * (target - start), target)
+    return point, is_blocking & (max_fractions <= fraction)
 
 
 def _check_system(

@@ -79,19 +79,15 @@ def tune_step_size(solver: Any, problem: Bilevel, point: PyTree) -> Solver:
     with np.errstate(all="ignore"):
         search_result = _search_line(evaluate, start, relative_noise=_ROUNDING_EPSILONS * float(np.finfo(dtype).eps))
 
-    # Each evaluation solved the lower level by Newton's method with dense Hessians. The run is charged for these calls
-    # even if the search found nothing.
+    # The run is charged for these calls even if the search found nothing.
     _, y = point
-    gradients_per_evaluation = (
-        (NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS) * (trees.flat_size(y) + 1) * getattr(problem, "blocks", 1)
-    )
-    calls = Calls(value=evaluations, lower_gradient=evaluations * gradients_per_evaluation)
+    calls = Calls(value=evaluations, lower_gradient=evaluations * _count_gradients_per_solve(problem, y))
     if search_result is None:
         return Tuned(solver, Tuning(calls))
 
     end, max_curvature = search_result
     if type(problem) is Bilevel and has_kink_at_zero(problem, point[0], y, problem.lower_data):
-        # Newton's method solves such a level only on the plateau where no entry of y is 0, so the default stays.
+        # With a kink at y = 0, Newton's method works only where no entry of y is 0. So discard the search's result.
         end = start
         max_curvature = 1.0
     first_x = trees.unflatten(end, x)
@@ -105,34 +101,55 @@ def _evaluate_flat(function: Callable[[PyTree], Array], template: PyTree, flat_x
     return function(trees.unflatten(flat_x, template))
 
 
-def _search_line(objective: Objective, x: np.ndarray, relative_noise: float) -> tuple[np.ndarray, float] | None:
-    """Search down the gradient, using values alone, for the nearest point that gains about the most.
+def _count_gradients_per_solve(problem: Bilevel, y: PyTree) -> int:
+    """Count the lower gradients of one solve by Newton's method, with a Hessian–vector product as one gradient."""
+    iterations = NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS
+    gradients_per_iteration = trees.flat_size(y) + 1  # An iteration takes a dense Hessian and a gradient.
+    return iterations * gradients_per_iteration * getattr(problem, "blocks", 1)
 
-    Return that point and an estimate of the largest curvature between x and there. Return None if no gain stands out
-    from the rounding errors, which are `relative_noise` times the value, or if a result is not finite.
+
+def _search_line(objective: Objective, x: np.ndarray, relative_noise: float) -> tuple[np.ndarray, float] | None:
+    """Search along the negative finite-difference gradient for a short step that achieves nearly the best decrease.
+
+    The rounding error of the objective is taken to be `relative_noise` times its value.
+
+    Return the end of the step, and an estimate of the largest curvature along the step. Return None if no decrease
+    exceeds the rounding error, or if a result is not finite.
     """
     value = objective(x)
     if not np.isfinite(value):
         return None
 
-    # Central differences of this `width` give the gradient times the width.
+    # The central differences approximate the gradient times `width`.
     noise = relative_noise * abs(value)
     differences, width = _take_differences(objective, x, noise)
     difference_norm = np.linalg.norm(differences)
     if not noise < difference_norm < np.inf:
         return None
 
-    # Try steps of doubling lengths, and shorten the best one for as long as it keeps nearly all of its gain.
+    # Try steps of doubling lengths.
     lengths = width * 2.0 ** np.arange(-2, _MAX_DOUBLINGS)
-    gains = [value - objective(x - length * differences / difference_norm) for length in lengths]
-    gains = np.nan_to_num(gains, nan=-np.inf)
+    trial_gains = [value - objective(x - length * differences / difference_norm) for length in lengths]
+    gains = np.nan_to_num(trial_gains, nan=-np.inf)
     if not noise < gains.max() < np.inf:
         return None
-    move = -lengths[np.argmax(gains)] * differences / difference_norm
-    move = _shorten_move(objective, x, move, max_value=value - _SUFFICIENT_GAIN * gains.max())
 
-    # Estimate the curvature by the larger of the gradient's norm over the distance moved, and the second differences at
-    # both ends.
+    # Shorten the best step for as long as it keeps nearly all of its gain.
+    best_move = -lengths[np.argmax(gains)] * differences / difference_norm
+    move = _shorten_move(objective, x, best_move, max_value=value - _SUFFICIENT_GAIN * gains.max())
+
+    max_curvature = _estimate_curvature_along(objective, x, value, move, gradient_norm=difference_norm / width)
+    return (x + move, float(max_curvature)) if np.isfinite(max_curvature) else None
+
+
+def _estimate_curvature_along(
+    objective: Objective, x: np.ndarray, value: float, move: np.ndarray, gradient_norm: float | np.floating
+) -> np.floating:
+    """Estimate the largest curvature between x and x + move, given the `value` and the `gradient_norm` at x.
+
+    The result is the largest of three estimates: the gradient norm over the distance moved, and the summed second
+    differences at each end.
+    """
     length = np.linalg.norm(move)
     end = x + move
     end_value = objective(end)
@@ -141,20 +158,22 @@ def _search_line(objective: Objective, x: np.ndarray, relative_noise: float) -> 
         _sum_second_differences(objective, x, value, spacing),
         _sum_second_differences(objective, end, end_value, spacing),
     ]
-    max_curvature = np.max([difference_norm / width / length, *np.divide(second_differences, spacing**2)])
-    return (end, float(max_curvature)) if np.isfinite(max_curvature) else None
+    return np.max([gradient_norm / length, *np.divide(second_differences, spacing**2)])
 
 
 def _take_differences(objective: Objective, x: np.ndarray, noise: float) -> tuple[np.ndarray, float]:
-    """Widen central differences until one exceeds the noise. Return them (gradient × width) and their width."""
+    """Take central differences along each axis, and widen them until some difference exceeds `noise` or is NaN.
+
+    Return the differences (f(x + h e_i) − f(x − h e_i)) / 2, and their width h.
+    """
     width = 1e-5 * (np.abs(x).max() or 1.0)
     differences = np.zeros(len(x))
     for _ in range(_MAX_WIDENINGS):
         width *= 4
-        differences = (
-            np.array([objective(x + width * axis) - objective(x - width * axis) for axis in np.eye(len(x))]) / 2
-        )
-        if not np.abs(differences).max() <= noise:  # NaN too
+        changes = [objective(x + width * axis) - objective(x - width * axis) for axis in np.eye(len(x))]
+        differences = np.array(changes) / 2
+        is_within_noise = np.abs(differences).max() <= noise
+        if not is_within_noise:
             break
     return differences, width
 

@@ -254,24 +254,30 @@ class _Cooled(Variables):
 def _evaluate_consensus(
     problem: Problem, particles: Float[Array, "particles n"], state: CloudState | HoppingState, key: Array
 ) -> tuple[PyTree, Float[Array, ""], Float[Array, " n"]]:
-    """Evaluate the particles, all on one sample of a noisy problem, and then their consensus.
+    """Compute and evaluate the consensus, which is the mean of the particles with the weights exp(−alpha · value).
 
-    **Returns:** the next point, its value, and the flat consensus. Where the objective is not defined at the consensus,
-    point and value stay those of the state.
+    In a noisy problem, all particles are evaluated on the same sample.
+
+    **Returns:** the next point, its value, and the flat consensus. The next point is the consensus if the objective is
+    defined there, and otherwise the old point.
     """
     assert state.value is not None
-    energies = jax.vmap(lambda particle: evaluate_on_sample(problem, trees.unflatten(particle, state.x), key))(
-        particles
-    )
-    energies = jax.lax.optimization_barrier(_promote_to_32_bits(energies))  # or XLA may compute them once for each use
-    center = compute_consensus(particles, energies, state.alpha)
-    x = trees.unflatten(center, state.x)
 
-    has_diverged = jnp.isnan(jnp.sum(center))  # no particle has a value, and the run ends
-    value = jnp.where(has_diverged, jnp.nan, _promote_to_32_bits(problem.value(x)))
-    is_undefined = jnp.isnan(value) & ~has_diverged
-    x = jax.tree.map(lambda old, new: jnp.where(is_undefined, old, new), state.x, x)
-    return x, jnp.where(is_undefined, state.value, value), center
+    def evaluate(particle: Array) -> Array:
+        return evaluate_on_sample(problem, trees.unflatten(particle, state.x), key)
+
+    # Without the barrier, XLA may compute the values once for each use.
+    particle_values = jax.lax.optimization_barrier(_promote_to_32_bits(jax.vmap(evaluate)(particles)))
+    flat_consensus = compute_consensus(particles, particle_values, state.alpha)
+    consensus = trees.unflatten(flat_consensus, state.x)
+
+    # The consensus is NaN if no particle has a value. The value NaN then ends the run.
+    has_diverged = jnp.isnan(jnp.sum(flat_consensus))
+    value = jnp.where(has_diverged, jnp.nan, _promote_to_32_bits(problem.value(consensus)))
+
+    keeps_old_point = jnp.isnan(value) & ~has_diverged
+    x = jax.tree.map(lambda old, new: jnp.where(keeps_old_point, old, new), state.x, consensus)
+    return x, jnp.where(keeps_old_point, state.value, value), flat_consensus
 
 
 def compute_consensus(

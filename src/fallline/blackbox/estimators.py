@@ -57,11 +57,15 @@ class Differences(eqx.Module):
         return trees.unflatten(total / jnp.sum(is_finite) / radius, x)
 
     def correct_gradient(self, problem: Problem, x: PyTree, key: Array, guess: PyTree, step: Array) -> PyTree:
-        """Move an earlier estimate `guess` of the gradient toward the new differences of this `step`.
+        """Correct an earlier estimate `guess` of the gradient with new finite differences.
 
-        With m directions for d > m variables and no noise, the steps cycle through an orthogonal basis, so that d
-        differences give the gradient of a linear function. For random directions the weight 1/(m + d + 1) is best, and
-        removes m times that fraction of the squared error.
+        Along each direction u, the error is the measured slope minus ⟨u, guess⟩. The result is
+
+            guess + weight · Σ error · u.
+
+        With m directions for d > m variables and no noise, the directions cycle through an orthogonal basis as `step`
+        grows, and the weight is 1/d. Otherwise the directions are random, and the best weight is 1/(m + d + 1).
+        Differences that are not finite are left out. The result is NaN if no difference is finite.
         """
         flat_guess = trees.flatten(guess)
         size = flat_guess.size
@@ -96,7 +100,9 @@ class Differences(eqx.Module):
     def hessian(self, problem: Problem, x: PyTree, key: Array) -> Callable[[Float[Array, " n"]], Float[Array, " n"]]:
         """Return the map v ↦ Hv of flat vectors, for Stein's estimate H of the Hessian.
 
-        H is the mean over Gaussian directions u of (u uᵀ − I) times half the second difference along νu, over ν².
+        With the radius ν, H is the mean over Gaussian directions u of
+
+            (u uᵀ − I) (f(x + νu) + f(x − νu) − 2 f(x)) / (2ν²).
         """
         radius = self._choose_radius(problem, x, eps_power=1 / 4)
         directions, evaluate = _draw_directions(problem, x, key, self.directions)
@@ -121,40 +127,46 @@ class Differences(eqx.Module):
         return Calls(value=2 * self.directions + center_values)
 
     def _choose_radius(self, problem: Problem, x: PyTree, eps_power: float) -> Array | float:
-        """Return the radius ν of the finite differences: the user's, or else one that suits the point and the set.
+        """Return the radius of the finite differences, which is the user's radius if one was given.
 
-        By default ν is the machine epsilon to the power `eps_power`, times the largest magnitude in `x` (at least 1).
-        If the problem has a bounded set, ν is at most a fraction of the set's width. If that set is a box whose sides
-        differ much, or that is far from 0, the result is a vector with a radius for each variable.
+        The default for the machine epsilon ε is
+
+            ε^eps_power · max(1, max |x|), but at most a fraction of the width of the problem's set.
+
+        If the set is a box whose sides differ much, or which is far from 0, each variable gets its own radius.
         """
         if self.radius is not None:
             return self.radius
 
         flat_x = trees.flatten(x)
         relative_radius = jnp.finfo(flat_x.dtype).eps ** eps_power
-        radius = relative_radius * jnp.maximum(1, jnp.max(jnp.abs(flat_x)))
+        default_radius = relative_radius * jnp.maximum(1, jnp.max(jnp.abs(flat_x)))
 
-        # Without a linear minimization oracle ("lmo"), there is no set whose width can be measured.
+        # The width of the set is measured with its linear minimization oracle.
         if "lmo" not in problem.oracles:
-            return radius
+            return default_radius
 
-        # `_measure_extent` gives the distance, by coordinate, between the corners that minimize and maximize a linear
-        # function. Unequal coefficients reach two different corners even of a simplex. For a box, equal coefficients
-        # give the same corners, which is how a box is recognized.
-        side_lengths = _measure_extent(problem, x, jnp.arange(1, flat_x.size + 1, dtype=flat_x.dtype))
+        # The extent is the distance, by coordinate, between the minimizer and the maximizer of a linear function.
+        # Unequal coefficients reach two different corners even of a simplex.
+        sides = _measure_extent(problem, x, jnp.arange(1, flat_x.size + 1, dtype=flat_x.dtype))
         sides_for_equal_coefficients = _measure_extent(problem, x, jnp.ones_like(flat_x))
-        radius = jnp.where(
-            side_lengths.max() > 0, jnp.minimum(radius, _MAX_RADIUS_IN_WIDTHS * side_lengths.max()), radius
-        )
-        is_box = jnp.all((side_lengths == sides_for_equal_coefficients) & (side_lengths > 0))
+        width = sides.max()
+        common_radius = jnp.where(width > 0, jnp.minimum(default_radius, _MAX_RADIUS_IN_WIDTHS * width), default_radius)
 
-        # Each variable's radius follows its own side, but spans many floating-point numbers if the side allows it.
-        radius_per_variable = jnp.maximum(
-            relative_radius * side_lengths / 2, _MIN_RADIUS_IN_SPACINGS * jnp.spacing(jnp.abs(flat_x))
-        )
-        radius_per_variable = jnp.minimum(radius_per_variable, _MAX_RADIUS_IN_WIDTHS * side_lengths)
-        is_uneven = jnp.maximum(side_lengths, jnp.abs(flat_x)).max() > _UNEVEN_RATIO * side_lengths.min()
-        return jnp.where(is_box & is_uneven, radius_per_variable, radius)
+        # A box has the same extent for any positive coefficients.
+        is_box = jnp.all((sides == sides_for_equal_coefficients) & (sides > 0))
+        radii = self._choose_box_radii(flat_x, sides, relative_radius)
+        is_uneven = jnp.maximum(sides, jnp.abs(flat_x)).max() > _UNEVEN_RATIO * sides.min()
+        return jnp.where(is_box & is_uneven, radii, common_radius)
+
+    def _choose_box_radii(self, flat_x: Array, sides: Array, relative_radius: float | Array) -> Array:
+        """Choose a radius for each variable, in proportion to the variable's side of a box.
+
+        A radius spans many floating-point numbers around x, unless it would then be too large a fraction of its side.
+        """
+        proportional_radii = relative_radius * sides / 2
+        min_radii = _MIN_RADIUS_IN_SPACINGS * jnp.spacing(jnp.abs(flat_x))
+        return jnp.minimum(jnp.maximum(proportional_radii, min_radii), _MAX_RADIUS_IN_WIDTHS * sides)
 
 
 def _matmul(a: Array, b: Array) -> Array:

@@ -140,7 +140,8 @@ def simulator(
 
     def seeded(point_and_seed: tuple[PyTree, float]) -> ArrayLike:
         """Call a noisy NumPy function. `evaluate_on_sample` passes the seed beside the point, as a float."""
-        return fn(point_and_seed[0], int(point_and_seed[1]))
+        point, seed = point_and_seed
+        return fn(point, int(seed))
 
     return ValuesOnly(Oracles(seeded if noisy else fn), noisy, within)
 

@@ -88,15 +88,16 @@ class Found(Result):
         return len(self.values)
 
     def __str__(self) -> str:
+        """Summarize the best point, the agreement of the runs, any warnings, and the cost of the search."""
         point = np.array2string(self.x, precision=6, threshold=12, separator=", ")
-        agreement = list(self.warnings)
+        remarks = list(self.warnings)
         if self.runs > 1:
-            agreement.insert(0, f"{self.agreeing} of {self.runs} independent runs agree")
-        undefined = f", {self.undefined} of them without a value" if self.undefined else ""
+            remarks.insert(0, f"{self.agreeing} of {self.runs} independent runs agree")
+        undefined_note = f", {self.undefined} of them without a value" if self.undefined else ""
         return self.summary(
             f"value {self.value:.10g} at {point}",
-            ": ".join(agreement),
-            f"{self.calls} calls{undefined}, {self.seconds:.2f} s",
+            ": ".join(remarks),
+            f"{self.calls} calls{undefined_note}, {self.seconds:.2f} s",
         )
 
 
@@ -156,28 +157,27 @@ def search(
     check_count("calls", calls, _MIN_CALLS_PER_RUN * int(runs))
     check_count("key", key, 0)
 
-    # The loop provides the progress bar, the callback and checkpoints. Its state holds all values so far, and the best
-    # point with its value, `least`.
+    # The loop provides the progress bar, the callback and checkpoints. In its state, `least` is the lowest value.
     no_evaluations = _Evaluations(values=np.empty(0), best=(low + high) / 2, least=np.inf)
     with StateLoop(
         "search", no_evaluations, int(calls), lambda state: {"value": state.least}, lambda state: state.best
     ) as loop:
         counted_function = BatchedFunction(value, "value", workers=workers, vectorized=vectorized)
-        loop.resume_from_checkpoint(
-            {"value": None, "workers": None}
-        )  # these arguments need not match those of a checkpoint
+
+        # The arguments `value` and `workers` need not match those of a checkpoint.
+        loop.resume_from_checkpoint({"value": None, "workers": None})
 
         # On a resumed search, the simulator answers from the checkpoint's values before it calls the function again.
         may_compile = not vectorized and workers == 1
         replaying_simulator = _Simulator(counted_function, value if may_compile else None, loop, (low, high))
 
-        # The runs follow one another, and draw from one generator.
+        # The runs follow one another. Each run gets an equal share of the remaining calls.
         generator = np.random.default_rng(int(key))
         outcomes: list[BoxSearchResult] = []
         while len(outcomes) < runs and not loop.stop_reason:
-            budget = (int(calls) - counted_function.calls) // (
-                int(runs) - len(outcomes)
-            )  # an equal part of what is left
+            remaining_calls = int(calls) - counted_function.calls
+            remaining_runs = int(runs) - len(outcomes)
+            budget = remaining_calls // remaining_runs
             outcome = search_box(
                 replaying_simulator, low, high, calls=budget, seed=generator, stop=lambda: bool(loop.stop_reason)
             )
@@ -271,6 +271,11 @@ class _Simulator:
         loop: StateLoop[_Evaluations],
         bounds: tuple[Points, Points],
     ):
+        """Wrap a function so that the values of a checkpoint are replayed before new points are evaluated.
+
+        `traceable` is the user's function if it may be compiled, and otherwise None. The state of `loop` holds the
+        values of the checkpoint.
+        """
         self._function = function
         self._traceable = traceable
         self._loop = loop

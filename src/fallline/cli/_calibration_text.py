@@ -66,17 +66,23 @@ def read_text(path: Path, encoding: str | None) -> str:
 
 
 def cut_into_batches(text: str, text_model: TextModel, num_tokens: int) -> tuple[list[Batch], list[Batch]]:
-    """Return batches of up to `num_tokens` tokens for calibration, and a quarter as many others for measurements."""
-    if len(text) > _CHARACTERS_PER_TOKEN * num_tokens:
-        size = _CHARACTERS_PER_TOKEN * num_tokens // _NUM_PASSAGES
-        starts = np.linspace(0, len(text) - size, _NUM_PASSAGES, dtype=int)
-        text = "\n".join(text[start : start + size] for start in starts)
+    """Tokenize a text, and return batches for calibrating a pruned model and batches for testing it.
 
-    max_length = min(
-        _TOKENS_PER_ROW, getattr(text_model.model.config, "max_position_embeddings", None) or _TOKENS_PER_ROW
-    )
-    cut = _cut_running_text if text_model.kind is TextModelKind.CAUSAL else _cut_examples
-    return cut(text, text_model, _add_test_tokens(num_tokens), max_length)
+    The calibration batches have up to `num_tokens` tokens, and the test batches a quarter as many.
+    """
+    # Shorten a long text to evenly spaced passages before it is tokenized.
+    max_characters = _CHARACTERS_PER_TOKEN * num_tokens
+    if len(text) > max_characters:
+        passage_length = max_characters // _NUM_PASSAGES
+        starts = np.linspace(0, len(text) - passage_length, _NUM_PASSAGES, dtype=int)
+        text = "\n".join(text[start : start + passage_length] for start in starts)
+
+    context_length = getattr(text_model.model.config, "max_position_embeddings", None) or _TOKENS_PER_ROW
+    max_length = min(_TOKENS_PER_ROW, context_length)
+    total_tokens = _add_test_tokens(num_tokens)
+    if text_model.kind is TextModelKind.CAUSAL:
+        return _cut_running_text(text, text_model, total_tokens, max_length)
+    return _cut_examples(text, text_model, total_tokens, max_length)
 
 
 def _add_test_tokens(num_tokens: int) -> int:
@@ -95,70 +101,82 @@ def _short_text_error(num_tokens: int) -> InputError:
 def _cut_running_text(
     text: str, text_model: TextModel, max_tokens: int, row_length: int
 ) -> tuple[list[Batch], list[Batch]]:
-    """Tokenize a text for a causal language model, and return its batches for the calibration and for the test.
+    """Tokenize a text for a causal language model, and return the calibration batches and the test batches.
 
-    The tokens are cut into rows of `row_length`, and duplicate rows are dropped. Random rows with at most `max_tokens`
-    in all are used, one in `_TEST_EVERY` of them for the test.
+    The tokens are cut into rows of `row_length`, and duplicate rows are dropped. Rows are then drawn at random, up to a
+    total of `max_tokens`. One row in `_TEST_EVERY` goes to the test.
     """
     tokenizer = text_model.tokenizer
     token_ids = tokenizer(text, add_special_tokens=False, verbose=False).input_ids
 
-    # If the tokenizer puts a beginning-of-sequence token before a text, every row gets it. Otherwise this is empty.
-    start_token = [token for token in tokenizer("a").input_ids[:1] if token == getattr(tokenizer, "bos_token_id", None)]
-    stride = row_length - len(start_token)
+    # If the tokenizer puts a beginning-of-sequence token before a text, every row begins with that token.
+    start_token = getattr(tokenizer, "bos_token_id", None)
+    adds_start_token = start_token in tokenizer("a").input_ids[:1]
+    prefix = [start_token] if adds_start_token else []
+
+    stride = row_length - len(prefix)
     starts = range(0, len(token_ids) - stride + 1, stride)
-    rows = list(dict.fromkeys((*start_token, *token_ids[start : start + stride]) for start in starts))
+    all_rows = [(*prefix, *token_ids[start : start + stride]) for start in starts]
+    rows = list(dict.fromkeys(all_rows))
     if len(rows) < _add_test_tokens(MIN_TOKENS) // row_length:
         raise _short_text_error(len(token_ids))
 
     drawn_indices = np.random.default_rng(0).permutation(len(rows))[: max_tokens // row_length]
-    token_matrix = import_torch().tensor([rows[row] for row in drawn_indices], device=text_model.model.device)
+    token_matrix = import_torch().tensor([rows[index] for index in drawn_indices], device=text_model.model.device)
     test_row_count = len(token_matrix) // _TEST_EVERY
-    calibration = [
-        {"input_ids": batch} for batch in token_matrix[test_row_count:].split(_TOKENS_PER_BATCH // row_length)
-    ]
-    test = [{"input_ids": batch} for batch in token_matrix[:test_row_count].split(_TOKENS_PER_BATCH // row_length)]
+    rows_per_batch = _TOKENS_PER_BATCH // row_length
+    calibration = [{"input_ids": batch} for batch in token_matrix[test_row_count:].split(rows_per_batch)]
+    test = [{"input_ids": batch} for batch in token_matrix[:test_row_count].split(rows_per_batch)]
     return calibration, test
 
 
 def _cut_examples(
     text: str, text_model: TextModel, max_tokens: int, max_length: int
 ) -> tuple[list[Batch], list[Batch]]:
-    """Tokenize a text's lines as separate examples, and return their batches for the calibration and for the test.
+    """Tokenize the lines of a text as separate examples, and return the calibration batches and the test batches.
 
-    Long lines are wrapped, duplicates are dropped, and each example is cut to `max_length` tokens. Random examples with
-    at most `max_tokens` in all are used, and one batch in `_TEST_EVERY` is for the test.
+    Each example has at most `max_length` tokens, and all examples together have at most `max_tokens`. One batch in
+    `_TEST_EVERY` goes to the test.
     """
     tokenizer = text_model.tokenizer
-    lines = [part for line in text.splitlines() for part in textwrap.wrap(line, _EXAMPLE_CHARACTERS)]
-    encoded = tokenizer(lines, truncation=True, max_length=max_length).input_ids
-    token_counts = {line: len(row) for line, row in zip(lines, encoded, strict=True) if row}
-    if sum(token_counts.values()) < _add_test_tokens(MIN_TOKENS):
-        raise _short_text_error(sum(map(len, encoded)))
-
-    # Take shuffled lines while they fit the budget. Sorting them by length lets the batches need little padding.
-    distinct_lines = list(token_counts)
-    shuffled = [distinct_lines[position] for position in np.random.default_rng(0).permutation(len(distinct_lines))]
-    example_count = int(np.searchsorted(np.cumsum([token_counts[line] for line in shuffled]), max_tokens, side="right"))
-    examples = sorted(shuffled[:example_count], key=token_counts.__getitem__)
+    examples = _draw_examples(text, text_model, max_tokens, max_length)
 
     # Batches must be small enough that some are left for the test. Without a padding token, each has one example.
     can_pad = tokenizer.pad_token is not None
-    batch_size = min(_EXAMPLES_PER_BATCH, max(1, example_count // _TEST_EVERY)) if can_pad else 1
+    batch_size = min(_EXAMPLES_PER_BATCH, max(1, len(examples) // _TEST_EVERY)) if can_pad else 1
     batches = []
-    for start in range(0, example_count, batch_size):
+    for start in range(0, len(examples), batch_size):
         group = examples[start : start + batch_size]
         batch = tokenizer(group, padding=can_pad, truncation=True, max_length=max_length, return_tensors="pt")
         batches.append({name: batch[name].to(text_model.model.device) for name in ("input_ids", "attention_mask")})
 
-    # A decoder needs inputs too, and gets the dense model's own answers.
+    # A decoder needs inputs too, and gets the answers of the unpruned model.
     if text_model.kind is TextModelKind.ENCODER_DECODER:
         batches = [_add_answers(text_model, batch, max_length) for batch in batches]
 
-    # The test batches are spread evenly over the lengths.
-    test = batches[_TEST_EVERY // 2 :: _TEST_EVERY]
-    del batches[_TEST_EVERY // 2 :: _TEST_EVERY]
+    # The examples are sorted by length, so evenly spaced batches cover all lengths.
+    test_positions = slice(_TEST_EVERY // 2, None, _TEST_EVERY)
+    test = batches[test_positions]
+    del batches[test_positions]
     return batches, test
+
+
+def _draw_examples(text: str, text_model: TextModel, max_tokens: int, max_length: int) -> list[str]:
+    """Draw distinct lines of a text at random, up to a total of `max_tokens`, and sort them by their token counts.
+
+    Long lines are wrapped first, and a line counts as at most `max_length` tokens. Sorted lines need little padding.
+    """
+    lines = [part for line in text.splitlines() for part in textwrap.wrap(line, _EXAMPLE_CHARACTERS)]
+    encoded = text_model.tokenizer(lines, truncation=True, max_length=max_length).input_ids
+    token_counts = {line: len(tokens) for line, tokens in zip(lines, encoded, strict=True) if tokens}
+    if sum(token_counts.values()) < _add_test_tokens(MIN_TOKENS):
+        raise _short_text_error(sum(map(len, encoded)))
+
+    distinct_lines = list(token_counts)
+    shuffled = [distinct_lines[position] for position in np.random.default_rng(0).permutation(len(distinct_lines))]
+    cumulative_tokens = np.cumsum([token_counts[line] for line in shuffled])
+    example_count = int(np.searchsorted(cumulative_tokens, max_tokens, side="right"))
+    return sorted(shuffled[:example_count], key=lambda line: token_counts[line])
 
 
 def _add_answers(text_model: TextModel, batch: Batch, max_length: int) -> Batch:

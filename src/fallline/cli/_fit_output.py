@@ -170,7 +170,10 @@ def _describe_search(fit: SingleFit) -> str:
 
 
 def _make_picture(fit: SingleFit) -> FitPlot:
-    """Prepare the plot of the fit: against the model's input if it has one, else against the fitted values."""
+    """Prepare the plot of the data and the fitted curve.
+
+    The horizontal axis shows the model's input if there is exactly one input, and otherwise the fitted values.
+    """
     result = fit.result
     data = fit.data
     fitted = result.predict(data.inputs)
@@ -192,11 +195,19 @@ def _make_picture(fit: SingleFit) -> FitPlot:
         curve_inputs = {name: values[curve_rows] for name, values in data.inputs.items()}
         model_terms = {}
 
-    # The syntax tree of the left side is a string if that side is a plain column, and not an expression such as log(y).
+    # The syntax tree of the left side is a string for a plain column, but not for an expression such as log(y).
     y_label = fit.columns.labels[fit.left_side.tree] if isinstance(fit.left_side.tree, str) else fit.left_side.text
-    curve_y = result.predict(curve_inputs)
-    band = confidence_half_width(result, curve_inputs)
-    return FitPlot((x_label, y_label), x, data.targets, data.sigma, fitted, curve_x, curve_y, band, model_terms)
+    return FitPlot(
+        axis_labels=(x_label, y_label),
+        x=x,
+        targets=data.targets,
+        sigma=data.sigma,
+        fitted=fitted,
+        curve_x=curve_x,
+        curve_y=result.predict(curve_inputs),
+        band_half_width=confidence_half_width(result, curve_inputs),
+        terms=model_terms,
+    )
 
 
 def _make_outputs(fit: SingleFit) -> dict[str, OutputFile]:

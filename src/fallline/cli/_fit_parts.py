@@ -154,20 +154,14 @@ class _ColumnData(NamedTuple):
 
 
 def split_by_columns(table: Table, request: FitRequest, fitted_columns: Sequence[str]) -> StackedDataSets:
-    """Build one data set for each of `fitted_columns`, and stack the rows of all sets into one `StackedDataSets`.
+    """Read one data set for each of the `fitted_columns`, and stack the rows of all data sets.
 
-    Each row is labeled with its column's name and, with `--group_columns`, with its group too. Empty columns get no
-    rows, and are listed in `StackedDataSets.empty_reasons` with that reason.
+    An empty column contributes no rows, and is listed in the result's `empty_reasons`.
     """
     input_names = input_columns(table, request.model)
 
-    # All date columns are passed to every read, so that the data sets share one origin and unit of time.
-    date_columns = [
-        copy
-        for name in input_names
-        for copy in table.duplicate_column_names(name)
-        if table.column_kind(copy) == "dates"
-    ]
+    # Every data set is read with all date columns, so that the data sets share one origin and unit of time.
+    date_columns = _find_date_columns(table, input_names)
     empty = {name: "the column is empty" for name in fitted_columns if table.column_kind(name) == "nothing"}
     data_sets = [_read_for_column(table, request, name, date_columns) for name in fitted_columns if name not in empty]
     if not data_sets:
@@ -175,64 +169,78 @@ def split_by_columns(table: Table, request: FitRequest, fitted_columns: Sequence
             "--each", got=f"only empty columns ({format_name_list(fitted_columns)})", expected="some with numbers"
         )
 
-    labels = []
-    for data_set in data_sets:
-        if request.group_columns:
-            labels += [f"{data_set.name}, {group}" for group in data_set.columns.group_labels]
-        else:
-            labels += [data_set.name] * len(data_set.columns.line_numbers)
-
-    def stack_input(name: str) -> np.ndarray:
-        """Concatenate, over all data sets, the column that supplies the formula's input `name`."""
-        return np.concatenate([data_set.columns.values[data_set.input_sources[name]] for data_set in data_sets])
-
-    sigma_columns = [
-        data_set.columns.values[data_set.sigma_source] for data_set in data_sets if data_set.sigma_source is not None
-    ]
-
-    # The axis labels come from the first data set, with its source columns renamed to the formula's names.
+    # The axis labels come from the first data set, with its columns renamed to the names in the formula.
     first_set = data_sets[0]
+    axis_labels = {
+        name: first_set.columns.labels[source].replace(source, name) for name, source in first_set.input_sources.items()
+    }
     return StackedDataSets(
-        labels=np.array(labels, object),
+        labels=_label_rows(data_sets, has_groups=bool(request.group_columns)),
         line_numbers=np.concatenate([data_set.columns.line_numbers for data_set in data_sets]),
-        inputs={name: stack_input(name) for name in input_names},
+        inputs={name: _stack_input(data_sets, name) for name in input_names},
         targets=np.concatenate([data_set.columns.targets for data_set in data_sets]),
-        sigma=np.concatenate(sigma_columns) if sigma_columns else None,
-        axis_labels={
-            name: first_set.columns.labels[source].replace(source, name)
-            for name, source in first_set.input_sources.items()
-        },
+        sigma=_stack_standard_errors(data_sets),
+        axis_labels=axis_labels,
         reading=_merge_readings(table, [data_set.columns.reading for data_set in data_sets]),
         empty_reasons=empty,
     )
 
 
+def _find_date_columns(table: Table, headings: Sequence[str]) -> list[str]:
+    """List the columns of dates that have one of these headings. A table may repeat a heading."""
+    columns = [column for heading in headings for column in table.duplicate_column_names(heading)]
+    return [column for column in columns if table.column_kind(column) == "dates"]
+
+
+def _label_rows(data_sets: Sequence[_ColumnData], *, has_groups: bool) -> np.ndarray:
+    """Label each row of the data sets with the name of its fitted column, and with its `--by` group if it has one."""
+    labels: list[str] = []
+    for data_set in data_sets:
+        if has_groups:
+            labels += [f"{data_set.name}, {group}" for group in data_set.columns.group_labels]
+        else:
+            labels += [data_set.name] * len(data_set.columns.line_numbers)
+    return np.array(labels, object)
+
+
+def _stack_input(data_sets: Sequence[_ColumnData], name: str) -> np.ndarray:
+    """Concatenate, over all data sets, the column that supplies the formula's input `name`."""
+    return np.concatenate([data_set.columns.values[data_set.input_sources[name]] for data_set in data_sets])
+
+
+def _stack_standard_errors(data_sets: Sequence[_ColumnData]) -> np.ndarray | None:
+    """Concatenate the standard errors of all data sets, or return None if the data sets have no standard errors."""
+    errors = [
+        data_set.columns.values[data_set.sigma_source] for data_set in data_sets if data_set.sigma_source is not None
+    ]
+    return np.concatenate(errors) if errors else None
+
+
 def _read_for_column(table: Table, request: FitRequest, column: str, date_columns: Sequence[str]) -> _ColumnData:
     """Read the data for the equation in which the placeholder y is replaced by `column`.
 
-    Tables that stand side by side in one file repeat their headings. Of the columns with one heading, an input is then
-    taken from the nearest to the left of `column` (`side=-1`), and the standard errors from the nearest to its right
-    (`side=1`). `date_columns` together determine the unit and origin of time.
+    Tables that stand side by side in one file repeat their headings. An input then comes from the nearest matching
+    column to the left of `column`, and the standard errors come from the nearest matching column to the right.
+
+    The `date_columns` together determine the unit and the origin of time.
     """
-    input_sources = {
-        name: _nearest_column_named(table, name, column, side=-1) for name in input_columns(table, request.model)
-    }
+
+    def find_to_the_left(heading: str) -> str:
+        return _nearest_column_named(table, heading, column, side=-1)
+
+    input_sources = {name: find_to_the_left(name) for name in input_columns(table, request.model)}
     sigma_source = request.sigma_column and _nearest_column_named(table, request.sigma_column, column, side=1)
 
     # Rewrite the request in terms of the chosen columns.
     model = request.model
     for name, source in input_sources.items():
         model = model.substitute(name, source)
+    left_side = request.left_side.substitute(_COLUMN_PLACEHOLDER, column)
+    ranges = [span._replace(column=find_to_the_left(span.column)) for span in request.ranges]
+    column_request = request._replace(left_side=left_side, model=model, sigma_column=sigma_source, ranges=ranges)
 
-    column_request = request._replace(
-        left_side=request.left_side.substitute(_COLUMN_PLACEHOLDER, column),
-        model=model,
-        sigma_column=sigma_source,
-        ranges=[
-            span._replace(column=_nearest_column_named(table, span.column, column, side=-1)) for span in request.ranges
-        ],
-    )
-    return _ColumnData(column, _read_request_columns(table, column_request, date_columns), input_sources, sigma_source)
+    columns = _read_request_columns(table, column_request, date_columns)
+    return _ColumnData(name=column, columns=columns, input_sources=input_sources, sigma_source=sigma_source)
 
 
 def _read_request_columns(table: Table, request: FitRequest, date_columns: Sequence[str]) -> FitColumns:

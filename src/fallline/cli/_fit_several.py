@@ -117,44 +117,58 @@ def show_data_set_fits(
 ) -> int:
     """Show the fits of the equation `left_side` = `model` to several data sets, and return the exit code.
 
-    `data_set_fits` has the result for each data set, `data_sets` their stacked rows, and `heading` the command line and
-    the
-    formula as text. A report is written if the folder `report_folder` is given. The exit code is 0 if every data set
-    with rows has converged.
+    **Arguments:**
+    - `data_set_fits`: the result for each data set.
+    - `data_sets`: the stacked rows of all data sets.
+    - `heading`: the command line and the formula, as text.
+    - `report_folder`: the folder for a report, or None for no report.
     """
     record = {
         **heading,
         "rows": len(data_sets.targets),
-        "fits": [_data_set_fit_as_json(member) for member in data_set_fits],
+        "fits": [_data_set_fit_as_json(one_fit) for one_fit in data_set_fits],
         "read": [data_sets.reading.as_json_dict()],
         **environment(),
     }
 
-    status_counts = Counter(member.status for member in data_set_fits)
+    status_counts = Counter(one_fit.status for one_fit in data_set_fits)
     statuses = ", ".join(f"{count} {status}" for status, count in status_counts.most_common())
     summary = f"{len(data_set_fits)} fits: {statuses}"
     table = _tabulate_fits(data_set_fits)
-    warnings = [f"{member.label}: {warning}" for member in data_set_fits for warning in member.warnings]
+    warnings = [f"{one_fit.label}: {warning}" for one_fit in data_set_fits for warning in one_fit.warnings]
 
     if report_folder is not None:
         fitted = _fitted_values(data_set_fits, model, data_sets)
-        panels = [_make_panel(member, model, data_sets, fitted) for member in data_set_fits if len(member.rows)]
-        x_label = data_sets.axis_labels[next(iter(data_sets.inputs))] if len(data_sets.inputs) == 1 else "fitted value"
+        panels = [_make_panel(one_fit, model, data_sets, fitted) for one_fit in data_set_fits if len(one_fit.rows)]
+        axis_labels = (_choose_x_label(data_sets), left_side.text)
         outputs = _make_outputs(data_set_fits, left_side, data_sets, fitted)
-        write_fits(report_folder, record, summary, table, warnings, panels, (x_label, left_side.text), outputs)
+        write_fits(report_folder, record, summary, table, warnings, panels, axis_labels, outputs)
 
     if json:
         print_json(record)
     elif not quiet:
         print_file_readings([data_sets.reading])
-        lines = [f"{heading['formula']}, {summary}", *_align_columns(table), *(f"warning: {text}" for text in warnings)]
+        warning_lines = [f"warning: {text}" for text in warnings]
+        lines = [f"{heading['formula']}, {summary}", *_align_columns(table), *warning_lines]
         print(escape_control_characters("\n".join(lines)))
         if report_folder is not None:
             print(f"report: {report_folder / 'index.html'}")
+    return _choose_exit_code(set(status_counts))
 
-    if "interrupted" in status_counts:
+
+def _choose_x_label(data_sets: StackedDataSets) -> str:
+    """Return the label of the plots' horizontal axis, which shows the only input, or else the fitted values."""
+    if len(data_sets.inputs) != 1:
+        return "fitted value"
+    (input_name,) = data_sets.inputs
+    return data_sets.axis_labels[input_name]
+
+
+def _choose_exit_code(statuses: set[str]) -> int:
+    """Return the exit code for fits with these statuses. The code is 0 if every data set with rows has converged."""
+    if "interrupted" in statuses:
         return EXIT_CODES[Ending.INTERRUPTED]
-    return 0 if set(status_counts) <= {"converged", "no data"} else NOT_CONVERGED
+    return 0 if statuses <= {"converged", "no data"} else NOT_CONVERGED
 
 
 def _data_set_fit_as_json(data_set_fit: DataSetFit) -> dict[str, Any]:

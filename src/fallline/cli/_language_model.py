@@ -165,16 +165,22 @@ def _find_sentence_files(transformers: ModuleType, name: str) -> list[Path]:
 
 
 def _find_kind(model: Module) -> TextModelKind:
-    """Tell how a model reads text. It is causal if a prediction ignores the later tokens, which BERT's does not."""
+    """Classify a text model as an encoder, an encoder-decoder, or a causal language model.
+
+    A model is causal if its prediction at a token does not depend on later tokens. For example, BERT is not causal.
+    """
     if not model.can_generate():
         return TextModelKind.ENCODER
     if model.config.is_encoder_decoder:
         return TextModelKind.ENCODER_DECODER
 
+    # Compare the logits at the first position, for two sequences of token ids that differ only at the second position.
     torch = import_torch()
     with torch.no_grad():
-        first, second = (model(torch.tensor([[3, later]])).logits[0, 0] for later in (4, 5))
-    is_causal = (first - second).norm() <= _LOGIT_ERROR_IN_EPSILONS * torch.finfo(model.dtype).eps * first.norm()
+        logits = model(torch.tensor([[3, 4]])).logits[0, 0]
+        other_logits = model(torch.tensor([[3, 5]])).logits[0, 0]
+    rounding_error = _LOGIT_ERROR_IN_EPSILONS * torch.finfo(model.dtype).eps * logits.norm()
+    is_causal = (logits - other_logits).norm() <= rounding_error
     return TextModelKind.CAUSAL if is_causal else TextModelKind.ENCODER
 
 
@@ -192,32 +198,39 @@ def save_text_model(text_model: TextModel, pruned: Module, folder: Path) -> None
 def measure_models(
     models: Sequence[Module], batches: Sequence[Mapping[str, Tensor]], kind: TextModelKind
 ) -> list[dict[str, float]]:
-    """Return for each model its "tokens per second" on its fastest batch, and for causal models its "perplexity".
+    """Measure the speed of each model on the `batches`, and for causal language models also the perplexity.
 
-    The models take turns on each batch, so that other load on the machine affects all alike.
+    The models take turns on each batch, so that other load on the machine affects all models alike.
+
+    Return a dictionary for each model, with the "tokens per second" of its fastest batch and any "perplexity".
     """
     torch = import_torch()
+    is_causal = kind is TextModelKind.CAUSAL
     loss_sums = np.zeros(len(models))
     best_speeds = np.zeros(len(models))
     for batch in batches:
         tokens = batch["input_ids"]
-        for model_index, model in enumerate(models):
-            start = time.perf_counter()
-            with torch.no_grad():
-                # The first output of a language model is its logits. Reading an entry waits for an accelerator to
-                # finish.
-                output = model(**batch)[0]
-            output.flatten()[0].item()
-            best_speeds[model_index] = max(best_speeds[model_index], tokens.numel() / (time.perf_counter() - start))
-
-            if kind is TextModelKind.CAUSAL:
-                # The logits at each position predict the next token. Each batch counts by its number of rows.
+        for i, model in enumerate(models):
+            output, seconds = _time_forward_pass(model, batch)
+            best_speeds[i] = max(best_speeds[i], tokens.numel() / seconds)
+            if is_causal:
+                # The output at each position has the logits of the next token.
                 loss = torch.nn.functional.cross_entropy(output[:, :-1].flatten(0, 1).float(), tokens[:, 1:].flatten())
-                loss_sums[model_index] += len(tokens) * loss.item()
+                loss_sums[i] += len(tokens) * loss.item()
 
-    figures: list[dict[str, float]] = [{"tokens per second": math.ceil(speed)} for speed in best_speeds]
-    if kind is not TextModelKind.CAUSAL:
-        return figures
+    speeds: list[dict[str, float]] = [{"tokens per second": math.ceil(speed)} for speed in best_speeds]
+    if not is_causal:
+        return speeds
     row_count = sum(len(batch["input_ids"]) for batch in batches)
     perplexities = torch.tensor(loss_sums / row_count).exp().tolist()  # PyTorch overflows to infinity without a warning
-    return [{"perplexity": perplexity, **speed} for perplexity, speed in zip(perplexities, figures, strict=True)]
+    return [{"perplexity": perplexity, **speed} for perplexity, speed in zip(perplexities, speeds, strict=True)]
+
+
+def _time_forward_pass(model: Module, batch: Mapping[str, Tensor]) -> tuple[Tensor, float]:
+    """Run a model on a batch, and return the model's first output and the seconds that this took."""
+    torch = import_torch()
+    start = time.perf_counter()
+    with torch.no_grad():
+        output = model(**batch)[0]
+    output.flatten()[0].item()  # reading an entry waits for an accelerator to finish
+    return output, time.perf_counter() - start

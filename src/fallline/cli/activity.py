@@ -81,9 +81,9 @@ class IdleTimes:
         self._update_time = time.monotonic()
 
     def update(self, max_seconds: float) -> None:
-        """Poll the processes, and update for how many seconds each group has been `idle_seconds` or `stopped_seconds`.
+        """Poll the operating system, and update how long each process group has been idle or stopped.
 
-        One call adds at most `max_seconds` seconds, since the launcher itself may have been suspended in between.
+        One call adds at most `max_seconds`, since the launcher itself may have been suspended since the last call.
         """
         now = time.monotonic()
         elapsed = min(now - self._update_time, max_seconds)
@@ -92,23 +92,27 @@ class IdleTimes:
         by_pid = read_process_activities()
         for i, leader in enumerate(self.leader_pids):
             group = [process for process in by_pid.values() if process.group == leader]
-            processor_seconds = sum(process.processor_seconds for process in group)
-            change = abs(processor_seconds - self._processor_seconds[i])  # the sum falls when a child ends
-            self._processor_seconds[i] = processor_seconds
+            self._update_idle_time(i, group, elapsed)
 
-            # Accumulate the CPU time in excess of the small share that even a waiting process uses.
-            self._recent_work_seconds[i] = max(0.0, self._recent_work_seconds[i] + change - _IDLE_FRACTION * elapsed)
-
-            # The state letters are those of `ps`: R is running, D and U wait for a disk, and T is stopped by a signal.
-            runs_or_waits_for_disk = any(process.state in "RDU" for process in group)
-            if runs_or_waits_for_disk or self._recent_work_seconds[i] > _MIN_WORK_SECONDS:
-                self.idle_seconds[i] = 0.0
-                self._recent_work_seconds[i] = 0.0
-            else:
-                self.idle_seconds[i] += elapsed
-
-            is_stopped = leader in by_pid and by_pid[leader].state == "T"
+            is_stopped = leader in by_pid and by_pid[leader].state == "T"  # T means stopped by a signal
             self.stopped_seconds[i] = self.stopped_seconds[i] + elapsed if is_stopped else 0.0
+
+    def _update_idle_time(self, i: int, group: list[ProcessActivity], elapsed: float) -> None:
+        """Add `elapsed` seconds to the idle time of process group `i`, or reset that time if the group has worked."""
+        processor_seconds = sum(process.processor_seconds for process in group)
+        change = abs(processor_seconds - self._processor_seconds[i])  # the sum falls when a child ends
+        self._processor_seconds[i] = processor_seconds
+
+        # Even a waiting process uses a small share of the processor. Only the excess counts as work.
+        self._recent_work_seconds[i] = max(0.0, self._recent_work_seconds[i] + change - _IDLE_FRACTION * elapsed)
+
+        # The state R means running, and D and U mean waiting for a disk.
+        runs_or_waits_for_disk = any(process.state in "RDU" for process in group)
+        if runs_or_waits_for_disk or self._recent_work_seconds[i] > _MIN_WORK_SECONDS:
+            self.idle_seconds[i] = 0.0
+            self._recent_work_seconds[i] = 0.0
+        else:
+            self.idle_seconds[i] += elapsed
 
     def reset(self) -> None:
         """Start to count again, because something happened for which the processes may have waited."""

@@ -148,50 +148,36 @@ def read_columns(
     group_columns: Sequence[str] = (),
     shared_time_columns: Sequence[str] = (),
 ) -> FitColumns:
-    """Read the columns that the equation `left_side` = `model` needs, as numbers, and evaluate its left side.
+    """Read the columns that the equation `left_side` = `model` needs as numbers, and evaluate the left side.
 
-    `sigma_column` names the column of standard errors, and `group_columns` the columns of group labels. Only rows that
-    have all these values and lie within `ranges` are kept.
+    Only the rows that have all needed values and lie within the `ranges` are kept.
 
-    Dates become the number of `unit`s since `origin`, by default since the earliest date. If several fits must share a
-    time axis, `shared_time_columns` names the date columns from which the default unit and origin are chosen.
+    **Arguments:**
+    - `sigma_column`: the column of standard errors, or None.
+    - `unit`, `origin`: a date becomes the number of units since the origin. None chooses a default from the dates.
+    - `group_columns`: the columns whose texts divide the rows into groups.
+    - `shared_time_columns`: the date columns that determine the defaults, if several fits must share one time axis.
     """
-    # Sort the needed columns by how they are read: as dates, as numbers, or as text.
-    names = [*input_columns(table, model), *left_side.names]
-    if sigma_column is not None:
-        names.append(sigma_column)
-    names = list(dict.fromkeys([*names, *(span.column for span in ranges)]))
+    sigma_names = [] if sigma_column is None else [sigma_column]
+    range_names = [span.column for span in ranges]
+    names = list(dict.fromkeys([*input_columns(table, model), *left_side.names, *sigma_names, *range_names]))
     date_names = [name for name in names if table.column_kind(name) == "dates"]
-    number_names = [name for name in names if name not in date_names]
-    text_names = [name for name in group_columns if name not in names]
-
-    row_labels = (
-        np.array([", ".join(row) for row in zip(*map(table.read_texts, group_columns), strict=True)])
-        if group_columns
-        else None
-    )
-    values, kept_rows, reading = table.select(number_names, date_names, text_names, series_labels=row_labels)
-    columns = FitColumns(
-        values={name: values[name] for name in names},
-        targets=np.zeros(0),  # computed below, from the rows that remain
-        line_numbers=table.lines[kept_rows],
-        labels={name: name for name in names},
-        dates={},
-        reading=reading,
-        group_labels=() if row_labels is None else row_labels[kept_rows].tolist(),
-    )
+    row_labels = _read_row_labels(table, group_columns)
+    columns = _read_complete_rows(table, names, date_names, group_columns, row_labels)
 
     # Convert dates and durations to numbers.
-    time_axis = None
+    parse_time = None
     duration_names = [name for name in names if table.is_duration(name)]
     if date_names:
         are_times_of_day = _are_times_of_day(table, date_names)
+        own_times = [columns.values[name] for name in date_names]
         shared_times = [
-            table.select([], [name], series_labels=row_labels).columns[name] for name in shared_time_columns
+            table.select(dates=[name], series_labels=row_labels).columns[name] for name in shared_time_columns
         ]
-        times = np.concatenate(shared_times or [values[name] for name in date_names])
+        times = np.concatenate(shared_times or own_times)
         time_axis = _choose_time_axis(times, unit, origin, is_time_of_day=are_times_of_day)
         columns = _convert_dates(columns, date_names, time_axis)
+        parse_time = time_axis.parse
     elif origin or (unit and not duration_names):
         flag = "--time-origin" if origin else "--time-unit"
         raise InputError(flag, got=origin or unit, expected="a formula with a column of dates")
@@ -199,12 +185,41 @@ def read_columns(
 
     # Ranges are in the converted units, so they are applied only now.
     if ranges:
-        columns = _keep_rows(
-            columns, mask_rows_in_ranges(ranges, columns.values, time_axis.parse if time_axis else None)
-        )
+        is_in_ranges = mask_rows_in_ranges(ranges, columns.values, parse_time)
+        columns = _keep_rows(columns, is_in_ranges)
     columns = _note_large_offsets(columns, model)
     columns = columns._replace(targets=_compute_targets(columns, left_side))
     return columns if sigma_column is None else _prepare_errors(columns, left_side, model, sigma_column)
+
+
+def _read_row_labels(table: Table, group_columns: Sequence[str]) -> np.ndarray | None:
+    """Join the texts in the `group_columns` to one label for each row. Return None if there are no such columns."""
+    if not group_columns:
+        return None
+    text_columns = [table.read_texts(name) for name in group_columns]
+    return np.array([", ".join(row) for row in zip(*text_columns, strict=True)])
+
+
+def _read_complete_rows(
+    table: Table, names: list[str], date_names: list[str], group_columns: Sequence[str], row_labels: np.ndarray | None
+) -> FitColumns:
+    """Read the columns `names`, from the rows that have a value in all of them and in the `group_columns`.
+
+    The columns `date_names` are read as dates, and the others as numbers. `row_labels` has the group of each row of the
+    table, or is None. The result's `targets` are left empty, to be computed later.
+    """
+    number_names = [name for name in names if name not in date_names]
+    text_names = [name for name in group_columns if name not in names]
+    values, kept_rows, reading = table.select(number_names, date_names, text_names, series_labels=row_labels)
+    return FitColumns(
+        values={name: values[name] for name in names},
+        targets=np.zeros(0),
+        line_numbers=table.lines[kept_rows],
+        labels={name: name for name in names},
+        dates={},
+        reading=reading,
+        group_labels=() if row_labels is None else row_labels[kept_rows].tolist(),
+    )
 
 
 def _are_times_of_day(table: Table, date_names: Sequence[str]) -> bool:
@@ -216,7 +231,11 @@ def _are_times_of_day(table: Table, date_names: Sequence[str]) -> bool:
 
 
 def _choose_time_axis(times: np.ndarray, unit: str | None, origin: str | None, *, is_time_of_day: bool) -> _TimeAxis:
-    """Choose the origin and unit of time, where the flags do not: the earliest time, and a unit that fits twice."""
+    """Choose the origin and the unit with which dates are converted to numbers.
+
+    The default origin is the earliest of the `times`. The default unit is days if all times are whole dates. Otherwise
+    it is days or hours if the times span at least two such units, and else seconds.
+    """
     origin_time = times.min() if origin is None else _parse_time("--time-origin", origin, is_time_of_day)
     if unit:
         return _TimeAxis(origin_time, unit, is_time_of_day)
@@ -224,10 +243,12 @@ def _choose_time_axis(times: np.ndarray, unit: str | None, origin: str | None, *
     span_seconds = np.ptp(times) / np.timedelta64(1, "s")
     are_whole_days = not is_time_of_day and np.all(times == times.astype("datetime64[D]"))
     if are_whole_days or span_seconds >= 2 * SECONDS_PER_UNIT["days"]:
-        return _TimeAxis(origin_time, "days", is_time_of_day)
-    return _TimeAxis(
-        origin_time, "hours" if span_seconds >= 2 * SECONDS_PER_UNIT["hours"] else "seconds", is_time_of_day
-    )
+        default_unit = "days"
+    elif span_seconds >= 2 * SECONDS_PER_UNIT["hours"]:
+        default_unit = "hours"
+    else:
+        default_unit = "seconds"
+    return _TimeAxis(origin_time, default_unit, is_time_of_day)
 
 
 def _convert_dates(columns: FitColumns, date_names: Sequence[str], axis: _TimeAxis) -> FitColumns:

@@ -140,31 +140,37 @@ class _LaunchSupervisor:
         return self._first_failure()
 
     def _first_failure(self) -> _Failure | None:
-        """If any process has failed, return the failure of the one that most likely caused it; otherwise None.
-
-        The blame goes first to a process with an error of its own, then to one that exited normally but too early, and
-        last to one that only lost its connection to another (`has_lost_peer`). `processes.script_exits` maps ranks to
-        how they ended, in the order of ending, and grows while messages are handled. A negative exit code is a signal.
-        """
-        ends = self.processes.script_exits
-        failed = [rank for rank, end in ends.items() if end.exit_code]
-        if not failed:
+        """Return the failure of the process that most likely broke the run, or None if no process has failed."""
+        exits = self.processes.script_exits
+        failed_ranks = [rank for rank, script_exit in exits.items() if script_exit.exit_code]
+        if not failed_ranks:
             return None
 
-        def failed_by_themselves() -> list[int]:
-            return [rank for rank, end in ends.items() if end.exit_code and not end.has_lost_peer]
-
-        # The message of the process that caused the failure may arrive a little later.
-        self.processes.handle_messages_until(lambda: bool(failed_by_themselves()), seconds=1.0)
-        left_early = [rank for rank, end in ends.items() if not end.exit_code]
-        rank = (failed_by_themselves() or left_early or failed)[0]
-
-        code = ends[rank].exit_code
-        if code < 0:
+        rank = self._choose_rank_to_blame(failed_ranks)
+        code = exits[rank].exit_code
+        if code < 0:  # a negative code is the number of a signal
             return self._make_failure(rank, f"was killed by {signal.Signals(-code).name}")
         if code == 0:
             return self._make_failure(rank, "ended with exit code 0 while others still needed it")
         return self._make_failure(rank, f"ended with exit code {code}", code)
+
+    def _choose_rank_to_blame(self, failed_ranks: list[int]) -> int:
+        """Choose the process that most likely caused the `failed_ranks` to fail.
+
+        The first choice is a process with an error of its own. The second is a process that exited normally but too
+        early. The last is a process that only lost its connection. Among equals, the earliest to end is chosen.
+        """
+        exits = self.processes.script_exits  # this dictionary grows while messages are handled
+
+        def find_ranks_with_own_error() -> list[int]:
+            return [rank for rank, end in exits.items() if end.exit_code and not end.has_lost_peer]
+
+        # The message of the process that caused the failure may arrive a little later.
+        self.processes.handle_messages_until(lambda: bool(find_ranks_with_own_error()), seconds=1.0)
+
+        early_ranks = [rank for rank, end in exits.items() if not end.exit_code]
+        suspects = find_ranks_with_own_error() or early_ranks or failed_ranks
+        return suspects[0]
 
     def _find_blocking_process(self) -> _Failure | None:
         """Return a failure if a process holds up the run, and None otherwise.
@@ -194,12 +200,14 @@ class _LaunchSupervisor:
         return self._check_waiting({rank: idle_times.idle_seconds[rank] for rank in living}, joined)
 
     def _check_waiting(self, idle_seconds: dict[int, float], joined_ranks: set[int]) -> _Failure | None:
-        """Return a failure if processes have waited too long for another one, and None otherwise.
+        """Return a failure if processes have waited too long for another process, and None otherwise.
 
-        `idle_seconds` maps the rank of each living process to how long it has been idle, and `joined_ranks` has the
-        ranks
-        that have connected to the others. The limit is `patience_seconds` seconds while some process is busy, and
-        `heartbeat_seconds` seconds if all are idle.
+        The time limit is `self.patience_seconds` while some process is busy, and `self.heartbeat_seconds` if all
+        processes are idle.
+
+        **Arguments:**
+        - `idle_seconds`: how long each living process has been idle, by rank.
+        - `joined_ranks`: the processes that have connected to the others.
         """
         idle_ranks = {rank for rank, seconds in idle_seconds.items() if seconds >= _IDLE_SECONDS}
         busy_ranks = idle_seconds.keys() - idle_ranks
@@ -209,8 +217,7 @@ class _LaunchSupervisor:
         if not (is_out_of_patience or are_all_idle_too_long):
             return None
 
-        # `request_locations` signals all processes, and collects in `answering_ranks` the ranks that reply. A process
-        # that waits for another one is blocked inside JAX, and cannot reply.
+        # Ask all processes where they are. A process that waits for another is blocked inside JAX, and cannot answer.
         ended_count_before = len(self.processes.script_exits)
         self.processes.request_locations()
         waiting_ranks = (idle_ranks & joined_ranks) - self.processes.answering_ranks
@@ -219,36 +226,34 @@ class _LaunchSupervisor:
             self.processes.idle_times.reset()
             return None
 
-        if busy_ranks:
-            rank = min(busy_ranks)
-            return self._make_failure(
-                rank, f"lets others wait for more than {self.patience_seconds:g} s{self._describe_location(rank)}"
-            )
-        return self._explain_deadlock(idle_seconds)
+        if not busy_ranks:
+            return self._explain_deadlock(idle_seconds)
+        rank = min(busy_ranks)
+        event = f"lets others wait for more than {self.patience_seconds:g} s{self._describe_location(rank)}"
+        return self._make_failure(rank, event)
 
     def _explain_deadlock(self, idle_seconds: dict[int, float]) -> _Failure | None:
         """Return the failure that explains why all living processes are idle, or None if it is too early to tell.
 
-        `idle_seconds` maps each living rank to how long it has been idle. A failure with code 0 ends the run as a
-        success.
+        `idle_seconds` maps the rank of each living process to how long the process has been idle.
         """
-        # A process that answered the launcher's query is not blocked in JAX, so it is frozen on its own account.
+        # A process that has answered the launcher's query is not waiting inside JAX, so it is itself frozen.
         for rank in self.processes.answering_ranks:
             if idle_seconds[rank] >= self.heartbeat_seconds:
                 return self._make_failure(rank, f"{self._frozen_text}{self._describe_location(rank)}")
         if min(idle_seconds.values()) < self.heartbeat_seconds:
             return None
 
-        # `script_exits` has the ranks whose script has finished, even if the process has not exited yet.
+        # If all scripts have finished, the processes only wait for one that has exited without telling JAX. The exit
+        # code 0 then ends the run as a success.
         finished_ranks = list(self.processes.script_exits)
-        if (
-            len(finished_ranks) == self.num_processes
-        ):  # all scripts are done; they wait for a process that ended without telling JAX
+        if len(finished_ranks) == self.num_processes:
             return _Failure(message="", exit_code=0)
         if finished_ranks:
             return self._make_failure(finished_ranks[0], "ended with exit code 0 while others still needed it")
+
         locations = ", ".join(f"process {rank}{self._describe_location(rank)}" for rank in sorted(idle_seconds))
-        return _Failure(f"all processes wait for one another and are stopped: {locations}", WORKER_LOST)
+        return _Failure(f"all processes wait for one another and are stopped: {locations}", exit_code=WORKER_LOST)
 
     @property
     def _frozen_text(self) -> str:

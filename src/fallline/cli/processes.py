@@ -245,22 +245,26 @@ class Processes:
 
     def stop(self) -> None:
         """Stop the remaining processes by SIGTERM, then by SIGKILL, print the rest of their output, and clean up."""
-        # Give the processes whose script has failed one second to exit by themselves (`exited_ranks` has the ranks that
-        # exited).
-        self.handle_messages_until(
-            lambda: {rank for rank, end in self.script_exits.items() if end.exit_code} <= self.exited_ranks, 1.0
-        )
 
-        # After each signal, `wait_for_exit` waits up to a grace period for all processes to exit.
+        def have_failed_processes_exited() -> bool:
+            failed_ranks = {rank for rank, script_exit in self.script_exits.items() if script_exit.exit_code}
+            return failed_ranks <= self.exited_ranks
+
+        # A process whose script has failed gets some time to exit by itself.
+        self.handle_messages_until(have_failed_processes_exited, seconds=1.0)
+
+        # After each signal, the processes get a grace period to exit.
         self.send_signal(signal.SIGTERM)
         self.wait_for_exit()
         self.send_signal(signal.SIGKILL)
         self.wait_for_exit()
 
-        # The flag lets the reader threads finish. The clean-up shell, a safeguard against a crash, is no longer needed.
+        # This flag lets the threads that read the output finish.
         self._is_over = True
         for reader in (*self._output_readers, *self._error_readers):
             reader.join()
+
+        # The clean-up shell, a safeguard against a crash of the launcher, is no longer needed.
         self._cleaner.kill()
         self._cleaner.communicate()
         self._socket.close()

@@ -217,18 +217,19 @@ def _problem_from_instance(name: str, chosen_options: Mapping[str, Any], source:
 
 
 def confirm_foreign_code(name: str, record_file: Path, working_directory: Path, *, trust: bool) -> None:
-    """Ask the user before running the Python file of the problem `name`, if it may come from somebody else.
+    """Ask the user before running a problem's Python file, if the file may come from somebody else.
 
-    `name` is `file.py:function`, or a built-in problem, which needs no check. `record_file` is the JSON file in a run's
-    folder
-    that records the problem, and `working_directory` is the working directory in which the run started. `trust` skips
-    the question.
+    **Arguments:**
+    - `name`: the problem, either `file.py:function` or a built-in problem, which needs no check.
+    - `record_file`: the JSON file in a run's folder that names the problem.
+    - `working_directory`: the directory in which the run started.
+    - `trust`: whether to skip the question.
 
     **Raises:** `InputError` if the answer is no, or if there is no terminal to ask.
     """
     if trust or ".py" not in name:
         return
-    file_name = name.rpartition(":")[0]
+    file_name, _, _ = name.rpartition(":")
     code_file = working_directory / file_name
     if not _may_be_foreign(code_file, record_file, working_directory):
         return

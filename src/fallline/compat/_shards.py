@@ -90,16 +90,17 @@ class ParameterPart:
         self.optimizer.load_state_dict(state)
 
     def find_peers(self, group: ProcessGroup | None) -> ProcessGroup | None:
-        """Return the group of the processes in `group` that hold the same shard of their worker as this one.
+        """Return the subgroup of `group` whose processes hold the same shard of the model as this process.
 
-        A worker is one copy of the model, which may be sharded over several processes. `self.shard_coordinates` has
-        this process's coordinates within its worker. All processes in `group` must call this together.
+        A worker is one copy of the model, which may be sharded over several processes. Two processes are peers if they
+        have the same position within their workers. All processes in `group` must call this method together.
 
         **Raises:** `InputError` if the workers are not sharded alike.
         """
-        # A worker of one process has no coordinates, and all processes are peers.
+        # If the model is not sharded, all processes are peers.
         if not self.shard_coordinates:
             return group
+
         distributed = import_torch().distributed
         this_process = _Member(
             rank=distributed.get_rank(),
@@ -107,19 +108,19 @@ class ParameterPart:
             size=len(self.read_vector()),
             group_count=_count_groups(),
         )
-        members = [this_process] * distributed.get_world_size(group)  # placeholders, which the next line overwrites
-        distributed.all_gather_object(members, this_process, group)
-
+        members = _gather_members(this_process, group)
         ranks_by_position = _group_by_position(members)
         if len(ranks_by_position) == 1:
             return group
 
-        # PyTorch's usual way to make subgroups needs all processes of the job. If `group` has only some of them, the
-        # peers make their group among themselves.
-        if len(members) == distributed.get_world_size():
-            peers, _ = distributed.new_subgroups_by_enumeration(list(ranks_by_position.values()))
-            return peers
-        return _make_group_alone([member for member in members if member.position == this_process.position])
+        # PyTorch's usual way to make subgroups needs all processes of the job to take part.
+        has_all_processes = len(members) == distributed.get_world_size()
+        if has_all_processes:
+            peer_group, _ = distributed.new_subgroups_by_enumeration(list(ranks_by_position.values()))
+            return peer_group
+
+        peers = [member for member in members if member.position == this_process.position]
+        return _make_group_alone(peers)
 
 
 class ZeroSlice(ParameterPart):
@@ -217,21 +218,32 @@ def find_parameter_part(optimizer: PyTree, group: ProcessGroup | None) -> Parame
 
 
 def _group_by_position(members: list[_Member]) -> dict[tuple[int, ...], list[int]]:
-    """Return the ranks of the processes that have each position within their worker.
+    """Group the ranks of processes by the position of their shard within the model.
 
-    **Raises:** `InputError` unless all positions are equally frequent, and each has parts of only one size.
+    **Raises:** `InputError` if some positions have more processes than others, or if the shards at one position differ
+    in size.
     """
     ranks_by_position = collections.defaultdict[tuple[int, ...], list[int]](list)
     for member in members:
         ranks_by_position[member.position].append(member.rank)
 
-    counts = {len(ranks) for ranks in ranks_by_position.values()}
+    process_counts = {len(ranks) for ranks in ranks_by_position.values()}
+    has_equal_counts = len(process_counts) == 1
     positions_with_sizes = {(member.position, member.size) for member in members}
-    if len(counts) != 1 or len(positions_with_sizes) != len(ranks_by_position):
+    has_one_size_per_position = len(positions_with_sizes) == len(ranks_by_position)
+    if not (has_equal_counts and has_one_size_per_position):
         raise InputError(
             "optimizer", got="shards that differ between the workers", expected="groups of equal size with one model"
         )
     return ranks_by_position
+
+
+def _gather_members(this_process: _Member, group: ProcessGroup | None) -> list[_Member]:
+    """Exchange the descriptions of all processes in `group`, and return them as a list."""
+    distributed = import_torch().distributed
+    members = [this_process] * distributed.get_world_size(group)  # placeholders, which the next line overwrites
+    distributed.all_gather_object(members, this_process, group)
+    return members
 
 
 def _list_parameters(optimizer: PyTree) -> list[PyTree]:

@@ -191,16 +191,21 @@ class CompressionHook:
         return [GradientSegment(size, self._method, self._group, self._device) for size in sizes]
 
     def _use_segments(self, segments: list[GradientSegment]) -> None:
-        """Use these segments from now on, and find the segment of each parameter and its first entry there."""
+        """Store the segments into which the flat gradient is cut, and locate each parameter in them.
+
+        A parameter's location is its segment, together with the index of the parameter's first entry in that segment.
+        """
         segment_starts = [0, *itertools.accumulate(segment.size for segment in segments)]
         self._segments = segments
         self._locations = dict["Tensor", tuple[GradientSegment, int]]()
-        offset = 0
+        parameter_start = 0
         for parameter in self._parameters:
-            index = bisect.bisect_right(segment_starts, offset) - 1
-            self._locations[parameter] = segments[index], offset - segment_starts[index]
-            offset += parameter.numel()
+            segment_index = bisect.bisect_right(segment_starts, parameter_start) - 1
+            start_in_segment = parameter_start - segment_starts[segment_index]
+            self._locations[parameter] = segments[segment_index], start_in_segment
+            parameter_start += parameter.numel()
 
+        # All segments share one work space, which must hold the largest segment.
         max_size = max((segment.uplink_memory.numel() for segment in segments), default=0)
         self._work_space = self._torch.empty(max_size, dtype=self._torch.float32, device=self._device)
 
@@ -276,25 +281,28 @@ class CompressionHook:
         self._backward_pass.sparse_exchanges.append((work, gradient))
 
     def _finish_pass(self) -> None:
-        """Complete this backward pass's exchanges, put the aggregates into DDP's buckets, and resolve the futures.
+        """Finish the gradient exchange of a backward pass, and hand the aggregated gradients to DDP.
 
-        If any process's gradient was not finite, all gradients become NaN, and the error feedback or momentum stays as
-        it was.
+        If the gradient of any process was not finite, all gradients become NaN, and the error feedback or the momentum
+        stays unchanged.
         """
-        # This may be called twice for one pass, and then finds no buckets the second time.
+        # This method may be called twice for one pass. The second call finds no buckets.
         finished_pass = self._backward_pass
         if not finished_pass.buckets:
             return
 
-        # Send the segments that still wait for unused parameters. Each segment is aggregated after the next is sent, so
-        # the last one is still to be aggregated.
+        # Send the segments of the gradient that still wait for unused parameters.
         self._complete_segments()
+
+        # Aggregation lags one segment behind sending, so the last segment is still to be aggregated.
         self._aggregate_latest()
         self._backward_pass = _BackwardPass()
 
-        are_finite = [self._receive(segment, finished_pass.gradients) for segment in finished_pass.sent_segments]
-        are_finite += [self._receive_sparse(work, gradient) for work, gradient in finished_pass.sparse_exchanges]
-        if all(are_finite):
+        # Receiving writes the aggregates into DDP's buckets, and reports whether the gradients were finite.
+        dense_flags = [self._receive(segment, finished_pass.gradients) for segment in finished_pass.sent_segments]
+        sparse_flags = [self._receive_sparse(work, gradient) for work, gradient in finished_pass.sparse_exchanges]
+        is_finite = all(dense_flags) and all(sparse_flags)
+        if is_finite:
             self.steps += 1
             for segment in finished_pass.sent_segments:
                 segment.commit_memories()
@@ -373,7 +381,11 @@ class _VoteHook(CompressionHook):
         self._vote_check = VoteCheck(self._parameters)
 
     def _on_bucket(self, bucket: GradBucket) -> Future[Tensor]:
-        """Remove the loss's scale from a bucket before the vote, and multiply the result by it again."""
+        """Begin the majority vote on a bucket of gradients, and return a future for the result.
+
+        In mixed precision, a `GradScaler` multiplies the loss by a scale. The gradients are divided by this scale
+        before the vote, so that the momentum keeps its units when the scale changes. The result is scaled back.
+        """
         is_first_bucket = not self._backward_pass.buckets
         if is_first_bucket:
             self._vote_check.on_backward()
@@ -382,8 +394,10 @@ class _VoteHook(CompressionHook):
         scale = self._scale
         if scale == 1:
             return super()._on_bucket(bucket)
-        bucket.buffer().div_(scale)  # the momentum then keeps its units when the scale changes
-        return super()._on_bucket(bucket).then(lambda votes: votes.value().mul_(scale))
+
+        bucket.buffer().div_(scale)
+        future_votes = super()._on_bucket(bucket)
+        return future_votes.then(lambda votes: votes.value().mul_(scale))
 
 
 def majority_vote(

@@ -129,18 +129,23 @@ class CO2:
         self.optimizer.zero_grad(set_to_none)
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:
-        """Take a local step, and end the round after every `local_steps` of them. Return the closure's loss.
+        """Take a local step of the wrapped optimizer, and return the closure's loss.
+
+        After every `local_steps` steps a round ends, and the workers exchange their progress.
 
         **Raises:** `InputError` for a parameter that was unfrozen or added after this `CO2` was made.
         """
         self._part.check_covers_parameters()
+
+        # PyTorch's `GradScaler` sets the attributes `found_inf` and `grad_scale`. A step that overflows is skipped.
         loss = None
         has_overflowed = bool(getattr(self, "found_inf", False))
         if not has_overflowed:
             self._unscale_gradients(getattr(self, "grad_scale", None))
             loss = self.optimizer.step(closure)
 
-        self._rounds.count_step(float(self.param_groups[0]["lr"]))
+        learning_rate = float(self.param_groups[0]["lr"])
+        self._rounds.count_step(learning_rate)
         if self._rounds.steps >= self._local_steps:
             self._rounds.end_round()
         return loss
@@ -171,29 +176,34 @@ class CO2:
         }
 
     def load_state_dict(self, state: Mapping[str, PyTree]) -> None:
-        """Continue from a `state_dict` of this process.
+        """Restore the state that `state_dict` has saved in this process.
 
-        Load this process's own weights into the module after making the `CO2`, since the constructor overwrites them
-        with the first process's. A run that was saved with the paper's outer step, as all were up to release 0.5, keeps
-        that step and its `lookahead`.
+        Load this process's own weights into the module after making the `CO2`, since the constructor overwrites the
+        weights with those of the first process.
+
+        A run that was saved with the paper's outer step keeps that step and its `lookahead`. All runs up to release 0.5
+        were saved in this way.
 
         **Raises:** `InputError` for the state of another shard, or of a run with another codec.
         """
         self._peers.wait()
 
-        # "place" has the coordinates of the process within its worker, which identify its shard.
+        # The entry "place" identifies the shard of the model that the saving process held.
         position = self._part.shard_coordinates
-        if state.get("place", position) != position:
-            raise InputError("state", got=f"that of shard {state['place']}", expected=f"this process's own, {position}")
+        saved_position = state.get("place", position)
+        if saved_position != position:
+            raise InputError("state", got=f"that of shard {saved_position}", expected=f"this process's own, {position}")
 
-        # "outer" is the state of the rounds between the workers, and "inner" that of the wrapped optimizer.
+        # "outer" is the state of the exchange between the workers, and "inner" is the state of the wrapped optimizer.
         outer_state = dict(state["outer"])
 
-        # Up to release 0.3.0 every process stored the vectors of the whole model, so cut out this one's share.
-        if "place" not in state:
-            vector_names = [name for name in outer_state if getattr(outer_state[name], "ndim", 0) > 0]
-            for name in vector_names:
-                outer_state[name] = self._part.select(outer_state[name])
+        # Up to release 0.3.0 every process stored the vectors of the whole model, so cut out this process's shard.
+        is_old_format = "place" not in state
+        if is_old_format:
+            for name, entry in state["outer"].items():
+                is_vector = getattr(entry, "ndim", 0) > 0
+                if is_vector:
+                    outer_state[name] = self._part.select(entry)
 
         rounds = self._make_rounds_like(outer_state)
         rounds.load(outer_state)

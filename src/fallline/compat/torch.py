@@ -145,19 +145,20 @@ def assign(module: Module, x: Mapping[str, npt.ArrayLike]) -> None:
 def keep_pruned(optimizer: Optimizer, pruned: PrunedModel | Pruned) -> RemovableHandle:
     """Set the pruned weights back to 0 after each step of an optimizer, so that a pruned module can train on.
 
-    **Arguments:** `optimizer` — any `torch.optim.Optimizer` of the pruned module; `pruned` — what `networks.prune` or
-    `descent.m_fac_prune` returned for a module.
+    Adapters such as LoRA on a layer with zeros give a warning, since merging the adapters fills the zeros.
 
-    Adapters such as LoRA on a layer with zeros give a warning: merging them fills the zeros.
+    **Arguments:**
+    - `optimizer`: any `torch.optim.Optimizer` of the pruned module.
+    - `pruned`: the result of `networks.prune` or `descent.m_fac_prune` for a module.
 
-    **Returns:** the handle of the hook; its `remove()` ends this.
+    **Returns:** the handle of a hook on the optimizer. Call `handle.remove()` to let the weights change again.
 
     **Raises:** `InputError` for other arguments, and for the optimizer of the module before pruning.
     """
     module = _pruned_module(pruned)
     parameters = _optimized_parameters(optimizer, module)
 
-    # A mask is True for the weights that are kept. Names are compared without the level that PEFT's adapters insert.
+    # A mask is True for the weights that are kept. PEFT's adapters insert "base_layer" into the names, so drop it.
     masks = {_without_base_layer(name): np.asarray(mask) for name, mask in pruned.mask.items()}
     masks_with_zeros = {name: mask for name, mask in masks.items() if not mask.all()}
     _warn_of_dense_adapters(module, masks_with_zeros.keys())
@@ -166,7 +167,8 @@ def keep_pruned(optimizer: Optimizer, pruned: PrunedModel | Pruned) -> Removable
     for name, parameter in parameters.items():
         mask = masks_with_zeros.get(_without_base_layer(name))
         if mask is not None:
-            pruned_entries.append((parameter, as_tensor(~mask).to(parameter.device)))
+            is_pruned = as_tensor(~mask).to(parameter.device)
+            pruned_entries.append((parameter, is_pruned))
 
     def restore_zeros(*_: object) -> None:
         """Set the pruned weights to 0 in place. The mask follows a parameter that has moved to another device."""

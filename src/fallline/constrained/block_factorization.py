@@ -122,8 +122,10 @@ def _evaluate(quadratic: _Quadratic, within: ConvexSet, y: Array) -> _Candidate:
     # One bound is the Frank–Wolfe gap. The other is ‖gradient‖² / 2μ, if the smallest eigenvalue μ is clearly positive.
     frank_wolfe_gap = jnp.vdot(gradient, y - within.lmo(gradient))
     eigenvalues = quadratic.eigenvalues
-    is_definite = eigenvalues[0] > eigenvalues.size * jnp.finfo(quadratic.gradient.dtype).eps * eigenvalues[-1]
-    denominator = jnp.where(is_definite, 2 * eigenvalues[0], 1)
+    mu = eigenvalues[0]
+    rounding_error = eigenvalues.size * jnp.finfo(quadratic.gradient.dtype).eps * eigenvalues[-1]
+    is_definite = mu > rounding_error
+    denominator = jnp.where(is_definite, 2 * mu, 1)
     curvature_gap = jnp.where(is_definite, jnp.sum(gradient**2) / denominator, jnp.inf)
     return _Candidate(y, decrease, jnp.fmin(frank_wolfe_gap, curvature_gap))
 

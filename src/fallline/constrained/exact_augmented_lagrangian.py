@@ -161,12 +161,10 @@ class ExactAugmentedLagrangian(Solver):
             raise InputError("constraints", got=f"{len(problem.inequalities)} inequalities", expected=expected)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> AugmentedLagrangianState:
-        """Start with multipliers of 0, and choose the scales (`units`) by which the objective and each equation are
-        divided.
+        """Start with multipliers of 0, and choose the units in which the objective and each equation are measured.
 
-        A scale is the length of the function's gradient, rounded to a power of ten and at most 1. So no scaled gradient
-        is much shorter than 1. `penalties` are the merit function's two weights, and `accuracy` is that of inexact
-        solves.
+        The unit of a function is the length of its gradient, rounded to a power of ten and at most 1. In the state,
+        `penalties` holds the two weights of the merit function, and `accuracy` is the accuracy of iterative solves.
         """
         assert isinstance(problem, Constrained)
         dtype = trees.real_dtype(x)
@@ -260,7 +258,7 @@ class ExactAugmentedLagrangian(Solver):
         merit = _merit(current, multipliers, penalties)
 
         # Near a solution a step gains less than the rounding error of the merit, so allow for that error.
-        merit = merit + 10 * jnp.finfo(merit.dtype).eps * jnp.abs(merit)
+        max_merit = merit + 10 * jnp.finfo(merit.dtype).eps * jnp.abs(merit)
 
         def move(step_size: Array) -> tuple[PyTree, Array]:
             x = trees.unflatten(flat_x + step_size * direction[:n], state.x)
@@ -269,7 +267,9 @@ class ExactAugmentedLagrangian(Solver):
         def needs_trial(search: tuple[Array, _Evaluation, Array]) -> Array:
             step_size, evaluation, trials = search
             _, trial_multipliers = move(step_size)
-            is_accepted = _merit(evaluation, trial_multipliers, penalties) <= merit + step_size * self.armijo * slope
+            is_accepted = (
+                _merit(evaluation, trial_multipliers, penalties) <= max_merit + step_size * self.armijo * slope
+            )
             # Under `vmap` a finished run is stepped too. It must not search, or all others would wait for it.
             may_retry = (trials <= _MAX_HALVINGS) & ~state.done
             return (trials == 0) | (~is_accepted & may_retry)
@@ -280,7 +280,7 @@ class ExactAugmentedLagrangian(Solver):
             return step_size, problem.evaluate(*move(step_size)), trials + 1
 
         # The search holds (step size, evaluation, trials). The first trial halves this 2 to the full step.
-        initial_search = (2 * jnp.ones_like(merit), current, jnp.int32(0))
+        initial_search = (2 * jnp.ones_like(max_merit), current, jnp.int32(0))
         step_size, evaluation, trials = jax.lax.while_loop(needs_trial, try_half, initial_search)
         x, new_multipliers = move(step_size)
         return x, new_multipliers, evaluation, trials
@@ -300,8 +300,12 @@ class ExactAugmentedLagrangian(Solver):
         def needs_attempt(search: tuple[Array, ...]) -> Array:
             direction, penalties, _, attempt = search
             slope = jnp.vdot(_merit_gradient(system, current, penalties), direction)
-            descends = slope <= -penalties[1] / 2 * kkt_norm**2
-            may_adapt = (penalties[0] <= _MAX_FEASIBILITY_PENALTY) & (penalties[1] >= _MIN_OPTIMALITY_PENALTY)
+            feasibility_penalty = penalties[0]
+            optimality_penalty = penalties[1]
+            descends = slope <= -optimality_penalty / 2 * kkt_norm**2
+            may_adapt = (feasibility_penalty <= _MAX_FEASIBILITY_PENALTY) & (
+                optimality_penalty >= _MIN_OPTIMALITY_PENALTY
+            )
 
             # A run that is `done` is still stepped under `vmap`, and must not keep the others waiting.
             return (attempt == 0) | (~descends & may_adapt & ~state.done)
@@ -336,9 +340,12 @@ class ExactAugmentedLagrangian(Solver):
     ) -> Array:
         """Solve the Newton system from `start` by MINRES or by random projections, and return the solution.
 
-        The residual must fall to θ · `accuracy` times the norm of the right-hand side, over a bound on the matrix's
-        condition number. θ is `self.relaxation`; for superlinear convergence it shrinks with the KKT residual.
-        `attempt` counts the solves within one step, so that each gets its own random numbers.
+        The solve ends when
+
+            ‖residual‖ ≤ relaxation · accuracy · ‖right-hand side‖ / (bound on the condition number).
+
+        For superlinear convergence, the relaxation shrinks with the KKT residual. `attempt` counts the solves
+        within one step, so that each solve gets its own random numbers.
         """
         kkt_norm = jnp.linalg.norm(system.right)
         relaxation = self.relaxation * (jnp.minimum(1, kkt_norm) if self.superlinear else 1)
@@ -356,9 +363,9 @@ class ExactAugmentedLagrangian(Solver):
         return solution
 
     def cause(self, problem: Problem, state: AugmentedLagrangianState, *, key: Array | None) -> str:
-        """Explain a diverged run by dependent constraints. The text is empty if the constraints are independent.
+        """Explain a diverged run by dependent constraints, or return "" if the constraints are independent.
 
-        They count as dependent if GGᵀ has a small eigenvalue, where G is the Jacobian of the scaled constraints.
+        The constraints count as dependent if GGᵀ has a small eigenvalue, where G is their scaled Jacobian.
         """
         assert isinstance(problem, Constrained)
         objective_unit, constraint_units = state.units
@@ -366,14 +373,14 @@ class ExactAugmentedLagrangian(Solver):
         eigenvalues = _gram_eigenvalues(jacobian)
         smallest_eigenvalue = float(eigenvalues[0])
         threshold = float(_singularity_threshold(eigenvalues, allow_correlated=self.inner == "lu"))
-        if not smallest_eigenvalue < threshold:
+        is_singular = smallest_eigenvalue < threshold
+        if not is_singular:
             return ""
 
-        # `problem.least` holds the values that the equations prescribe.
-        violation = (problem.constraint(state.x) - problem.least) / constraint_units
-        explanation = describe_dependent_constraints(
-            jacobian, violation
-        )  # names the constraints if they are exactly dependent
+        # Exactly dependent constraints can be named. For nearly dependent constraints, the eigenvalue is reported.
+        right_sides = problem.least
+        violation = (problem.constraint(state.x) - right_sides) / constraint_units
+        explanation = describe_dependent_constraints(jacobian, violation)
         if not explanation:
             explanation = f"the smallest eigenvalue of GGᵀ is {smallest_eigenvalue:.2g}, below {threshold:.2g}"
         return f"singular: {explanation}"
@@ -396,28 +403,26 @@ def _singularity_threshold(gram_eigenvalues: Array, allow_correlated: bool) -> A
 
 
 def _build_system(problem: _ScaledProblem, x: PyTree, multipliers: Array, current: _Evaluation) -> System:
-    """Assemble the Newton system [B Gᵀ; G 0] z = −[∇ₓL; c] of the Lagrangian L, for constraints c with the Jacobian G.
+    """Assemble the Newton system of the Lagrangian L, for the constraints c with the Jacobian G.
 
-    B is the Hessian of L. If that is not positive along the constraints, a multiple of the identity is added.
+        [B Gᵀ; G 0] z = −[∇ₓL; c]
+
+    B is the Hessian of L, plus a multiple of the identity if the Hessian is not positive along the constraints.
     """
     jacobian = problem.jacobian(x)
     hessian = problem.lagrangian_hessian(x, multipliers)
     m, n = jacobian.shape
     dtype = current.gradient.dtype
 
-    # Test the curvature on the tangent space of the constraints, which is the null space of G.
-    orthogonal, _ = jnp.linalg.qr(jacobian.T, mode="complete")
-    tangent_basis = orthogonal[:, m:]
-    excess_curvature = tangent_basis.T @ hessian @ tangent_basis - _MIN_CURVATURE * jnp.eye(n - m, dtype=dtype)
-    is_convex = jnp.all(jnp.isfinite(jnp.linalg.cholesky(excess_curvature)))  # the factor is NaN unless it is positive
+    is_convex = _is_positive_on_null_space(hessian, jacobian, dtype)
     shift = jnp.where(is_convex, 0, _SHIFTED_CURVATURE + jnp.linalg.norm(hessian))
     B = hessian + shift * jnp.eye(n, dtype=dtype)
 
-    # These are the paper's bounds Ψ on the norm of the system's inverse and Υ on the norms of the derivatives. They set
-    # the accuracy of an iterative solve. The smallest eigenvalue of GGᵀ comes first.
+    # An iterative solve chooses its accuracy from two bounds of the paper: Ψ on the norm of the system's inverse, and
+    # Υ on the norms of the derivatives. The eigenvalues of GGᵀ are in ascending order.
     gram_eigenvalues = _gram_eigenvalues(jacobian)
-    inverse_bound = 20 * jnp.maximum(jnp.linalg.norm(B, 2) ** 2, 1)
-    inverse_bound = inverse_bound / (jnp.minimum(gram_eigenvalues[0], 1) * _SHIFTED_CURVATURE)
+    numerator = 20 * jnp.maximum(jnp.linalg.norm(B, 2) ** 2, 1)
+    inverse_bound = numerator / (jnp.minimum(gram_eigenvalues[0], 1) * _SHIFTED_CURVATURE)
     derivative_norm = jnp.maximum(jnp.linalg.norm(jacobian, 2), jnp.linalg.norm(hessian, 2))
     return System(
         matrix=jnp.block([[B, jacobian.T], [jacobian, jnp.zeros((m, m), dtype)]]),
@@ -429,6 +434,17 @@ def _build_system(problem: _ScaledProblem, x: PyTree, multipliers: Array, curren
         inverse_bound=inverse_bound,
         derivative_bound=jnp.maximum(derivative_norm, 1),
     )
+
+
+def _is_positive_on_null_space(hessian: Array, jacobian: Array, dtype: jnp.dtype) -> Array:
+    """Test whether the curvature of `hessian` exceeds `_MIN_CURVATURE` on the null space of `jacobian`."""
+    m, n = jacobian.shape
+    orthogonal, _ = jnp.linalg.qr(jacobian.T, mode="complete")
+    null_basis = orthogonal[:, m:]
+    excess_curvature = null_basis.T @ hessian @ null_basis - _MIN_CURVATURE * jnp.eye(n - m, dtype=dtype)
+
+    # A Cholesky factor is finite only for a positive definite matrix.
+    return jnp.all(jnp.isfinite(jnp.linalg.cholesky(excess_curvature)))
 
 
 def _merit(evaluation: _Evaluation, multipliers: Array, penalties: Array) -> Scalar:

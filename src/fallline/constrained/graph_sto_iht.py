@@ -220,43 +220,53 @@ def graph_sto_iht(
         )
     head, tail = _make_projections(edges, costs, p, int(sparsity), components, pruning)
 
-    # Precondition the system, unless the user's step size refers to the original one. Then normalize it.
+    # The system is preconditioned unless the user has given a step size, which refers to the original system.
     if step_size is None:
         system, targets, column_scales = equilibrate_system(matrix, data, may_center=loss is None)
     else:
         system = matrix
         targets = data
         column_scales = np.ones(p)
+
+    # Scale the matrix so that its columns have a mean squared norm of 1, and least-squares targets to norm 1.
     matrix_scale = frobenius_norm(system) / math.sqrt(p)
     if loss is None:
         data_scale = norm(targets)
-        fit = LeastSquares(system / matrix_scale, targets / (data_scale or 1.0))
+        objective = LeastSquares(system / matrix_scale, targets / (data_scale or 1.0))
     else:
         data_scale = 1.0
-        fit = SmoothLoss(system / matrix_scale, data, loss)
+        objective = SmoothLoss(system / matrix_scale, data, loss)
 
     def unscale(x: Vector) -> Vector:
         return x * (data_scale / matrix_scale) / column_scales
 
+    # Callbacks see the points in the user's units.
+    rng = np.random.default_rng(seed)
     with using_point_transform(unscale):
-        outcome = _run_with_step_halving(
-            fit, head, tail, batch_size, int(passes), np.random.default_rng(seed), step_size
-        )
+        outcome = _run_with_step_halving(objective, head, tail, batch_size, int(passes), rng, step_size)
     warn_if_diverged(ended("graph_sto_iht", outcome.ending, outcome.passes))
     if outcome.ending is Ending.STALLED:
-        outcome = _finish_stalled_run(fit, outcome, tail, may_change_support=step_size is None)
+        outcome = _finish_stalled_run(objective, outcome, tail, may_change_support=step_size is None)
 
     if loss is not None:
-        result = _loss_result(fit, outcome, outcome.x / matrix_scale / column_scales)
+        result = _loss_result(objective, outcome, unscaled_x=outcome.x / matrix_scale / column_scales)
         return _flag_unmeasured(result, matrix)
 
-    # Centering changed the weight of the data's mean, which matters for noisy data. So fit the original ones again.
     x = unscale(outcome.x)
     was_centered = targets is not data
     if outcome.ending is Ending.CONVERGED and was_centered:
-        scaled_x, _ = LeastSquares(divide_columns(matrix, column_scales), data).refit_on_support(x != 0)
-        x = scaled_x / column_scales
-    return _flag_unmeasured(_least_squares_result(matrix, data, outcome._replace(x=x), noise), matrix)
+        x = _refit_uncentered(matrix, data, column_scales, support=x != 0)
+    result = _least_squares_result(matrix, data, outcome._replace(x=x), noise)
+    return _flag_unmeasured(result, matrix)
+
+
+def _refit_uncentered(A: Matrix, y: np.ndarray, column_scales: Vector, support: np.ndarray) -> Vector:
+    """Solve Ax = y by least squares on the mask `support`, with the columns scaled but not centered.
+
+    Centering changes the weight of the mean of the equations, and so changes the solution for noisy data.
+    """
+    scaled_x, _ = LeastSquares(divide_columns(A, column_scales), y).refit_on_support(support)
+    return scaled_x / column_scales
 
 
 def _check_sizes(rows: int, columns: int, sparsity: int, components: int, batch_size: int | None) -> int:
@@ -284,8 +294,10 @@ def _loss_result(objective: LinearObjective, outcome: _Outcome, unscaled_x: Vect
     user's units.
     """
     mean_loss = objective.value(outcome.x)
-    baseline = objective.value(0 * outcome.x)
-    if outcome.ending is Ending.CONVERGED and not mean_loss < baseline:
+    origin = 0 * outcome.x
+    baseline = objective.value(origin)
+    beats_baseline = mean_loss < baseline
+    if outcome.ending is Ending.CONVERGED and not beats_baseline:
         outcome = outcome._replace(ending=Ending.POOR_FIT, cause="the loss is no lower than at x = 0")
     return GraphSignal(
         x=unscaled_x,
@@ -342,17 +354,22 @@ def _run_with_step_halving(
     rng: np.random.Generator,
     step_size: float | None,
 ) -> _Outcome:
-    """Run with the given step size. Without one, begin with 1 and start again with half as much after a divergence."""
-    step_sizes = [0.5**halvings for halvings in range(_MAX_HALVINGS + 1)] if step_size is None else [float(step_size)]
-    outcome = _run_hard_thresholding(
-        objective, head_projection, tail_projection, batch_size, passes, rng, step_sizes[0]
-    )
-    for smaller_step in step_sizes[1:]:
+    """Run iterative hard thresholding with the given step size, or search for a step size that does not diverge.
+
+    If `step_size` is None, the first run has the step size 1, and each divergence starts a new run with half the size.
+    """
+
+    def run(step_size: float) -> _Outcome:
+        return _run_hard_thresholding(objective, head_projection, tail_projection, batch_size, passes, rng, step_size)
+
+    if step_size is not None:
+        return run(float(step_size))
+
+    outcome = run(1.0)
+    for halvings in range(1, _MAX_HALVINGS + 1):
         if outcome.ending is not Ending.DIVERGED:
             break
-        outcome = _run_hard_thresholding(
-            objective, head_projection, tail_projection, batch_size, passes, rng, smaller_step
-        )
+        outcome = run(0.5**halvings)
     return outcome
 
 
@@ -381,11 +398,14 @@ def _run_hard_thresholding(
     rng: np.random.Generator,
     step_size: float,
 ) -> _Outcome:
-    """Iterate x ← tail(x − step_size · head(gradient)) from 0, with the gradients of random blocks of rows.
+    """Run stochastic iterative hard thresholding from x = 0, for at most `passes` passes over the data.
 
-    `head_projection` and `tail_projection` are approximate projections onto sparse supports, and `objective` is the
-    objective. Run for at most `passes` passes over the data. Return the best point, how the run ended, and the number
-    of passes.
+    Each step takes the gradient of a random block of `batch_size` rows, and applies two approximate projections onto
+    sparse supports:
+
+        x ← tail_projection(x − step_size · head_projection(gradient))
+
+    Return the best point, the reason why the run ended, and the number of passes.
     """
     n, p = objective.A.shape
     blocks = np.array_split(rng.permutation(n), n // batch_size)
@@ -461,27 +481,27 @@ def _finish_stalled_run(
 def _exchange_nodes(objective: LinearObjective, x: Vector, tail_projection: Projection) -> Vector:
     """Improve the support of x by local search, and return the best point on the final support.
 
-    A move adds the nodes with the largest gradients, refits, prunes back to the sparsity with the projection
-    `tail_projection`, and refits again. `objective.refit_on_support(mask)` returns the best point with that support,
-    and its misfit.
+    A move adds the nodes with the largest gradients to the support, and refits. Then `tail_projection` prunes the
+    support back to the required sparsity, and the move refits again.
     """
-    x, misfit = objective.refit_on_support(x != 0)
+    point, misfit = objective.refit_on_support(x != 0)
     full_gradient = objective.make_block_gradient(np.arange(len(objective.y)))
     while True:
-        # Try adding one node, half as many as the support has, and as many as it has.
-        outside_gradient = np.where(x == 0, full_gradient(x), 0)
-        support_size = max(int(np.count_nonzero(x)), 1)
+        outside_gradient = np.where(point == 0, full_gradient(point), 0)
+        support_size = max(int(np.count_nonzero(point)), 1)
 
+        # Try moves of three sizes. Each candidate is a pair (point, misfit).
         candidates = []
         for added_count in {1, math.ceil(support_size / 2), support_size}:
-            widened_x, _ = objective.refit_on_support((x != 0) | _mark_largest(outside_gradient, added_count))
-            candidates.append(objective.refit_on_support(tail_projection(widened_x) != 0))
+            widened_support = (point != 0) | _mark_largest(outside_gradient, added_count)
+            widened_point, _ = objective.refit_on_support(widened_support)
+            pruned_support = tail_projection(widened_point) != 0
+            candidates.append(objective.refit_on_support(pruned_support))
 
-        # Each candidate is a pair (point, misfit). Stop when the best is not clearly better.
-        best_x, best_misfit = min(candidates, key=lambda candidate: candidate[1])
+        best_point, best_misfit = min(candidates, key=lambda candidate: candidate[1])
         if not objective.is_progress(best_misfit, misfit):
-            return x
-        x = best_x
+            return point
+        point = best_point
         misfit = best_misfit
 
 

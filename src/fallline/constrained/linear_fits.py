@@ -306,24 +306,21 @@ class SmoothLoss(LinearObjective):
         return old - new > _MIN_LOSS_DECREASE * abs(self.initial_loss - new)  # a loss has no known least value
 
     def refit_on_support(self, support: np.ndarray) -> tuple[Vector, float]:
-        """Minimize the loss by BFGS over the entries in the mask `kept`, with the others at 0. Return x and its mean
-        loss.
-        """
+        """Minimize the loss by BFGS over the x that are 0 outside the mask `support`. Return x and its mean loss."""
         from scipy.optimize import minimize
 
         columns = self.extract_columns(support)
 
-        # BFGS has an absolute tolerance, so it sees variables and a loss that are scaled to about 1.
-        x_scale = (
-            self.divergence_limit / _DIVERGENCE_FACTOR
-        )  # `divergence_limit` is this multiple of a solution's natural size
+        # BFGS has an absolute tolerance, so the variables and the loss are scaled to about 1.
+        # The divergence limit is a fixed multiple of the natural size of a solution.
+        x_scale = self.divergence_limit / _DIVERGENCE_FACTOR
         loss_scale = self.curvature * x_scale**2
 
         def scaled_objective(z: np.ndarray) -> tuple[float, np.ndarray]:
             """Return the scaled change of the total loss from x = 0, and its gradient, at x = x_scale · z."""
             total, derivatives = self._total_and_derivatives(columns @ (x_scale * z), self.y)
-            change = total - len(self.y) * self.initial_loss  # `initial_loss` is the mean loss of x = 0
-            return change / loss_scale, x_scale * (columns.T @ derivatives) / loss_scale
+            total_at_zero = len(self.y) * self.initial_loss
+            return (total - total_at_zero) / loss_scale, x_scale * (columns.T @ derivatives) / loss_scale
 
         x = np.zeros(len(support))
         if support.any():

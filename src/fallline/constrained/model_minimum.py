@@ -183,11 +183,14 @@ class _ADMM:
         return self.g(self.r + self.K @ d) + self.c @ d + d @ self.B @ d / 2
 
     def lower_bound(self, state: Copies) -> Scalar:
-        """Bound the minimum of g(r + Kd) + ⟨c, d⟩ + ½ dᵀBd over the set from below, by weak duality.
+        """Bound the minimum of the model g(r + Kd) + ⟨c, d⟩ + ½ dᵀBd over the set from below, by weak duality.
 
-        ADMM's multiplier p is a subgradient of the positively homogeneous g, so g(z) ≥ ⟨p, z⟩ for all z. That leaves
-        ⟨p, r⟩ plus a quadratic in d, which is bounded in two ways, and the better bound is returned. The multiplier q
-        is normal to the set at ADMM's feasible point w.
+        The state's multiplier p is a subgradient of g, and g is positively homogeneous. So the model is at least
+
+            ⟨p, r⟩ + ⟨c + Kᵀp, d⟩ + ½ dᵀBd.
+
+        This quadratic in d is bounded in two ways, and the better bound is returned. In the state, w is a feasible
+        point, and q is normal to the set at w.
         """
         d = state.w - self.x
         linear_term = self.c + state.p @ self.K

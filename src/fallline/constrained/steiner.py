@@ -179,11 +179,10 @@ class _MoatGrowth:
         return {node for cluster in growing_clusters for node in self.members[cluster]}
 
     def _visit_edge(self, edge: int, time: float) -> None:
-        """Merge the clusters at both ends of an edge if their moats cover its cost by now. Otherwise queue it for
-        later.
+        """Merge the clusters at the ends of an edge if their moats cover its cost, or else queue the edge for later.
 
-        At time t, a node's moat has the width min(t, stop) − pause. Here stop is the time at which its cluster is
-        assumed to stop growing, and pause the total time for which the moat has stood still.
+        At time t, the moat of a node has the width min(t, stop) − pause. Here stop is the time at which the node's
+        cluster is assumed to stop growing, and pause is the total time for which the moat has stood still.
         """
         # The edge has left the queue. Drop it if it lies inside one cluster, or if neither of its clusters grows.
         self.due_time[edge] = math.inf
@@ -216,35 +215,19 @@ class _MoatGrowth:
     def _merge(self, edge: int, a: int, b: int, time: float) -> None:
         """Merge the clusters a and b, whose moats meet on `edge` at this `time`, and record the merge for the pruning.
 
-        The union grows on what is left of both prizes. If one of the two had stopped growing, its nodes are revived,
-        and the time for which they stood still is added to their `paused_time`.
+        The union keeps growing until it has spent the remaining prizes of both clusters.
         """
+        # The union keeps the name of the larger cluster, which is called a from here on.
         members = self.members
-        if len(members[a]) < len(members[b]):  # the union keeps the name of the larger one, a
+        if len(members[a]) < len(members[b]):
             a, b = b, a
+        remaining_prize, revived_nodes, prolonged_nodes = self._resume_growth(a, b, time)
 
-        remaining_prize = 0.0
-        revived_nodes = []  # those of a cluster that had stopped growing; at most one of the two has
-        prolonged_nodes = []  # their moats now grow for longer than their edges' times assume
-
-        # The due times of a larger growing cluster already assume that it never stops. Those of a single node or a
-        # stopped cluster do not, so their edges must be rescheduled.
-        for cluster in (a, b):
-            if self.is_growing[cluster]:
-                remaining_prize += self.stop_time[cluster] - time
-                if len(members[cluster]) == 1:
-                    prolonged_nodes += members[cluster]
-            else:
-                revived_nodes = members[cluster]
-                prolonged_nodes += revived_nodes
-                for node in revived_nodes:
-                    self.paused_time[node] += time - self.stop_time[cluster]
-
-        # If both clusters were growing, one fewer grows now.
+        # If both clusters were growing, one cluster fewer grows now.
         if not revived_nodes:
             self.growing_count -= 1
 
-        # Lists of members are only ever appended to, so the length marks the revived nodes without a copy.
+        # Lists of members are only appended to, so a list and its length identify the revived nodes without a copy.
         u, v = self.edges[edge]
         self.merges.append((edge, u, v, revived_nodes, len(revived_nodes)))
 
@@ -252,13 +235,36 @@ class _MoatGrowth:
             self.cluster[node] = a
         members[a] += members[b]
 
-        # Queue the event ~a, at which the union will have spent its prize.
         self.is_growing[a] = True
         self.is_growing[b] = False
         self.stop_time[a] = time + remaining_prize
         self.assumed_stop[a] = math.inf
-        heappush(self.queue, (self.stop_time[a], ~a))
+        heappush(self.queue, (self.stop_time[a], ~a))  # The event ~a means that the cluster a stops growing.
         self._reschedule_edges(prolonged_nodes, a, time)
+
+    def _resume_growth(self, a: int, b: int, time: float) -> tuple[float, list[int], list[int]]:
+        """Prepare two merging clusters to grow on from `time`. At most one of the two has stopped growing.
+
+        The nodes of a stopped cluster are revived, and the length of the stop is added to their `paused_time`.
+
+        Return the unspent prize of both clusters, the revived nodes, and the nodes whose edges must be rescheduled.
+        """
+        remaining_prize = 0.0
+        revived_nodes = []
+        prolonged_nodes = []
+        for cluster in (a, b):
+            nodes = self.members[cluster]
+            if self.is_growing[cluster]:
+                remaining_prize += self.stop_time[cluster] - time
+                # The edges of a growing cluster with several nodes are already scheduled for endless growth.
+                if len(nodes) == 1:
+                    prolonged_nodes += nodes
+            else:
+                revived_nodes = nodes
+                prolonged_nodes += nodes
+                for node in nodes:
+                    self.paused_time[node] += time - self.stop_time[cluster]
+        return remaining_prize, revived_nodes, prolonged_nodes
 
     def _reschedule_edges(self, nodes: list[int], cluster: int, time: float) -> None:
         """Move up the due times of the edges that leave `cluster` from these nodes, whose moats now grow indefinitely.
@@ -398,6 +404,7 @@ class GraphProjection:
     """
 
     def __init__(self, graph: Graph, least: int, most: int, components: int = 1, pruning: str = "gw"):
+        """Set up the projection onto supports of `least` to `most` nodes that form at most `components` trees."""
         check_components(components, graph.size)
         check_choice("pruning", pruning, _PRUNINGS)
         check_count("least", least, 1)

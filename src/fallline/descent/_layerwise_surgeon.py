@@ -62,9 +62,11 @@ class LayerwisePruner:
     ):
         """Choose the prunable parameters of the module, and group them so that each group's gradients fit in memory.
 
-        `losses(module, j)` yields the losses whose gradients define the curvature in round j of `recomputations`
-        rounds. Each round takes one step for each group. `lam` is the damping of the Fisher matrix and `block` the size
-        of its diagonal blocks; None chooses a default for either.
+        **Arguments:**
+        - `losses`: `losses(module, j)` yields the losses whose gradients define the Fisher matrix in round j.
+        - `recomputations`: the number of pruning rounds. Each round takes one step for each group.
+        - `lam`: the damping of the Fisher matrix, or None for the default.
+        - `block`: the size of the diagonal blocks of the Fisher matrix, or None for the default.
         """
         self._module = module
         self._losses = losses
@@ -180,48 +182,58 @@ class LayerwisePruner:
     def _prune_layer(
         self, weights: Tensor, mask: np.ndarray, file: IO[bytes], offsets: np.ndarray, recomputation: int
     ) -> None:
-        """Prune a weight matrix and update its mask in place, in pieces of a few rows whose gradients fit in memory.
+        """Prune a weight matrix in place, a few rows at a time, so that their gradients fit in memory.
 
-        `file` holds several gradients of the matrix, which begin at the entries `offsets`. `recomputation` is the index
-        of the current round; the last round reaches the target sparsity.
+        **Arguments:**
+        - `mask`: True for the weights that are left. The mask is updated in place too.
+        - `file`, `offsets`: a file with several gradients of the matrix, and the entry at which each gradient begins.
+        - `recomputation`: the index of the current pruning round. The last round reaches the target sparsity.
         """
-        torch = import_torch()
         current_count = int(mask.sum())
         final_count = mask.size - round(self._sparsity * mask.size)
         if final_count >= current_count:
             return
 
-        # Each of the remaining rounds keeps the same fraction of the weights, and so does each row. Rounding the
-        # cumulative counts, not each row's own, keeps the total exact.
-        kept_fraction = (final_count / current_count) ** (1 / (self._recomputations - recomputation))
+        # Each remaining round keeps the same fraction of the weights in every row.
+        remaining_rounds = self._recomputations - recomputation
+        kept_fraction = (final_count / current_count) ** (1 / remaining_rounds)
+
+        # Rounding the cumulative counts of the rows keeps the total count exact.
         kept_before_row = np.round(kept_fraction * np.cumsum([0, *mask.sum(1)])).astype(int)
 
         row_count, row_length = mask.shape
         rows_per_piece = max(1, _MAX_PIECE_ENTRIES // (len(offsets) * row_length))
-        dtype = torch.promote_types(weights.dtype, torch.float32)
         for start in range(0, row_count, rows_per_piece):
             stop = min(start + rows_per_piece, row_count)
-            piece = weights[start:stop]
-            piece_mask = mask[start:stop]
-            if not piece_mask.any():
-                continue
+            if mask[start:stop].any():
+                num_kept = int(kept_before_row[stop] - kept_before_row[start])
+                self._prune_rows(weights[start:stop], mask[start:stop], file, offsets + start * row_length, num_kept)
 
-            # Prune among the weights that are left. `piece` and `piece_mask` are views, so the assignments reach the
-            # layer.
-            gradients = _read_gradients(file, offsets + start * row_length, piece_mask).to(weights.device, dtype)
-            is_active = torch.as_tensor(piece_mask.copy(), device=weights.device)
-            kept_count = int(kept_before_row[stop] - kept_before_row[start])
-            new_weights, is_kept = self._prune_piece(piece[is_active].to(dtype), gradients, kept_count)
+    def _prune_rows(
+        self, weights: Tensor, mask: np.ndarray, file: IO[bytes], offsets: np.ndarray, num_kept: int
+    ) -> None:
+        """Prune some rows of a weight matrix to `num_kept` weights, and update `weights` and `mask` in place.
 
-            piece[is_active] = new_weights.to(weights.dtype)
-            piece_mask.flat[np.flatnonzero(piece_mask)] = is_kept.numpy(force=True)
+        `mask` is True for the weights that are left. The gradients of the rows begin at the entries `offsets` of
+        `file`.
+        """
+        torch = import_torch()
+        dtype = torch.promote_types(weights.dtype, torch.float32)
+        gradients = _read_gradients(file, offsets, mask).to(weights.device, dtype)
+        is_active = torch.as_tensor(mask.copy(), device=weights.device)
+        new_weights, is_kept = self._prune_piece(weights[is_active].to(dtype), gradients, num_kept)
+
+        weights[is_active] = new_weights.to(weights.dtype)
+        mask.flat[np.flatnonzero(mask)] = is_kept.numpy(force=True)
 
     def _prune_piece(self, weights: Tensor, gradients: Tensor, num_kept: int) -> tuple[Tensor, Tensor]:
-        """Keep the `num_kept` most salient entries of a weight vector, and adjust them. Return the vector and its mask.
+        """Take one step of the optimal brain surgeon: keep the `num_kept` most salient weights, and adjust them.
 
-        This is a step of the optimal brain surgeon. The curvature is the block diagonal of the damped Fisher matrix F =
-        λ (I + Gᵀ G), where the rows of G are the m `gradients` divided by √(m λ). The saliency of weight p is
-        proportional to w_p² / [F⁻¹]_pp.
+        The curvature is the block diagonal of the damped Fisher matrix of the m `gradients`:
+
+            F = λ (I + Gᵀ G), where G = gradients / √(m λ)
+
+        The saliency of weight p is proportional to w_p² / [F⁻¹]_pp. Return the new weights and their mask.
         """
         torch = import_torch()
         m, length = gradients.shape

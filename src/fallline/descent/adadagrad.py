@@ -140,9 +140,11 @@ def scale_by_adagrad_norm(initial_accumulator: float = 1e-2) -> optax.GradientTr
 
 
 def scale_by_adagrad(initial_accumulator: float = 0.0, eps: float = 1e-10) -> optax.GradientTransformation:
-    """Divide each coordinate g of the gradient by √s + `eps`, where s adds up its |g|² from `initial_accumulator`.
+    """Rescale each coordinate g of the gradient as AdaGrad does.
 
-    The result is zero where that denominator is zero.
+        s ← s + |g|²,    g ← g / (√s + eps)
+
+    The sum s starts at `initial_accumulator`. The result is zero where the denominator is zero.
 
     **Raises:** `InputError` for negative numbers.
     """
@@ -256,8 +258,8 @@ class AdAdaGrad(Solver):
     def init(self, problem: EmpiricalRisk, x: PyTree, *, key: Array | None) -> AdAdaGradState:  # type: ignore[override]
         """Choose the size of the first batch, and shuffle the examples if batches are drawn without replacement.
 
-        Then `order` is the permutation of the examples, and `cursor` the position of the next batch in it. `candidate`
-        is the batch size that the last test asked for, and 0 until there has been one.
+        In the state, `order` is the permutation of the examples, and `cursor` is the position of the next batch.
+        `candidate` is the batch size that the last batch-size test asked for, or 0 before the first test.
         """
         zero_count = jnp.int32(0)
         zero = jnp.zeros((), trees.real_dtype(x))
@@ -337,37 +339,14 @@ class AdAdaGrad(Solver):
         return jnp.minimum(_DEFAULT_BATCH_SIZE, self.max_batch_size)
 
     def _evaluate_batch(self, batch: Batch, x: PyTree, is_test_due: Array) -> tuple[Array, PyTree, Statistics]:
-        """Return the mean loss and gradient of a batch, and the variances of its gradients that the batch-size test
-        needs.
+        """Compute the mean loss and gradient of a batch, and the statistics for the batch-size test.
 
-        A test can need the variance of each coordinate ("variances"), their sum ("total"), or the variance along the
-        mean gradient, which takes a second pass. The variances are valid only if `is_test_due`.
+        The statistics hold only the variances that the test needs. These variances are valid only if `is_test_due`.
         """
-        needs_total = "total" in self.test.needs
-        by_coordinate = "variances" in self.test.needs
-        value = jnp.zeros((), trees.real_dtype(x))
-        moments = batch.empty_moments(x, by_coordinate)  # the moments of no examples
-
-        def add_example_gradients(j: Array, sums: tuple[Array, Moments]) -> tuple[Array, Moments]:
-            return batch.accumulate_moments(j, x, *sums, by_coordinate=by_coordinate)
-
-        def add_mean_gradient(j: Array, sums: tuple[Array, PyTree]) -> tuple[Array, PyTree]:
-            return batch.accumulate_mean(j, x, *sums)
-
-        # If a test is due, the first loop runs over the `batch.num_micro_batches` micro-batches with per-example
-        # gradients. Otherwise the cheaper second loop does. The other loop gets a count of 0, since `cond` would run
-        # both under `vmap`.
-        zero = jnp.int32(0)
-        per_example_iterations = zero
-        variance = None
-        if needs_total or by_coordinate:
-            per_example_iterations = jnp.where(is_test_due, batch.num_micro_batches, zero)
-            value, moments = jax.lax.fori_loop(zero, per_example_iterations, add_example_gradients, (value, moments))
-            variance = moments.variance()
-        mean_only_iterations = jnp.where(per_example_iterations > 0, zero, batch.num_micro_batches)
-        value, gradient = jax.lax.fori_loop(zero, mean_only_iterations, add_mean_gradient, (value, moments.mean))
-
+        value, gradient, variance = self._accumulate_micro_batches(batch, x, is_test_due)
         gradient_norm = trees.norm(gradient)
+
+        # The variance in the direction of the mean gradient takes a second pass over the batch.
         variance_along = None
         if self._needs_second_pass:
             variance_along = _measure_variance_along(batch, x, unit_direction(gradient, gradient_norm), is_test_due)
@@ -375,11 +354,45 @@ class AdAdaGrad(Solver):
         statistics = Statistics(
             gradient=gradient,
             squared_norm=gradient_norm**2,
-            total=variance if needs_total else None,
+            total=variance if "total" in self.test.needs else None,
             along=variance_along,
-            variances=variance if by_coordinate else None,
+            variances=variance if "variances" in self.test.needs else None,
         )
         return value, gradient, statistics
+
+    def _accumulate_micro_batches(
+        self, batch: Batch, x: PyTree, is_test_due: Array
+    ) -> tuple[Array, PyTree, PyTree | None]:
+        """Return the mean loss, the mean gradient and the variance of the examples' gradients in a batch.
+
+        The variance is by coordinate, summed over all coordinates, or None, as the batch-size test requires.
+        It is valid only if `is_test_due`.
+        """
+        by_coordinate = "variances" in self.test.needs
+        needs_variance = "total" in self.test.needs or by_coordinate
+        value = jnp.zeros((), trees.real_dtype(x))
+        moments = batch.empty_moments(x, by_coordinate)
+
+        def add_example_gradients(j: Array, sums: tuple[Array, Moments]) -> tuple[Array, Moments]:
+            return batch.accumulate_moments(j, x, *sums, by_coordinate=by_coordinate)
+
+        def add_mean_gradient(j: Array, sums: tuple[Array, PyTree]) -> tuple[Array, PyTree]:
+            return batch.accumulate_mean(j, x, *sums)
+
+        # Only one of the two loops runs, and the other gets 0 iterations. A `cond` would run both under `vmap`.
+        # The first loop computes a gradient for each example, which only a test needs.
+        zero = jnp.int32(0)
+        per_example_iterations = zero
+        variance = None
+        if needs_variance:
+            per_example_iterations = jnp.where(is_test_due, batch.num_micro_batches, zero)
+            value, moments = jax.lax.fori_loop(zero, per_example_iterations, add_example_gradients, (value, moments))
+            variance = moments.variance()
+
+        # The second loop is cheaper, since it computes only the mean gradient.
+        mean_only_iterations = jnp.where(per_example_iterations > 0, zero, batch.num_micro_batches)
+        value, gradient = jax.lax.fori_loop(zero, mean_only_iterations, add_mean_gradient, (value, moments.mean))
+        return value, gradient, variance
 
     def _apply_optimizer(
         self, x: PyTree, optimizer_state: optax.OptState, gradient: PyTree, value: Array, batch_size: Count, key: Array

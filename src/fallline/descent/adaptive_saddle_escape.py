@@ -227,10 +227,10 @@ def _compute_bias(beta: Scalar, count: Array) -> Array:
 
 
 def _whiten(G: Array, g: Array, bias: Array, eps: Scalar, is_warmed_up: Array) -> Array:
-    """Multiply a gradient g by (G / `bias` + ε I)^(−½), where G is a moving average of g gᵀ or its diagonal.
+    """Multiply a gradient g by (G / bias + ε I)^(−½).
 
-    `bias` is the total weight of that average, so dividing by it is the bias correction. Until `is_warmed_up`, the
-    result is 0 · g, which unlike plain zeros does not hide NaN in the gradient.
+    G is a moving average of g gᵀ, or the diagonal of that average. Dividing by `bias` corrects for the average's start
+    at zero. Until `is_warmed_up` the result is 0 · g, so that a NaN in the gradient remains visible.
     """
     correction = (1 / bias).astype(G.dtype)
     eps = jnp.asarray(eps, G.dtype)
@@ -362,7 +362,7 @@ def adaptive_saddle_escape(
         transformation = optax.chain(whitening, optax.scale_by_learning_rate(learning_rate))
         return tunable(transformation, _ASSUMED_SCALES) if has_default_units else transformation
 
-    # Otherwise take a big step once in `t_thresh` steps. A schedule without big steps serves for both sizes.
+    # Take a big step once in `t_thresh` steps. A schedule without big steps serves for both sizes.
     if big_learning_rate is None:
         big_learning_rate = learning_rate
     steps = _alternate_step_sizes(learning_rate, big_learning_rate, t_thresh)

@@ -201,8 +201,8 @@ def batch_size_learning_rates(
     largest = jnp.asarray(largest, dtype)
     batch_eigenvalue = _spike(*jnp.broadcast_arrays(largest, example_noise / effective_sizes))
 
-    # λ₁ stands out from the noise if the effective batch size b̃ exceeds example_noise / λ₁². With N examples, that is
-    # the batch size b̃ / (1 + b̃/N).
+    # λ₁ stands out from the noise above the effective batch size b̃ = example_noise / λ₁².
+    # With N examples, this corresponds to the actual batch size b̃ / (1 + b̃/N).
     threshold = example_noise / largest**2
     if examples is not None:
         threshold = threshold / (1 + threshold / examples)

@@ -78,7 +78,8 @@ def damped_cholesky(gram: Float[Array, "m m"], damping: Scalar) -> Float[Array, 
         return has_failed & jnp.isfinite(trace) & (extra_damping <= trace)
 
     def retry(carry: tuple[Array, Array]) -> tuple[Array, Array]:
-        extra_damping = 4 * carry[0]  # the carry is (extra damping, factor)
+        previous_damping, _ = carry
+        extra_damping = 4 * previous_damping
         return extra_damping, factorize(extra_damping)
 
     # The first attempt has no extra damping. Each retry begins by multiplying this level by 4.

@@ -98,11 +98,14 @@ def _convex_step_size(kind: Kind, t: Array, eta: Scalar, steps: Count | None, p:
 def _strongly_convex_step_size(
     kind: Kind, t: Array, mu: Scalar, smoothness: Scalar, steps: Count | None, strong_part: str
 ) -> Array:
-    """Return the size of step t = 1, 2, … for a `mu`-strongly convex objective f + h, where f is L-smooth.
+    """Return the size of step t = 1, 2, … for a μ-strongly convex objective f + h, where f is L-smooth.
 
-    With the condition number κ = L/μ, the `kind` "strong" gives 1 / (μ (t + 2κ)), and "strong_twice" gives 2 / (μ (t +
-    1 + 4κ)). The remaining kind has two phases, and needs the total number of `steps`. If the strong convexity comes
-    from h (`strong_part`), the denominators are shifted by one step.
+    The formula depends on `kind`. With the condition number κ = L/μ:
+    - "strong": 1 / (μ (t + 2κ)).
+    - "strong_twice": 2 / (μ (t + 1 + 4κ)).
+    - "strong_two_phase": constant in the first half of the `steps`, and falling in the second half.
+
+    `strong_part` says whether "f" or "h" is strongly convex. For "h", the denominators are shifted by one step.
     """
     shift = int(strong_part == "h")
     twice_kappa = 2 * smoothness / mu
@@ -173,8 +176,8 @@ def last_iterate_schedule(
     check_moment("moment", moment)
     _check_step_scale(kind, learning_rate, strong_convexity)
 
-    # These kinds need the total number of steps in advance.
-    if steps is not None or kind in ("constant", "linear", "strong_two_phase"):
+    needs_total_steps = kind in ("constant", "linear", "strong_two_phase")
+    if steps is not None or needs_total_steps:
         check_count("steps", steps, 1)
 
     if strong_convexity is None:

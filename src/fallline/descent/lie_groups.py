@@ -245,11 +245,15 @@ class LowRank(_Ranked):
         return x - U @ jnp.linalg.solve(capacitance, V.T @ x)
 
     def update(self, fit: Fit, v: Array, h: Array, step: Scalar, normalizer: Normalizer, key: Array) -> Fit:
-        """Fit the factor Q = (I + UVᵀ) diag(d) of the preconditioner P = QᵀQ to a random vector v and its image h.
+        """Take one gradient step that fits a low-rank preconditioner to a random vector v and its image h.
 
-        One gradient step on ‖a‖² + ‖b‖², with a = Q h and b = Q⁻ᵀ v, moves d and at random either U or V. `fit` is (U,
-        V, d), and the new triple is returned. Each rate is `step` divided by a measure of its gradient's size, which
-        `normalizer` selects.
+        The preconditioner is P = QᵀQ with Q = (I + UVᵀ) diag(d), and `fit` is the triple (U, V, d). The step reduces
+
+            ‖a‖² + ‖b‖², where a = Q h and b = Q⁻ᵀ v.
+
+        Each learning rate is `step` divided by the size of its gradient, and `normalizer` selects the measure of size.
+
+        Return the new triple, in which d and a random one of U and V have moved.
         """
         U, V, d = fit
         rule = _StepRule(step, normalizer)
@@ -450,6 +454,7 @@ class Kronecker(Group):
         self.right = right
 
     def check(self, shape: tuple[int, ...], dtype: DTypeLike) -> None:
+        """Require a matrix whose normalizing sides are long enough and whose dense sides fit in memory."""
         if len(shape) != 2:
             raise InputError("group", got="Kronecker", expected=f"one for arrays of shape {shape}: it acts on matrices")
         for side, length in zip((self.left, self.right), shape, strict=True):
@@ -558,11 +563,15 @@ def _right_solve(side: Side, q: Array, x: Array) -> Array:
 
 
 def _update_factor(side: Side, q: Array, a: Array, b: Array, rule: _StepRule) -> Array:
-    """Take one gradient step Q ← Q − rate · G Q on a Kronecker factor, and return the new factor.
+    """Take one gradient step on a Kronecker factor Q of a preconditioner, and return the new factor.
 
-    G is AAᵀ − BBᵀ restricted to the nonzero pattern of Q, where A is the preconditioned image and B the inversely
-    preconditioned random matrix. `side` says how Q is stored: upper triangular ("dense"), as a "diagonal", or as a
-    diagonal with a last column. `rule` turns measures of the size of G into the rate.
+        Q ← Q − rate · G Q, where G is AAᵀ − BBᵀ restricted to the nonzero pattern of Q.
+
+    **Arguments:**
+    - `side`: the pattern of Q: upper triangular ("dense"), "diagonal", or a diagonal and a last column ("normalize").
+    - `a`: A, the image of a random matrix, multiplied by the factors.
+    - `b`: B, the random matrix, multiplied by the inverse transposed factors.
+    - `rule`: computes the rate from the size of G.
     """
     if side == "dense":
         a_gram = upper_gram(a)  # the upper triangle of AAᵀ

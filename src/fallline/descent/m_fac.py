@@ -117,7 +117,14 @@ def scale_by_m_fac(
 def _make_scaling(
     m: int | None, lam: float | None, momentum: float, sparse: bool, learning_rate: Scalar | None
 ) -> optax.GradientTransformation:
-    """Build `scale_by_m_fac`, with a default λ that suits the constant `learning_rate` after it, if that is known."""
+    """Build the transformation that multiplies the gradient by the inverse Fisher matrix F⁻¹ of recent gradients.
+
+    **Arguments:**
+    - `m`: the number of recent gradients, which form the window; None chooses a default.
+    - `lam`: the damping λ of F; None derives λ from the first nonzero gradient.
+    - `sparse`: whether the parameters that are zero at the start are left out.
+    - `learning_rate`: the constant rate that follows the transformation, or None. The default λ depends on this rate.
+    """
     if m is not None:
         check_count("m", m, 1)
     if lam is not None:
@@ -191,9 +198,10 @@ def m_fac(
 
     # Without weight decay, `update` can be called without the parameters.
     has_weight_decay = may_be_positive(weight_decay)
+    constant_rate = None if callable(learning_rate) else plain(learning_rate)
     transformation = optax.chain(
         optax.add_decayed_weights(weight_decay) if has_weight_decay else optax.identity(),
-        _make_scaling(m, lam, momentum, sparse, None if callable(learning_rate) else plain(learning_rate)),
+        _make_scaling(m, lam, momentum, sparse, learning_rate=constant_rate),
         optax.scale_by_learning_rate(plain(learning_rate)),
     )
 

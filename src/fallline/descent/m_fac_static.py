@@ -168,10 +168,12 @@ def inverse_fisher(
 
 @functools.partial(jax.jit, static_argnames="block_size")
 def _invert_fisher(gradients: Array, lam: Scalar, block_size: int) -> InverseFisher:
-    """Invert the blocks on the diagonal of F = λ I + Gᵀ G / m, where G has the m gradients as rows.
+    """Invert the diagonal blocks of the damped Fisher matrix of m gradients.
 
-    A small block is stored as its inverse, and a large one as a matrix V with which the inverse is (I − Vᵀ V)/λ. The
-    field `least` gets 1 / F_pp, which is a lower bound of the diagonal of F⁻¹.
+        F = λ I + Gᵀ G / m, where the rows of G are the gradients.
+
+    A small block is stored as its inverse. A large block is stored as a matrix V, and its inverse is (I − Vᵀ V)/λ.
+    The field `least` of the result holds 1 / F_pp, which is a lower bound of the diagonal of F⁻¹.
     """
     m, d = gradients.shape
     gradients = gradients.astype(at_least_float32_dtype(gradients))
@@ -396,17 +398,23 @@ def _prune_globally(
 def _run_traced(
     model: _PrunableModel, weights: Array, mask: np.ndarray, kept_counts: np.ndarray, lam: float, block: int | None
 ) -> tuple[Array, Array]:
-    """Take all pruning steps in one compiled loop, and return the weights and their mask."""
+    """Take all pruning steps in one compiled loop, and return the weights and their mask.
+
+    Step j leaves `kept_counts[j]` weights. `lam` is the damping of the Fisher matrix, and `block` is its block size.
+    """
 
     def step(state: tuple[Array, Array], plan: tuple[Array, Array]) -> tuple[tuple[Array, Array], None]:
         weights, mask = state
-        j, keep = plan
-        return optimal_brain_surgeon_step(weights, mask, model.jax_gradients(weights, j), keep, lam, block), None
+        j, num_kept = plan
+        gradients = model.jax_gradients(weights, j)
+        return optimal_brain_surgeon_step(weights, mask, gradients, num_kept, lam, block), None
 
     @jax.jit
     def run(weights: Array, mask: Array) -> tuple[Array, Array]:
         plans = (jnp.arange(len(kept_counts)), jnp.asarray(kept_counts))
-        return jax.lax.scan(step, (jnp.where(mask, weights, 0), mask), plans)[0]
+        masked_weights = jnp.where(mask, weights, 0)
+        final_state, _ = jax.lax.scan(step, (masked_weights, mask), plans)
+        return final_state
 
     return run(weights, mask)
 
@@ -476,36 +484,47 @@ def optimal_brain_surgeon_step(
 ) -> tuple[Float[Array, " d"], Bool[Array, " d"]]:
     """Take one step of the optimal brain surgeon: keep the `num_kept` most salient weights, and adjust them.
 
-    The curvature is the Fisher matrix F of `gradients` with the damping `lam`, in blocks of size `block`. `mask` is
+    The curvature is the Fisher matrix of `gradients` with the damping `lam`, in blocks of size `block`. `mask` is
     True for the weights that are not pruned yet. Return the new weights and their mask.
     """
-    # Sort the remaining weights to the front, so that the blocks consist of them.
-    order = None
-    if block is not None:
-        order = jnp.argsort(~mask, stable=True)
-        weights = weights[order]
-        mask = mask[order]
-        gradients = gradients[:, order]
+    if block is None:
+        return _remove_least_salient(weights, mask, gradients, num_kept, lam, block)
 
-    inverse = _invert_fisher(jnp.where(mask, gradients, 0), lam, _resolve_block_size(block, weights.size))
-    inverse_diagonal = inverse.diagonal()
+    # Sort the remaining weights to the front, so that the blocks consist of remaining weights.
+    order = jnp.argsort(~mask, stable=True)
+    sorted_weights, sorted_mask = _remove_least_salient(
+        weights[order], mask[order], gradients[:, order], num_kept, lam, block
+    )
 
-    # The saliency predicts the rise of the loss if a weight is removed. Rank 0 is the most salient weight, and weights
-    # that are already pruned rank last.
+    # Undo the sorting.
+    new_weights = jnp.zeros_like(sorted_weights).at[order].set(sorted_weights)
+    new_mask = jnp.zeros_like(sorted_mask).at[order].set(sorted_mask)
+    return new_weights, new_mask
+
+
+def _remove_least_salient(
+    weights: Array, mask: Array, gradients: Array, num_kept: Count, lam: Scalar, block: int | None
+) -> tuple[Array, Array]:
+    """Remove all but the `num_kept` most salient weights, and return the adjusted weights and their mask.
+
+    `mask` is True for the weights that are not pruned yet. F is the Fisher matrix of `gradients` with the damping
+    `lam`, in blocks of `block` consecutive weights.
+    """
+    inverse_fisher = _invert_fisher(jnp.where(mask, gradients, 0), lam, _resolve_block_size(block, weights.size))
+    inverse_diagonal = inverse_fisher.diagonal()
+
+    # The saliency w_p² / (2 [F⁻¹]_pp) predicts the rise of the loss if the weight w_p is removed.
     saliency = weights**2 / (2 * inverse_diagonal)
-    saliency = jnp.where(jnp.isnan(saliency), jnp.inf, saliency)  # removing a weight with NaN would hide the NaN
-    ranks = jnp.argsort(jnp.argsort(-jnp.where(mask, saliency, -1), stable=True))
+    saliency = jnp.where(jnp.isnan(saliency), jnp.inf, saliency)  # Removing a weight with NaN would hide the NaN.
+
+    # Rank 0 is the most salient weight. Weights that are already pruned rank last.
+    most_salient_first = jnp.argsort(-jnp.where(mask, saliency, -1), stable=True)
+    ranks = jnp.argsort(most_salient_first)
     is_kept = mask & (ranks < num_kept)
 
     # The kept weights move by F⁻¹ t, where t_p = −w_p / [F⁻¹]_pp for each weight w_p that is removed now.
     t = jnp.where(mask & ~is_kept, -weights / inverse_diagonal, 0)
-    weights = jnp.where(is_kept, weights + inverse.times(t), 0)
-
-    # Undo the sorting.
-    if order is not None:
-        weights = jnp.zeros_like(weights).at[order].set(weights)
-        is_kept = jnp.zeros_like(is_kept).at[order].set(is_kept)
-    return weights, is_kept
+    return jnp.where(is_kept, weights + inverse_fisher.times(t), 0), is_kept
 
 
 _compiled_pruning_step = jax.jit(optimal_brain_surgeon_step, static_argnames="block")

@@ -45,17 +45,24 @@ class Batch(NamedTuple):
         return -(-self.size // self._micro_batch_size)
 
     def micro_batch(self, j: Array) -> tuple[PyTree, Array]:
-        """Return the rows of micro-batch j, and a mask that is False for its padding."""
-        m = self._micro_batch_size
-        positions = j * m + jnp.arange(m, dtype=jnp.int32)
+        """Return the data rows of micro-batch j, and a mask that is False for the rows that are padding.
+
+        All micro-batches have the same size, so positions beyond the end of the batch are padded.
+        """
+        micro_batch_size = self._micro_batch_size
+        positions = j * micro_batch_size + jnp.arange(micro_batch_size, dtype=jnp.int32)
         is_example = positions < self.size
+
+        # Draw with replacement, or read the permutation `order` from the position `cursor` on.
         if self.order is None or self.cursor is None:
-            indices = jax.random.randint(jax.random.fold_in(self.key, j), (m,), 0, self.problem.size)
+            indices = jax.random.randint(jax.random.fold_in(self.key, j), (micro_batch_size,), 0, self.problem.size)
         else:
             indices = jnp.take(self.order, self.cursor + positions, mode="clip")
 
-        indices = jnp.where(is_example, indices, indices[0])
-        return jax.tree.map(lambda leaf: jnp.take(leaf, indices, axis=0), self.problem.data), is_example
+        # The padding repeats the first example.
+        padded_indices = jnp.where(is_example, indices, indices[0])
+        rows = jax.tree.map(lambda leaf: jnp.take(leaf, padded_indices, axis=0), self.problem.data)
+        return rows, is_example
 
     def empty_moments(self, x: PyTree, by_coordinate: bool) -> Moments:
         """Return the moments of no examples, for gradients like x."""

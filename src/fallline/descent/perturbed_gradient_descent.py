@@ -95,7 +95,11 @@ class PerturbedGradientDescent(Solver):
         )
 
     def step(self, problem: Problem, state: PerturbedState, *, key: Array | None) -> PerturbedState:
-        """Take a gradient step, after a perturbation if the gradient is small. End if a perturbation did not help."""
+        """Take a gradient step, and perturb the point first if the gradient is small.
+
+        `state.since_noise` counts the steps since the last perturbation. If the value has hardly fallen after
+        `patience` such steps, the run ends at the point before the perturbation.
+        """
         assert key is not None
         is_stationary = state.gradient_norm <= self.gradient_threshold
         should_perturb = is_stationary & (state.since_noise > self.patience)

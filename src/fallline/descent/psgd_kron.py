@@ -136,8 +136,8 @@ def psgd_kron(
 
         # At first the momentum is the plain mean of the gradients so far.
         weight = jnp.maximum(1 - momentum, 1 / (count.astype(average.dtype) + 1)).astype(average.dtype)
-        average = average + weight * (gradient - average)
-        lookahead = average + weight * (gradient - average) if nesterov else average
+        new_average = average + weight * (gradient - average)
+        lookahead = new_average + weight * (gradient - new_average) if nesterov else new_average
         whitened = whiten_matrices(jnp, factors, lookahead, eps)
 
         def fit_factors() -> Factors:
@@ -145,7 +145,7 @@ def psgd_kron(
             return trees.cast_like(update_factors(jnp, factors, sample, fit_step, fit_damping), factors)
 
         new_factors = jax.lax.cond(is_fit_due(count, fit_interval), fit_factors, lambda: factors)
-        return clip_update(jnp, whitened, max_rms), average, new_factors
+        return clip_update(jnp, whitened, max_rms), new_average, new_factors
 
     def update(updates: PyTree, state: KronState, params: PyTree | None = None) -> tuple[PyTree, KronState]:
         """Precondition each leaf of the gradient as a matrix of its own."""
@@ -155,10 +155,10 @@ def psgd_kron(
         new_averages = []
         new_factors = []
         for leaf, average, factors in zip(leaves, state.averages, state.factors, strict=True):
-            matrix, average, factors = direction(_as_matrix(leaf), average, factors, state.count)
+            matrix, new_average, leaf_factors = direction(_as_matrix(leaf), average, factors, state.count)
             directions.append(matrix.reshape(leaf.shape).astype(leaf.dtype))
-            new_averages.append(average)
-            new_factors.append(factors)
+            new_averages.append(new_average)
+            new_factors.append(leaf_factors)
 
         count = jnp.asarray(optax.safe_increment(state.count))
         return jax.tree.unflatten(structure, directions), KronState(count, tuple(new_averages), tuple(new_factors))

@@ -129,7 +129,7 @@ def scale_by_psgd(
     _check_group(group, whole)
     key = key_of(key, "PSGD")
 
-    # Whether only some steps fit Q. An array may be traced, so its value is not read.
+    # `sometimes` says that only some steps fit Q. A probability that is an array may be traced, and so is not read.
     sometimes = not isinstance(probability, int | float) or probability < 1
 
     def blocks(tree: PyTree) -> list[Array]:
@@ -154,10 +154,12 @@ def scale_by_psgd(
         return PSGDState(count=jnp.zeros((), jnp.int32), key=keys[0], fits=tuple(fits))
 
     def apply(updates: PyTree, state: PSGDState, vector: PyTree | None, hvp: PyTree | None) -> tuple[PyTree, PSGDState]:
-        """Fit the preconditioners to the pair (`vector`, `hvp`), or to Fisher's if it is None, and apply them."""
+        """Fit the preconditioners to random vectors and their images, and precondition the gradient."""
         gradients = blocks(updates)
         groups = _assign_groups(group, gradients, whole)
         next_key, vector_key, coin_key, fit_key = jax.random.split(state.key, 4)
+
+        # The Fisher type draws v and uses the image g + δ v. The Newton type receives v and H v from the caller.
         if vector is None:
             vectors = trees.normal_like(vector_key, gradients)
             images = [g + jnp.asarray(damping, g.dtype) * v for g, v in zip(gradients, vectors, strict=True)]
@@ -165,6 +167,7 @@ def scale_by_psgd(
             vectors = blocks(vector)
             images = blocks(hvp)
 
+        # A fit holds the factor Q of one block. Without a given scale, the first step chooses the scale of Q.
         fits = list(state.fits)
         if scale is None:
             fits = _scale_first_fits(groups, fits, vectors, images, state.count)

@@ -326,10 +326,11 @@ class RaDual(eqx.Module):
         return self.evaluate(problem, x), Calls(gradient=1, block=0)
 
     def evaluate(self, problem: MultiBlock, x: Blocks) -> Center:
-        """Compute the value at a center, its distance from stationarity, and the multiplier y = −∇f_m(x_m).
+        """Compute the objective value, the stationarity error and the Lagrange multiplier at a point.
 
-        That distance is the joint norm of the constraint's residual and of the blocks' gradient mapping, which is that
-        of the Lagrangian with the multiplier y, for the step size 1/(2μ + L).
+        The multiplier is y = −∇f_m(x_m), where x_m is the last block. The stationarity error is the joint norm of
+        - the residual of the constraint, and
+        - the gradient mapping of the Lagrangian in the other blocks, with the step size 1/(2μ + L).
         """
         mu, smoothness = require_moduli(self.mu, self.smoothness)
         last_value, last_gradient = problem.last_gradient(x.last)
@@ -346,32 +347,47 @@ class RaDual(eqx.Module):
     def solve(self, problem: MultiBlock, center: Blocks, memory: Array, *, key: Array) -> tuple[Blocks, Center, Calls]:
         """Minimize the proximal model around `center`. Return the next center, its evaluation, and the oracle calls.
 
-        The model adds μ ‖x − center‖² to each block's function, under the constraint Σ A_i x_i + x_m = b. For the last
-        block x_m that gives ψ_m = f_m + μ ‖x_m − center‖². `memory` is the multiplier of the constraint at `center`.
-        The method is primal–dual: α extrapolates the multiplier, and τ and η are the proximal weights of the K blocks
-        and of the last block.
+        The model adds μ ‖x − center‖² to the objective, and keeps the constraint Σ A_i x_i + x_m = b.
+        `memory` is the Lagrange multiplier of that constraint at `center`.
         """
-        K = self.count_blocks(problem)
-        mu, _ = require_moduli(self.mu, self.smoothness)
         steps = self.count_inner_steps(problem)
+        final_state = self._run_primal_dual_loop(problem, center, memory, steps, key)
+        new_center = trees.cast_like(Blocks(final_state.blocks, final_state.last), center)
+
+        blocks_per_step = problem.size if self.merged else 1
+        return new_center, self.evaluate(problem, new_center), Calls(gradient=steps + 1, block=steps * blocks_per_step)
+
+    def _run_primal_dual_loop(
+        self, problem: MultiBlock, center: Blocks, initial_dual: Array, steps: Count, key: Array
+    ) -> _InnerState:
+        """Take primal–dual steps on the proximal model around `center`, and return the final state.
+
+        The constraint is Σ A_i x_i + x_m = b, where x_m is the last block. The state holds the multiplier of the
+        constraint as `dual`, and Σ A_i x_i as `coupling`. The coefficient α extrapolates the multiplier, τ is the
+        proximal weight of the blocks x_i, and η is the proximal weight of x_m.
+        """
+        block_count = self.count_blocks(problem)
+        mu, _ = require_moduli(self.mu, self.smoothness)
         one_minus_alpha, tau, eta = self.coefficients(problem)
         dtype = trees.real_dtype(center)
         center_blocks = center.blocks.astype(dtype)
         center_last = center.last.astype(dtype)
 
-        def step(state: _InnerState) -> _InnerState:
-            """Take one inner step. `state.coupling` is Σ A_i x_i, and `change` is what the update adds to it."""
-            # Update the blocks against an extrapolated multiplier: all of them, or a random one.
+        def update_blocks(state: _InnerState) -> tuple[Array, Array]:
+            """Update all blocks or a random one, and return the blocks and the change of Σ A_i x_i."""
             extrapolated_dual = state.dual + (1 - one_minus_alpha) * (state.dual - state.previous_dual)
             if self.merged:
-                blocks, change = self._update_all_blocks(problem, extrapolated_dual, state.blocks, center_blocks, tau)
-            else:
-                i = jax.random.randint(jax.random.fold_in(key, state.t), (), 0, K, jnp.int32)
-                blocks, change = self._update_block(problem, i, extrapolated_dual, state.blocks, center_blocks, tau)
+                return self._update_all_blocks(problem, extrapolated_dual, state.blocks, center_blocks, tau)
+            i = jax.random.randint(jax.random.fold_in(key, state.t), (), 0, block_count, jnp.int32)
+            return self._update_block(problem, i, extrapolated_dual, state.blocks, center_blocks, tau)
 
-            # Move the last block toward the constraint. One random block stands for all, so its change counts K times.
-            # The new multiplier is −∇ψ_m there.
-            last = (eta * state.last + problem.b - self._extrapolate(state.coupling, change, K)) / (1 + eta)
+        def step(state: _InnerState) -> _InnerState:
+            blocks, change = update_blocks(state)
+
+            # Move x_m toward the constraint. The change of one random block counts once for each block.
+            last = (eta * state.last + problem.b - self._extrapolate(state.coupling, change, block_count)) / (1 + eta)
+
+            # The new multiplier is the negative gradient of f_m + μ ‖x_m − center‖².
             _, last_gradient = problem.last_gradient(last.astype(center.last.dtype))
             dual = -(last_gradient + 2 * mu * (last - center_last))
             new_state = _InnerState(
@@ -381,13 +397,9 @@ class RaDual(eqx.Module):
 
         coupling = problem.coupling(center_blocks).astype(dtype)
         start = _InnerState(
-            jnp.int32(0), center_blocks, center_last, dual=memory, previous_dual=memory, coupling=coupling
+            jnp.int32(0), center_blocks, center_last, dual=initial_dual, previous_dual=initial_dual, coupling=coupling
         )
-        final_state = jax.lax.while_loop(lambda state: state.t < steps, step, start)
-
-        new_center = trees.cast_like(Blocks(final_state.blocks, final_state.last), center)
-        blocks_per_step = problem.size if self.merged else 1
-        return new_center, self.evaluate(problem, new_center), Calls(gradient=steps + 1, block=steps * blocks_per_step)
+        return jax.lax.while_loop(lambda state: state.t < steps, step, start)
 
     @staticmethod
     def _extrapolate(coupled: Float[Array, " n"], moved: Float[Array, " n"], K: int) -> Float[Array, " n"]:

@@ -140,21 +140,24 @@ def estimate_extreme_curvatures(product: Callable[[PyTree], PyTree], start: PyTr
 def estimate_moduli(
     largest: Array, smallest: Array, num_components: int, mu: Scalar | None, smoothness: Scalar | None
 ) -> Moduli:
-    """Fill in μ and L, where they are None, from the extreme curvatures of the `num_components` of an objective.
+    """Estimate the weak convexity μ and the smoothness L of a finite sum, unless they are given.
 
-    μ is at least L/(16 parts), so that an outer step takes at most about 20 passes over the parts.
+    `largest` is the largest absolute curvature of any component, and `smallest` is the smallest signed curvature.
     """
     if smoothness is None:
-        smoothness = _CURVATURE_MARGIN * largest
-        smoothness = jnp.where(smoothness > 0, smoothness, 1)  # without curvature, any positive number is valid
+        estimated_smoothness = _CURVATURE_MARGIN * largest
+        # Without curvature, any positive number is valid.
+        L = jnp.where(estimated_smoothness > 0, estimated_smoothness, 1)
     else:
-        smoothness = jnp.asarray(smoothness, largest.dtype)
+        L = jnp.asarray(smoothness, largest.dtype)
 
-    if mu is None:
-        return Moduli(
-            jnp.clip(-_CURVATURE_MARGIN * smallest, smoothness / (16 * num_components), smoothness), smoothness
-        )
-    return Moduli(jnp.asarray(mu, smoothness.dtype), jnp.maximum(smoothness, mu))
+    if mu is not None:
+        return Moduli(jnp.asarray(mu, L.dtype), jnp.maximum(L, mu))
+
+    # The lower limit of μ keeps an outer step within about 20 passes over the components.
+    estimated_mu = -_CURVATURE_MARGIN * smallest
+    min_mu = L / (16 * num_components)
+    return Moduli(jnp.clip(estimated_mu, min_mu, L), L)
 
 
 def require_moduli(mu: Scalar | None, smoothness: Scalar | None) -> tuple[Scalar, Scalar]:
@@ -287,34 +290,38 @@ class RaGrad(eqx.Module):
     ) -> tuple[PyTree, Center, Calls]:
         """Minimize the proximal model around `center`. Return the next center, its evaluation, and the oracle calls.
 
-        The model's components are ψ_i = f_i + μ ‖x − center‖². `memory` has the gradients of all components at
-        `center`. With a warm start it is instead the pair of tables (points, gradients) from the previous inner loop,
-        and the new center is not evaluated.
+        The model adds a proximal term to each component f_i of the finite sum:
+
+            ψ_i(x) = f_i(x) + μ ‖x − center‖²
+
+        `memory` holds the gradients of all components at `center`. With a warm start, `memory` is instead the pair of
+        tables (points, gradients) that the previous inner loop left.
         """
         mu, smoothness = require_moduli(self.mu, self.smoothness)
         steps = self.count_inner_steps(problem)
-        parameters = compute_coefficients(problem.size, mu, smoothness)
+        coefficients = compute_coefficients(problem.size, mu, smoothness)
+        promoted_center = promote_to_float32(center)
 
-        # Points are offsets from the center, since adding a short inner step to x would round it away. But the result
-        # of a prox must stay in its set to the last bit, so then they are offsets from zero.
-        wide_center = promote_to_float32(center)
-        origin = wide_center if self.prox is None else jax.tree.map(jnp.zeros_like, wide_center)
-        subproblem = _Subproblem(problem, center, origin, center_offset=jax.tree.map(jnp.subtract, wide_center, origin))
+        # Points are stored as offsets from the center, since adding a short step to x would round the step away.
+        # With a prox they are offsets from zero, since the result of a prox must stay exactly in its set.
+        origin = promoted_center if self.prox is None else jax.tree.map(jnp.zeros_like, promoted_center)
+        center_offset = jax.tree.map(jnp.subtract, promoted_center, origin)
+        subproblem = _Subproblem(problem, center, origin, center_offset=center_offset)
 
-        final_state = jax.lax.while_loop(
-            lambda state: state.t < steps,
-            lambda state: self._inner_step(subproblem, parameters, state, key),
-            self._start_inner_loop(subproblem, memory, key),
-        )
+        def inner_step(state: _InnerState) -> _InnerState:
+            return self._inner_step(subproblem, coefficients, state, key)
+
+        start = self._start_inner_loop(subproblem, memory, key)
+        final_state = jax.lax.while_loop(lambda state: state.t < steps, inner_step, start)
         new_center = subproblem.to_point(final_state.x)
         if not self.warm_start:
             return new_center, self.evaluate(problem, new_center), Calls(component=steps + problem.size)
 
-        # Moving the center changes each ∇ψ_i by 2μ (old − new), so the next model's gradients need no evaluation.
+        # A warm start needs no evaluation: moving the center changes each ∇ψ_i by 2μ (old center − new center).
         def recenter(gradients: Array, old: Array, new: Array) -> Array:
             return gradients + 2 * mu * (old - new.astype(old.dtype))
 
-        gradients = jax.tree.map(recenter, final_state.gradients, wide_center, new_center)
+        gradients = jax.tree.map(recenter, final_state.gradients, promoted_center, new_center)
         points = jax.tree.map(jnp.add, final_state.points, origin)
         return new_center, Center(value=None, gradient_norm=None, memory=(points, gradients)), Calls(component=steps)
 

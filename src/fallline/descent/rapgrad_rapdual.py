@@ -135,10 +135,12 @@ class ProximalPoint(Solver):
         return self
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> ProximalState:
-        """Measure the weak convexity μ and the smoothness L if either is missing, and evaluate the first center x.
+        """Evaluate the first proximal center x, after measuring the weak convexity μ and smoothness L if needed.
 
-        `moduli` holds the measured pair, or None if both were given. `memory` is what the next inner loop starts from,
-        and `sampled` will be a random one of the centers.
+        The state has these fields:
+        - `moduli`: the measured pair (μ, L), or None if the user gave both.
+        - `memory`: the data from which the next inner loop starts.
+        - `sampled`: a center that is drawn uniformly from all centers so far.
         """
         moduli = None
         hessian_products = 0

@@ -221,21 +221,34 @@ def mirror_divergence(
 
 
 def _logit_divergence(logits: Float[Array, "rows ..."], change: Float[Array, "rows ..."]) -> Float[Array, ""]:
-    """Sum KL(p ‖ q) over the rows, where p is the softmax of `logits` and q that of `logits + change`.
+    """Sum KL(p ‖ q) over the rows, where p = softmax(logits) and q = softmax(logits + change).
 
     With the change u centered so that Σ p u = 0, the divergence of a row is log Σ p exp(u).
     """
-    if logits.ndim == 1:  # a single logit belongs to class 1 of two
+    # In binary classification a row has one logit z, which stands for the pair (0, z).
+    if logits.ndim == 1:
         logits = jnp.stack([jnp.zeros_like(logits), logits], axis=1)
         change = jnp.stack([jnp.zeros_like(change), change], axis=1)
     log_p = jax.nn.log_softmax(logits)
     u = change - jnp.sum(jnp.exp(log_p) * change, axis=-1, keepdims=True)
 
     # For small u the divergence is of order u², which `logsumexp` would round away.
+    # The equal form log(1 + Σ p (exp(u) − 1 − u)) stays accurate.
     is_small = jnp.max(jnp.abs(u), axis=-1) < 1
     small_u = jnp.where(is_small[..., None], u, 0)
     small_divergence = jnp.log1p(jnp.sum(jnp.exp(log_p) * (jnp.expm1(small_u) - small_u), axis=-1))
-    return jnp.sum(jnp.where(is_small, small_divergence, jax.nn.logsumexp(log_p + u, axis=-1)))
+    large_divergence = jax.nn.logsumexp(log_p + u, axis=-1)
+    return jnp.sum(jnp.where(is_small, small_divergence, large_divergence))
+
+
+def _descend_surrogate(
+    surrogate: Surrogate, inner: Optimizer, state: _InnerState, value: Array, gradient: PyTree
+) -> _InnerState:
+    """Take one step of the optimizer `inner` on a surrogate, and count the evaluations of the line search."""
+    x, optimizer_state, search_calls = inner.apply_update(
+        surrogate.value, state.x, value, gradient, state.optimizer_state
+    )
+    return trees.cast_like(_InnerState(x, optimizer_state, counts_as_int32(state.calls + search_calls)), state)
 
 
 @renamed_attributes(target_gradients="calls.target_gradient")
@@ -295,16 +308,15 @@ class TargetSurrogate(Solver):
         return TargetState(x, calls, steps, seen=evaluation, value=value, gradient_norm=trees.norm(evaluation.gradient))
 
     def step(self, problem: Problem, state: TargetState, *, key: Array | None) -> TargetState:
-        """Minimize one surrogate, which costs one gradient of the loss with respect to the model's outputs (targets).
-
-        A surrogate is defined by an evaluation: the targets at the current point, and the loss's gradients there. With
-        all examples, `state.seen` keeps that evaluation from the step before. With minibatches it is None.
-        """
+        """Minimize one surrogate, which costs one gradient of the loss with respect to the model's outputs."""
         problem = cast(TargetLoss, problem)
         step_number = state.steps + 1
         calls = state.calls + _TARGET_GRADIENT_CALL
 
-        if state.seen is None:
+        # A surrogate is built from an evaluation: the model's outputs, and the gradients of the loss at these outputs.
+        # With minibatches no evaluation is stored, and each step evaluates a new batch.
+        stored_evaluation = state.seen
+        if stored_evaluation is None:
             assert key is not None
             inputs, labels = problem.sample(key)
             value, evaluation = evaluate_targets(problem, state.x, (inputs, labels))
@@ -312,9 +324,9 @@ class TargetSurrogate(Solver):
             calls += ONE_MINIBATCH_CALL + Calls(minibatch=inner_calls.gradient + inner_calls.value)
             return TargetState(x, calls, steps=step_number, seen=None, batch_value=value)
 
-        # On all examples, the evaluation of the new point also defines the next surrogate.
+        # With all examples, the evaluation of the new point is stored for the next surrogate.
         inputs, _ = problem.data
-        x, inner_calls = self._minimize_surrogate(problem, inputs, state.seen, state.x, step_number)
+        x, inner_calls = self._minimize_surrogate(problem, inputs, stored_evaluation, state.x, step_number)
         value, evaluation = evaluate_targets(problem, x, problem.data)
         calls += inner_calls + ONE_GRADIENT_CALL
         return TargetState(
@@ -324,41 +336,46 @@ class TargetSurrogate(Solver):
     def _minimize_surrogate(
         self, problem: TargetLoss, inputs: PyTree, evaluation: Pass, x: PyTree, t: Array
     ) -> tuple[PyTree, Calls]:
-        """Run the inner optimizer from x on the surrogate of outer step t. Return its last point and its oracle calls.
+        """Minimize the surrogate of outer step t from x, and return the last point and the oracle calls.
 
-        The surrogate is the loss, linearized in the model's outputs, plus a penalty on their change. `evaluation` has
-        these outputs on the `inputs` at x, and the gradients of the loss there.
+        The surrogate is the loss, linearized in the model's outputs, plus a penalty on the change of the outputs.
+        `evaluation` holds the outputs for `inputs` at x, and the gradients of the loss.
         """
         dtype = trees.real_dtype(x)
         surrogate = Surrogate(problem, inputs, evaluation, self._target_step_size(t).astype(dtype), self.mirror)
 
-        # The default is gradient descent with a line search, whose growth factor is scaled to the batch's share of an
-        # epoch.
+        # The default optimizer is gradient descent with a line search, whose step may grow by a fixed factor per epoch.
         epoch_fraction = _count_rows(inputs) / problem.size
         inner = self.inner or armijo(expand=_EXPANSION_PER_EPOCH**epoch_fraction)
 
-        def descend(state: _InnerState, value: Array, gradient: PyTree) -> _InnerState:
-            """Take one step of the inner optimizer, and count the evaluations of its line search."""
-            x, optimizer_state, search_calls = inner.apply_update(
-                surrogate.value, state.x, value, gradient, state.optimizer_state
-            )
-            return trees.cast_like(_InnerState(x, optimizer_state, counts_as_int32(state.calls + search_calls)), state)
+        # The first step needs no evaluation: at x the surrogate is zero, and has the same gradient as the loss.
+        start = _InnerState(x, trees.drop_weak_types(inner.init_optax_state(x)), counts_as_int32(Calls()))
+        after_first_step = _descend_surrogate(surrogate, inner, start, jnp.zeros((), dtype), evaluation.gradient)
+        final_state = self._take_remaining_steps(surrogate, inner, after_first_step)
+        return final_state.x, final_state.calls
+
+    def _take_remaining_steps(self, surrogate: Surrogate, inner: Optimizer, start: _InnerState) -> _InnerState:
+        """Take steps 2 to `inner_steps` of the optimizer `inner` on a surrogate, or stop at a small gradient."""
+
+        def has_steps_left(carry: tuple[Array, _InnerState]) -> Array:
+            count, _ = carry
+            return count < self.inner_steps
 
         def inner_step(carry: tuple[Array, _InnerState]) -> tuple[Array, _InnerState]:
             count, state = carry
             value, gradient = surrogate.value_and_gradient(state.x)
-            state = state._replace(calls=counts_as_int32(state.calls + ONE_GRADIENT_CALL))
+            counted_state = state._replace(calls=counts_as_int32(state.calls + ONE_GRADIENT_CALL))
+
+            def descend(state: _InnerState) -> _InnerState:
+                return _descend_surrogate(surrogate, inner, state, value, gradient)
 
             # At a small gradient the step is skipped, and the count jumps to its limit to end the loop.
             should_continue = trees.norm(gradient) > self.tolerance
-            state = in_place(should_continue, lambda state: descend(state, value, gradient), state)
-            return jnp.where(should_continue, count + 1, self.inner_steps), state
+            new_state = in_place(should_continue, descend, counted_state)
+            return jnp.where(should_continue, count + 1, self.inner_steps), new_state
 
-        # The first step needs no evaluation: at x the surrogate is zero, and its gradient is that of the loss.
-        state = _InnerState(x, trees.drop_weak_types(inner.init_optax_state(x)), counts_as_int32(Calls()))
-        state = descend(state, jnp.zeros((), dtype), evaluation.gradient)
-        _, state = jax.lax.while_loop(lambda carry: carry[0] < self.inner_steps, inner_step, (jnp.int32(1), state))
-        return state.x, state.calls
+        _, final_state = jax.lax.while_loop(has_steps_left, inner_step, (jnp.int32(1), start))
+        return final_state
 
     def _target_step_size(self, t: Int[Array, ""]) -> Float[Array, ""]:
         """Return the step size η_t in the space of the targets, for t = 1, 2, …"""

@@ -104,22 +104,26 @@ class Encoding(NamedTuple):
 
 
 def choose_encoding(codec: Codec, size: int) -> Encoding:
-    """Return how CO2 sends a difference of `size` entries with the user's codec.
+    """Choose how CO2 encodes a model difference of `size` entries, given the user's codec.
 
-    The result has the codec to use, the gain by which a worker multiplies its difference before encoding it, and the
-    weight of the mean message. A sparse `TopK` is replaced by its compact form `GroupMaxima`, which sends the largest
-    entry in each of about k groups, unless that takes more words than k indices and k values.
+    A `TopK` codec is replaced by `GroupMaxima` if that gives a shorter message. `GroupMaxima` splits the entries into
+    about k groups, and sends the largest entry of each group.
+
+    Return the codec to use, the gain by which a worker multiplies its difference before encoding, and the weight of the
+    mean message.
     """
     if type(codec) is TopK:
         k = codec.count(size)
         group_size = round(size / k)
-        layout = GroupLayout(rows=group_size, columns=-(-size // group_size))
-        is_shorter = layout.code_words + layout.rows < 2 * k
-        if group_size >= _MIN_GROUP_SIZE and is_shorter:
+        group_count = -(-size // group_size)  # This division rounds up.
+        layout = GroupLayout(rows=group_size, columns=group_count)
+        words_of_groups = layout.code_words + layout.rows
+        words_of_top_k = 2 * k  # `TopK` sends k indices and k values.
+        if group_size >= _MIN_GROUP_SIZE and words_of_groups < words_of_top_k:
             return Encoding(GroupMaxima(layout), gain=_OVERSHOOTING_GAIN, mean_weight=_SPARSE_MEAN_WEIGHT)
 
-    # A message with the relative variance ω and the gain λ leaves (1 − λ)² + λ²ω of a squared disagreement. That is
-    # smallest for λ = 1 / (1 + ω), and above 1 for twice that gain.
+    # For a codec with the relative variance ω, a message with the gain λ multiplies the squared difference by
+    # (1 − λ)² + λ²ω. This factor is smallest at λ = 1 / (1 + ω).
     gain = min(_DAMPED_GAIN, 1 / (1 + _relative_variance(codec, size)))
     return Encoding(codec, gain=gain, mean_weight=1.0)
 

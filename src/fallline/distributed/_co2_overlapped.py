@@ -194,23 +194,30 @@ def _resume(checkpoint: Checkpoint, header: Mapping[str, PyTree], state: CO2Stat
         return state
     arrays, stored_header = read_arrays(files[-1])
 
-    # The entry "problem" depends on how the problem is traced, which may change with the versions of the software. If
-    # these differ, only the "summaries" of the data can be compared.
+    difference = _find_differing_entry(stored_header, header)
+    if difference is not None:
+        expected = f"a folder of the same run; it differs in: {difference}"
+        raise InputError("checkpoint", got=checkpoint.folder, expected=expected)
+
+    stored_state = restore_leaves(arrays, state)
+    rounds_taken = int(stored_state.rounds)
+    if rounds_taken > rounds:
+        expected = f"at least {rounds_taken}, the rounds already taken in the checkpoint"
+        raise InputError("rounds", got=rounds, expected=expected)
+    return stored_state
+
+
+def _find_differing_entry(stored_header: Mapping[str, PyTree], header: Mapping[str, PyTree]) -> str | None:
+    """Return the name of the first entry in which a checkpoint's header differs from the run's header, or None."""
+    # The entry "problem" depends on the versions of the software. Across versions, only the "summaries" of the data
+    # can be compared.
     has_same_software = stored_header.get("software") == header["software"]
     problem_entry = "problem" if has_same_software else "summaries"
     for name in ("kind", "start", "key", "settings", problem_entry):
-        is_same = (
-            has_same_settings(stored_header, header) if name == "settings" else stored_header.get(name) == header[name]
-        )
+        if name == "settings":
+            is_same = has_same_settings(stored_header, header)
+        else:
+            is_same = stored_header.get(name) == header[name]
         if not is_same:
-            raise InputError(
-                "checkpoint", got=checkpoint.folder, expected=f"a folder of the same run; it differs in: {name}"
-            )
-
-    state = restore_leaves(arrays, state)
-    rounds_taken = int(state.rounds)
-    if rounds_taken > rounds:
-        raise InputError(
-            "rounds", got=rounds, expected=f"at least {rounds_taken}, the rounds already taken in the checkpoint"
-        )
-    return state
+            return name
+    return None

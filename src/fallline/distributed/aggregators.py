@@ -174,9 +174,9 @@ class IterativeFiltering(Aggregator):
         Messages that are not finite get the weight 0. The filter works on the n × n Gram matrix of the messages, so
         that it never forms their m × m covariance.
         """
-        vectors = messages.astype(jnp.promote_types(messages.dtype, jnp.float32))
-        is_finite = jnp.all(jnp.isfinite(vectors), axis=1)
-        vectors = jnp.where(is_finite[:, None], vectors, 0)
+        promoted = messages.astype(jnp.promote_types(messages.dtype, jnp.float32))
+        is_finite = jnp.all(jnp.isfinite(promoted), axis=1)
+        vectors = jnp.where(is_finite[:, None], promoted, 0)
 
         # Subtracting a central message avoids cancellation in the Gram matrix.
         center = vectors[_find_central_message(_gram(vectors), is_finite)]
@@ -185,12 +185,12 @@ class IterativeFiltering(Aggregator):
 
         # A message is also dropped if it is so large that sums of its inner products could overflow.
         is_usable = is_finite & jnp.isfinite(_OVERFLOW_MARGIN * jnp.diagonal(gram))
-        centered = jnp.where(is_usable[:, None], centered, 0)
-        gram = jnp.where(is_usable[:, None] & is_usable, gram, 0)
+        usable_vectors = jnp.where(is_usable[:, None], centered, 0)
+        usable_gram = jnp.where(is_usable[:, None] & is_usable, gram, 0)
 
-        # All usable messages start with the weight 1.
-        weights = self._filter_weights(gram, is_usable.astype(vectors.dtype))
-        mean = jnp.dot(weights / jnp.sum(weights), centered, precision="highest")
+        initial_weights = is_usable.astype(vectors.dtype)
+        weights = self._filter_weights(usable_gram, initial_weights)
+        mean = jnp.dot(weights / jnp.sum(weights), usable_vectors, precision="highest")
         return (center + mean).astype(messages.dtype)
 
     def _filter_weights(self, gram: Float[Array, "n n"], weights: Float[Array, " n"]) -> Float[Array, " n"]:

@@ -207,13 +207,20 @@ class SaddlePoint(Attack):
                 )
 
     def say(self, honest: Array, own: Array, place: Place) -> Array:
+        """Forge a gradient that pushes the iterate back toward the saddle point.
+
+        The forged gradient is the mean of the `honest` messages, plus a push in the coordinates that `self.escape`
+        marks. The messages cover one block of the coordinates. `place` has that block of the iterate and the index at
+        which the block begins.
+        """
         block_size = honest.shape[1]
 
         def take_block(vector: Array | np.ndarray) -> Array:
-            # The last block of a message may extend beyond the end of the point.
+            # The last block of a message may extend beyond the end of the vector.
             padded = jnp.pad(jnp.asarray(vector), (0, block_size))
             return jax.lax.dynamic_slice_in_dim(padded, place.first, block_size)
 
+        # With `stealth`, the push is that many standard deviations of the honest messages.
         strength = self.strength if self.stealth is None else self.stealth * jnp.std(honest, axis=0)
         push = jnp.where(place.x >= take_block(self.saddle), strength, -strength)
         return jnp.mean(honest, axis=0) + jnp.where(take_block(self.escape), push, 0)

@@ -97,39 +97,49 @@ class Client(eqx.Module):
     def batches(
         self, steps: int, key: Array, order: Int[Array, " largest"] | None = None, first: Count | None = None
     ) -> Callable[[Array], Batch]:
-        """Return a function from the number k of a local step to its batch, for k = 0, …, `steps` − 1.
+        """Return a function that gives the batch of local step k, for k = 0, …, `steps` − 1.
 
-        A batch is drawn uniformly with replacement from the client's examples, whose data are `self.own`. If the
-        problem has no batch size, a step takes all examples. `order` and `first` restrict the choice: step k may use
-        only the first `first[k]` examples in the permutation `order`.
+        A batch is drawn uniformly with replacement from the client's examples. If the problem has no batch size, each
+        step takes all examples. A client with a data loader uses the loader's batches instead.
+
+        **Arguments:**
+        - `order`: an optional permutation of the client's examples.
+        - `first`: an optional count for each step. Step k then uses only the first `first[k]` examples of `order`.
         """
         problem = self.problem
-        batch_size = problem.batch_size
         dropout_key = problem.dropout_key(key)
 
         def dropout_key_at(k: Array) -> Array | None:
             return None if dropout_key is None else jax.random.fold_in(dropout_key, k)
 
-        # A client with a data loader reads its batches, stacked by step, instead of drawing them.
-        loaded_batches = problem.read_batches(self.own, steps, key)
+        loaded_batches = problem.read_batches(self.own, steps, key)  # These are stacked by step.
         if loaded_batches is not None:
             return lambda k: jax.tree.map(lambda a: a[k], loaded_batches)._replace(key=dropout_key_at(k))
 
-        # `available` is a column with the number of examples that each step may use. `indices` and `weights` get a row
-        # for each step.
-        available = jnp.broadcast_to(self.size if first is None else first, (steps,))[:, None]
-        if batch_size is None:
-            # Shapes are fixed, so the last example is repeated with the weight 0 up to the size of the largest client.
-            indices = jnp.minimum(jnp.arange(problem.largest), available - 1)
-            weights = (jnp.arange(problem.largest) < available) / available.astype(float)
-        else:
-            # One draw for all steps takes less time than one in each.
-            random_bits = jax.random.bits(key, (steps, batch_size), jnp.uint32)
-            indices = (random_bits % available.astype(jnp.uint32)).astype(jnp.int32)
-            weights = jnp.full((steps, batch_size), 1 / batch_size)
-        if order is not None:
-            indices = order[indices]
+        available_counts = jnp.broadcast_to(self.size if first is None else first, (steps,))
+        positions, weights = self._draw_positions(available_counts, key)
+        indices = positions if order is None else order[positions]
         return lambda k: Batch(problem.rows_of(self.own, indices[k]), weights[k], dropout_key_at(k))
+
+    def _draw_positions(self, available_counts: Int[Array, " steps"], key: Array) -> tuple[Array, Array]:
+        """Draw the examples of all local steps, where step k may use the first `available_counts[k]` examples.
+
+        Return the positions of the examples and their weights. Both have a row for each step, and each row of weights
+        sums to 1.
+        """
+        batch_size = self.problem.batch_size
+        available = available_counts[:, None]
+        if batch_size is None:
+            # Shapes must be fixed. So the last example is repeated with weight 0, up to the size of the largest client.
+            padded_size = self.problem.largest
+            positions = jnp.minimum(jnp.arange(padded_size), available - 1)
+            return positions, (jnp.arange(padded_size) < available) / available.astype(float)
+
+        # One draw for all steps is faster than one draw in each step.
+        shape = (len(available_counts), batch_size)
+        random_bits = jax.random.bits(key, shape, jnp.uint32)
+        positions = (random_bits % available.astype(jnp.uint32)).astype(jnp.int32)
+        return positions, jnp.full(shape, 1 / batch_size)
 
 
 def run_optimizer_steps(

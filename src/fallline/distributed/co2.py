@@ -183,49 +183,48 @@ class CO2(Method):
     @eqx.filter_jit
     @with_fast_convolutions
     def compute(self, problem: Sharded, state: CO2State, key: Array | None) -> CO2State:
-        """Take the local steps of a round, during which the workers need not communicate.
+        """Let every worker take the local steps of a round, without any communication.
 
-        In the new state, `pending` has each worker's change (start − end) / step size, which is yet to be averaged, and
-        `inner` has the states of the workers' optimizers. The common model `x` does not change here.
+        The common model `x` does not change. In the returned state, `inner` has the workers' optimizer states, and
+        `pending` has their changes, which are yet to be averaged:
+
+            change = (start − end) / step size.
         """
         workers = problem.workers
 
-        def train_worker(worker: PyTree, inner: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
-            """Return one worker's change, in units of the step size, and the new state `inner` of its optimizer."""
-            number, data, last_change = worker  # its index, its examples, and its change in the round before
-            start, step_size, steps, key, for_lookahead = shared
+        def train_worker(worker: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
+            """Return one worker's change and its new optimizer state."""
+            number, data, last_change = worker
+            x, step_size, steps, key, lookahead_inputs = shared
+            start = x
             if self.lookahead and self.overlap:
-                # The mean change has not arrived yet, so the worker predicts the outer step from its own.
-                solver, outer, last_step_size = for_lookahead
-                expected_move, _ = solver._outer_step(outer, last_change, last_step_size)
-                start = trees.unflatten(trees.flatten(start) - expected_move, start)
+                # The last mean change has not arrived yet. The worker predicts the outer step from its own last change.
+                solver, outer_state, last_step_size = lookahead_inputs
+                expected_move, _ = solver._outer_step(outer_state, last_change, last_step_size)
+                start = trees.unflatten(trees.flatten(x) - expected_move, x)
 
             gradient = _local_gradient(problem, data, key, first_draw=number * steps)
-            end, inner, value = run_optimizer_steps(gradient, start, self.optimizer(step_size), steps, inner)
+            optimizer = self.optimizer(step_size)
+            end, new_optimizer_state, loss = run_optimizer_steps(gradient, start, optimizer, steps, optimizer_state)
             displacement = trees.flatten(start) - trees.flatten(end)
-            change = displacement / jnp.where(step_size > 0, step_size, 1)  # a schedule may reach zero
-            return _mark_failure(change, value), inner  # NaN if the loss was not finite
+            change = displacement / jnp.where(step_size > 0, step_size, 1)  # A schedule may reach zero.
+            return _mark_failure(change, loss), new_optimizer_state  # The change is NaN if the loss is not finite.
 
         def train_on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, None]:
             """Train the workers of one device. `local` has a row for each of them, and `shared` is common to all."""
-            data, inner, pending = local
-            return workers.map_with_memory(
-                train_worker, (workers.local_worker_ids(), data, pending), inner, shared
-            ), None
+            data, optimizer_states, last_changes = local
+            worker_inputs = workers.local_worker_ids(), data, last_changes
+            return workers.map_with_memory(train_worker, worker_inputs, optimizer_states, shared), None
 
-        # For the lookahead, a worker needs this solver's settings, the state of the outer step, and the last step size.
         last_step_size = evaluate_schedule(self.step_size, jnp.maximum(state.rounds - 1, 0))
-        without_schedule = dataclasses.replace(self, step_size=None)  # only arrays can be shared with the devices
-        for_lookahead = without_schedule, state.outer, last_step_size
-        shared = state.x, evaluate_schedule(self.step_size, state.rounds), self.local_steps, key, for_lookahead
-
-        # `spread` runs the function on each device. It divides the first argument by worker, and shares the second.
-        (pending, inner), _ = workers.run_on_devices(train_on_device)(
-            (problem.data, state.inner, state.pending), shared
-        )
+        solver_without_schedule = dataclasses.replace(self, step_size=None)  # The devices can receive only arrays.
+        lookahead_inputs = solver_without_schedule, state.outer, last_step_size
+        local = problem.data, state.inner, state.pending
+        shared = state.x, evaluate_schedule(self.step_size, state.rounds), self.local_steps, key, lookahead_inputs
+        (changes, optimizer_states), _ = workers.run_on_devices(train_on_device)(local, shared)
 
         calls = state.calls + self._calls_per_round(problem)
-        return dataclasses.replace(state, calls=calls, rounds=state.rounds + 1, pending=pending, inner=inner)
+        return dataclasses.replace(state, calls=calls, rounds=state.rounds + 1, pending=changes, inner=optimizer_states)
 
     def _calls_per_round(self, problem: Sharded) -> Calls:
         oracle = "minibatch" if problem.random else "gradient"
@@ -320,48 +319,50 @@ class CompressedCO2(CO2):
     @eqx.filter_jit
     @with_fast_convolutions
     def compute(self, problem: Sharded, state: _CodecState, key: Array | None) -> _CodecState:  # type: ignore[override]
-        """Take the local steps of a round, and encode each worker's next message.
+        """Let every worker take the local steps of a round and encode its next message.
 
-        Each worker has its own model, which is the common model `x` plus its row of `pending`. It trains that model,
-        subtracts its last message, whose mean over the workers is still on its way, and encodes `gain` times the
-        remaining difference from `x`. `inner` has the states of the workers' optimizers.
+        A worker's model is the common model x plus the worker's row of `state.pending`, which is its offset. After the
+        worker has trained this model, it computes
+
+            new offset = trained model − x − decode(last message),
+            new message = encode(gain · new offset).
+
+        The mean of the last messages is still in transit. That mean will be added to x and to the worker's model alike,
+        so it does not affect the offset.
         """
         workers = problem.workers
         size = state.pending.shape[1]
         codec, gain, _ = choose_encoding(self.codec, size)
 
-        def train_worker(worker: PyTree, inner: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
-            """Return one worker's difference from the next common model with its message, and its optimizer's state."""
-            number, data, difference, message = worker
+        def train_worker(worker: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
+            """Return one worker's pair (new offset, new message), and its new optimizer state."""
+            number, data, offset, last_message = worker
             x, step_size, steps, key = shared
-            start = trees.unflatten(trees.flatten(x) + difference, x)
+            start = trees.unflatten(trees.flatten(x) + offset, x)
             gradient = _local_gradient(problem, data, key, first_draw=number * steps)
-            end, inner, value = run_optimizer_steps(gradient, start, self.optimizer(step_size), steps, inner)
+            optimizer = self.optimizer(step_size)
+            end, new_optimizer_state, loss = run_optimizer_steps(gradient, start, optimizer, steps, optimizer_state)
 
-            # The mean message will be added to the common model and to the worker's model alike, so their difference
-            # does not depend on it.
-            difference = trees.flatten(end) - trees.flatten(x) - codec.decode(message, size)
-            difference = _mark_failure(difference, value)  # NaN if the loss was not finite
+            unsent = trees.flatten(end) - trees.flatten(x) - codec.decode(last_message, size)
+            new_offset = _mark_failure(unsent, loss)  # The offset is NaN if the loss is not finite.
 
-            # The numbers below count · steps give the keys of the batches, so the codec takes those after them.
+            # The batches fold the numbers below count · steps into the key, so the codec takes the next numbers.
             codec_key = jax.random.fold_in(key, workers.count * steps + number) if codec.random else None
-            return (difference, codec.encode(gain * difference, key=codec_key)), inner
+            return (new_offset, codec.encode(gain * new_offset, key=codec_key)), new_optimizer_state
 
         def train_on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, None]:
             """Train the workers of one device. `local` has a row for each of them, and `shared` is common to all."""
-            data, inner, pending, messages = local
-            return workers.map_with_memory(
-                train_worker, (workers.local_worker_ids(), data, pending, messages), inner, shared
-            ), None
+            data, optimizer_states, offsets, messages = local
+            worker_inputs = workers.local_worker_ids(), data, offsets, messages
+            return workers.map_with_memory(train_worker, worker_inputs, optimizer_states, shared), None
 
-        # `spread` runs the function on each device. It divides `local` by worker, and gives `shared` to all.
         local = problem.data, state.inner, state.pending, state.messages
         shared = state.x, evaluate_schedule(self.step_size, state.rounds), self.local_steps, key
-        ((pending, messages), inner), _ = workers.run_on_devices(train_on_device)(local, shared)
+        ((offsets, messages), optimizer_states), _ = workers.run_on_devices(train_on_device)(local, shared)
 
         calls = state.calls + self._calls_per_round(problem)
         return _CodecState(
-            x=state.x, calls=calls, rounds=state.rounds + 1, pending=pending, inner=inner, messages=messages
+            x=state.x, calls=calls, rounds=state.rounds + 1, pending=offsets, inner=optimizer_states, messages=messages
         )
 
     @eqx.filter_jit

@@ -351,16 +351,19 @@ def unpack(words: UInt32[Array, " words"], bits: int, n: int) -> UInt32[Array, "
 
 
 def largest(v: Float[Array, " n"], k: int) -> Int[Array, " k"]:
-    """Return the indices of the k entries of largest magnitude, in ascending order; ties go to the lower index.
+    """Return the indices of the k entries of largest magnitude, in ascending order.
 
-    It first finds the k blocks with the largest maxima, which contain all of them. NaN counts as the largest number.
+    Ties go to the lower index, and NaN counts as the largest number. For a small k, the vector is first cut into
+    blocks. The k blocks with the largest maxima contain all wanted entries, so only these blocks are searched.
     """
     n = v.shape[0]
-    block_size = (
-        _BLOCK_SIZE if k * _BLOCK_SIZE**2 < 2 * n else _BLOCK_SIZE // 2
-    )  # whichever leaves fewer maxima and candidates
-    block_count = -(-n // block_size)
-    if k * _MIN_BLOCKS_PER_ENTRY >= block_count:
+
+    # Take the block size that leaves fewer numbers to search: the maxima of all blocks, and the entries of k blocks.
+    prefers_large_blocks = k * _BLOCK_SIZE**2 < 2 * n
+    block_size = _BLOCK_SIZE if prefers_large_blocks else _BLOCK_SIZE // 2
+    block_count = -(-n // block_size)  # This division rounds up.
+    has_too_few_blocks = k * _MIN_BLOCKS_PER_ENTRY >= block_count
+    if has_too_few_blocks:
         return _select_top_k(jnp.abs(v), k)
 
     # The blocks come in ascending order, so that among equal candidates the lower index is chosen.
@@ -384,26 +387,33 @@ def _block_maxima(v: Float[Array, " n"], block_size: int) -> Float[Array, " bloc
 
 
 def _select_top_k(magnitudes: Float[Array, " n"], k: int) -> Int[Array, " k"]:
-    """Return the indices of the k largest magnitudes, in ascending order; ties go to the lower index.
+    """Return the indices of the k largest magnitudes, in ascending order. Ties go to the lower index."""
+    is_counting_suitable = (
+        k >= _MIN_K_FOR_COUNTING and len(magnitudes) < _MAX_EXACT_COUNT and jax.default_backend() == "cpu"
+    )
+    if is_counting_suitable:
+        return _select_top_k_by_counting(magnitudes, k)
+    _, indices = jax.lax.top_k(magnitudes, k)
+    return jnp.sort(indices).astype(jnp.int32)
 
-    The general way is `top_k`. For a large k on a CPU, counting is faster: find the k-th largest value, and take all
-    entries above it and as many of the first equal ones as are needed.
+
+def _select_top_k_by_counting(magnitudes: Float[Array, " n"], k: int) -> Int[Array, " k"]:
+    """Return the indices of the k largest magnitudes in ascending order, without sorting.
+
+    The k-th largest value serves as a threshold. The result has all entries above the threshold, and as many of the
+    first entries at the threshold as are needed. For a large k on a CPU, this is faster than `jax.lax.top_k`.
     """
-    if k < _MIN_K_FOR_COUNTING or len(magnitudes) >= _MAX_EXACT_COUNT or jax.default_backend() != "cpu":
-        return jnp.sort(jax.lax.top_k(magnitudes, k)[1]).astype(jnp.int32)
-
     # The bit patterns of nonnegative floats, read as integers, have the same order as the floats.
     bits = jax.lax.bitcast_convert_type(magnitudes, _INTEGER_DTYPES[magnitudes.dtype.itemsize])
     threshold = _kth_largest(bits, k)
 
-    # Cumulative counts of the entries above and at the threshold give each chosen entry its position in the result.
     above_so_far, ties_so_far = jax.vmap(_cumulative_count)(jnp.stack([bits > threshold, bits == threshold]))
     ties_needed = k - above_so_far[-1]
     is_chosen = (bits > threshold) | ((bits == threshold) & (ties_so_far <= ties_needed))
 
+    # Write the index of each chosen entry to its position in the result. The position k is out of range and dropped.
     chosen_so_far = above_so_far + jnp.minimum(ties_so_far, ties_needed)
-
-    positions = jnp.where(is_chosen, chosen_so_far - 1, k)  # position k is out of range, and so dropped
+    positions = jnp.where(is_chosen, chosen_so_far - 1, k)
     return jnp.zeros(k, jnp.int32).at[positions].set(jnp.arange(len(bits), dtype=jnp.int32), mode="drop")
 
 

@@ -91,27 +91,17 @@ class Dadao(OnGraph):
     events: int | None = eqx.field(static=True)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> DadaoState:
-        """Start all nodes at x, after estimating the strong convexity μ and the smoothness L if they are not given.
+        """Start all nodes at the model x.
 
-        Each node has six vectors: its model, which is stored in `replicas`, and the auxiliary vectors x̃, y, ỹ, z and
-        z̃ of the paper, which are stored in `others`.
+        Each node has six vectors. `replicas` stores the node's model. `others` stores the five auxiliary vectors, which
+        the paper calls x̃, y, ỹ, z and z̃.
         """
         assert isinstance(problem, Sharded)
         vector = trees.flatten(x)
-        mu = self.strong_convexity
-        smoothness = self.smoothness
-        calls = Calls()
-        if mu is None or smoothness is None:
-            # The estimates are the extreme eigenvalues of the nodes' Hessians at x. They are adjusted so that μ ≤ L,
-            # and an estimated μ is at least a small fraction of L.
-            min_curvature, max_curvature, calls = estimate_curvature_range(problem, x)
-            if smoothness is None:
-                smoothness = jnp.maximum(max_curvature, 0 if mu is None else mu)
-            if mu is None:
-                mu = jnp.clip(min_curvature, _MIN_CURVATURE_RATIO * smoothness, smoothness)
-        mu = jnp.asarray(mu, vector.dtype)
+        strong_convexity, smoothness, calls = self._find_curvature_bounds(problem, x)
+        mu = jnp.asarray(strong_convexity, vector.dtype)
 
-        # The paper starts all vectors at 0. Moving that origin to x gives these values of x̃, y, ỹ, z and z̃.
+        # The paper starts all vectors at 0. Moving the origin to x gives x̃ = x, y = ỹ = −μ x / 2 and z = z̃ = 0.
         auxiliary = jnp.outer(jnp.array([1, -mu / 2, -mu / 2, 0, 0]), vector)
         replicas, others = replicate(problem.workers, (vector, auxiliary))
         return DadaoState(
@@ -124,6 +114,24 @@ class Dadao(OnGraph):
             time=jnp.asarray(0, vector.dtype),
             messages=jnp.int32(0),
         )
+
+    def _find_curvature_bounds(self, problem: Sharded, x: PyTree) -> tuple[Scalar, Scalar, Calls]:
+        """Return the strong convexity μ, the smoothness L, and the oracle calls spent on estimating them.
+
+        A constant that the user has not given is estimated from the extreme eigenvalues of the nodes' Hessians at x.
+        The estimates are adjusted so that μ ≤ L. An estimated μ is at least a small fraction of L.
+        """
+        mu = self.strong_convexity
+        smoothness = self.smoothness
+        if mu is not None and smoothness is not None:
+            return mu, smoothness, Calls()
+
+        min_curvature, max_curvature, calls = estimate_curvature_range(problem, x)
+        if smoothness is None:
+            smoothness = jnp.maximum(max_curvature, 0 if mu is None else mu)
+        if mu is None:
+            mu = jnp.clip(min_curvature, _MIN_CURVATURE_RATIO * smoothness, smoothness)
+        return mu, smoothness, calls
 
     def step(self, problem: Problem, state: DadaoState, *, key: Array | None) -> DadaoState:
         """Draw a sequence of events, simulate them in order, and bring all nodes to the time of the last one.
@@ -150,7 +158,7 @@ class Dadao(OnGraph):
         event_flows = compute_flow_matrices(waiting_times, dynamics.nu, dynamics.s)
         final_flows = compute_flow_matrices(times[-1] - last_event_times, dynamics.nu, dynamics.s)
 
-        # `spread` runs this on each device, with the arrays of its own nodes and those that all share.
+        # Each device gets the arrays of its own nodes as `local`, and the events as `shared`.
         def simulate_on_device(local: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
             data, nodes = local
             pairs, event_flows, final_flows = shared

@@ -100,12 +100,16 @@ class DecentralizedNoise(Federation):
         return mean_model, Common(common_model, is_new=is_averaging, averagings=server.averagings + is_averaging)
 
     def work(self, client: Client, memory: PyTree, message: PyTree, key: Array) -> Reply:
-        """Take a learner's local steps with noise. Reply with its model, and with 1 if that has drifted too far, else
-        0.
+        """Take a client's local steps, with noise on the weights.
 
-        `memory` is the learner's own model from the last round. The server's message has the last common model, and
-        says whether the last round ended with an averaging. `placement` says where the noise enters: at the point of
-        each gradient, after each step, once at the start, or after each averaging.
+        `self.placement` says where the noise enters: at the point of each "gradient", after each "step", once at the
+        "start", or after each "averaging".
+
+        **Arguments:**
+        - `memory`: the client's own model from the last round.
+        - `message`: the last common model, and whether the last round ended with an averaging.
+
+        The reply has the client's new model, and a flag that is 1 if this model has drifted far from the common model.
         """
         common_model, was_averaged = message
         batch_key, noise_key = jax.random.split(key)
@@ -116,33 +120,36 @@ class DecentralizedNoise(Federation):
         def gradient(weights: PyTree, k: Array) -> tuple[Array, PyTree]:
             batch = client.batches(1, jax.random.fold_in(batch_key, k))(jnp.int32(0))
             if self.placement == "gradient":
-                weights = optax.tree.add(weights, draw_noise(weights, k))
+                return client.gradient(optax.tree.add(weights, draw_noise(weights, k)), batch)
             return client.gradient(weights, batch)
 
-        def add_noise_to_step(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
-            """Add noise to the optimizer's update. This is the `update` function of an Optax transformation."""
-            return optax.tree.add(updates, draw_noise(params, state)), state + 1  # the state counts the steps
-
-        # Without an averaging, the learner continues from its own model.
-        weights = optax.tree.where(was_averaged, common_model, memory)
+        start = optax.tree.where(was_averaged, common_model, memory)
         optimizer = self.optimizer(evaluate_schedule(self.step_size, client.round))
         if self.placement == "step":
-            noise_transformation = optax.GradientTransformation(lambda params: jnp.int32(0), add_noise_to_step)
-            optimizer = optax.chain(optimizer, noise_transformation)
+            optimizer = self._add_noise_to_updates(optimizer, draw_noise)
         elif self.placement in ("start", "averaging"):
-            is_due = client.round == 0 if self.placement == "start" else was_averaged & (client.round > 0)
-            weights = optax.tree.where(is_due, optax.tree.add(weights, draw_noise(weights, 0)), weights)
+            is_noise_due = client.round == 0 if self.placement == "start" else was_averaged & (client.round > 0)
+            start = optax.tree.where(is_noise_due, optax.tree.add(start, draw_noise(start, 0)), start)
 
-        weights, _, value = run_optimizer_steps(gradient, weights, optimizer, self.local_steps)
+        model, _, loss = run_optimizer_steps(gradient, start, optimizer, self.local_steps)
 
-        # Periodic averaging has a negative threshold, so that every learner counts as drifted in every round.
-        has_drifted = trees.norm(optax.tree.sub(weights, common_model)) ** 2 > self.threshold
-        return Reply(
-            message=(weights, has_drifted.astype(value.dtype)),
-            memory=weights,
-            value=value,
-            calls=Calls(local_gradient=self.local_steps),
-        )
+        # Periodic averaging has a negative threshold, so that every client counts as drifted in every round.
+        has_drifted = trees.norm(optax.tree.sub(model, common_model)) ** 2 > self.threshold
+        calls = Calls(local_gradient=self.local_steps)
+        return Reply(message=(model, has_drifted.astype(loss.dtype)), memory=model, value=loss, calls=calls)
+
+    def _add_noise_to_updates(
+        self, optimizer: optax.GradientTransformation, draw_noise: Callable[[PyTree, Count], PyTree]
+    ) -> optax.GradientTransformation:
+        """Return an optimizer that adds `draw_noise(weights, k)` to the k-th update of the given optimizer."""
+
+        def start_counting(params: PyTree) -> PyTree:
+            return jnp.int32(0)
+
+        def add_noise(updates: PyTree, state: PyTree, params: PyTree = None) -> tuple[PyTree, PyTree]:
+            return optax.tree.add(updates, draw_noise(params, state)), state + 1  # The state counts the steps.
+
+        return optax.chain(optimizer, optax.GradientTransformation(start_counting, add_noise))
 
     def draw_noise(self, w: PyTree, step: Count, key: Array) -> PyTree:
         """Draw the noise for the weights w at a local step, which is counted from the start of the run.

@@ -143,47 +143,55 @@ class Diff2(Federation):
         return jnp.zeros_like(trees.flatten(x)), x
 
     def round(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
-        """Update the gradient estimate by the clients' noisy mean, and take a step along it.
+        """Update the private estimate of the gradient, and take a step along that estimate.
 
-        At a restart the clients send clipped gradients, which replace the estimate. Otherwise they send clipped
-        differences of their gradients at x and at the previous model, which are added to it. Return the next model and
-        the server's memory, (estimate, x). After the planned rounds the privacy budget is spent, and nothing changes.
+        In a restart round, the clients send clipped gradients, whose noisy mean replaces the estimate. In other rounds,
+        they send clipped differences between their gradients at x and at the previous model. The noisy mean of the
+        differences is added to the estimate.
+
+        Return the next model and the server's new memory, which is the pair (estimate, x).
         """
-        estimate, previous_x = server
+        old_estimate, previous_x = server
         noise_key, choice_key = jax.random.split(key)
         weights = network.problem.weights
         is_restart = self._is_restart(network.round)
 
-        # The standard deviation of the noise is proportional to the sensitivity: replacing one example changes the
-        # weighted sum of the replies by at most 2 max(weight / size) clipping radii.
-        noise_std = self._noise_scale(is_restart, self._difference_radius(x, previous_x))
-        noise_std *= 2 * jnp.max(weights / network.problem.sizes)
+        # Replacing one example changes the weighted sum of the replies by at most 2 max(weight / size) clipping radii.
+        # The standard deviation of the noise is proportional to this sensitivity.
+        noise_scale = self._noise_scale(is_restart, self._difference_radius(x, previous_x))
+        total_noise_std = noise_scale * (2 * jnp.max(weights / network.problem.sizes))
 
-        # With `noise_by="clients"`, each adds so much noise that the weighted sum has the required amount.
-        client_noise_std = noise_std / jnp.linalg.norm(weights) * (self.noise_by == "clients")
+        # If the clients add the noise, each adds so much that the weighted sum has the required amount.
+        client_noise_std = total_noise_std / jnp.linalg.norm(weights) * (self.noise_by == "clients")
         replies = network.ask(self.work, (x, previous_x, client_noise_std))
-
-        # The server adds the noise that is still missing. A client that did not reply has the value NaN.
         is_absent = jnp.isnan(replies.values)
-        if self.noise_by == "clients":  # the server makes up for the noise of those who did not reply
-            noise_std = client_noise_std * jnp.linalg.norm(weights * is_absent)
-        elif self.noise_by == "each":  # every client has added all the noise that it needs
-            noise_std = 0.0
 
-        # `replies.mean` is the weighted sum over `replies.total_weight`, the total weight of those who replied.
-        mean = replies.mean + noise_std / replies.total_weight * jax.random.normal(
-            noise_key, estimate.shape, estimate.dtype
-        )
-        estimate = jnp.where(is_restart, mean, estimate + mean)
+        if self.noise_by == "clients":  # The server makes up for the noise of the absent clients.
+            server_noise_std = client_noise_std * jnp.linalg.norm(weights * is_absent)
+        elif self.noise_by == "each":  # Every client has added all the noise that it needs.
+            server_noise_std = 0.0
+        else:
+            server_noise_std = total_noise_std
 
-        if self.local_steps == 1:
-            next_x = self._descend(x, estimate, network.round)
-        else:  # one random client among those who replied takes the steps
-            chosen = jnp.argmax(jax.random.uniform(choice_key, is_absent.shape) - is_absent)
-            next_x = network.ask(self.walk, (x, estimate), chosen[None]).mean
+        # The mean is the weighted sum divided by the total weight, so the noise is divided in the same way.
+        noise_std_of_mean = server_noise_std / replies.total_weight
+        standard_noise = jax.random.normal(noise_key, old_estimate.shape, old_estimate.dtype)
+        noisy_mean = replies.mean + noise_std_of_mean * standard_noise
+        estimate = jnp.where(is_restart, noisy_mean, old_estimate + noisy_mean)
+        next_x = self._find_next_model(network, x, estimate, is_absent, choice_key)
 
+        # After the planned rounds, the privacy budget is spent and nothing changes.
         has_budget = network.round < self.plan.rounds
         return optax.tree.where(has_budget, (next_x, (estimate, x)), (x, server))
+
+    def _find_next_model(self, network: Network, x: PyTree, estimate: Array, is_absent: Array, key: Array) -> PyTree:
+        """Take one step along the gradient estimate, or let a random client take several local steps."""
+        if self.local_steps == 1:
+            return self._descend(x, estimate, network.round)
+
+        # The client with the highest random number is chosen. An absent client's number is lowered by 1.
+        chosen = jnp.argmax(jax.random.uniform(key, is_absent.shape) - is_absent)
+        return network.ask(self.walk, (x, estimate), chosen[None]).mean
 
     def _is_restart(self, round_: Array) -> Array:
         return round_ % self.plan.restart == 0
@@ -206,31 +214,35 @@ class Diff2(Federation):
     # ---- a client: it reports no loss, and after round R it does not look at its data
 
     def work(self, client: Client, memory: None, message: PyTree, key: Array) -> Reply:
-        """Reply with the mean of the client's clipped gradients at a restart, else with that of their clipped
-        differences.
+        """Compute a client's contribution to the private estimate of the gradient.
 
-        The differences are between the gradients of an example at x and at the previous model. If the clients add the
-        noise, the reply includes it. The reported loss is always 0, since the true one would not be private.
+        In a restart round, the client sends the mean of its examples' clipped gradients. In other rounds, it sends the
+        mean of the clipped differences between the gradients at x and at the previous model. The client adds noise
+        unless the server does. The reported loss is always 0, since the true loss would not be private.
         """
-        x, previous_x, noise_std = message
+        x, previous_x, server_noise_std = message
         batch = client.full_batch()._replace(key=client.problem.dropout_key(key))
         radius = self._difference_radius(x, previous_x)
 
-        # The number of gradients per example selects the branch: 0 once the privacy budget is spent, 1 at a restart,
-        # and 2 for a difference.
+        def send_zeros() -> Array:
+            return jnp.zeros_like(trees.flatten(x))
+
+        def send_gradients() -> Array:
+            return _mean_clipped_gradient(client, batch, x, reference_x=None, radius=self.clip)
+
+        def send_differences() -> Array:
+            return _mean_clipped_gradient(client, batch, x, previous_x, radius, each_radius=self._gradient_radius(x))
+
+        # An example needs 0 gradients once the privacy budget is spent, 1 at a restart, and 2 for a difference.
         has_budget = client.round < self.plan.rounds
         gradients_per_example = jnp.where(self._is_restart(client.round), 1, 2) * has_budget
-        branches = (
-            lambda: jnp.zeros_like(trees.flatten(x)),
-            lambda: _mean_clipped_gradient(client, batch, x, None, self.clip),
-            lambda: _mean_clipped_gradient(client, batch, x, previous_x, radius, self._gradient_radius(x)),
-        )
-        mean = jax.lax.switch(gradients_per_example, branches)
+        mean = jax.lax.switch(gradients_per_example, (send_zeros, send_gradients, send_differences))
 
-        # With "each", the client does not rely on the server's noise level, but computes one for its own sensitivity,
-        # which is 2 clipping radii over its number of examples.
+        noise_std = server_noise_std
         if self.noise_by == "each":
-            noise_std = 2 * self._noise_scale(gradients_per_example == 1, radius) / client.size
+            # The client calibrates the noise to its own sensitivity, which is 2 clipping radii divided by its size.
+            is_restart = gradients_per_example == 1
+            noise_std = 2 * self._noise_scale(is_restart, radius) / client.size
         if self.noise_by in ("clients", "each"):
             mean += noise_std.astype(mean.dtype) * jax.random.normal(key, mean.shape, mean.dtype)
 
@@ -338,11 +350,13 @@ class Diff2(Federation):
         return problem, x, self.planned(int(rounds)) if self.rounds is None else self
 
     def public_step_size(self, problem: Sharded, x: PyTree) -> float | None:
-        """Choose the step size for a wide network from public figures alone, so that the choice costs no privacy.
+        """Choose the step size for a wide network without looking at the data, so that it costs no privacy.
 
-        It is the longest step for which the noise of the whole run moves a weight by only a fraction of a typical
-        initial weight, within a limit for step size × clipping radius. It is never below the default. Return None,
-        which keeps the present step size, for other models or if the user has given one.
+        The step size is limited in two ways. The noise of the whole run may move a weight by only a fraction of a
+        typical initial weight. The product of the step size and the clipping radius is bounded too. The result is never
+        below the default step size.
+
+        Return None if the model is no wide network, or if the user has set the step size.
         """
         if not (_is_network(x) and are_defaults(self.step_size)):
             return None
@@ -350,17 +364,19 @@ class Diff2(Federation):
         # The noise of a restart scales with the largest weight of an example in the mean. If each client adds all the
         # noise that it needs, the variances of all clients add up instead.
         example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)
-        example_weight = np.linalg.norm(example_weights) if self.noise_by == "each" else example_weights.max()
-        sensitivity = 2 * float(self.clip) * example_weight
+        effective_weight = np.linalg.norm(example_weights) if self.noise_by == "each" else example_weights.max()
+        sensitivity = 2 * float(self.clip) * effective_weight
+        restart_noise_std = sensitivity * self.plan.of_restarts
 
-        # In R rounds, each of the R/T restarts adds its noise to T steps. At the step size 1, a weight therefore drifts
-        # by √(R T) times the standard deviation of that noise.
-        drift = sensitivity * self.plan.of_restarts * math.sqrt(self.plan.rounds * self.plan.restart)
-        typical_weight = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
-        noise_limit = _MAX_RELATIVE_DRIFT * typical_weight / drift
-        step_size = min(noise_limit, _MAX_STEP_TIMES_CLIP / float(self.clip)) / self.local_steps
+        # A run of R rounds with the restart period T has R/T restarts, and the noise of each enters T steps.
+        # At the step size 1, a parameter therefore drifts by √(R T) standard deviations.
+        drift = restart_noise_std * math.sqrt(self.plan.rounds * self.plan.restart)
+        typical_parameter = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
+        noise_limit = _MAX_RELATIVE_DRIFT * typical_parameter / drift
+        clip_limit = _MAX_STEP_TIMES_CLIP / float(self.clip)
+        step_size = min(noise_limit, clip_limit) / self.local_steps
 
-        rounded = float(f"{step_size:.2g}")  # so that a checkpoint has all its digits
+        rounded = float(f"{step_size:.2g}")  # With two digits, a checkpoint stores the step size without loss.
         return max(rounded, float(_DEFAULT_STEP_SIZE))
 
     def for_deployment(self) -> Diff2:
@@ -402,14 +418,18 @@ def _is_network(x: PyTree) -> bool:
 def _mean_clipped_gradient(
     client: Client, batch: Batch, x: PyTree, reference_x: PyTree, radius: Scalar, each_radius: Scalar | None = None
 ) -> Float[Array, " d"]:
-    """Return the weighted mean over a client's batch of the examples' gradients at x, each clipped to `radius`.
+    """Compute the weighted mean of the clipped gradients of a batch's examples, as a flat vector.
 
-    If `reference_x` is another model rather than None, an example's gradient there is subtracted before the clipping,
-    and `each_radius`, if given, first clips both gradients. Each example has its own dropout mask. The result is a
-    vector.
+    With g_i as the gradient of example i, the terms of the mean are
+
+        clip(g_i(x), radius)                       if `reference_x` is None,
+        clip(g_i(x) − g_i(reference_x), radius)    otherwise.
+
+    If `each_radius` is given, both gradients of a difference are first clipped to that norm.
     """
+    # Each example gets its own dropout key. As plain integers, the keys can be padded and sliced with the rows.
     key_data = None
-    if batch.key is not None:  # as plain integers, the keys can be padded and sliced with the rows
+    if batch.key is not None:
         key_data = jax.random.key_data(jax.random.split(batch.key, len(batch.weights)))
 
     def losses(x: PyTree, example: PyTree) -> Array:

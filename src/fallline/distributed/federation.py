@@ -281,54 +281,59 @@ class Network:
         is_replayed: bool = False,
         is_stacked: bool = False,
     ) -> AggregatedReplies:
-        """Send a message to the chosen clients, by default to all, and hear their replies.
+        """Send a message to the chosen clients, by default to all, and aggregate their replies.
 
         **Arguments:**
-        - `task`: a method of the solver, `(client, memory, message, key) -> Reply`. What it needs from the server must
-          be in the message.
-        - `sketch`: another one, `(what a client says, message) -> what it sends`, linear in its first argument. A
-          simulation applies it once, to the mean.
-        - `is_replayed`: the message is a pair of the model and the rest, and the model does not travel: clients keep
-          theirs up to date with `Federation.replay`. The method counts that download.
-        - `is_stacked`: in the place of their mean, the server hears the messages in the order of the chosen clients,
-          with zeros for those who did not reply.
+        - `task`: a method of the solver, `(client, memory, message, key) -> Reply`. Everything that the task needs from
+          the server must be in the message.
+        - `sketch`: a method of the solver that compresses a reply, `(reply's message, server's message) -> payload`. It
+          must be linear in its first argument, since a simulation applies it only once, to the mean.
+        - `is_replayed`: whether the message is a pair (model, rest), of which only the rest travels. The clients keep
+          their models up to date with `Federation.replay`, and the method counts that download.
+        - `is_stacked`: whether the server receives all messages instead of their mean. They are in the order of the
+          chosen clients, with zeros for a client that did not reply.
         """
-        xp = self.xp  # NumPy beside PyTorch's tensors, else jax.numpy
+        xp = self.xp  # This is NumPy for a PyTorch model, and otherwise `jax.numpy`.
         asked = xp.arange(self.num_clients) if chosen is None else xp.asarray(chosen)
 
-        # Each request of a round has its own key. `values` has the loss of every client, or NaN if it gave no reply.
-        request = Request(task, message, sketch, fold_into_key(self.key, self.num_requests), is_replayed, is_stacked)
-        message_sum, values, calls, memories = self.collect(request, asked)
+        request_key = fold_into_key(self.key, self.num_requests)
+        request = Request(task, message, sketch, request_key, is_replayed, is_stacked)
+        message_sum, losses, calls, memories = self.collect(request, asked)
         self.num_requests += 1
 
-        # Count the traffic. A replayed message is (model, rest), of which only the rest travels.
         downloaded = message[1] if is_replayed else message
         self.count_download(len(asked) * arrays.count_bytes(downloaded))
         bytes_per_reply = arrays.count_bytes(message_sum) // (len(asked) if is_stacked else 1)
 
-        was_asked = self.make_client_mask(asked)
-        has_replied = ~xp.isnan(values)
-        reply_count = xp.sum(has_replied)
-        total_weight = xp.sum(xp.where(has_replied, self.problem.weights, 0)).astype(values.dtype)
+        has_replied = ~xp.isnan(losses)
+        total_weight = xp.sum(xp.where(has_replied, self.problem.weights, 0)).astype(losses.dtype)
+        self._record_participation(asked, has_replied, bytes_per_reply)
+        self.state = dataclasses.replace(self.state, calls=self.state.calls + calls, clients=memories)
 
-        # Update the accounts. `was_answered` stays true only if every request of this round gets some reply.
+        if is_stacked:
+            return AggregatedReplies(message_sum, total_weight, losses)
+        mean = self.divide_by_weight(message_sum, xp.where(total_weight > 0, total_weight, 1))
+        return AggregatedReplies(mean, total_weight, losses)
+
+    def _record_participation(self, asked: PyTree, has_replied: PyTree, bytes_per_reply: int) -> None:
+        """Count the uploaded bytes of a request, and record which clients failed to reply.
+
+        `asked` has the numbers of the clients that got the request. `has_replied` is a mask over all clients.
+        """
+        was_asked = self.make_client_mask(asked)
+        reply_count = self.xp.sum(has_replied)
+
+        # `was_answered` stays true only if every request of this round gets some reply.
         self.was_answered &= reply_count > 0
 
         state = self.state
         self.state = dataclasses.replace(
             state,
-            calls=state.calls + calls,
             bytes_up=state.bytes_up + reply_count * (bytes_per_reply / self.num_clients),
-            clients=memories,
             missed=state.missed + (was_asked & ~has_replied),
-            # Any reply clears the list of those who were asked in vain.
+            # `unanswered` marks the clients that were asked since the last reply of any client.
             unanswered=(state.unanswered | was_asked) & (reply_count == 0) & (self.problem.weights > 0),
         )
-
-        if is_stacked:
-            return AggregatedReplies(message_sum, total_weight, values)
-        mean = self.divide_by_weight(message_sum, xp.where(total_weight > 0, total_weight, 1))
-        return AggregatedReplies(mean, total_weight, values)
 
     def divide_by_weight(self, total: PyTree, total_weight: Array) -> PyTree:
         """Divide the weighted sum of the messages by the total weight of those who replied."""
@@ -388,16 +393,21 @@ class Network:
         return request.compress_message(total), values, counts_as_int32(jax.tree.map(jnp.sum, calls)), memories
 
     def _form_groups(self, request: Request, chosen: Array) -> Int[Array, "groups size"]:
-        """Divide the chosen clients into groups of equal size. The last is padded with an index out of range."""
-        memory_entries = sum(a[0].size for a in jax.tree.leaves(self.state.clients))
+        """Divide the chosen clients into groups of equal size, each of which fits in memory at once.
+
+        Return a row of client numbers for each group. Empty places at the end get the number `self.num_clients`, which
+        no client has.
+        """
+        memory_entries = sum(stacked[0].size for stacked in jax.tree.leaves(self.state.clients))
         entries_per_client = trees.flat_size(self.state.x) + memory_entries
         max_size = min(max(_MAX_GROUP_ENTRIES // entries_per_client, 1), _MAX_GROUP_SIZE)
 
         group_count = math.ceil(len(chosen) / max_size)
-        if not request.can_repeat_client:  # then there must be no padding
+        if not request.can_repeat_client:  # An empty place would run a client again, so the groups must be full.
             while len(chosen) % group_count:
                 group_count += 1
-        padded = jnp.pad(chosen, (0, -len(chosen) % group_count), constant_values=self.num_clients)
+        empty_places = -len(chosen) % group_count
+        padded = jnp.pad(chosen, (0, empty_places), constant_values=self.num_clients)
         return padded.reshape(group_count, -1)
 
     def _run_group(self, request: Request, group: Array, memories: PyTree) -> tuple[Reply, Array]:
@@ -506,31 +516,34 @@ class Federation(Method):
     def run_phase(
         self, part: str, problem: Sharded, state: FederationState, key: Array, network: Callable[..., Network] = Network
     ) -> FederationState:
-        """Run the method's `round` or its `finish`, as `part` says, and return the new state.
+        """Run one phase of the method, and return the new state.
 
-        `network` builds the link to the clients, which by default simulates them. The link keeps its own copy of the
-        state, in which each request updates the clients' memories and the accounts.
+        **Arguments:**
+        - `part`: `"round"` for a round of training, or `"finish"` for the phase after the last round.
+        - `network`: a function that builds the connection to the clients. By default the clients are simulated.
         """
         server_key, client_key = split_keys(key, 2)
-        link = network(problem, state, client_key)
-        run_part = self.round if part == "round" else self.finish
-        updated = run_part(link, state.x, state.server, server_key)
+        is_round = part == "round"
+        run_part = self.round if is_round else self.finish
 
-        # If a request got no reply at all, the server keeps its model and its memory.
+        # Each request updates the clients' memories and the counters in `connection.state`.
+        connection = network(problem, state, client_key)
+        updated = run_part(connection, state.x, state.server, server_key)
+
+        # If some request got no reply at all, the server keeps its previous model and memory.
         previous = (state.x, state.server)
-        x, server = arrays.cast_like(arrays.select_tree(link.was_answered, updated, previous), previous)
+        x, server = arrays.cast_like(arrays.select_tree(connection.was_answered, updated, previous), previous)
 
-        # The run has diverged if too many different clients, or all of them, have failed to reply in a row. A
-        # `batch_value` of NaN tells the loop so. `xp` is `jax.numpy`, or NumPy for a PyTorch model.
-        xp = link.xp
-        unanswered_count = xp.sum(link.state.unanswered)
+        # The run has diverged if too many different clients, or all clients, have failed to reply in a row.
+        xp = connection.xp  # This is NumPy for a PyTorch model, and otherwise `jax.numpy`.
+        unanswered_count = xp.sum(connection.state.unanswered)
         has_diverged = unanswered_count >= xp.minimum(xp.sum(problem.weights > 0), _MAX_UNANSWERED)
         new_state = dataclasses.replace(
-            link.state,
+            connection.state,
             x=x,
             server=server,
-            rounds=state.rounds + (part == "round"),
-            batch_value=xp.where(has_diverged, xp.nan, 0),
+            rounds=state.rounds + is_round,
+            batch_value=xp.where(has_diverged, xp.nan, 0),  # NaN reports the divergence to the loop.
         )
         return trees.cast_like(new_state, state) if xp is jnp else new_state
 

@@ -233,40 +233,54 @@ def _edge_quadratic_forms(graph: Graph, matrix: np.ndarray) -> Float[np.ndarray,
 
 
 def _optimize_rates(graph: Graph) -> np.ndarray:
-    """Find rates λ for the edges that minimize (Σ λ)² χ₁ χ₂, which does not depend on their scale.
+    """Find the rates of gossip λ on the edges that mix fastest for a given amount of communication.
 
-    χ₁ is the largest inverse eigenvalue of the Laplacian, and χ₂ half the largest effective resistance of an edge. Both
-    maxima are smoothed to p-norms, and L-BFGS-B minimizes the logarithm of the product for a growing p.
+    The rates minimize
+
+        (Σ λ)² χ₁ χ₂,
+
+    which does not depend on their scale. χ₁ is the largest inverse eigenvalue of the Laplacian, and χ₂ is half the
+    largest effective resistance of an edge. Both maxima are smoothed to p-norms, and L-BFGS-B is run for a growing p.
     """
     from scipy.optimize import minimize
-    from scipy.special import softmax
 
-    def value_and_gradient(rates: np.ndarray, p: float) -> tuple[float, np.ndarray]:
-        """Return log((Σ λ)² χ₁ χ₂), up to a constant and with p-norms for the maxima, and its gradient in the rates."""
-        eigenvalues, eigenvectors = _laplacian_spectrum(graph, rates)
-        pseudoinverse = eigenvectors / eigenvalues @ eigenvectors.T
-        resistances = _edge_quadratic_forms(graph, pseudoinverse)
-
-        # The logarithm of the p-norm of a vector a is logsumexp(p log a) / p.
-        chi_1_exponents = -p * np.log(eigenvalues)
-        chi_2_exponents = p * np.log(resistances)
-        log_norms = (np.logaddexp.reduce(chi_1_exponents) + np.logaddexp.reduce(chi_2_exponents)) / p
-        value = 2 * np.log(rates.sum()) + log_norms
-
-        # `sensitivity` is minus the derivative of `log_norms` with respect to the Laplacian. The rate of the edge (i,
-        # j) enters the Laplacian by (e_i − e_j)(e_i − e_j)ᵀ, so a quadratic form gives the derivative for that rate.
-        sensitivity = eigenvectors * (softmax(chi_1_exponents) / eigenvalues) @ eigenvectors.T
-        sensitivity += pseudoinverse @ graph.laplacian(softmax(chi_2_exponents) / resistances) @ pseudoinverse
-        return value, 2 / rates.sum() - _edge_quadratic_forms(graph, sensitivity)
-
-    # Each stage starts from the result of the one before, rescaled to the mean 1.
     rates = np.ones(len(graph.edges))
     bounds = [_RATE_BOUNDS] * len(rates)
     options = {"maxiter": 200, "gtol": 1e-9, "ftol": 1e-12}
     for p in _NORM_ORDERS:
         start = rates / rates.mean()
-        rates = minimize(value_and_gradient, start, (p,), method="L-BFGS-B", jac=True, bounds=bounds, options=options).x
+        result = minimize(
+            _evaluate_smoothed_cost, start, args=(graph, p), method="L-BFGS-B", jac=True, bounds=bounds, options=options
+        )
+        rates = result.x
     return rates
+
+
+def _evaluate_smoothed_cost(rates: np.ndarray, graph: Graph, p: float) -> tuple[float, np.ndarray]:
+    """Compute log((Σ rates)² χ₁ χ₂) up to a constant, and its gradient with respect to the rates of the edges.
+
+    Here χ₁ is the p-norm of the inverse nonzero eigenvalues of the graph's Laplacian, and χ₂ is the p-norm of the
+    effective resistances of the edges.
+    """
+    from scipy.special import softmax
+
+    eigenvalues, eigenvectors = _laplacian_spectrum(graph, rates)
+    pseudoinverse = eigenvectors / eigenvalues @ eigenvectors.T
+    resistances = _edge_quadratic_forms(graph, pseudoinverse)
+
+    # The logarithm of the p-norm of a vector a is logsumexp(p log a) / p.
+    chi_1_exponents = -p * np.log(eigenvalues)
+    chi_2_exponents = p * np.log(resistances)
+    log_norms = (np.logaddexp.reduce(chi_1_exponents) + np.logaddexp.reduce(chi_2_exponents)) / p
+    value = 2 * np.log(rates.sum()) + log_norms
+
+    # These matrices are the derivatives of −log χ₁ and −log χ₂ with respect to the Laplacian.
+    chi_1_sensitivity = eigenvectors * (softmax(chi_1_exponents) / eigenvalues) @ eigenvectors.T
+    chi_2_sensitivity = pseudoinverse @ graph.laplacian(softmax(chi_2_exponents) / resistances) @ pseudoinverse
+
+    # The rate of the edge (i, j) multiplies (e_i − e_j)(e_i − e_j)ᵀ in the Laplacian, which gives a quadratic form.
+    gradient = 2 / rates.sum() - _edge_quadratic_forms(graph, chi_1_sensitivity + chi_2_sensitivity)
+    return value, gradient
 
 
 def _optimize_rates_by_cvxpy(graph: Graph) -> np.ndarray:

@@ -119,38 +119,45 @@ def describe_possible_decrease(
     penalty_subgradients: np.ndarray,
     clusters: Int[np.ndarray, " nodes"],
 ) -> str:
-    """Test whether the nodes' models `v` are a minimum, by trying to lower the objective with a single step.
+    """Test whether the nodes' models are a minimum, by trying to lower the objective with a single step.
 
-    Return a sentence that reports a clear decrease, or "" if there is none or the test does not apply.
-    `penalty_subgradients` has each
-    node's subgradient of the penalty as ADMM found it, `clusters` labels the nodes with equal models, and `template` is
-    a model that gives the shapes.
+    **Arguments:**
+    - `v`: the flattened model of each node. `template` is a model that gives the shapes.
+    - `penalty_subgradients`: each node's subgradient of the penalty, as ADMM has found it.
+    - `clusters`: a label for each node. Nodes with equal models have the same label.
+
+    Return a sentence that reports a clear decrease. Return "" if there is none, or if the test does not apply.
     """
-    if v.shape[1] > MAX_DENSE_PARAMETERS:  # too many parameters for the dense decomposition of the trial steps
+    parameter_count = v.shape[1]
+    if parameter_count > MAX_DENSE_PARAMETERS:  # The trial steps need a dense decomposition.
         return ""
 
     # The gradients of single rows precondition the trial steps, so they must be finite and not all zero.
-    gradients, row_losses, row_gradients = (
-        np.asarray(a, np.float64) for a in _sample_gradients(problem.nodes, v, template)
-    )
-    row_gradients = row_gradients.reshape(-1, v.shape[1])
+    samples = _sample_gradients(problem.nodes, v, template)
+    node_gradients, row_losses, row_gradients_by_node = (np.asarray(array, np.float64) for array in samples)
+    row_gradients = row_gradients_by_node.reshape(-1, parameter_count)
     if not (np.isfinite(row_gradients).all() and row_gradients.any()):
         return ""
 
-    value = float(_objective(problem, v, template))
+    def objective(models: np.ndarray) -> float:
+        return float(_objective(problem, models, template))
 
     # Uncoupled nodes may fit their rows exactly. The objective is then nearly 0, and a relative test is meaningless.
+    value = objective(v)
     is_uncoupled = not penalty_subgradients.any()
-    if is_uncoupled and 0 <= value <= _EXACT_FIT * float(_objective(problem, 0 * v, template)):
-        return ""
+    if is_uncoupled and value >= 0:
+        zero_models = 0 * v
+        if value <= _EXACT_FIT * objective(zero_models):
+            return ""
 
     best_value = value
-    for point in _trial_points(v, gradients + penalty_subgradients, clusters, row_losses, row_gradients):
-        best_value = np.fmin(best_value, float(_objective(problem, point, template)))
+    for point in _trial_points(v, node_gradients + penalty_subgradients, clusters, row_losses, row_gradients):
+        best_value = np.fmin(best_value, objective(point))
 
-    # The decrease must be notable both beside the objective and beside the gain over a constant prediction.
+    # The decrease must be a notable fraction of the objective, and also of the gain over a constant prediction.
     gain = _constant_model_value(problem, v, template) - best_value
-    if value - best_value > np.fmax(_MIN_DECREASE_OF_VALUE * abs(value), _MIN_DECREASE_OF_GAIN * gain):
+    min_decrease = np.fmax(_MIN_DECREASE_OF_VALUE * abs(value), _MIN_DECREASE_OF_GAIN * gain)
+    if value - best_value > min_decrease:
         return f"one step lowers the objective from {value:.4g} to {best_value:.4g}; standardize the features"
     return ""
 

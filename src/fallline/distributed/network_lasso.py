@@ -142,20 +142,26 @@ class NetworkLasso(OnGraph):
     def compute_edge_moves(
         self, differences: Float[Array, "edges d"], prox_weights: Array
     ) -> tuple[Array, Bool[Array, " edges"]]:
-        """Return how far the two copies on each edge move toward each other, and whether they meet.
+        """Apply the penalty's proximal operator to the two copies of the models on each edge.
 
-        The difference of the copies shrinks by the proximal operator of `prox_weights` times the penalty.
+        In ADMM, each edge holds a copy of the model at both of its ends. The proximal operator of `prox_weights` times
+        the penalty shrinks the difference between the copies. Both copies move by the same amount:
+
+            move = (difference − shrunk difference) / 2.
+
+        Return the moves, and a mask of the edges whose copies become equal.
         """
-        if self.metric is not None:
-            axes, weights = self.metric
+        if self.metric is not None:  # The penalty is a weighted norm along rotated axes.
+            axes, axis_weights = self.metric
             rotated = differences @ axes
-            remaining = jax.vmap(shrink_weighted, (0, None, 0))(rotated, cast(Array, weights), prox_weights)
-            return (rotated - remaining) @ axes.T / 2, ~remaining.any(axis=1)
+            shrunk = jax.vmap(shrink_weighted, in_axes=(0, None, 0))(rotated, cast(Array, axis_weights), prox_weights)
+            moves = (rotated - shrunk) @ axes.T / 2
+            return moves, ~shrunk.any(axis=1)
 
         distances = self.edge_distances(differences)
-        remaining = self.shrink_distances(distances, prox_weights)
-        fractions = (1 - remaining / jnp.where(distances > 0, distances, 1)) / 2
-        return fractions[:, None] * differences, remaining == 0
+        shrunk_distances = self.shrink_distances(distances, prox_weights)
+        fractions = (1 - shrunk_distances / jnp.where(distances > 0, distances, 1)) / 2
+        return fractions[:, None] * differences, shrunk_distances == 0
 
     def penalty(self, distances: Array) -> Array:
         """Evaluate the penalty of edges with the strength 1 whose models are so far apart."""
@@ -205,89 +211,114 @@ class NetworkLasso(OnGraph):
         )
 
     def step(self, problem: Problem, state: LassoState, *, key: Array | None) -> LassoState:
-        """Take one round of ADMM: update the nodes' models, then the edges' copies z and multipliers u, and then ρ.
+        """Take one round of ADMM: update the nodes' models, then the edges' variables, and then the parameter ρ.
 
-        Each edge has a copy of the model at both of its ends, so z and u have the shape (2, edges, d). The run is done
-        when the relative primal and dual residuals are both within the tolerance.
+        Each edge holds a copy z of the model at both of its ends, with scaled multipliers u. So z and u have the shape
+        (2, edges, d). The run is done when the relative primal and dual residuals are both within the tolerance.
         """
-        nodes, like = _nodes_and_model(problem, state.x)
-        models = state.replicas
+        nodes, template = _nodes_and_model(problem, state.x)
         old = state.admm
-        endpoints, strengths = self.edge_endpoints_and_strengths(len(models))
-
-        # Each node is drawn to the mean of z − u over its edges, with the weight ρ · degree. A node without edges is
-        # drawn to its own last model, which makes its update a proximal step.
-        degrees = jnp.zeros(len(models), models.dtype).at[endpoints].add(1)
-        is_isolated = (degrees == 0)[:, None]
-        degrees = jnp.maximum(degrees, 1)
-        edge_means = jnp.zeros_like(models).at[endpoints].add(old.z - old.u) / degrees[:, None]
-        centers = jnp.where(is_isolated, models, edge_means)
+        endpoints, strengths = self.edge_endpoints_and_strengths(len(state.replicas))
+        centers, degrees, is_isolated = self._find_node_centers(state.replicas, endpoints, old)
 
         def solve_node(data: PyTree, model: Array, memory: PyTree, weight: Array, center: Array) -> NodeSolution:
             """Minimize one node's loss plus weight/2 ‖x − center‖², starting from its model."""
-            return make_node_solver(nodes, data, like).solve(model, memory, weight, center, self.local_steps)
+            return make_node_solver(nodes, data, template).solve(model, memory, weight, center, self.local_steps)
 
-        solved = nodes.workers.map_and_gather(solve_node, nodes.data, models, old.memories, old.rho * degrees, centers)
+        solved = nodes.workers.map_and_gather(
+            solve_node, nodes.data, state.replicas, old.memories, old.rho * degrees, centers
+        )
         models = solved.model
+        new = self._update_edges(old, models[endpoints], strengths)._replace(memories=solved.memory)
 
-        # The two copies on each edge start at model + u and move toward each other, by the proximal operator of the
-        # penalty. The new multipliers are these moves.
-        targets = models[endpoints] + old.u
-        pulls = jnp.asarray(2 * strengths / old.rho).astype(models.dtype)
-        move, have_met = self.compute_edge_moves(targets[0] - targets[1], pulls)
-        u = jnp.stack([move, -move])
-        new = old._replace(z=targets - u, u=u, have_met=have_met, memories=solved.memory)
-
-        # In the norms, a node counts once for each of its edges. `solved.error` estimates how far a node is from the
-        # exact solution of its subproblem, and `force` is the largest absolute dual residual so far.
+        # In these norms, a node counts once for each of its edges.
         model_norm = jnp.sqrt(degrees @ jnp.sum(models**2, axis=1))
-        primal = self._primal_residual(old, new, jnp.sqrt(degrees @ solved.error**2), model_norm, strengths)
-        dual, force = _dual_residual(old, new, is_isolated * (models - centers), model_norm)
+        subproblem_error = jnp.sqrt(degrees @ solved.error**2)
+        primal = self._primal_residual(old, new, subproblem_error, model_norm, strengths)
+        dual, largest_dual = _dual_residual(old, new, is_isolated * (models - centers), model_norm)
         rounds = state.rounds + 1
         residual = jnp.maximum(primal, dual)
 
         # Every few rounds, ρ is doubled or halved to balance the residuals. The scaled multipliers u change inversely.
-        factor = self._balancing_factor(old, new, primal, dual, strengths)
+        balancing_factor = self._balancing_factor(old, new, primal, dual, strengths)
         is_due = (rounds % _BALANCE_EVERY == 0) & (rounds <= _BALANCE_UNTIL) & (residual > self.tolerance)
-        factor = jnp.where(is_due, factor, 1)
+        rho_factor = jnp.where(is_due, balancing_factor, 1)
         return LassoState(
-            x=unflatten_replicas(models, like) if isinstance(problem, Coupled) else mean_model(models, like),
+            x=unflatten_replicas(models, template) if isinstance(problem, Coupled) else mean_model(models, template),
             calls=counts_as_int32(state.calls + Calls(local_gradient=jnp.sum(solved.gradients))),
             replicas=models,
-            admm=new._replace(u=u / factor, rho=old.rho * factor, force=force),
+            admm=new._replace(u=new.u / rho_factor, rho=old.rho * rho_factor, force=largest_dual),
             rounds=rounds,
             residual=residual,
             done=None if state.done is None else residual <= self.tolerance,
         )
 
+    def _find_node_centers(
+        self, models: Float[Array, "nodes d"], endpoints: Int[np.ndarray, "2 edges"], admm: Admm
+    ) -> tuple[Array, Array, Array]:
+        """Find the point toward which ADMM pulls each node's model.
+
+        This center is the mean of z − u over the node's edges, where z are the edges' copies of the model and u their
+        scaled multipliers. The center of an isolated node is its own model, which makes its update a proximal step.
+
+        Return the centers, the nodes' degrees raised to at least 1, and a column that marks the isolated nodes.
+        """
+        edge_counts = jnp.zeros(len(models), models.dtype).at[endpoints].add(1)
+        is_isolated = (edge_counts == 0)[:, None]
+        degrees = jnp.maximum(edge_counts, 1)
+        edge_means = jnp.zeros_like(models).at[endpoints].add(admm.z - admm.u) / degrees[:, None]
+        return jnp.where(is_isolated, models, edge_means), degrees, is_isolated
+
+    def _update_edges(self, admm: Admm, endpoint_models: Float[Array, "2 edges d"], strengths: np.ndarray) -> Admm:
+        """Update the edges' copies z and their scaled multipliers u, given the new models at the ends of each edge.
+
+        The two copies on an edge start at model + u. The proximal operator of the penalty then moves them toward each
+        other. These moves are the new multipliers.
+        """
+        starts = endpoint_models + admm.u
+        prox_weights = jnp.asarray(2 * strengths / admm.rho).astype(endpoint_models.dtype)
+        move, have_met = self.compute_edge_moves(starts[0] - starts[1], prox_weights)
+        u = jnp.stack([move, -move])
+        return admm._replace(z=starts - u, u=u, have_met=have_met)
+
     def _primal_residual(
         self, old: Admm, new: Admm, node_error: Array, model_norm: Array, strengths: np.ndarray
     ) -> Array:
-        """Measure the copies' distance from the models plus the nodes' errors, relative to the models' norm."""
+        """Compute the relative primal residual of a round of ADMM.
+
+            residual = (‖models − copies‖ + node_error) / model_norm
+
+        The copies are the edges' variables z. `node_error` estimates how inexactly the nodes solved their subproblems.
+        """
         tiny = jnp.finfo(model_norm.dtype).tiny
-        mismatch = new.u - old.u  # the models minus their copies
+        mismatch = new.u - old.u  # The multipliers change by the models minus their copies.
         residual = (trees.norm(mismatch) + node_error) / (model_norm + tiny)
         if self.metric is None:
             return residual
 
-        # The metric can magnify a mismatch that is small in these variables. So its penalty is held to ten times the
-        # tolerance, relative to the penalty of the copies.
+        # A weighted norm in the penalty can magnify a small mismatch. So also compare the penalty of the mismatch with
+        # ten times the penalty of the copies, unless the copies have met on all edges.
         penalty = strengths @ self.edge_distances(new.z[0] - new.z[1])
         mismatch_penalty = strengths @ self.edge_distances(mismatch[0] - mismatch[1])
-        return jnp.maximum(residual, jnp.where(new.have_met.all(), 0, mismatch_penalty / (10 * penalty + tiny)))
+        penalty_residual = jnp.where(new.have_met.all(), 0, mismatch_penalty / (10 * penalty + tiny))
+        return jnp.maximum(residual, penalty_residual)
 
     def _balancing_factor(self, old: Admm, new: Admm, primal: Array, dual: Array, strengths: np.ndarray) -> Array:
-        """Return the factor for ρ: 2 if the primal residual is much the larger one, 1/2 if the dual is, else 1."""
-        factor = jnp.where(dual > _MAX_RESIDUAL_RATIO * primal, 0.5, 1)
-        factor = jnp.where(primal > _MAX_RESIDUAL_RATIO * dual, 2, factor)
+        """Return the factor for ADMM's parameter ρ that balances the primal and the dual residual.
+
+        The factor is 2 if the primal residual is much larger, 1/2 if the dual residual is much larger, and otherwise 1.
+        """
+        shrinking_factor = jnp.where(dual > _MAX_RESIDUAL_RATIO * primal, 0.5, 1)
+        factor = jnp.where(primal > _MAX_RESIDUAL_RATIO * dual, 2, shrinking_factor)
         if self.log_scale is None:
             return factor
 
-        # While ρ is too small to make the edges' problems convex, clusters can flicker. It then never falls, and it
-        # doubles if they have changed.
+        # With the logarithmic penalty, a small ρ makes the edges' subproblems non-convex, and the clusters can flicker.
+        # In that case ρ must not fall, and ρ doubles whenever the clusters change.
         have_clusters_changed = jnp.any(new.have_met != old.have_met)
         is_nonconvex = old.rho * self.log_scale**2 < 4 * jnp.max(strengths)
-        return jnp.where(is_nonconvex, jnp.maximum(factor, 1 + have_clusters_changed), factor)
+        min_factor = 1 + have_clusters_changed
+        return jnp.where(is_nonconvex, jnp.maximum(factor, min_factor), factor)
 
     def cluster_models(self, state: LassoState) -> tuple[Float[np.ndarray, "nodes d"], Int[np.ndarray, " nodes"]]:
         """Join nodes whose copies have met. Return the mean model of each node's cluster, and its label."""

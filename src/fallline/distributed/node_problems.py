@@ -152,31 +152,40 @@ class NodeSolver:
         return jnp.asarray(_INITIAL_STEP_SIZE, self.dtype)
 
     def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
-        """Minimize loss(x) + a/2 ‖x − center‖² from x = v, by `steps` gradient steps whose size follows the curvature.
+        """Minimize loss(x) + a/2 ‖x − center‖² by adaptive gradient descent from x = v.
 
-        `memory` is the last step size of the round before. The rule is that of Malitsky and Mishchenko: a step size may
-        grow by the factor √(1 + its last growth), up to half the inverse of the curvature between the last two points.
-        The error in the result is ‖gradient‖ / a, which for a convex loss bounds the distance to the solution.
+        The step sizes follow the rule of Malitsky and Mishchenko:
+
+            new step size = min(√(1 + last growth factor) · step size, ‖Δx‖ / (2 ‖Δgradient‖), 1/a).
+
+        `memory` is the last step size of the previous round. The reported error is ‖gradient‖ / a, which bounds the
+        distance to the solution if the loss is convex.
         """
 
         def step(k: Array, carry: PyTree) -> PyTree:
             x, gradient, step_size, growth = carry
-            new_x = x - step_size * gradient  # at k = 0 the gradient is still 0, so that pass only computes it
+            new_x = x - step_size * gradient
             new_gradient = full_gradient(self.problem, self.local_data, new_x, self.template) + a * (new_x - center)
             gradient_change = trees.norm(new_gradient - gradient)
             distance = trees.norm(new_x - x)
 
-            # The step size is at most 1/a, the inverse curvature of the quadratic term, and does not grow at an exact
-            # solution. The curvature is unknown if the norm of either difference is 0, as it may be by underflow.
+            # The step size does not grow at an exact solution.
             max_growth = jnp.where(trees.norm(new_gradient) > 0, jnp.sqrt(1 + growth), 1)
-            new_size = jnp.minimum(max_growth * step_size, 1 / a)
+            grown_size = jnp.minimum(max_growth * step_size, 1 / a)
+
+            # The curvature is unknown if either difference is 0, which can happen by underflow.
             knows_curvature = (gradient_change > 0) & (distance > 0)
-            new_size = jnp.where(knows_curvature, jnp.minimum(new_size, distance / (2 * gradient_change)), new_size)
-            new_size = jnp.where(k > 0, new_size, jnp.minimum(step_size, 1 / a))  # no growth before the first move
+            curvature_limit = distance / (2 * gradient_change)
+            adapted_size = jnp.where(knows_curvature, jnp.minimum(grown_size, curvature_limit), grown_size)
+
+            has_moved = k > 0
+            new_size = jnp.where(has_moved, adapted_size, jnp.minimum(step_size, 1 / a))
             return new_x, new_gradient, new_size, new_size / step_size
 
-        # The initial growth, the last entry of the carry, is only a placeholder, since the pass k = 0 ignores it.
-        x, gradient, step_size, _ = jax.lax.fori_loop(0, steps + 1, step, (v, jnp.zeros_like(v), memory, memory))
+        # The loop starts with a zero gradient. So the extra pass k = 0 does not move, and only computes the gradient.
+        unused_growth = memory  # The pass k = 0 ignores this entry, which only needs the right type.
+        start = v, jnp.zeros_like(v), memory, unused_growth
+        x, gradient, step_size, _ = jax.lax.fori_loop(0, steps + 1, step, start)
         return NodeSolution(model=x, memory=step_size, error=trees.norm(gradient) / a, gradients=steps + 1)
 
 
@@ -199,33 +208,48 @@ class _LeastSquaresNode(_LinearNode):
     """A node with the squared loss, which solves its problem in closed form."""
 
     def initial_memory(self) -> PyTree:
-        """Diagonalize the normal equations of the centered data, by a singular value decomposition.
+        """Diagonalize the normal equations of the centered least squares problem, once for all rounds.
 
-        Forming the Hessian itself would lose all digits of float32 to a feature such as a year.
+        The method is a singular value decomposition of the design matrix. Forming the normal equations in float32 would
+        lose all digits if a feature is large, such as a year.
+
+        Return the eigenvalues, the eigenvectors as rows, the right side and the feature means in that eigenbasis, and
+        the mean of the targets.
         """
-        features = self.rows[:, :-1]
+        features = self.rows[:, :-1]  # The last column consists of ones.
         root_weights = jnp.sqrt(self.weights)
         feature_means = self.weights @ features
         target_mean = self.weights @ self.targets
 
-        design = jnp.vstack([root_weights[:, None] * (features - feature_means), jnp.diag(jnp.sqrt(self.ridge[:-1]))])
-        left_vectors, singular_values, axes = jnp.linalg.svd(design, full_matrices=False)
+        data_rows = root_weights[:, None] * (features - feature_means)
+        ridge_rows = jnp.diag(jnp.sqrt(self.ridge[:-1]))
+        design = jnp.vstack([data_rows, ridge_rows])
+        left_vectors, singular_values, eigenvectors = jnp.linalg.svd(design, full_matrices=False)
+
         centered_targets = root_weights * (self.targets - target_mean)
-        right_side = singular_values * (centered_targets @ left_vectors[: len(root_weights)])
-        return singular_values**2, axes, right_side, axes @ feature_means, target_mean
+        right_side = singular_values * (centered_targets @ left_vectors[: len(data_rows)])
+        return singular_values**2, eigenvectors, right_side, eigenvectors @ feature_means, target_mean
 
     def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
-        """Minimize loss(x) + a/2 ‖x − center‖² exactly, in the basis of the singular vectors."""
-        eigenvalues, axes, right_side, feature_means, target_mean = memory
+        """Minimize loss(x) + a/2 ‖x − center‖² exactly, for the linear model x = (weights, offset).
 
-        # The weights depend linearly on the solution's mean residual, which one scalar equation determines.
-        base_weights = (right_side + a * axes @ center[:-1]) / (eigenvalues + a)
+        `memory` has the diagonalized normal equations of the centered data. The start `v` and `steps` are not needed.
+        In the eigenbasis, the solution depends linearly on its own mean residual r:
+
+            weights = base_weights − r · sensitivity,    offset = center_offset − r / a.
+
+        Inserting both into the definition of r gives one scalar equation for r.
+        """
+        eigenvalues, eigenvectors, right_side, feature_means, target_mean = memory
+        center_weights, center_offset = center[:-1], center[-1]
+
+        base_weights = (right_side + a * eigenvectors @ center_weights) / (eigenvalues + a)
         sensitivity = feature_means / (eigenvalues + a)
-        base_residual = feature_means @ base_weights + center[-1] - target_mean
+        base_residual = feature_means @ base_weights + center_offset - target_mean
         mean_residual = base_residual / (1 + 1 / a + feature_means @ sensitivity)
 
-        weights = (base_weights - mean_residual * sensitivity) @ axes
-        offset = center[-1] - mean_residual / a
+        weights = (base_weights - mean_residual * sensitivity) @ eigenvectors
+        offset = center_offset - mean_residual / a
         return NodeSolution(model=jnp.append(weights, offset), memory=memory, error=jnp.zeros_like(a), gradients=1)
 
 

@@ -168,37 +168,58 @@ class Releases(NamedTuple):
 
 
 def epsilon_of(releases: Sequence[Releases], delta: float = 1e-5, accountant: str = "exact") -> float:
-    """Compute the ε for which all these releases together are (ε, δ)-private.
+    """Compute the ε for which all these Gaussian releases together are (ε, δ)-private.
 
-    **Arguments:** `accountant` — `"exact"`, or `"zcdp"` for the larger bound in closed form. If some releases are
-    sampled, the result is the lesser of that figure without the sampling and the Rényi bound with it.
+    If some releases use a random sample of the examples, a Rényi bound takes the sampling into account. The result is
+    then the lesser of that bound and the ε without the sampling.
+
+    **Arguments:** `accountant` — `"exact"`, or `"zcdp"` for the larger bound in closed form.
 
     **Raises:** `InputError` for a number out of range.
     """
-    from scipy.special import log_ndtr, ndtr
-
     _check_releases(releases, delta, accountant)
 
     # Without their sampling, the releases together are as private as one Gaussian release with the multiplier 1/μ.
     mu = math.sqrt(sum(times / multiplier**2 for multiplier, times, _ in releases))
+    epsilon = _find_gaussian_epsilon(mu, delta, accountant)
+
+    has_sampling = any(release.sampled < 1 and release.times > 0 for release in releases)
+    if has_sampling:
+        return min(epsilon, _find_renyi_epsilon(releases, delta))
+    return epsilon
+
+
+def _find_gaussian_epsilon(mu: float, delta: float, accountant: str) -> float:
+    """Compute the ε for which one Gaussian release with the noise multiplier 1/μ is (ε, δ)-private.
+
+    Zero-concentrated privacy (zCDP) gives an upper bound in closed form. The accountant `"exact"` bisects below that
+    bound for the least ε with
+
+        Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ) ≤ δ,
+
+    where Φ is the standard normal distribution function.
+    """
+    from scipy.special import log_ndtr, ndtr
 
     def is_private(epsilon: float) -> bool:
-        # δ(ε) = Φ(μ/2 − ε/μ) − e^ε Φ(−μ/2 − ε/μ), with the product in logarithms against overflow.
-        log_product = min(epsilon + log_ndtr(-mu / 2 - epsilon / mu), 0)
+        log_product = min(epsilon + log_ndtr(-mu / 2 - epsilon / mu), 0)  # Logarithms avoid an overflow of e^ε.
         return ndtr(mu / 2 - epsilon / mu) - math.exp(log_product) <= delta
 
-    # Zero-concentrated privacy (zCDP) gives an upper bound. The exact ε is the least one below it that is private.
-    epsilon = mu**2 / 2 + mu * math.sqrt(-2 * math.log(delta))
+    zcdp_bound = mu**2 / 2 + mu * math.sqrt(-2 * math.log(delta))
     if accountant == "exact" and mu > 0:
-        epsilon = _bisect(is_private, 1e-12 * epsilon, epsilon)
+        return _bisect(is_private, 1e-12 * zcdp_bound, zcdp_bound)
+    return zcdp_bound
 
-    # Sampling amplifies the privacy, which a third bound can use; the smaller result counts.
-    if any(release.sampled < 1 and release.times > 0 for release in releases):
-        # Rényi divergences add up, and each order gives a bound on ε (Canonne et al., Proposition 12).
-        divergences = sum(times * _renyi_divergences(multiplier, sampled) for multiplier, times, sampled in releases)
-        bounds = divergences + np.log1p(-1 / _RENYI_ORDERS) - np.log(delta * _RENYI_ORDERS) / (_RENYI_ORDERS - 1)
-        epsilon = min(epsilon, max(float(bounds.min()), 0.0))
-    return epsilon
+
+def _find_renyi_epsilon(releases: Sequence[Releases], delta: float) -> float:
+    """Bound the ε of sampled Gaussian releases by their Rényi divergences.
+
+    The divergences of the releases add up. Each order gives a bound on ε (Canonne et al., Proposition 12), and the
+    result is the smallest of these bounds.
+    """
+    divergences = sum(times * _renyi_divergences(multiplier, sampled) for multiplier, times, sampled in releases)
+    bounds = divergences + np.log1p(-1 / _RENYI_ORDERS) - np.log(delta * _RENYI_ORDERS) / (_RENYI_ORDERS - 1)
+    return max(float(bounds.min()), 0.0)
 
 
 def calibrate(

@@ -145,7 +145,7 @@ def estimate_curvature_range(problem: Sharded, x: PyTree) -> tuple[Float[Array, 
 
         return jax.lax.map(extreme_eigenvalue, jnp.array([-1, 1], vector.dtype))
 
-    # `spread` runs this on each device for its own workers, and `gather` collects the results of all.
+    # Each device handles its own workers, and `gather` collects the results of all workers.
     def on_device(data: PyTree, _: PyTree) -> tuple[None, Array]:
         return None, problem.workers.gather(jax.lax.map(extreme_eigenvalues, data))
 
@@ -209,16 +209,22 @@ def draw_arrivals(workers: int, blocks: int, loss_rate: Scalar | np.ndarray, key
 
 
 def lossy_mean(vectors: Float[Array, "workers d"], arrived: Arrivals, fallback: Scalar) -> Float[Array, "workers d"]:
-    """Give each worker, block by block, the mean of the copies that arrived, or `fallback` if that was lost."""
-    workers, size = vectors.shape
-    block_count = arrived.reaches_server.shape[1]
-    blocks = jnp.pad(vectors, ((0, 0), (0, -size % block_count))).reshape(workers, block_count, -1)
+    """Average the workers' vectors block by block, over a network that loses messages.
 
-    weights = (arrived.reaches_server / jnp.sum(arrived.reaches_server, axis=0, dtype=vectors.dtype)).astype(
-        vectors.dtype
-    )
+    The mean of a block includes only the copies that `arrived.reaches_server` marks. A worker receives that mean if
+    `arrived.reaches_worker` says so, and otherwise gets `fallback` for the block. Both masks have the shape
+    (workers, blocks).
+    """
+    worker_count, size = vectors.shape
+    block_count = arrived.reaches_server.shape[1]
+    padding = -size % block_count
+    blocks = jnp.pad(vectors, ((0, 0), (0, padding))).reshape(worker_count, block_count, -1)
+    block_size = blocks.shape[2]
+
+    copies_per_block = jnp.sum(arrived.reaches_server, axis=0, dtype=vectors.dtype)
+    weights = (arrived.reaches_server / copies_per_block).astype(vectors.dtype)
     means = jnp.einsum("wb,wbs->bs", weights, blocks, precision="highest").ravel()[:size]
-    has_mean = jnp.repeat(arrived.reaches_worker, blocks.shape[2], axis=1)[:, :size]
+    has_mean = jnp.repeat(arrived.reaches_worker, block_size, axis=1)[:, :size]
     return jnp.where(has_mean, means, fallback)
 
 

@@ -209,7 +209,7 @@ class Round(Solver):
             self._check_attack(self.attack, workers.count)
             self.attack.check(size)
 
-        # Messages are cut into `blocks` pieces. A sliced exchange gives each device an equal number of them.
+        # Messages are cut into blocks. A sliced exchange gives each device an equal number of blocks.
         if self.blocks > size:
             raise InputError("blocks", got=self.blocks, expected=f"at most the size of the point, {size}")
         if self.exchange == "sliced" and self.blocks % workers.num_devices:
@@ -220,15 +220,18 @@ class Round(Solver):
         for link in (self.uplink, self.downlink):
             if link is not None:
                 get_codec(link).nbytes(block_size, trees.real_dtype(x))
-
-        # A delaying channel delivers encoded zeros until the first payload arrives, so they must decode to zeros.
         if isinstance(self.channel, Delays):
-            codec = get_codec(self.uplink)
-            decoded_zeros = codec.decode(codec.encode(jnp.zeros(block_size), key=jax.random.key(0)), block_size)
-            if bool(jnp.any(decoded_zeros != 0)):
-                raise InputError(
-                    "channel", got="Delays", expected=f"an uplink that can send zeros, which {codec} cannot"
-                )
+            self._check_uplink_can_send_zeros(block_size)
+
+    def _check_uplink_can_send_zeros(self, block_size: int) -> None:
+        """Raise `InputError` unless a block of zeros survives the uplink's codec.
+
+        A channel with delays needs this, since it delivers encoded zeros until the first payload arrives.
+        """
+        codec = get_codec(self.uplink)
+        encoded_zeros = codec.encode(jnp.zeros(block_size), key=jax.random.key(0))
+        if bool(jnp.any(codec.decode(encoded_zeros, block_size) != 0)):
+            raise InputError("channel", got="Delays", expected=f"an uplink that can send zeros, which {codec} cannot")
 
     def _check_attack(self, attack: Attack, workers: int) -> None:
         """Refuse more Byzantine workers than the aggregator tolerates, unless the attack says that this is meant."""
@@ -288,30 +291,29 @@ class Round(Solver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> RoundState:
         """Create the memories of all parts of the round, each on the device that uses it.
 
-        Every worker has a memory for its rule, for the error feedback of the uplink, and for the channel. The error
-        feedback of the downlink is divided among the devices in a sliced exchange, and otherwise equal on all. So of
-        `local_downlink` and `shared_downlink`, at least one is None.
+        Every worker has a memory for its rule, for the error feedback of the uplink, and for the channel. In a sliced
+        exchange, the memory of the downlink is divided among the devices. Otherwise all devices share that memory.
         """
         assert isinstance(problem, Sharded)
         workers = problem.workers
         dtype = trees.real_dtype(x)
         block_size = self._block_size(trees.flat_size(x))
+        is_sliced = self.exchange == "sliced"
 
-        # `spread` runs this on each device. Its first result is divided among the devices, and its second is equal on
-        # all.
         def on_device(_: PyTree, x: PyTree) -> tuple[PyTree, PyTree]:
+            """Return the memories that belong to this device, and the memories that are equal on all devices."""
             uplink = _initial_errors(self.uplink, (self.blocks, block_size), dtype)
             channel = self._initial_channel(block_size, dtype)
-            memories = stack_copies((self.worker.init(x), uplink, channel), workers.workers_per_device)
+            worker_memories = stack_copies((self.worker.init(x), uplink, channel), workers.workers_per_device)
 
-            served_blocks = self.blocks // workers.num_devices if self.exchange == "sliced" else self.blocks
-            downlink = _initial_errors(self.downlink, (served_blocks, block_size), dtype)
+            blocks_of_device = self.blocks // workers.num_devices if is_sliced else self.blocks
+            downlink = _initial_errors(self.downlink, (blocks_of_device, block_size), dtype)
             local_downlink, shared_downlink = self._split_downlink_memory(downlink)
-            return (memories, local_downlink), (self.server.init(x), shared_downlink)
+            return (worker_memories, local_downlink), (self.server.init(x), shared_downlink)
 
-        ((worker, uplink, channel), local_downlink), (server, shared_downlink) = workers.run_on_devices(on_device)(
-            (), x
-        )
+        local_memories, shared_memories = workers.run_on_devices(on_device)((), x)
+        (worker, uplink, channel), local_downlink = local_memories
+        server, shared_downlink = shared_memories
         zero = jnp.zeros((), dtype)
         return RoundState(
             x=x,
@@ -323,7 +325,7 @@ class Round(Solver):
             worker=worker,
             uplink=uplink,
             channel=channel,
-            downlink=local_downlink if self.exchange == "sliced" else shared_downlink,
+            downlink=local_downlink if is_sliced else shared_downlink,
             server=server,
             reads=None if self.reads is None else self.reads.init(x),
         )
@@ -343,38 +345,38 @@ class Round(Solver):
     def step(self, problem: Problem, state: RoundState, *, key: Array | None) -> RoundState:
         """Run one round on all devices, and add its oracle calls and bytes to the counters.
 
-        The fields `worker`, `uplink`, `channel`, `downlink` and `server` of the state are the memories of these parts,
-        and `reads` is the history of models for stale reads.
+        The state has a memory for each part of the round, under the name of that part. `state.reads` is the history of
+        models from which workers with stale reads compute their messages.
         """
         assert isinstance(problem, Sharded)
 
-        # `spread` runs the round on each device. `local` is divided among the devices, and `shared` is equal on all.
-        # The downlink's memory is in the first for a sliced exchange, and otherwise in the second; its other place is
-        # None.
+        # The local inputs are divided among the devices, and the shared inputs are equal on all devices.
+        # The downlink's memory is local in a sliced exchange, and otherwise shared.
         local_downlink, shared_downlink = self._split_downlink_memory(state.downlink)
-        local = problem.data, (state.worker, state.uplink, state.channel), local_downlink
-        shared = _Broadcast(state.x, state.reads, state.rounds, key), state.server, shared_downlink
+        local_inputs = problem.data, (state.worker, state.uplink, state.channel), local_downlink
+        shared_inputs = _Broadcast(state.x, state.reads, state.rounds, key), state.server, shared_downlink
 
-        local, shared = problem.workers.run_on_devices(functools.partial(self._step_on_device, problem))(local, shared)
-        (worker, uplink, channel), local_downlink = local
-        x, server, shared_downlink, value = shared
+        run_round = problem.workers.run_on_devices(functools.partial(self._step_on_device, problem))
+        local_results, shared_results = run_round(local_inputs, shared_inputs)
+        (worker_memory, uplink_memory, channel_memory), new_local_downlink = local_results
+        x, server_memory, new_shared_downlink, mean_loss = shared_results
 
-        # Every round sends the same number of bytes, so the totals over all workers follow from the number of rounds.
+        # Every round sends the same number of bytes, so the totals follow from the number of rounds.
         rounds = state.rounds + 1
-        account = self.account(problem, state.x)
-        round_count = rounds.astype(state.bytes_up.dtype)
+        bytes_per_worker = self.account(problem, state.x)
+        rounds_as_float = rounds.astype(state.bytes_up.dtype)
         return RoundState(
             x=x,
             calls=state.calls + self.worker.calls(problem),
             rounds=rounds,
-            batch_value=value.astype(state.batch_value.dtype),
-            bytes_up=round_count * account.up * problem.workers.count,
-            bytes_down=round_count * account.down * problem.workers.count,
-            worker=worker,
-            uplink=uplink,
-            channel=channel,
-            downlink=local_downlink if self.exchange == "sliced" else shared_downlink,
-            server=server,
+            batch_value=mean_loss.astype(state.batch_value.dtype),
+            bytes_up=rounds_as_float * bytes_per_worker.up * problem.workers.count,
+            bytes_down=rounds_as_float * bytes_per_worker.down * problem.workers.count,
+            worker=worker_memory,
+            uplink=uplink_memory,
+            channel=channel_memory,
+            downlink=new_local_downlink if self.exchange == "sliced" else new_shared_downlink,
+            server=server_memory,
             reads=None if self.reads is None else self.reads.push(state.reads, x),
         )
 
@@ -523,30 +525,32 @@ class Round(Solver):
     def _apply_attack(
         self, payloads: PyTree, model_blocks: Float[Array, "B s"], block: Count, key: Array | None
     ) -> PyTree:
-        """Replace the Byzantine workers' payloads of one block by their false messages, encoded like the others.
+        """Replace the Byzantine workers' payloads of one block by the encoded messages that the attack forges.
 
-        `payloads` has a row for each worker, and the last `attack.byzantine` workers are the Byzantine ones.
-        `model_blocks` is the current model cut into blocks, and `block` is the number of this one.
+        **Arguments:**
+        - `payloads`: the encoded messages of the block, with a row for each worker. The Byzantine workers come last.
+        - `model_blocks`: the current model, cut into blocks.
+        - `block`: the index of the block.
         """
         if self.attack is None or self.attack.byzantine == 0:
             return payloads
-        byzantine = self.attack.byzantine
+        byzantine_count = self.attack.byzantine
         codec = get_codec(self.uplink)
         block_size = model_blocks.shape[1]
 
-        # The attack knows all decoded messages, and by `Place` this block of the model and the index at which it
-        # begins.
+        # The attack sees all decoded messages, and this block of the model.
         messages = jax.vmap(lambda payload: codec.decode(payload, block_size))(payloads)
         model_block = jax.lax.dynamic_index_in_dim(model_blocks, block, keepdims=False)
-        false_messages = self.attack.messages(messages, Place(model_block, key, first=block * block_size))[-byzantine:]
+        place = Place(model_block, key, first=block * block_size)
+        forged_messages = self.attack.messages(messages, place)[-byzantine_count:]
 
-        keys = _split_key(key, byzantine) if codec.random else None
-        false_payloads = jax.vmap(lambda v, key: codec.encode(v, key=key))(false_messages, keys)
+        keys = _split_key(key, byzantine_count) if codec.random else None
+        forged_payloads = jax.vmap(lambda message, key: codec.encode(message, key=key))(forged_messages, keys)
 
-        def replace_last(honest: Array, false: Array) -> Array:
-            return jnp.concatenate([honest[:-byzantine], false.astype(honest.dtype)])
+        def replace_last_rows(honest: Array, forged: Array) -> Array:
+            return jnp.concatenate([honest[:-byzantine_count], forged.astype(honest.dtype)])
 
-        return jax.tree.map(replace_last, payloads, false_payloads)
+        return jax.tree.map(replace_last_rows, payloads, forged_payloads)
 
     def _zero_padding(self, blocks: _Blocks, first_block: Count, size: int) -> _Blocks:
         """Set the entries of consecutive blocks to zero that lie beyond the end of a vector of this size."""
@@ -596,24 +600,28 @@ class Round(Solver):
         return f"{format_worker_list(failed)} sent messages that are not finite"
 
     def _check_messages(self, problem: Sharded, local: PyTree, broadcast: _Broadcast) -> tuple[None, Array]:
-        """Repeat the sending of a round on one device, and find for every worker whether its message arrives finite.
+        """Send the messages of a round again, and find out which workers' messages arrive with finite values.
 
-        `local` has the data and the memories of this device's workers. Messages are examined after the channel, the
-        attack and the decoding. The result is (None, a flag for each of all workers), in the form that `spread` needs:
-        nothing that is divided among the devices, and one array that is equal on all.
+        This method runs on each device through `run_on_devices`. `local` has the data and the memories of the device's
+        workers. A message is examined after the channel, the attack and the decoding.
+
+        Return None as the device's own result, and a flag for every worker as the shared result.
         """
         data, memories = local
-        payloads, _, _ = self._send_messages(problem, data, memories, broadcast)
-        payloads = problem.workers.gather(payloads)  # with the leading axes (all workers, blocks)
+        local_payloads, _, _ = self._send_messages(problem, data, memories, broadcast)
+        payloads = problem.workers.gather(local_payloads)  # The leading axes are (workers, blocks).
         model_blocks = self._split_into_blocks(trees.flatten(broadcast.x))
-        decode = jax.vmap(lambda payload: get_codec(self.uplink).decode(payload, model_blocks.shape[1]))
+        block_size = model_blocks.shape[1]
+        decode = jax.vmap(lambda payload: get_codec(self.uplink).decode(payload, block_size))
+
+        def receive_block(block: int) -> Array:
+            attack_key, _ = _server_keys(broadcast.key, problem.workers.count, block)
+            block_payloads = jax.tree.map(lambda array: array[:, block], payloads)
+            return decode(self._apply_attack(block_payloads, model_blocks, block, attack_key))
 
         are_finite = jnp.bool_(True)
         for block in range(self.blocks):
-            attack_key, _ = _server_keys(broadcast.key, problem.workers.count, block)
-            block_payloads = jax.tree.map(lambda a, block=block: a[:, block], payloads)
-            messages = decode(self._apply_attack(block_payloads, model_blocks, block, attack_key))
-            are_finite = are_finite & jnp.all(jnp.isfinite(messages), axis=1)
+            are_finite = are_finite & jnp.all(jnp.isfinite(receive_block(block)), axis=1)
         return None, are_finite
 
 

@@ -330,19 +330,25 @@ class Sharded(Problem):
         return jax.eval_shape(lambda data: jax.tree.map(lambda a: a[0], data), self.data)
 
     def _gradient_worker_by_worker(self, x: PyTree, block: int) -> tuple[Float[Array, ""], PyTree]:
-        """Compute the value and the gradient on all data, one worker after another, in blocks of so many rows.
+        """Compute the value and the gradient on all data, for one worker after another.
 
-        In the same memory, one long block is faster than a short one for each worker.
+        Each worker's rows are processed in blocks of `block` rows. For the same memory, one long block of one worker is
+        faster than a short block of every worker.
         """
 
+        def evaluate_worker(data: PyTree, x: PyTree, worker: Array) -> tuple[Array, PyTree]:
+            """Compute the value and the gradient of one of the workers whose `data` are on this device."""
+
+            def losses(x: PyTree, indices: Array) -> Array:
+                rows = jax.tree.map(lambda array: jnp.asarray(array)[worker, indices], data)
+                return self._block_losses(x, rows)
+
+            return gradient_in_blocks(losses, x, jnp.arange(self.size), block)
+
         def on_device(data: PyTree, x: PyTree) -> tuple[None, PyTree]:
-            def worker_gradient(worker: Array) -> tuple[Array, PyTree]:
-                def losses(x: PyTree, indices: Array) -> Array:
-                    return self._block_losses(x, jax.tree.map(lambda a: jnp.asarray(a)[worker, indices], data))
-
-                return gradient_in_blocks(losses, x, jnp.arange(self.size), block)
-
-            return None, self.workers.mean(jax.lax.map(worker_gradient, jnp.arange(self.workers.workers_per_device)))
+            local_workers = jnp.arange(self.workers.workers_per_device)
+            results = jax.lax.map(lambda worker: evaluate_worker(data, x, worker), local_workers)
+            return None, self.workers.mean(results)
 
         _, value_and_gradient = self.workers.run_on_devices(on_device)(self.data, x)
         return value_and_gradient
@@ -364,7 +370,7 @@ class Sharded(Problem):
             return None
         rows_per_worker = total_rows // worker_count
 
-        # `spread` runs this on each device for its own workers, so that no data move.
+        # Each device subsamples the rows of its own workers, so that no data move.
         def on_device(data: PyTree, _: PyTree) -> tuple[PyTree, None]:
             indices = evenly_spread_rows(rows_per_worker, self.size)  # evenly spread, and the same for every worker
             return jax.tree.map(lambda a: jnp.take(a, indices, axis=1), data), None
@@ -377,17 +383,20 @@ class Sharded(Problem):
         return self._average_worker_gradients(x, key)
 
     def _average_worker_gradients(self, x: PyTree, key: Array | None) -> tuple[Float[Array, ""], PyTree]:
-        """Average the workers' values and gradients, on samples or, without a key, on all their data."""
+        """Average the workers' losses and gradients at x.
+
+        With a key, each worker draws a minibatch. Without a key, each worker uses all its data.
+        """
 
         def ask_worker(worker: PyTree, shared: PyTree) -> PyTree:
-            number, own = worker
+            number, examples = worker
             x, key = shared
-            return self.ask(x, own, None if key is None else jax.random.fold_in(key, number))
+            worker_key = None if key is None else jax.random.fold_in(key, number)
+            return self.ask(x, examples, worker_key)
 
         def on_device(data: PyTree, shared: PyTree) -> tuple[None, PyTree]:
-            return None, self.workers.mean(
-                self.workers.map_workers(ask_worker, (self.workers.local_worker_ids(), data), shared)
-            )
+            results = self.workers.map_workers(ask_worker, (self.workers.local_worker_ids(), data), shared)
+            return None, self.workers.mean(results)
 
         _, value_and_gradient = self.workers.run_on_devices(on_device)(self.data, (x, key))
         return value_and_gradient

@@ -36,21 +36,30 @@ def network(n: int) -> tuple[Comparison, ...]:
     Each pass merges pairs of sorted runs, by comparing rows at a distance `gap` that halves from the run length to 1.
     """
     comparisons: list[Comparison] = []
-    run_length = 1  # sorted runs of this length are merged in pairs
+    run_length = 1
     while run_length < n:
         gap = run_length
         while gap >= 1:
-            # Stretches of `gap` rows are compared with the next `gap` rows. The first stretch starts at row 0 for the
-            # largest gap, and at the row `gap` for the smaller ones.
-            for start in range(gap % run_length, n - gap, 2 * gap):
-                for low in range(start, min(start + gap, n - gap)):
-                    high = low + gap
-                    are_in_same_merge = low // (2 * run_length) == high // (2 * run_length)
-                    if are_in_same_merge:
-                        comparisons.append((low, high))
+            comparisons += _list_merge_stage(n, run_length, gap)
             gap //= 2
         run_length *= 2
     return tuple(comparisons)
+
+
+def _list_merge_stage(n: int, run_length: int, gap: int) -> list[Comparison]:
+    """List the comparisons at the distance `gap` in Batcher's merge of sorted runs of `run_length` among n rows.
+
+    Each stretch of `gap` rows is compared with the following stretch. A comparison must stay within one pair of runs.
+    """
+    comparisons: list[Comparison] = []
+    merged_length = 2 * run_length
+    first_start = gap % run_length  # This is 0 if the gap equals the run length, and otherwise the gap.
+    for start in range(first_start, n - gap, 2 * gap):
+        for low in range(start, min(start + gap, n - gap)):
+            high = low + gap
+            if low // merged_length == high // merged_length:
+                comparisons.append((low, high))
+    return comparisons
 
 
 @functools.cache

@@ -238,11 +238,14 @@ class DenseShadow(Solver):
         return plain_round.step(problem, state, key=key).x
 
     def _measure_assumptions(self, old_error: Array, new_error: Array, dense_step: Array) -> tuple[Array, Array, Array]:
-        """Measure three quantities of the convergence proof, from the workers' mean errors before and after a round.
+        """Measure three quantities that appear in the convergence proof of TopK SGD.
 
-        With the dense step g, the accumulated vector a = old_error + g, and γ = √(1 − k/n), they are: ξ = ‖top_k(a) −
-        the mean of the workers' messages‖ / ‖g‖; the fraction ‖g − top_k(g)‖ / ‖g‖ that top-k leaves out of the step;
-        and ‖new_error‖ over its bound in the paper's lemma, γ ‖old_error‖ + (γ + ξ) ‖g‖.
+        `old_error` and `new_error` are the workers' mean stored errors before and after a round. With the uncompressed
+        step g and the contraction γ = √(1 − k/n), the results are
+
+            ξ = ‖top_k(old_error + g) − mean of the workers' messages‖ / ‖g‖,
+            left_out = ‖g − top_k(g)‖ / ‖g‖,
+            lemma_ratio = ‖new_error‖ / (γ ‖old_error‖ + (γ + ξ) ‖g‖).
         """
         assert isinstance(self.solver.uplink, ErrorFeedback)
         codec = self.solver.uplink.codec
@@ -254,13 +257,14 @@ class DenseShadow(Solver):
 
         step_norm = jnp.linalg.norm(dense_step)
         accumulated = old_error + dense_step
-        mean_message = accumulated - new_error  # what the workers have not kept, they have sent
+        mean_message = accumulated - new_error  # The workers have sent everything that they have not stored.
         xi = _safe_divide(jnp.linalg.norm(top_k(accumulated) - mean_message), step_norm)
         left_out = _safe_divide(jnp.linalg.norm(dense_step - top_k(dense_step)), step_norm)
 
         contraction = jnp.sqrt(1 - codec.count(n) / n)
         bound = contraction * jnp.linalg.norm(old_error) + (contraction + xi) * step_norm
-        return xi, left_out, _safe_divide(jnp.linalg.norm(new_error), bound)
+        lemma_ratio = _safe_divide(jnp.linalg.norm(new_error), bound)
+        return xi, left_out, lemma_ratio
 
 
 def _mean_stored_error(state: RoundState) -> Float[Array, " n"]:

@@ -102,40 +102,42 @@ class UnreliableNetwork(Replicated):
         return UnreliableState(x=x, calls=Calls(), replicas=replicas, rounds=jnp.int32(0), inner=inner)
 
     def step(self, problem: Problem, state: UnreliableState, *, key: Array | None) -> UnreliableState:
-        """Let each worker take a gradient step, and average their models or their gradients over the lossy network.
+        """Let each worker take a gradient step, and average over the lossy network.
 
-        `average` says which of the two is averaged. Each worker's model is a row of `replicas`, `inner` has the states
-        of their optimizers, and the new `x` is the mean of the models.
+        `self.average` says whether the gradients are averaged before the step, or the models after the step. Each
+        worker's model is a row of `state.replicas`. The new `x` is the mean of these models.
         """
         assert isinstance(problem, Sharded) and key is not None
         workers = problem.workers
+        averages_models = self.average == "models"
 
-        # `spread` runs this on each device, with the arrays of its own workers and those that all share. The model
-        # `like` only gives the shapes.
         def on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
-            data, replicas, optimizer_states = local
-            like, step_size, arrived, key = shared
+            """Update the workers of one device. `local` has a row for each of them, and `shared` is common to all."""
+            data, models, optimizer_states = local
+            template, step_size, arrived, key = shared
             compute_gradient = functools.partial(_stochastic_gradient, problem)
-            gradients = workers.map_workers(compute_gradient, (workers.local_worker_ids(), data, replicas), (like, key))
-            if self.average != "models":
-                gradients = self._average(workers, gradients, arrived)
+            worker_inputs = workers.local_worker_ids(), data, models
+            own_gradients = workers.map_workers(compute_gradient, worker_inputs, (template, key))
+            gradients = own_gradients if averages_models else self._average(workers, own_gradients, arrived)
 
-            replicas, optimizer_states = workers.map_with_memory(
-                self._local_step, (replicas, gradients), optimizer_states, (like, step_size)
+            stepped_models, new_optimizer_states = workers.map_with_memory(
+                self._local_step, (models, gradients), optimizer_states, (template, step_size)
             )
-            if self.average == "models":
-                replicas = self._average(workers, replicas, arrived)
-            return (replicas, optimizer_states), mean_model(workers.gather(replicas), like)
+            new_models = self._average(workers, stepped_models, arrived) if averages_models else stepped_models
+            return (new_models, new_optimizer_states), mean_model(workers.gather(new_models), template)
 
-        # Draw which messages arrive. By default there is a block for each worker, but at most one for each coordinate.
-        # The workers fold their own numbers into the key, so the network takes the next number.
-        blocks = self.blocks or min(state.replicas.shape)
-        arrived = draw_arrivals(workers.count, blocks, self.loss_rate, jax.random.fold_in(key, workers.count))
+        # Draw which messages arrive. The workers fold the numbers below `workers.count` into the key.
+        worker_count, parameter_count = state.replicas.shape
+        block_count = self.blocks or min(worker_count, parameter_count)
+        network_key = jax.random.fold_in(key, workers.count)
+        arrived = draw_arrivals(workers.count, block_count, self.loss_rate, network_key)
+
+        local = problem.data, state.replicas, state.inner
         shared = state.x, evaluate_schedule(self.step_size, state.rounds), arrived, key
-        (replicas, inner), x = workers.run_on_devices(on_device)((problem.data, state.replicas, state.inner), shared)
+        (models, optimizer_states), x = workers.run_on_devices(on_device)(local, shared)
 
         calls = state.calls + (ONE_MINIBATCH_CALL if problem.random else ONE_GRADIENT_CALL)
-        return UnreliableState(x=x, calls=calls, replicas=replicas, rounds=state.rounds + 1, inner=inner)
+        return UnreliableState(x=x, calls=calls, replicas=models, rounds=state.rounds + 1, inner=optimizer_states)
 
     def _local_step(self, worker: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
         """Apply the optimizer to one worker's model and gradient, which are vectors."""

@@ -1,7 +1,7 @@
 """The workers of a round: all simulated on one device, or an equal number of them on each device of a mesh.
 
-A "stage" is a function of stacked arrays, with one entry for each worker on this device (there are `local` of them),
-and of shared arrays. `spread` runs it on every device. Inside of it, `each` maps over the workers on this device,
+A "stage" is a function of stacked arrays, with one entry for each worker on this device, and of shared arrays.
+`run_on_devices` runs it on every device. Inside of it, `map_workers` maps over the workers on this device,
 `gather` collects the entries of all workers on every device, and `transpose` collects on each device its blocks from
 all workers. With one device the last two do nothing, so that the same code runs a simulation and a real system.
 
@@ -176,18 +176,26 @@ class Workers(eqx.Module):
         return jax.tree.map(lambda a: jax.lax.all_to_all(a, WORKER_AXIS, 1, 0, tiled=True), stacked)
 
     def mean(self, stacked: PyTree) -> PyTree:
-        """Average over all workers in their order, with the result on every device. Call it inside `run_on_devices`.
+        """Average arrays over all workers, with the result on every device. Call it inside `run_on_devices`.
 
-        Each device sums its part of the coordinates, so that no device receives the arrays of all workers.
+        Each device sums one slice of the coordinates over all workers, in the order of the workers. So no device has to
+        receive the whole arrays of all workers.
         """
 
         def average(array: Array) -> Array:
-            local_workers, *shape = array.shape
+            local_worker_count, *shape = array.shape
             size = int(np.prod(shape))
-            padded = jnp.pad(array.reshape(local_workers, size), ((0, 0), (0, -size % self.num_devices)))
-            local_slices = self.transpose(padded.reshape(local_workers, self.num_devices, -1))  # (workers, 1, slice)
-            total = jax.lax.optimization_barrier(sum_in_fixed_order(local_slices))
-            return self.gather(total).reshape(-1)[:size].reshape(shape) / self.count
+
+            # Cut each worker's vector into one slice for each device.
+            padding = -size % self.num_devices
+            vectors = jnp.pad(array.reshape(local_worker_count, size), ((0, 0), (0, padding)))
+            slices = vectors.reshape(local_worker_count, self.num_devices, -1)
+
+            # This device receives its own slice from every worker, and sums these slices.
+            received_slices = self.transpose(slices)
+            slice_sum = jax.lax.optimization_barrier(sum_in_fixed_order(received_slices))
+            total = self.gather(slice_sum).reshape(-1)[:size].reshape(shape)
+            return total / self.count
 
         # The barrier keeps later computations from being fused with this sum, which could change its rounding.
         return jax.lax.optimization_barrier(jax.tree.map(average, stacked))

@@ -60,33 +60,38 @@ def read_clients(
     weights: str | ArrayLike | None,
     checkpoint: Checkpoint | str | Path | None,
 ) -> ClientData:
-    """Convert the clients' arrays or open their loaders, hold out the rows for testing, and compute the weights.
+    """Split the clients' data into training rows and test rows, and compute the clients' weights.
+
+    The arguments are those of `train`. A client has either arrays or a data loader.
 
     **Raises:** `InputError` for data that are not finite, unless a server can leave out the clients who have them.
     """
-    # With loaders, a sample of each client's first batches stands in for its data outside the rounds.
     loaders = None
     remarks = ()
+    weighting = weights
     if has_loaders(clients):
+        # Outside the rounds, a sample of each loader's first batches stands in for the client's data.
         loaders = Loaders(clients, method, checkpoint)
-        clients = training = loaders.sample
-        batch_size = loaders.rows
+        original = loaders.sample
+        training = loaders.sample
         testing = loaders.read_held_out(held_out)
-        weights, remarks = loaders.resolve_weights(resolve_client_weights(method, weights), is_default=weights is None)
+        batch_size = loaders.rows
+        requested_weighting = resolve_client_weights(method, weights)
+        weighting, remarks = loaders.resolve_weights(requested_weighting, is_default=weights is None)
     else:
+        original = clients
         training, testing = split_train_test(clients, DEFAULT_HELD_OUT_FRACTION if held_out is None else held_out)
 
-    # `normalize_client_weights` turns the argument `weights` into numbers that sum to 1.
     are_finite = np.array([is_finite(rows) for rows in zip(training, testing, strict=True)])
     sizes = np.array([count_examples(rows) for rows in training])
-    weights = normalize_client_weights(resolve_client_weights(method, weights), sizes)
+    client_weights = normalize_client_weights(resolve_client_weights(method, weighting), sizes)
 
-    # A method with a server can do without the clients whose data are not finite, if others have some weight.
-    can_leave_out = isinstance(method, Federation) and weights[are_finite].any()
+    # A server can leave out clients whose data are not finite, as long as another client has a positive weight.
+    can_leave_out = isinstance(method, Federation) and client_weights[are_finite].any()
     if not can_leave_out:
-        inputs.check_finite("clients", convert_client_data(clients))
+        inputs.check_finite("clients", convert_client_data(original))
         inputs.check_finite("held_out", testing)
-    return ClientData(clients, training, testing, batch_size, weights, are_finite, loaders, remarks)
+    return ClientData(original, training, testing, batch_size, client_weights, are_finite, loaders, remarks)
 
 
 def resolve_client_weights(method: Solver, weights: str | ArrayLike | None) -> str | ArrayLike:

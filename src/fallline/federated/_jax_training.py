@@ -154,36 +154,39 @@ def _pose_problem(
 
 
 def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options: LoopOptions) -> _Plan:
-    """Measure the change of variables and the step size that the user has left open, and let the method prepare itself.
+    """Adapt the method to the data before the first round.
 
-    Return the problem, the start and the solver for the loop, with the measurements and the sample of rows that they
-    were made on. A run that resumes from a checkpoint keeps the choices with which it began.
+    A sample of the rows determines a change of variables and a step size, unless the user has fixed these. A run that
+    resumes from a checkpoint keeps the choices with which it began.
+
+    Return the problem, the start and the solver for the loop, together with the choices and the sample.
     """
     sample = draw_row_sample(problem, trees.real_dtype(x))
 
-    # The first release changed no variables, so a run from one of its checkpoints must not either.
+    # The library's first release changed no variables. A run that resumes from its checkpoints must keep them too.
     is_from_first_release = bool(first_format(options.get("checkpoint")))
-    stored_step = stored_step_size(options.get("checkpoint"))
+    checkpoint_step_size = stored_step_size(options.get("checkpoint"))
     conditioning = condition_problem(
-        problem, x, method, sample, keep_variables=is_from_first_release, stored_step_size=stored_step
+        problem, x, method, sample, keep_variables=is_from_first_release, stored_step_size=checkpoint_step_size
     )
 
-    # Only a federated `Method` has hooks for preparation. Any other solver runs as it is.
+    # Only a federated `Method` has further steps of preparation.
     solver = conditioning.method
     if not isinstance(solver, Method):
         return _Plan(conditioning.problem, conditioning.start, solver, conditioning, sample)
     if isinstance(solver, NetworkLasso) and is_from_first_release:
         solver = dataclasses.replace(solver, preconditions=False)
-    prepared_problem, start, solver = solver.prepare_run(conditioning.problem, conditioning.start, rounds)
+    prepared_problem, start, prepared_solver = solver.prepare_run(conditioning.problem, conditioning.start, rounds)
 
-    # A private method may not measure the data, but it can choose a step size from their sizes.
-    step_size = solver.public_step_size(conditioning.problem, start)
-    if step_size is not None:
-        step_size = stored_step or step_size
-        solver = solver.with_step_size(step_size)
-        remark = f"the step size is {step_size:.3g}, from public figures"
-        conditioning = conditioning._replace(remarks=(*conditioning.remarks, remark))
-    return _Plan(prepared_problem, start, solver, conditioning, sample)
+    # A private method must not look at the data, but it can choose a step size from the numbers of rows.
+    public_step_size = prepared_solver.public_step_size(conditioning.problem, start)
+    if public_step_size is None:
+        return _Plan(prepared_problem, start, prepared_solver, conditioning, sample)
+
+    step_size = checkpoint_step_size or public_step_size
+    remark = f"the step size is {step_size:.3g}, from public figures"
+    conditioning_with_remark = conditioning._replace(remarks=(*conditioning.remarks, remark))
+    return _Plan(prepared_problem, start, prepared_solver.with_step_size(step_size), conditioning_with_remark, sample)
 
 
 # ---- the rounds
@@ -298,34 +301,36 @@ def _export_client_model(user_model: UserModel, models: _Models, client: int) ->
 
 
 def _test_models(user_model: UserModel, data: ClientData, models: _Models) -> Evaluation:
-    """Compute each client's losses on its held-out rows, or on its training rows if nothing was held out.
+    """Compute each client's loss for the initial model, the trained model and a constant prediction.
 
-    The losses are those `before` and `after` the training, and that of a `constant_losses` prediction. They stay NaN
-    for a client without such rows, or with data that are not finite.
+    The losses are those of the held-out rows, or of the training rows if no rows were held out. The losses of a client
+    are NaN if the client has no such rows, or if its data are not finite.
     """
     rows = data.testing if data.has_test_rows else data.training
     evaluation = Evaluation.unknown(len(rows))
-    tested_clients = np.flatnonzero(data.is_finite & [count_examples(client_rows) > 0 for client_rows in rows])
+    has_rows = [count_examples(client_rows) > 0 for client_rows in rows]
+    tested_clients = np.flatnonzero(data.is_finite & has_rows)
     if len(tested_clients) == 0:
         return evaluation
 
-    problem = Clients(user_model.loss, [rows[client] for client in tested_clients], data.batch_size)
-    problem = cast(Clients, problem.of_arrays(user_model.x, user_model.rebuild))
-    personal, personal_statistics = take_rows(
-        jax.device_get((models.personal, models.personal_statistics)), tested_clients
-    )
-    models = models._replace(personal=personal, personal_statistics=personal_statistics)
+    # Restrict the problem and the personal models to the tested clients.
+    model_problem = Clients(user_model.loss, [rows[client] for client in tested_clients], data.batch_size)
+    problem = cast(Clients, model_problem.of_arrays(user_model.x, user_model.rebuild))
+    personal_on_host = jax.device_get((models.personal, models.personal_statistics))
+    personal, personal_statistics = take_rows(personal_on_host, tested_clients)
+    tested_models = models._replace(personal=personal, personal_statistics=personal_statistics)
 
-    # `mark_diverged` makes a loss infinite if it has become NaN, since NaN stands for a client without a loss.
-    before, after = np.asarray(_compute_losses(problem, (user_model.x, user_model.statistics), models))
-    evaluation.initial_losses[tested_clients] = before
-    evaluation.final_losses[tested_clients] = mark_diverged(after, before)
+    # NaN stands for a client without a loss. So `mark_diverged` reports a loss that has become NaN as infinite.
+    initial_model = user_model.x, user_model.statistics
+    initial_losses, final_losses = np.asarray(_compute_losses(problem, initial_model, tested_models))
+    evaluation.initial_losses[tested_clients] = initial_losses
+    evaluation.final_losses[tested_clients] = mark_diverged(final_losses, initial_losses)
 
     # A model predicts a constant if all its inputs are replaced by their mean.
     constant_problem = problem.with_mean_inputs()
     if constant_problem is not None:
-        placeholders, constant_losses = np.asarray(_compute_losses(constant_problem, None, models))
-        evaluation.constant_losses[tested_clients] = mark_diverged(constant_losses, placeholders)
+        zeros, constant_losses = np.asarray(_compute_losses(constant_problem, None, tested_models))
+        evaluation.constant_losses[tested_clients] = mark_diverged(constant_losses, zeros)
     return evaluation
 
 

@@ -74,28 +74,30 @@ def read_optimizer(optimizer: OptimizerFactory) -> OptimizerFactory:
 
 
 def _read_torch_factory(factory: OptimizerFactory, optax_error: InputError) -> TorchOptimizer:
-    """Wrap a factory of PyTorch optimizers as a `TorchOptimizer`, after trying it on a small matrix.
+    """Check that a factory makes a PyTorch optimizer, and wrap the factory as a `TorchOptimizer`.
 
-    `optax_error` is the error from checking the factory as one of Optax. It is raised if the factory does not make a
-    PyTorch optimizer either. Only an optimizer class of PyTorch that fails gets an error of its own.
+    The factory has already failed the check for Optax, with the error `optax_error`.
+
+    **Raises:** a new `InputError` if the factory is an optimizer class of PyTorch that cannot be instantiated, and
+    `optax_error` for any other factory that makes no PyTorch optimizer.
     """
     torch = import_torch()
     function = factory.func if isinstance(factory, functools.partial) else factory
     is_optimizer_class = isinstance(function, type) and issubclass(function, torch.optim.Optimizer)
     try:
         wrapper = TorchOptimizer(factory, _find_rate_keyword(factory, is_optimizer_class))
-        trial_optimizer = wrapper.make([torch.zeros(2, 2, requires_grad=True)], _DEFAULT_LEARNING_RATE)
+        trial_parameters = [torch.zeros(2, 2, requires_grad=True)]
+        trial_optimizer = wrapper.make(trial_parameters, _DEFAULT_LEARNING_RATE)
     except Exception as error:
         if is_optimizer_class:
-            raise InputError(
-                "optimizer", got=f"one that fails with {summarize_error(error)}", expected=_EXPECTED_OPTIMIZER
-            ) from error
+            got = f"one that fails with {summarize_error(error)}"
+            raise InputError("optimizer", got=got, expected=_EXPECTED_OPTIMIZER) from error
         raise optax_error from error
 
     if not isinstance(trial_optimizer, torch.optim.Optimizer):
         raise optax_error
 
-    # If the user has fixed the learning rate inside the factory, read it from the optimizer that it made.
+    # If the user has fixed the learning rate inside the factory, the trial optimizer reveals that rate.
     if wrapper.has_user_learning_rate:
         return dataclasses.replace(wrapper, rate=float(trial_optimizer.param_groups[0]["lr"]))
     return wrapper

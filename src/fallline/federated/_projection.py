@@ -57,10 +57,15 @@ class Projection:
         return arrays.small_array_namespace(tree).array(norms, arrays.real_dtype(tree))
 
     def allocate_directions(self, norms: Float[Array, " blocks"]) -> Int[Array, " blocks"]:
-        """Divide the `count` random directions among the blocks of a model, whose changes have these norms.
+        """Divide the `self.count` random directions among the blocks of a model.
 
-        Each block gets one, and the spare ones go in proportion to its demand, √size times its norm. With sparse
-        directions a block is full when it has as many as entries, and the rest go to the other blocks.
+        Each block gets one direction. The spare directions are shared in proportion to the blocks' demands,
+
+            demand = √(number of entries) · (norm of the block's change).
+
+        If the directions are sparse, a block gets at most as many directions as it has entries.
+
+        Return the number of directions of each block.
         """
         xp = norms.__array_namespace__()
         if len(self.sizes) == 1:
@@ -69,21 +74,14 @@ class Projection:
         sizes = xp.array(self.sizes, norms.dtype)
         capacities = xp.full_like(sizes, spare) if self.is_dense else xp.maximum(sizes - 1, 0)
 
-        # The small constant lets unchanged blocks take what no other can use.
-        demands = xp.sqrt(sizes) * xp.where(xp.isfinite(norms), norms, 0)
-        demands = demands / xp.where(demands.any(), demands.max(), 1) + 1e-9
+        # A tiny positive demand lets unchanged blocks take the directions that no other block can use.
+        raw_demands = xp.sqrt(sizes) * xp.where(xp.isfinite(norms), norms, 0)
+        demands = raw_demands / xp.where(raw_demands.any(), raw_demands.max(), 1) + 1e-9
+        shares = _share_by_water_filling(spare, demands, capacities)
 
-        # Water filling: a block gets min(level · demand, capacity). Sort the blocks by the level at which they are
-        # full. Supposing that the first k are full gives a level that uses up the rest, and the highest of these is
-        # right.
-        order = xp.argsort(capacities / demands)
-        remaining = spare - (xp.cumsum(capacities[order]) - capacities[order])
-        remaining_demand = xp.cumsum(demands[order][::-1])[::-1]
-        level = xp.max(remaining / remaining_demand)
-
-        # Rounding the cumulative sums keeps the total.
-        cumulative = xp.floor(xp.cumsum(xp.minimum(level * demands, capacities)) + 0.5).astype(xp.int32)
-        return 1 + xp.diff(xp.minimum(cumulative, spare), prepend=xp.int32(0))
+        # Rounding the cumulative sums, rather than the shares, preserves the total.
+        cumulative_counts = xp.floor(xp.cumsum(shares) + 0.5).astype(xp.int32)
+        return 1 + xp.diff(xp.minimum(cumulative_counts, spare), prepend=xp.int32(0))
 
     def relative_errors(self, budget: Int[Array, " blocks"]) -> Float[Array, " blocks"]:
         """Compute each block's expected relative squared error, for entries of equal size."""
@@ -106,26 +104,28 @@ class Projection:
         return as_array(sums)
 
     def add_decoded(self, tree: PyTree, sketches: Sketch) -> PyTree:
-        """Decode stacked sketches, and return the model `tree` plus the sum of the changes that they estimate.
+        """Decode a stack of sketches, and add the decoded changes to the model `tree`.
 
-        A sketch has a seed, the number of directions of each block, and their coefficients. JAX arrays and dense
-        directions are decoded in JAX. For tensors with sparse directions, each entry gets its coefficient times a
-        random sign.
+        A sketch is a compressed change of the model. It has the seed of its random directions, the number of directions
+        of each block, and a coefficient for each direction.
+
+        Return the new model. The given model is not modified.
         """
         if not arrays.has_tensors(tree):
             return _add_decoded(self, tree, sketches)
-        if self.is_dense:
+        if self.is_dense:  # Dense directions are decoded in JAX, even for PyTorch tensors.
             return arrays.cast_like(_add_decoded(self, arrays.to_numpy(tree), sketches), tree)
 
+        # With sparse directions, each entry of a tensor changes by one coefficient times a random sign.
         device = jax.tree.leaves(tree)[0].device
-        total = jax.tree.map(lambda a: a.clone(memory_format=import_torch().contiguous_format), tree)
+        new_model = jax.tree.map(lambda tensor: tensor.clone(memory_format=import_torch().contiguous_format), tree)
         for seed, budget, coefficients in zip(*sketches, strict=True):
-            if not coefficients.any():  # the client did not reply
+            if not coefficients.any():  # The client of this sketch did not reply.
                 continue
             coefficient_tensor = as_tensor(np.asarray(coefficients, arrays.real_dtype(tree))).to(device)
-            for piece, signs, columns in self._signed_pieces(total, seed, budget):
-                piece.addcmul_(signs, coefficient_tensor[columns].to(piece))  # the piece is a view of `total`
-        return total
+            for model_view, signs, coefficient_slice in self._signed_pieces(new_model, seed, budget):
+                model_view.addcmul_(signs, coefficient_tensor[coefficient_slice].to(model_view))
+        return new_model
 
     def add_noise(self, tree: PyTree, norms: Float[Array, " blocks"], seed: Array) -> PyTree:
         """Add random signs to a model, scaled so that they have these norms in its blocks."""
@@ -200,17 +200,46 @@ def _assign_coordinates_to_sums(projection: Projection, budget: Array) -> Int[Ar
 
 @functools.partial(jax.jit, static_argnums=0)
 def _encode(projection: Projection, tree: PyTree, seed: Array, budget: Array) -> Array:
-    """Compute the coefficients of a change in JAX: products with dense directions, or sums of signed entries."""
+    """Compress the model change `tree` to `projection.count` coefficients, in JAX.
+
+    With dense directions, the coefficients are scaled inner products with random vectors. With sparse directions, each
+    entry gets a random sign and is added to one coefficient. `budget` has the number of coefficients of each block of
+    the model, and `seed` determines the random numbers.
+    """
     count = projection.count
     vector = trees.flatten(tree)
     if projection.is_dense:
-        blocks = jnp.split(vector, list(itertools.accumulate(projection.sizes[:-1])))
+        block_boundaries = list(itertools.accumulate(projection.sizes[:-1]))
+        blocks = jnp.split(vector, block_boundaries)
         return directions.encode(blocks, count, budget, jax.random.wrap_key_data(seed))
+
     signed = _apply_signs(vector, seed)
-    if len(budget) > 1:
+    block_count = len(budget)
+    if block_count > 1:
         return jax.ops.segment_sum(signed, _assign_coordinates_to_sums(projection, budget), count)
+
+    # With one block, entry j goes to coefficient j mod count. XLA sums the rows faster as a product with ones.
     rows = jnp.pad(signed, (0, -len(signed) % count)).reshape(-1, count)
-    return jnp.matmul(jnp.ones(len(rows), rows.dtype), rows, precision="highest")  # XLA sums a leading axis slowly
+    return jnp.matmul(jnp.ones(len(rows), rows.dtype), rows, precision="highest")
+
+
+def _share_by_water_filling(
+    total: int, demands: Float[Array, " blocks"], capacities: Float[Array, " blocks"]
+) -> Float[Array, " blocks"]:
+    """Divide a total in proportion to the positive `demands`, without exceeding the `capacities`.
+
+    Each share is min(level · demand, capacity), with the level at which the shares add up to the total.
+    """
+    xp = demands.__array_namespace__()
+
+    # Sort the shares by the level at which they reach their capacity.
+    order = xp.argsort(capacities / demands)
+
+    # Entry k assumes that the first k shares are full, and the others divide the rest. The highest level is correct.
+    remaining_total = total - (xp.cumsum(capacities[order]) - capacities[order])
+    remaining_demand = xp.cumsum(demands[order][::-1])[::-1]
+    level = xp.max(remaining_total / remaining_demand)
+    return xp.minimum(level * demands, capacities)
 
 
 @functools.partial(jax.jit, static_argnums=0)

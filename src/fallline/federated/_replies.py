@@ -63,10 +63,11 @@ def find_fault_in_greeting(greeting: Mapping[str, object]) -> str:
 
 
 def _count_row_bytes(form: object, depth: int) -> int | None:
-    """Count the bytes of one row in a node's description of its data, or return None if that is malformed.
+    """Count the bytes of one row of a node's data, from the node's description `form`.
 
-    `form_of` writes an array as `{"array": [shape, dtype]}` and a container as `{kind: [(name, form), …]}`. Containers
-    may be nested up to `depth` times.
+    An array is described as `{"array": [shape, dtype]}`. A container is described as `{kind: [(name, form), …]}`.
+
+    Return None if the description is malformed, or if it has more than `depth` levels.
     """
     if depth == 0 or not isinstance(form, dict) or len(form) != 1:
         return None
@@ -76,26 +77,40 @@ def _count_row_bytes(form: object, depth: int) -> int | None:
     if kind == "array":
         return _count_array_bytes(*parts) if len(parts) == 2 else None
 
-    are_named = all(isinstance(part, list | tuple) and len(part) == 2 and type(part[0]) in (str, int) for part in parts)
-    if kind not in ("dict", "list", "tuple") or not are_named:
+    def is_named_pair(part: object) -> bool:
+        return isinstance(part, list | tuple) and len(part) == 2 and type(part[0]) in (str, int)
+
+    is_container = kind in ("dict", "list", "tuple") and all(is_named_pair(part) for part in parts)
+    if not is_container:
         return None
-    sizes = [_count_row_bytes(part, depth - 1) for _, part in parts]
-    return None if None in sizes else sum(size or 0 for size in sizes)
+    total_bytes = 0
+    for _, part_form in parts:
+        part_bytes = _count_row_bytes(part_form, depth - 1)
+        if part_bytes is None:
+            return None
+        total_bytes += part_bytes
+    return total_bytes
 
 
 def _count_array_bytes(shape: object, dtype_name: object) -> int | None:
     """Count the bytes of an array from its stated shape and dtype, or return None if these are invalid."""
-    if not (isinstance(shape, list | tuple) and len(shape) < _MAX_AXES and isinstance(dtype_name, str)):
+    if not isinstance(shape, list | tuple) or len(shape) >= _MAX_AXES:
         return None
-    if not (dtype_name.isalnum() and all(type(length) is int and length >= 0 for length in shape)):
+    if not isinstance(dtype_name, str) or not dtype_name.isalnum():
         return None
+    has_valid_lengths = all(type(length) is int and length >= 0 for length in shape)
+    if not has_valid_lengths:
+        return None
+
     try:
         dtype = jnp.dtype(dtype_name)
-    except (TypeError, ValueError, Warning):  # NumPy warns of some old names
+    except (TypeError, ValueError, Warning):  # NumPy warns about some old names.
         return None
-    if not (jnp.issubdtype(dtype, jnp.number) or dtype == np.bool_):
+    is_numeric = jnp.issubdtype(dtype, jnp.number) or dtype == np.bool_
+    if not is_numeric:
         return None
-    # An axis of length 0 must not hide the others, which are allocated as soon as it is summed over.
+
+    # An empty axis counts as length 1, because a sum over that axis would allocate all the other axes.
     return math.prod(max(length, 1) for length in shape) * dtype.itemsize
 
 

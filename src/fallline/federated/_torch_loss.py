@@ -94,28 +94,34 @@ class TorchLoss:
         return module
 
     def find_changing_buffers(self, rows: PyTree) -> list[str]:
-        """Return the names of the floating buffers, apart from running statistics, that a pass of training changes.
+        """Return the names of the floating buffers whose values or shapes change during training.
 
-        The test is one forward pass on a few of the `rows`, which are repeated if there are too few. A buffer that
-        changes its shape counts too. The module is restored afterward.
+        Running statistics are not included. The test is one forward pass on a few of the `rows`. The module is restored
+        afterward.
         """
         buffers = CarriedBuffers(self._module, self._buffers)
         if not buffers.names:
             return []
-        start = self.initial_weights
-        batch = jax.tree.map(lambda array: np.resize(array[:_PROBED_ROWS], (_PROBED_ROWS, *array.shape[1:])), rows)
 
-        # At the initial weights a buffer may be at its fixed point, as a converged power iteration is. So they are
-        # perturbed.
-        random = np.random.default_rng(0)
+        def take_first_rows(array: np.ndarray) -> np.ndarray:
+            """Take `_PROBED_ROWS` rows, and repeat rows if the array has too few."""
+            return np.resize(array[:_PROBED_ROWS], (_PROBED_ROWS, *array.shape[1:]))
+
+        batch = jax.tree.map(take_first_rows, rows)
+        start = self.initial_weights
+        rng = np.random.default_rng(0)
         with TORCH_CALL_LOCK, self._borrow_module("training", start.buffers.arrays, seed=0), import_torch().no_grad():
-            weights = {}
+            # A buffer may be at a fixed point for the initial weights, like a converged power iteration.
+            # Perturbed weights make such a buffer move.
+            perturbed_weights = {}
             for name, array in start.parameters.items():
-                factors = random.uniform(0.9, 1.1, array.shape).astype(array.dtype)
-                weights[name] = self._to_tensor(np.asarray(array * factors), self._first_parameter.dtype)
-            self._losses(weights, batch)
+                factors = rng.uniform(0.9, 1.1, array.shape).astype(array.dtype)
+                perturbed_weights[name] = self._to_tensor(np.asarray(array * factors), self._first_parameter.dtype)
+            self._losses(perturbed_weights, batch)
             changes = buffers.read_changes(self._module)
-        return [*(buffers.names[number] for number in changes), *sorted(buffers.resized_names)]
+
+        changed_names = [buffers.names[index] for index in changes]
+        return [*changed_names, *sorted(buffers.resized_names)]
 
     def __call__(self, weights: TorchWeights, batch: PyTree, key: Array | None = None) -> tuple[Array, Buffers]:
         """Compute the rows' losses and the new running statistics by a differentiable callback into PyTorch.
@@ -159,45 +165,61 @@ class TorchLoss:
     def run(
         self, mode: str, keeps_graph: bool, parameters: PyTree, inputs: PyTree, cotangent: np.ndarray | None = None
     ) -> PyTree:
-        """Run the module on the host. Return the losses and the new running statistics, or with a `cotangent` the
-        gradient.
+        """Run the forward pass or the backward pass of the PyTorch module on the host.
 
-        `inputs` is (running statistics, batch, seed), and `cotangent` has a weight for each row's loss. With
-        `keeps_graph` the forward pass is stored, so that a following call for the gradient at the same arguments can
-        reuse it.
+        **Arguments:**
+        - `keeps_graph`: whether to store the forward pass, so that a following backward pass can reuse it.
+        - `inputs`: the triple (running statistics, batch, dropout seed).
+        - `cotangent`: None for the forward pass. For the backward pass, a weight for each row's loss.
+
+        The forward pass returns the rows' losses and the new running statistics. The backward pass returns the gradient
+        of the weighted sum of the losses.
         """
         torch = import_torch()
         parameters, inputs = jax.tree.map(np.asarray, (parameters, inputs))
         statistics, batch, seed = inputs
         arguments = jax.tree.leaves((parameters, inputs))
         needs_gradient = cotangent is not None
-
-        # A graph that cannot be reused is freed before the next one is built.
-        forward_pass = self._last_pass if needs_gradient else None
-        self._last_pass = None
-        if forward_pass is not None and not all(map(np.array_equal, arguments, forward_pass.arguments)):
-            forward_pass = None
+        forward_pass = self._take_stored_pass(arguments, needs_gradient=needs_gradient)
 
         with self._borrow_module(mode, statistics, int(seed)), torch.set_grad_enabled(keeps_graph or needs_gradient):
             if forward_pass is None:
-                tensors = {
-                    name: self._to_tensor(parameters[name], original.dtype).requires_grad_()
-                    for name, original in self._parameters.items()
-                }
-                forward_pass = _ForwardPass(arguments, self._losses(tensors, batch), list(tensors.values()))
+                forward_pass = self._run_forward_pass(arguments, parameters, batch)
+            if cotangent is not None:
+                return self._run_backward_pass(forward_pass, cotangent)
 
-            if not needs_gradient:
-                # Store copies of the arguments, since JAX may overwrite their memory.
-                if keeps_graph:
-                    self._last_pass = forward_pass._replace(arguments=[a.copy() for a in arguments])
-                new_statistics = {name: _as_float32(self._module.get_buffer(name)) for name in self._buffers}
-                return _as_float32(forward_pass.losses), new_statistics
+            if keeps_graph:  # The arguments are copied, since JAX may overwrite their memory.
+                self._last_pass = forward_pass._replace(arguments=[array.copy() for array in arguments])
+            new_statistics = {name: _as_float32(self._module.get_buffer(name)) for name in self._buffers}
+            return _as_float32(forward_pass.losses), new_statistics
 
-            row_weights = self._to_tensor(np.asarray(cotangent), forward_pass.losses.dtype)
-            gradients = torch.autograd.grad(
-                forward_pass.losses, forward_pass.parameters, row_weights, materialize_grads=True
-            )
-            return {name: _as_float32(gradient) for name, gradient in zip(self._parameters, gradients, strict=True)}
+    def _take_stored_pass(self, arguments: list[np.ndarray], *, needs_gradient: bool) -> _ForwardPass | None:
+        """Remove the stored forward pass, and return it if a gradient at these `arguments` can reuse it.
+
+        Otherwise return None. The stored graph is then freed before the next graph is built.
+        """
+        stored_pass = self._last_pass
+        self._last_pass = None
+        if stored_pass is None or not needs_gradient:
+            return None
+        has_same_arguments = all(map(np.array_equal, arguments, stored_pass.arguments))
+        return stored_pass if has_same_arguments else None
+
+    def _run_forward_pass(self, arguments: list[np.ndarray], parameters: PyTree, batch: PyTree) -> _ForwardPass:
+        """Compute the rows' losses from new parameter tensors. `arguments` identifies the pass for a later reuse."""
+        tensors = {
+            name: self._to_tensor(parameters[name], original.dtype).requires_grad_()
+            for name, original in self._parameters.items()
+        }
+        return _ForwardPass(arguments, losses=self._losses(tensors, batch), parameters=list(tensors.values()))
+
+    def _run_backward_pass(self, forward_pass: _ForwardPass, cotangent: np.ndarray) -> PyTree:
+        """Compute the gradient of Σ_i cotangent[i] · losses[i], as an array for each parameter's name."""
+        row_weights = self._to_tensor(np.asarray(cotangent), forward_pass.losses.dtype)
+        gradients = import_torch().autograd.grad(
+            forward_pass.losses, forward_pass.parameters, row_weights, materialize_grads=True
+        )
+        return {name: _as_float32(gradient) for name, gradient in zip(self._parameters, gradients, strict=True)}
 
     @contextlib.contextmanager
     def _borrow_module(self, mode: str, buffers: dict[str, np.ndarray], seed: int) -> Generator[None]:

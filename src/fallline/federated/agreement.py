@@ -168,24 +168,29 @@ class Agreement:
 
     @property
     def settings_fingerprint(self) -> dict[str, str]:
-        """Short texts that are equal for equal agreements, so that the server and the nodes can compare theirs.
+        """A short description of the agreement, by which the server and the nodes compare their settings.
 
-        They give the method's name, a hash of its settings, the shapes of the model, the number of rounds, and for a
-        PyTorch module a hash of its frozen weights.
+        The entries are the method's name, a hash of all settings, the shapes of the model, and the number of rounds.
+        A PyTorch module also has a hash of its frozen weights.
         """
-        # Turn scalar arrays into Python numbers, so that their values appear in the printed form that is hashed.
-        method = jax.tree.map(lambda a: a.item() if eqx.is_array(a) and a.ndim == 0 else a, self.method)
+
+        def unwrap_scalar(leaf: PyTree) -> PyTree:
+            """Convert a scalar array to a Python number, since the printed form of an array omits its value."""
+            return leaf.item() if eqx.is_array(leaf) and leaf.ndim == 0 else leaf
+
+        method = jax.tree.map(unwrap_scalar, self.method)
         options = self.batch_size, self.held_out, self.key is None, self.is_evaluated, self.statistics
-        settings = re.sub(r"0x[0-9a-f]+", "", eqx.tree_pformat((method, *options)))  # without memory addresses
-        terms = {
+        printed_settings = eqx.tree_pformat((method, *options))
+        settings_without_addresses = re.sub(r"0x[0-9a-f]+", "", printed_settings)
+        description = {
             "method": self.method.name,
-            "settings": hashlib.sha256(settings.encode()).hexdigest()[:8],
+            "settings": hashlib.sha256(settings_without_addresses.encode()).hexdigest()[:8],
             "model": ", ".join(map(trees.describe_array, jax.tree.leaves(self.x))),
             "rounds": str(self.rounds),
         }
         if isinstance(self.user_model, ModuleLoss):
-            terms["frozen weights"] = self.user_model.hash_frozen_weights()
-        return terms
+            description["frozen weights"] = self.user_model.hash_frozen_weights()
+        return description
 
     def key_for_step(self, step: int) -> Array:
         """Return the key that `minimize` gives a step, or a secret one if the agreement has no key."""

@@ -52,20 +52,23 @@ def _training_loss(problem: Clients, z: PyTree, is_personal: bool) -> Float[Arra
 
 
 def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, is_personal: bool) -> tuple[str, ...]:
-    """Say why the final model z cannot be used, in at most one sentence. Return an empty tuple if it can.
+    """Check whether the training has worked, by the training loss of the final model z.
 
-    `setup` has the problem and the start, in the same variables as z. The model is compared with the start, with a
-    constant prediction and, if it is small, with points along a descent direction. With `is_personal`, z stacks the
-    clients' own models.
+    The loss is compared with the loss at the start and with that of a constant prediction. For a small model, a line
+    search also tests whether z is close to a minimum.
+
+    **Arguments:**
+    - `setup`: the problem and the start, in the same variables as z.
+    - `is_personal`: whether z is a stack with a model for each client.
+
+    Return a tuple with one sentence that explains the failure, or an empty tuple if the training has worked.
     """
     problem = setup.problem
-
-    # The direction is None if the model cannot be tested for a minimum. On large data, use a subsample of the rows.
-    direction = None
+    direction = None  # It stays None if no line search is possible.
     if not is_personal:
         direction = _whitened_gradient(setup, z, sample)
         subsample = problem.subsample_for_records(z)
-        if subsample is not None:
+        if subsample is not None:  # Large data are replaced by a subsample.
             problem, _ = subsample
 
     value = float(_training_loss(problem, z, is_personal))
@@ -73,15 +76,13 @@ def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, 
     constant_problem = problem.with_mean_inputs()
     constant_value = None if constant_problem is None else float(_training_loss(constant_problem, z, is_personal))
 
-    # A model that can be tested for a minimum need not beat a constant: the inputs may predict nothing.
+    # If the line search can confirm a minimum, the model need not beat a constant. The inputs may predict nothing.
     failures = explain_loss_failure(value, start_value, constant_value, must_gain=direction is None)
     if failures or direction is None:
         return failures
 
-    # The model is no minimum if some step along the direction gains much, beside what the training has gained.
-    points = np.asarray(trees.flatten(z)) - _TRIAL_STEP_LENGTHS[:, None] * direction
-    trial_values = [float(_training_loss(problem, trees.unflatten(point, z), False)) for point in points]
-    best_value = np.fmin.reduce([value, *trial_values])
+    # The model is no minimum if the line search achieves a large part of the total possible decrease.
+    best_value = np.fmin.reduce([value, *_evaluate_along_line(problem, z, direction)])
     if constant_value is None:
         allowed_excess = _START_GAIN_TOLERANCE * (start_value - best_value)
     else:
@@ -91,34 +92,39 @@ def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, 
     return ()
 
 
-def _whitened_gradient(setup: ConditionedSetup, z: PyTree, sample: Sample) -> np.ndarray | None:
-    """Return the gradient of the training loss at z, preconditioned by the second moment of the examples' gradients.
+def _evaluate_along_line(problem: Clients, z: PyTree, direction: np.ndarray) -> list[float]:
+    """Compute the training loss at z − t · direction for each trial step length t."""
+    points = np.asarray(trees.flatten(z)) - _TRIAL_STEP_LENGTHS[:, None] * direction
+    return [float(_training_loss(problem, trees.unflatten(point, z), False)) for point in points]
 
-    Return None if the model is not to be tested for a minimum: if it is large or a network, if the method has neither
-    derivatives nor leave to use differences, if it protects earlier tasks, or if the gradients cannot be computed.
+
+def _whitened_gradient(setup: ConditionedSetup, z: PyTree, sample: Sample) -> np.ndarray | None:
+    """Compute the gradient at z, preconditioned by the second moment of the examples' gradients.
+
+    A line search along the result tests whether z is a minimum. Return None if that test does not apply to the method
+    or the model, or if the gradients cannot be computed.
     """
     method = setup.method
     differentiates = True
     if isinstance(method, Method):
         differentiates = method.differentiates
-        may_use_differences = method.measured == "variables"
-        if not (differentiates or may_use_differences):
+        may_use_finite_differences = method.measured == "variables"
+        if not (differentiates or may_use_finite_differences):
             return None
-        if method.inherited_variables():  # such a method stops short of a minimum on purpose
+        if method.inherited_variables():  # A method that protects earlier tasks stops short of a minimum on purpose.
             return None
     if not is_small_model(setup.problem, z, sample):
         return None
 
     try:
-        whitened = find_whitening_basis(setup.problem, z, sample.pooled_batch, differentiates)
+        whitening = find_whitening_basis(setup.problem, z, sample.pooled_batch, differentiates)
     except NO_DERIVATIVE_ERRORS:
         return None
-    if whitened is None:
+    if whitening is None:
         return None
 
-    # The columns of `steps` are the whitened basis, and `gradient` has the loss's derivatives along them.
-    steps, gradient, typical_loss, _ = whitened
-    return steps @ gradient / typical_loss
+    basis, derivatives_along_basis, typical_loss, _ = whitening
+    return basis @ derivatives_along_basis / typical_loss
 
 
 def _gain_tolerance(method: Solver, sample: Sample) -> float:
@@ -130,11 +136,15 @@ def _gain_tolerance(method: Solver, sample: Sample) -> float:
 def explain_loss_failure(
     value: float, start: float, constant: float | None, *, must_gain: bool = True
 ) -> tuple[str, ...]:
-    """Say why the final training loss `value` is a failure, in at most one sentence. Return an empty tuple if it is
-    none.
+    """Check whether the final training loss shows that the training has failed.
 
-    It fails if it is not finite, or clearly above the loss at the `start`. If it `must_gain`, it must also be clearly
-    below the loss of a `constant` prediction, unless that is None.
+    **Arguments:**
+    - `value`: the final loss. It must be finite.
+    - `start`: the initial loss. The final loss must not be clearly higher.
+    - `constant`: the loss of a constant prediction, or None if that is unknown.
+    - `must_gain`: whether the final loss must be clearly below `constant`.
+
+    Return a tuple with one sentence that explains the failure, or an empty tuple.
     """
     if not np.isfinite(value):
         return ("the training loss is not finite",)

@@ -93,26 +93,25 @@ class Clients(Sharded):
     ):
         """Check the clients' data, and concatenate their rows on the device.
 
-        `rows` then has the examples of all clients, and `data` has only each client's first index there and its size.
-        `normalize_client_weights` are the clients' weights, which sum to 1.
+        `self.rows` has the examples of all clients. `self.data` has each client's first index in these rows, and its
+        number of rows. `self.shares` has the clients' weights, which sum to 1.
         """
         if not callable(loss):
-            raise InputError(
-                "loss", got=type(loss).__name__, expected="a callable loss(x, batch) -> per-example losses"
-            )
+            expected = "a callable loss(x, batch) -> per-example losses"
+            raise InputError("loss", got=type(loss).__name__, expected=expected)
         if batch_size is not None:
             check_count("batch_size", batch_size, 1)
-        clients = convert_client_data(clients)
-        sizes = np.array([count_examples(client) for client in clients], np.int32)
+        client_arrays = convert_client_data(clients)
+        sizes = np.array([count_examples(client) for client in client_arrays], np.int32)
         first_rows = np.cumsum(sizes, dtype=np.int32) - sizes
         self.loss = loss
         self.batch_size = None if batch_size is None else int(batch_size)
-        self.workers = Workers(len(clients))
+        self.workers = Workers(len(client_arrays))
         self.declared_bound = None
         self.rebuild = None
         self.data = (first_rows, sizes)
         self.longest = int(sizes.max())
-        self.rows = jax.device_put(jax.tree.map(_concatenate, *clients))
+        self.rows = jax.device_put(jax.tree.map(_concatenate, *client_arrays))
         self.shares = normalize_client_weights(weights, sizes)
 
     @property
@@ -202,54 +201,55 @@ class Clients(Sharded):
         return self.local_gradient(x, Batch(self.rows_of(own, indices), weights, self.dropout_key(key)))
 
     def values(self, x: PyTree) -> Float[Array, " clients"]:
-        """Compute the mean loss of each client, in one pass over blocks of all rows.
+        """Compute the mean loss of each client, in one pass over the rows of all clients.
 
-        The blocks are a pair of arrays of shape (blocks, rows): the indices of the rows, and the client who owns each.
+        The rows are processed in blocks that fit in memory. A block may contain rows of several clients.
         """
         client_count = self.workers.count
-        blocks = self._divide_into_blocks(x)
+        indices_by_block, owners_by_block = self._divide_into_blocks(x)
 
-        # Each block adds to the means. One long sum in float32 would be off by percents.
+        # Each block adds its part to the means. One long sum in float32 would have an error of several percent.
         def add_block(means: Array, block: tuple[Array, Array]) -> tuple[Array, None]:
             indices, owners = block
-            losses = self.losses(x, self._take_rows(indices)).astype(means.dtype)
-            losses = jnp.where(indices < self._row_count, losses, 0)  # the last block is padded
+            padded_losses = self.losses(x, self._take_rows(indices)).astype(means.dtype)
+            losses = jnp.where(indices < self._row_count, padded_losses, 0)  # The last block is padded.
             sums = jax.ops.segment_sum(losses, owners, client_count, indices_are_sorted=True)
             return means + sums / self.sizes, None
 
-        # With several blocks, recompute each in the backward pass, so that a gradient stores no activations.
-        if len(blocks[0]) > 1:
+        # With several blocks, the backward pass recomputes each block instead of storing its activations.
+        if len(indices_by_block) > 1:
             add_block = jax.checkpoint(add_block, prevent_cse=False)
-        means, _ = jax.lax.scan(add_block, jnp.zeros(client_count, trees.real_dtype(x)), blocks)
+        zeros = jnp.zeros(client_count, trees.real_dtype(x))
+        means, _ = jax.lax.scan(add_block, zeros, (indices_by_block, owners_by_block))
         return means
 
     def _divide_into_blocks(self, x: PyTree) -> tuple[Int[Array, "blocks rows"], Int[Array, "blocks rows"]]:
-        """Return the indices of all rows in equal blocks that fit in memory, and the client who owns each row.
+        """Divide the rows of all clients into equal blocks that fit in memory.
 
-        The last block is padded with indices beyond the last row.
+        Return the indices of the rows, and the client who owns each row. The last block is padded with indices beyond
+        the last row.
         """
         row_count = self._row_count
-        is_training_network = self.draws or has_running_statistics(
-            self.rebuild
-        )  # it has dropout or batch normalization
-        max_rows = _MAX_NETWORK_BLOCK_ROWS if is_training_network else _MAX_BLOCK_ROWS
+        has_dropout_or_normalization = self.draws or has_running_statistics(self.rebuild)
+        max_rows = _MAX_NETWORK_BLOCK_ROWS if has_dropout_or_normalization else _MAX_BLOCK_ROWS
         if self.batch_size is not None:
             max_rows = min(max_rows, self.rows_per_block(x, self.rows))
         block_count = math.ceil(row_count / max_rows)
         padded_count = block_count * math.ceil(row_count / block_count)
-
-        # A row's owner is the number of clients who begin at or before it, minus 1.
-        first_rows, _ = self.data
         indices = jnp.arange(padded_count).reshape(block_count, -1)
-        owners = jnp.zeros(padded_count, jnp.int32).at[first_rows].set(1).cumsum().reshape(block_count, -1) - 1
 
-        if block_count > 1 and self.batch_size is not None and has_running_statistics(self.rebuild):
-            # Batch normalization needs mixed rows, but a client's may be sorted by class. So each client's are
-            # shuffled.
-            indices = jnp.lexsort((evenly_spread_rows(padded_count, row_count), owners.ravel())).reshape(
-                block_count, -1
-            )
-        return indices, owners
+        # The owner of a row is the number of clients who begin at or before that row, minus 1.
+        first_rows, _ = self.data
+        is_first_row = jnp.zeros(padded_count, jnp.int32).at[first_rows].set(1)
+        owners = is_first_row.cumsum().reshape(block_count, -1) - 1
+
+        # Batch normalization needs mixed rows in each block, but a client's rows may be sorted by class.
+        needs_shuffle = block_count > 1 and self.batch_size is not None and has_running_statistics(self.rebuild)
+        if not needs_shuffle:
+            return indices, owners
+        shuffle_keys = evenly_spread_rows(padded_count, row_count)
+        shuffled_within_clients = jnp.lexsort((shuffle_keys, owners.ravel()))
+        return shuffled_within_clients.reshape(block_count, -1), owners
 
     def personal_values(self, models: PyTree, statistics: Statistics | None = None) -> Float[Array, " clients"]:
         """Compute each client's mean loss at its own model, with its own running statistics if given."""
@@ -302,18 +302,25 @@ class SealedClients(Clients):
 
 
 def select_pooled_rows(clients: Sequence[PyTree], row_indices: Sequence[np.ndarray]) -> list[PyTree]:
-    """Select the rows `row_indices` of each client, as consecutive views of one array that `Clients` need not copy."""
+    """Select the rows `row_indices[i]` from the data of each client i.
+
+    The selected rows of all clients are copied into common arrays, and each client gets a view of its part. `Clients`
+    can then concatenate these views without another copy.
+    """
     ends = np.cumsum([len(indices) for indices in row_indices])
     slices = [slice(end - len(indices), end) for indices, end in zip(row_indices, ends, strict=True)]
 
     def pool(*arrays: np.ndarray) -> np.ndarray:
-        pooled = aligned_empty((ends[-1], *arrays[0].shape[1:]), np.result_type(*{array.dtype for array in arrays}))
-        for array, indices, target in zip(arrays, row_indices, slices, strict=True):
-            pooled[target] = array[indices]
+        """Copy the selected rows of one array of each client into a common array."""
+        shape = (ends[-1], *arrays[0].shape[1:])
+        dtype = np.result_type(*{array.dtype for array in arrays})
+        pooled = aligned_empty(shape, dtype)
+        for array, indices, client_slice in zip(arrays, row_indices, slices, strict=True):
+            pooled[client_slice] = array[indices]
         return pooled
 
-    pooled = jax.tree.map(pool, *clients)
-    return [take_rows(pooled, rows) for rows in slices]
+    pooled_data = jax.tree.map(pool, *clients)
+    return [take_rows(pooled_data, client_slice) for client_slice in slices]
 
 
 def _concatenate(*parts: np.ndarray) -> np.ndarray:
@@ -396,10 +403,15 @@ def normalize_client_weights(weights: str | ArrayLike, sizes: np.ndarray) -> np.
 def convert_client_data(
     clients: Sequence[PyTree], argument: str = "clients", template: PyTree = None, *, is_numbered: bool = True
 ) -> list[PyTree]:
-    """Convert the clients' data to NumPy arrays in the run's precision, laid out like the first client or `template`.
+    """Convert each client's data to NumPy arrays, and check that all clients' data have the same form.
 
-    The form is the structure of the containers, the shape of a row, and the names of any columns. Errors name the
-    `argument`, with a client's index if `is_numbered`.
+    The form consists of the containers, the shape of a row, and the names of any columns. The arrays get the precision
+    of the run.
+
+    **Arguments:**
+    - `argument`: the name of the data in error messages.
+    - `template`: data that have the required form. By default these are the first client's data.
+    - `is_numbered`: whether error messages add the client's index to the name.
 
     **Raises:** `InputError` as `Clients`.
     """
@@ -407,24 +419,27 @@ def convert_client_data(
         got = "none" if isinstance(clients, list | tuple) else trees.describe_array(clients)
         raise InputError(argument, got, expected="a list with the arrays of each client, such as [(X1, y1), (X2, y2)]")
 
-    # Tables such as those of pandas get the order of columns of the reference.
-    labels = [f"{argument}[{i}]" if is_numbered else argument for i in range(len(clients))]
+    # Tables, such as those of pandas, get their columns in the order of the reference.
+    names = [f"{argument}[{i}]" if is_numbered else argument for i in range(len(clients))]
     reference = clients[0] if template is None else template
-    matched = [reorder_frame_columns(label, client, reference) for label, client in zip(labels, clients, strict=True)]
-    converted = [_as_examples(label, client) for label, client in zip(labels, matched, strict=True)]
+    reordered = [reorder_frame_columns(name, data, reference) for name, data in zip(names, clients, strict=True)]
+    converted = [_as_examples(name, data) for name, data in zip(names, reordered, strict=True)]
 
     reference_columns = list_column_names(reference)
     reference_arrays = converted[0] if template is None else _as_examples("clients[0]", template)
-    for label, client, client_arrays in zip(labels, matched, converted, strict=True):
-        if _row_shapes(client_arrays) != _row_shapes(reference_arrays):
-            expected = f"the form of clients[0], {_describe_arrays(reference_arrays)}, with any number of rows"
-            raise InputError(label, got=_describe_arrays(client_arrays), expected=expected)
-        client_columns = list_column_names(client)
-        if reference_columns and client_columns and client_columns != reference_columns:
-            raise InputError(
-                label, got=f"the columns {client_columns}", expected=f"those of clients[0]: {reference_columns}"
-            )
+    for name, data, client_arrays in zip(names, reordered, converted, strict=True):
+        _check_row_shapes(name, client_arrays, reference_arrays)
+        columns = list_column_names(data)
+        if reference_columns and columns and columns != reference_columns:
+            raise InputError(name, got=f"the columns {columns}", expected=f"those of clients[0]: {reference_columns}")
     return converted
+
+
+def _check_row_shapes(argument: str, data: PyTree, reference: PyTree) -> None:
+    """Raise `InputError` if a row of a client's `data` has other shapes than a row of the `reference`."""
+    if _row_shapes(data) != _row_shapes(reference):
+        expected = f"the form of clients[0], {_describe_arrays(reference)}, with any number of rows"
+        raise InputError(argument, got=_describe_arrays(data), expected=expected)
 
 
 def list_column_names(client_data: PyTree) -> list[str]:

@@ -94,31 +94,37 @@ class Sample(NamedTuple):
 
 
 def draw_row_sample(problem: Clients, dtype: DTypeLike) -> Sample:
-    """Draw a fixed sample of rows from the clients who have a weight. It has all rows, unless they are many.
+    """Draw a reproducible sample of rows from the clients who have a positive weight.
 
-    Its arrays have the axes (clients, rows, …), and the weights of each client's rows sum to 1. The sample also has the
-    clients' own weights, rescaled to sum to 1.
+    Small data are taken whole. The sampled arrays have the axes (clients, rows, …). The weights of each client's rows
+    sum to 1, and so do the weights of the sampled clients.
     """
     rng = np.random.default_rng(0)
     candidates = np.flatnonzero(problem.weights)
-    entries_per_row = sum(a.size // len(a) for a in jax.tree.leaves(problem.rows))
+    entries_per_row = sum(array.size // len(array) for array in jax.tree.leaves(problem.rows))
     max_rows = int(np.clip(_MAX_SAMPLE_ENTRIES // entries_per_row, _MIN_ROWS_PER_CLIENT, _MAX_SAMPLE_ROWS))
 
-    # Take enough rows of a client to show its curvature, and as many clients as then fit.
+    # Each sampled client needs enough rows to reveal its curvature. That may limit the number of clients.
     rows_per_client = min(problem.largest, max(_MIN_ROWS_PER_CLIENT, max_rows // len(candidates)))
     chosen_clients = np.sort(rng.permutation(candidates)[: max_rows // rows_per_client])
+    all_first_rows, all_sizes = problem.data
+    first_rows = np.asarray(all_first_rows)[chosen_clients]
+    sizes = np.asarray(all_sizes)[chosen_clients]
 
-    # `problem.data` has each client's first index in `problem.rows`, and its size. A client with too few rows repeats
-    # them, with the weight 0.
-    first_rows, sizes = (np.asarray(a)[chosen_clients] for a in problem.data)
-    offsets = [np.resize(np.sort(rng.permutation(size)[:rows_per_client]), rows_per_client) for size in sizes]
-    indices = first_rows[:, None] + np.array(offsets)
-    is_real = np.arange(rows_per_client) < sizes[:, None]
-    row_weights = is_real / np.minimum(sizes, rows_per_client)[:, None]
+    def draw_offsets(size: int) -> np.ndarray:
+        """Draw distinct rows of a client of this size, and repeat them if the client has too few."""
+        distinct_offsets = np.sort(rng.permutation(size)[:rows_per_client])
+        return np.resize(distinct_offsets, rows_per_client)
 
-    rows = jax.tree.map(lambda a: np.asarray(a)[indices], problem.rows)
+    indices = first_rows[:, None] + np.array([draw_offsets(size) for size in sizes])
+    rows = jax.tree.map(lambda array: np.asarray(array)[indices], problem.rows)
+
+    # Repeated rows get the weight 0.
+    is_distinct = np.arange(rows_per_client) < sizes[:, None]
+    row_weights = is_distinct / np.minimum(sizes, rows_per_client)[:, None]
+    batches = Batch(rows, cast(Array, row_weights.astype(dtype)))
     client_weights = np.asarray(problem.weights, np.float64)[chosen_clients]
-    return Sample(Batch(rows, cast(Array, row_weights.astype(dtype))), client_weights / client_weights.sum())
+    return Sample(batches, client_weights / client_weights.sum())
 
 
 class ConditionedSetup(NamedTuple):
@@ -141,45 +147,58 @@ def condition_problem(
     keep_variables: bool = False,
     stored_step_size: float | None = None,
 ) -> ConditionedSetup:
-    """Measure from a sample of the data what the user has left to the method: a change of variables and the step size.
+    """Choose a change of variables and a step size from a sample of the data, unless the user has fixed them.
 
-    Return the problem and the start in the new variables, with the adapted method. With `keep_variables` only the step
-    size is measured. `stored_step_size` is the step size in the run's checkpoint, if it has one.
+    A choice is skipped if it needs derivatives that JAX cannot compute.
+
+    **Arguments:**
+    - `keep_variables`: whether to choose only the step size.
+    - `stored_step_size`: the step size in the run's checkpoint, if there is one.
+
+    Return the problem and the start in the new variables, together with the adapted method.
     """
-    setup = ConditionedSetup(problem, x, method, Variables(), Calls(), remarks=())
+    setup = ConditionedSetup(problem, start=x, method=method, variables=Variables(), calls=Calls(), remarks=())
     if not isinstance(method, Method):
         return setup
     is_torch = isinstance(problem.loss, TorchLoss)
     may_change_variables = not (keep_variables or is_torch or model_state.has_running_statistics(problem.rebuild))
 
-    # A method that continues an earlier training keeps that training's variables. Otherwise, if the user's settings
-    # allow it, standardize the first layer's inputs, and whiten a small model as a whole.
     inherited = method.inherited_variables()
-    if inherited is not None:
+    if inherited is not None:  # The method continues an earlier training, and must use the same variables.
         setup = _standardize(setup, inherited, sample, may_restart=False)
     elif method.measured == "variables" and may_change_variables:
-        if len(_find_layers(problem, x)) >= method.least_layers:
-            standard = _measure_first_layer(problem, x, method, sample)
-            setup = _standardize(setup, Variables(standard), sample, may_restart=True)
-        if not method.needs_layers and is_small_model(problem, x, sample):
-            with contextlib.suppress(*NO_DERIVATIVE_ERRORS):
-                setup = _whiten(setup, method, sample)
+        setup = _choose_variables(setup, method, sample)
 
-    # `default_step_size` is None if the user has chosen one. A stage is skipped if JAX cannot differentiate the loss.
+    # `default_step_size` is None if the user has chosen the step size.
     if method.differentiates and not is_torch and method.default_step_size is not None:
         with contextlib.suppress(*NO_DERIVATIVE_ERRORS):
             setup = _choose_step_size(setup, method, sample, stored_step_size)
     return setup
 
 
+def _choose_variables(setup: ConditionedSetup, method: Method, sample: Sample) -> ConditionedSetup:
+    """Standardize the inputs of the model's first layer, and then whiten the parameters of a small model."""
+    original_problem = setup.problem
+    x = setup.start
+    if len(_find_layers(original_problem, x)) >= method.least_layers:
+        standard_layer = _measure_first_layer(original_problem, x, method, sample)
+        setup = _standardize(setup, Variables(standard_layer), sample, may_restart=True)
+    if not method.needs_layers and is_small_model(original_problem, x, sample):
+        with contextlib.suppress(*NO_DERIVATIVE_ERRORS):
+            setup = _whiten(setup, method, sample)
+    return setup
+
+
 def is_small_model(problem: Clients, x: PyTree, sample: Sample) -> bool:
-    """Whether the model is no network, and has so few parameters that the sample determines a matrix of them."""
-    is_real_and_wide = all(a.dtype in (np.float32, np.float64) for a in jax.tree.leaves(x))
-    if (
-        not is_real_and_wide
-        or model_state.has_running_statistics(problem.rebuild)
-        or isinstance(problem.loss, TorchLoss)
-    ):
+    """Return whether the model x is small enough to estimate a dense preconditioner from the sample.
+
+    Such a model is a JAX model in float32 or float64, with at most one layer and without running statistics. The sample
+    must have at least two rows for each parameter.
+    """
+    has_supported_dtypes = all(array.dtype in (np.float32, np.float64) for array in jax.tree.leaves(x))
+    if not has_supported_dtypes:
+        return False
+    if model_state.has_running_statistics(problem.rebuild) or isinstance(problem.loss, TorchLoss):
         return False
     sample_rows = int(np.count_nonzero(sample.batches.weights))
     max_parameters = min(MAX_DENSE_PARAMETERS, sample_rows // 2)
@@ -218,27 +237,31 @@ def _is_scale_free(method: Method) -> bool:
 
 
 def _measure_first_layer(problem: Clients, x: PyTree, method: Method, sample: Sample) -> StandardLayer | None:
-    """Return the change of variables that standardizes the first layer's inputs, or None if they need none."""
+    """Find the center and the scale that standardize each input of the model's first layer.
+
+    Return None if the inputs are already well scaled, or if they are constant, complex or not finite.
+    """
     layer = _find_layers(problem, x)[0]
     has_bias = layer.bias is not None
     dtype = trees.real_dtype(x)
-    inputs = np.asarray(_first_layer_inputs(problem, x, sample.pooled_batch.rows))
-    if np.iscomplexobj(inputs) or not np.isfinite(inputs).all():
+    columns = np.asarray(_first_layer_inputs(problem, x, sample.pooled_batch.rows))
+    if np.iscomplexobj(columns) or not np.isfinite(columns).all():
         return None
-    if has_bias:
-        inputs = inputs[:, :-1]  # the bias multiplies a column of ones
-    inputs = inputs.astype(np.float64)
 
-    # The scale of an input is its root mean square about the center, raised so that rare values do not become huge.
-    center = inputs.mean(axis=0) * has_bias  # only a bias can absorb a shift
+    # With a bias, the last column consists of ones. Only a layer with a bias can absorb a shift of its inputs.
+    inputs = (columns[:, :-1] if has_bias else columns).astype(np.float64)
+    center = inputs.mean(axis=0) * has_bias
     max_deviation = np.abs(inputs - center).max(axis=0)
-    scale = np.maximum(np.sqrt(np.mean((inputs - center) ** 2, axis=0)), max_deviation / _MAX_STANDARDIZED_INPUT)
-    varies = max_deviation > 4 * np.finfo(dtype).eps * np.abs(center)  # by more than rounding
+    varies = max_deviation > 4 * np.finfo(dtype).eps * np.abs(center)  # Rounding errors do not count.
     if not varies.any():
         return None
-    scale = np.where(varies, scale, np.maximum(np.abs(center), 1))  # a constant input has no spread to go by
 
-    # Leave the layer alone if its inputs have similar ranges, a size that suits the step size, and small means.
+    # The scale is the root mean square deviation, with a floor that keeps rare values from becoming huge.
+    rms_deviation = np.sqrt(np.mean((inputs - center) ** 2, axis=0))
+    scale_if_varying = np.maximum(rms_deviation, max_deviation / _MAX_STANDARDIZED_INPUT)
+    scale_if_constant = np.maximum(np.abs(center), 1)
+    scale = np.where(varies, scale_if_varying, scale_if_constant)
+
     are_uneven = max_deviation.max() > _MAX_INPUT_RANGE_RATIO * max_deviation[varies].min()
     have_usual_size = _is_scale_free(method) or _MIN_SCALE < scale[varies].max() < _MAX_SCALE
     are_centered = np.all(np.abs(center) <= _MAX_OFFSET * np.where(varies, scale, 1))
@@ -255,30 +278,36 @@ def _batch_loss(problem: Clients, x: PyTree, batch: Batch) -> Float[Array, ""]:
 def _standardize(
     setup: ConditionedSetup, variables: Variables, sample: Sample, *, may_restart: bool
 ) -> ConditionedSetup:
-    """Pose the problem in variables that standardize the inputs of the first layer, if `variables` has such a part.
+    """Change to variables in which the first layer has standardized inputs.
 
-    Random initial weights are meant for standardized inputs, and saturate a network on others. So with `may_restart`
-    they are read as weights in the new variables, unless they are clearly better as they were given.
+    By default the initial weights are converted, so that the model computes the same function as before. But random
+    initial weights are meant for standardized inputs. So with `may_restart`, the initial weights are used unconverted,
+    unless the converted weights have a clearly lower loss.
+
+    The setup is returned unchanged if `variables` has no standardization.
     """
     if variables.standard is None:
         return setup
 
-    # Convert the initial weights to the new variables, so that the model stays the same function.
     x = setup.start
-    setup = _change_variables(setup, variables, variables.standard.inverse(x))
+    standardized = _change_variables(setup, variables, variables.standard.inverse(x))
     remark = "the steps are those for standardized inputs of the first layer"
 
     has_nonzero_weights = np.any(jax.tree.leaves(x)[variables.standard.layer.weights])
-    if may_restart and has_nonzero_weights:
-        # Compare that start with one that takes the same numbers as weights for the standardized inputs.
-        given_loss = float(_batch_loss(setup.problem, setup.start, sample.pooled_batch))
-        reread_loss = float(_batch_loss(setup.problem, x, sample.pooled_batch))
-        setup = setup._replace(calls=setup.calls + Calls(value=2))
-        is_pretrained = given_loss < reread_loss - abs(reread_loss) / 5  # lower by a fifth
-        if np.isfinite(reread_loss) and not is_pretrained:
-            setup = setup._replace(start=x)
-            remark += ", and x0 is read as weights for standardized inputs"
-    return setup._replace(remarks=(*setup.remarks, remark))
+    if not (may_restart and has_nonzero_weights):
+        return standardized._replace(remarks=(*standardized.remarks, remark))
+
+    converted_loss = float(_batch_loss(standardized.problem, standardized.start, sample.pooled_batch))
+    unconverted_loss = float(_batch_loss(standardized.problem, x, sample.pooled_batch))
+    calls = standardized.calls + Calls(value=2)
+
+    # Weights count as pretrained if converting them lowers the loss by more than a fifth.
+    is_pretrained = converted_loss < unconverted_loss - abs(unconverted_loss) / 5
+    start = standardized.start
+    if np.isfinite(unconverted_loss) and not is_pretrained:
+        start = x
+        remark += ", and x0 is read as weights for standardized inputs"
+    return standardized._replace(start=start, calls=calls, remarks=(*standardized.remarks, remark))
 
 
 # ---- a small model
@@ -346,48 +375,66 @@ def _hessian_times(problem: Clients, x: PyTree, batch: Batch, steps: Float[np.nd
 
 
 def _whiten(setup: ConditionedSetup, method: Method, sample: Sample) -> ConditionedSetup:
-    """Pose a badly conditioned or badly scaled problem in variables in which its curvature is about 1.
+    """Precondition the problem by a linear change of variables, after which the curvature is about 1.
 
-    The new variables z give the parameters x + steps · z, so they start at 0. The columns of `steps` whiten the
-    examples' gradients, and are then corrected by the Hessian. Without derivatives that correction is left out, and the
-    minimum is about 1 away. A problem that needs no change keeps its variables.
+    The new variables z start at 0, and give the parameters
+
+        x + basis @ z.
+
+    The columns of the basis whiten the examples' gradients. If the method uses derivatives, the Hessian then corrects
+    the basis. A problem that is already well conditioned and well scaled keeps its variables.
     """
-    problem = setup.problem
     x = setup.start
-    batch = sample.pooled_batch
     dtype = trees.real_dtype(x)
-    whitened = find_whitening_basis(problem, x, batch, method.differentiates)
-    if whitened is None:
+    batch = sample.pooled_batch
+    whitening = find_whitening_basis(setup.problem, x, batch, method.differentiates)
+    if whitening is None:
         return setup
-    steps, _, typical_loss, calls = whitened
+    basis, _, typical_loss, calls = whitening
 
     is_curved = True
     if method.differentiates:
-        hessian = steps.T @ np.asarray(_hessian_times(problem, x, batch, steps.astype(dtype)), np.float64)
+        hessian = basis.T @ np.asarray(_hessian_times(setup.problem, x, batch, basis.astype(dtype)), np.float64)
         if not np.isfinite(hessian).all():
             return setup
+        basis, is_curved = _rescale_by_hessian(basis, hessian, typical_loss)
+        calls = calls + Calls(hvp=len(basis))
+    charged = setup._replace(calls=setup.calls + calls)
 
-        # A nonnegative loss f with the gradient g has a curvature of at least g²/2f nearby. Along the whitened steps, g
-        # and f are both the typical loss. That bound is the floor for the Hessian's eigenvalues.
-        eigenvalues, eigenvectors = np.linalg.eigh((hessian + hessian.T) / 2)
-        curvatures = np.maximum(np.abs(eigenvalues), typical_loss / 2)
-        steps = steps @ (eigenvectors / np.sqrt(curvatures) @ eigenvectors.T)
-        calls = calls + Calls(hvp=len(steps))
-        is_curved = np.abs(eigenvalues).max() > typical_loss / 4
-    setup = setup._replace(calls=setup.calls + calls)
+    if _is_nearly_isotropic(basis, must_have_usual_scale=is_curved and not _is_scale_free(method)):
+        return charged
 
-    # Keep the model's own variables if the steps are about equally long in all directions, and of a usual size.
-    lengths = np.linalg.svd(steps, compute_uv=False)
-    longest, shortest = lengths[0], lengths[-1]
-    is_well_conditioned = longest < _MAX_STEP_LENGTH_RATIO * shortest
-    is_well_scaled = shortest > _MIN_SCALE and longest < _MAX_SCALE
-    does_scale_matter = is_curved and not _is_scale_free(method)
-    if is_well_conditioned and (is_well_scaled or not does_scale_matter):
-        return setup
+    whitened = Whitened(origin=np.asarray(trees.flatten(x)), matrix=basis.astype(dtype))
+    variables = Variables(setup.variables.standard, whitened)
+    changed = _change_variables(charged, variables, start=jax.tree.map(np.zeros_like, x))
+    return changed._replace(remarks=(*changed.remarks, "the steps are in variables that even out the loss's curvature"))
 
-    variables = Variables(setup.variables.standard, Whitened(np.asarray(trees.flatten(x)), steps.astype(dtype)))
-    setup = _change_variables(setup, variables, start=jax.tree.map(np.zeros_like, x))
-    return setup._replace(remarks=(*setup.remarks, "the steps are in variables that even out the loss's curvature"))
+
+def _rescale_by_hessian(basis: np.ndarray, hessian: np.ndarray, typical_loss: float) -> tuple[np.ndarray, bool]:
+    """Multiply a whitening basis by |H|^(−1/2), where H is the loss's Hessian in that basis.
+
+    A nonnegative loss f with the slope g has a curvature of at least g² / (2 f) nearby. In a whitening basis, both f
+    and g are about `typical_loss`. So the magnitudes of the eigenvalues of H are raised to at least `typical_loss` / 2.
+
+    Return the new basis, and whether the Hessian shows any notable curvature.
+    """
+    eigenvalues, eigenvectors = np.linalg.eigh((hessian + hessian.T) / 2)
+    curvatures = np.maximum(np.abs(eigenvalues), typical_loss / 2)
+    inverse_root = eigenvectors / np.sqrt(curvatures) @ eigenvectors.T
+    is_curved = bool(np.abs(eigenvalues).max() > typical_loss / 4)
+    return basis @ inverse_root, is_curved
+
+
+def _is_nearly_isotropic(basis: np.ndarray, *, must_have_usual_scale: bool) -> bool:
+    """Return whether a basis stretches all directions about equally, so that it is not worth a change of variables.
+
+    With `must_have_usual_scale`, its singular values must also lie between `_MIN_SCALE` and `_MAX_SCALE`.
+    """
+    singular_values = np.linalg.svd(basis, compute_uv=False)
+    largest, smallest = singular_values[0], singular_values[-1]
+    is_well_conditioned = largest < _MAX_STEP_LENGTH_RATIO * smallest
+    is_well_scaled = smallest > _MIN_SCALE and largest < _MAX_SCALE
+    return bool(is_well_conditioned and (is_well_scaled or not must_have_usual_scale))
 
 
 # ---- the step size
@@ -396,49 +443,59 @@ def _whiten(setup: ConditionedSetup, method: Method, sample: Sample) -> Conditio
 def _choose_step_size(
     setup: ConditionedSetup, method: Method, sample: Sample, stored_step_size: float | None
 ) -> ConditionedSetup:
-    """Cut the default step size to 1/L for the largest curvature L, unless trials on a wide network favor a longer one.
+    """Replace the method's default step size by a step size that suits the data.
 
-    Return `setup` with the adapted method, the oracle calls spent, and a remark for the user. A wide network that
-    resumes from a checkpoint keeps the step size `stored_step_size`.
+    Usually the default is capped at 1/L, where L is the largest curvature among the clients. For a wide network, short
+    trials may find a longer step. If such a network resumes from a checkpoint, it keeps the `stored_step_size`.
+
+    Return the setup with the adapted method, the oracle calls spent, and a remark for the user.
     """
-    problem = setup.problem
-    start = setup.start
     default_step_size = method.default_step_size
     assert default_step_size is not None
     calls = setup.calls
-    step_size = 0.0  # stays 0 without trials
-    reason = "by short trials"
 
-    is_wide = trees.flat_size(start) >= MIN_WIDE_NETWORK_PARAMETERS and len(_find_layers(problem, start)) > 1
+    start = setup.start
+    is_wide = trees.flat_size(start) >= MIN_WIDE_NETWORK_PARAMETERS and len(_find_layers(setup.problem, start)) > 1
+    trial_step_size = 0.0
     if is_wide:
-        rows = sample.pooled_batch.rows
-        step_size, tried_rows = step_size_by_trial(
-            problem.without_blocks(), start, rows, problem.batch_size, default_step_size
-        )
-        calls += Calls(gradient=math.ceil(tried_rows / row_count(rows)))
+        trial_step_size, trial_calls = _run_step_size_trials(setup, sample, default_step_size)
+        calls += trial_calls
 
-    if step_size > default_step_size:
-        # The trial mixes the clients' rows. On a skewed client its best step size may be too long, so take half.
-        step_size /= 2
+    step_size, reason = trial_step_size, "by short trials"
+    if trial_step_size > default_step_size:
+        # The trials mix the rows of all clients. Their step size may be too long for an unusual client.
+        step_size = trial_step_size / 2
     else:
-        # Near a minimum a short trial favors steps that are too short, so 1/L serves as a floor for its result.
-        curvature = float(_largest_curvature(problem, start, sample.batches))
+        # Near a minimum, short trials favor steps that are too short. So the stable step size serves as a floor.
+        stable_step_size = _cap_by_curvature(setup, sample, default_step_size)
         calls += Calls(hvp=_POWER_ITERATIONS)
-        stable_step_size = 1 / curvature if 1 < default_step_size * curvature < np.inf else default_step_size
-        if stable_step_size > step_size:
-            step_size = stable_step_size
-            reason = "by the largest curvature among the clients"
+        if stable_step_size > trial_step_size:
+            step_size, reason = stable_step_size, "by the largest curvature among the clients"
 
-    # A checkpoint has only the digits of float32.
+    # The comparison has a tolerance, since a checkpoint stores the step size in float32.
     if is_wide and stored_step_size is not None and not math.isclose(stored_step_size, step_size, rel_tol=1e-6):
-        step_size = stored_step_size
-        reason = "as in the checkpoint"
+        step_size, reason = stored_step_size, "as in the checkpoint"
 
-    setup = setup._replace(calls=calls)
     if step_size == default_step_size:
-        return setup
+        return setup._replace(calls=calls)
     remark = f"the step size is {step_size:.3g}, {reason}"
-    return setup._replace(method=method.with_step_size(step_size), remarks=(*setup.remarks, remark))
+    return setup._replace(method=method.with_step_size(step_size), calls=calls, remarks=(*setup.remarks, remark))
+
+
+def _run_step_size_trials(setup: ConditionedSetup, sample: Sample, initial_step_size: float) -> tuple[float, Calls]:
+    """Run short trials of SGD on the pooled sample. Return the best step size and the oracle calls spent."""
+    rows = sample.pooled_batch.rows
+    step_size, rows_used = step_size_by_trial(
+        setup.problem.without_blocks(), setup.start, rows, setup.problem.batch_size, initial_step_size
+    )
+    return step_size, Calls(gradient=math.ceil(rows_used / row_count(rows)))
+
+
+def _cap_by_curvature(setup: ConditionedSetup, sample: Sample, step_size: float) -> float:
+    """Return min(step_size, 1/L) for the largest curvature L among the clients, or `step_size` if L is not finite."""
+    curvature = float(_largest_curvature(setup.problem, setup.start, sample.batches))
+    is_too_long = 1 < step_size * curvature < np.inf
+    return 1 / curvature if is_too_long else step_size
 
 
 @jit_run_once

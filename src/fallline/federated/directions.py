@@ -31,16 +31,26 @@ _KURTOSIS = 1.8
 
 @jax.jit(static_argnames="count")
 def encode(blocks: Sequence[Float[Array, " d"]], count: int, budget: Int[Array, " blocks"], key: Array) -> Array:
-    """Project each block on its random directions. `budget` has their numbers, which sum to `count`."""
-    coefficients = jnp.zeros(count, blocks[0].dtype)
-    ends = jnp.cumsum(budget)
-    for index, block in enumerate(blocks):
+    """Compress a vector that is split into blocks to `count` inner products with random directions.
 
-        def project(k: Array, coefficients: Array, index: int = index, block: Array = block) -> Array:
+    Block i gets `budget[i]` directions, and these numbers sum to `count`. For a direction u of block i,
+
+        coefficient = ⟨u, block⟩ / (variance of an entry of u) / budget[i].
+    """
+    ends = jnp.cumsum(budget)
+
+    def encode_block(index: int, block: Array, coefficients: Array) -> Array:
+        """Fill in the coefficients that belong to one block."""
+
+        def project(k: Array, coefficients: Array) -> Array:
             product = jnp.vdot(generate_direction(key, k, block), block, precision="highest")
             return coefficients.at[k].set(product / _VARIANCE / budget[index])
 
-        coefficients = jax.lax.fori_loop(ends[index] - budget[index], ends[index], project, coefficients)
+        return jax.lax.fori_loop(ends[index] - budget[index], ends[index], project, coefficients)
+
+    coefficients = jnp.zeros(count, blocks[0].dtype)
+    for index, block in enumerate(blocks):
+        coefficients = encode_block(index, block, coefficients)
     return coefficients
 
 

@@ -78,27 +78,34 @@ class ProjectedAscent(eqx.Module):
     units: np.ndarray | None = None
 
     def __call__(self, losses: Callable[[PyTree], PyTree], inputs: PyTree, key: Array) -> PyTree:
-        """Return inputs within `radius` of the given ones, and within the box, at which the `losses` of the rows are
-        high.
+        """Find adversarial inputs by projected gradient ascent on the rows' `losses`.
 
-        `box` is a pair (lower, upper) or None. `units`, if set, has a scale for each entry of an input, in which the
-        radius and the step size are measured. PyTorch tensors have their own search, without units.
+        The result lies within `self.radius` of the given inputs. It also respects `self.box`, which is a pair of bounds
+        (lower, upper) or None. For JAX arrays, `self.units` may give a scale for each entry of an input. The radius and
+        the step size are then multiples of that scale.
         """
-        bounds = None
         if is_tensor(inputs):
-            if self.box is not None:  # widened, so that it contains the inputs
-                bounds = inputs.clip(max=self.box[0]), inputs.clip(min=self.box[1])
-            return pgd_attack_torch(losses, inputs, self.radius, self.p, self.steps, self.step_size, bounds)
+            widened_box = None
+            if self.box is not None:  # The box is widened so that it contains the inputs.
+                lower, upper = self.box
+                widened_box = inputs.clip(max=lower), inputs.clip(min=upper)
+            return pgd_attack_torch(losses, inputs, self.radius, self.p, self.steps, self.step_size, widened_box)
 
         units = self.units
         if units is None:
             return self._ascend(losses, inputs, self.box, key)
 
-        # The search is over moves from the inputs, which are measured in the units.
+        # Search for a perturbation that is measured in the units.
+        perturbation_box = None
         if self.box is not None:
-            bounds = (self.box[0] - inputs) / units, (self.box[1] - inputs) / units
-        moves = self._ascend(lambda moves: losses(inputs + units * moves), jnp.zeros_like(inputs), bounds, key)
-        return inputs + units * moves
+            lower, upper = self.box
+            perturbation_box = (lower - inputs) / units, (upper - inputs) / units
+
+        def perturbed_losses(perturbation: Array) -> Array:
+            return losses(inputs + units * perturbation)
+
+        worst_perturbation = self._ascend(perturbed_losses, jnp.zeros_like(inputs), perturbation_box, key)
+        return inputs + units * worst_perturbation
 
     def _ascend(
         self, losses: Callable[[Array], Array], inputs: Array, box: Box | tuple[Array, Array] | None, key: Array
@@ -140,26 +147,39 @@ class FedAdversarial(FedAvg):
         return dataclasses.replace(self, has_default_attack=False)  # no party sees all inputs
 
     def prepare_run(self, problem: Sharded, x: PyTree, rounds: int) -> tuple[Problem, PyTree, FedAdversarial]:
-        """If the inputs are far from standardized, measure the default attack's radius in their standard deviations.
+        """Rescale the default attack if the inputs are far from standardized.
 
-        Return the problem and x unchanged, with the adapted method. It stays as it is if the user has set the attack or
-        the step size, if all inputs are constant, or if they already have a usual and even scale.
+        The attack's radius is then measured in standard deviations of each input. Nothing changes if the user has set
+        the attack or the step size.
+
+        Return the unchanged problem and x, with the adapted method.
         """
         if not (self.has_default_attack and self.measured and isinstance(problem, Clients)):
             return problem, x, self
-        inputs, _ = _find_inputs(draw_row_sample(problem, trees.real_dtype(x)).pooled_batch.rows)
-        inputs = np.asarray(inputs)
-        scales = column_scales(inputs)
-        deviations = np.where(scales.constant, 0, scales.scale)
-        if not deviations.any():
-            return problem, x, self
-        if _MIN_USUAL_DEVIATION < deviations.max() < _MAX_USUAL_DEVIATION and not unscaled(inputs):
+        sample = draw_row_sample(problem, trees.real_dtype(x))
+        sampled_inputs, _ = _find_inputs(sample.pooled_batch.rows)
+        units = self._measure_input_units(np.asarray(sampled_inputs))
+        if units is None:
             return problem, x, self
 
-        # A constant input gets the smallest unit of the others.
-        units = np.where(scales.constant, deviations[~scales.constant].min(), deviations).astype(inputs.dtype)
         assert isinstance(self.adversary, ProjectedAscent)
-        return problem, x, dataclasses.replace(self, adversary=dataclasses.replace(self.adversary, units=units))
+        rescaled_attack = dataclasses.replace(self.adversary, units=units)
+        return problem, x, dataclasses.replace(self, adversary=rescaled_attack)
+
+    def _measure_input_units(self, inputs: np.ndarray) -> np.ndarray | None:
+        """Return the standard deviation of each input, or None if all inputs are constant or already well scaled."""
+        columns = column_scales(inputs)
+        deviations = np.where(columns.constant, 0, columns.scale)
+        if not deviations.any():
+            return None
+        has_usual_size = _MIN_USUAL_DEVIATION < deviations.max() < _MAX_USUAL_DEVIATION
+        needs_rescaling = not has_usual_size or unscaled(inputs)
+        if not needs_rescaling:
+            return None
+
+        # A constant input gets the smallest standard deviation among the varying inputs.
+        smallest_deviation = deviations[~columns.constant].min()
+        return np.where(columns.constant, smallest_deviation, deviations).astype(inputs.dtype)
 
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
         if isinstance(self.adversary, ProjectedAscent) and self.adversary.units is not None:

@@ -96,60 +96,76 @@ class FedCurricula(Federation):
     released_initial: ArrayLike | None = None  # the b that release 0.3.0 gave to the same call
 
     def round(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
-        """Sample among the clients that the curriculum has admitted so far, and run the base method's round with them.
+        """Run a round of the base method on clients that are sampled according to the curriculum.
 
-        Return the new model and the server's new memory. The clients are ranked by their losses or at random, and a
-        growing number from the front of that ranking is admitted. The order "vanilla" has no curriculum of clients.
+        The clients are ranked by their losses or at random. Only the first clients of this ranking are admitted to the
+        sampling, and their number grows with the rounds. The order "vanilla" admits all clients from the start.
+
+        Return the new model and the server's new memory.
         """
-        choice_key, key = jax.random.split(key)
-        sampled = self.base.sampled  # the number of clients in a round
+        choice_key, exchange_key = jax.random.split(key)
+        clients_per_round = self.base.sampled
         if self.client_order == "vanilla":
-            return self.base.exchange(network, self.work, network.sample_clients(sampled, choice_key), x, server, key)
+            chosen = network.sample_clients(clients_per_round, choice_key)
+            return self.base.exchange(network, self.work, chosen, x, server, exchange_key)
 
         def score_clients() -> Array:
             return network.ask(self.score, x).values
 
-        assert self.rounds is not None and sampled is not None
+        assert self.rounds is not None and clients_per_round is not None
         ranking = _rank_indices(self.client_order, score_clients, network.num_clients, None, choice_key)
-        admitted_count = self.count_admitted(network.round / self.rounds, network.num_clients, sampled)
+        progress = network.round / self.rounds
+        admitted_count = self.count_admitted(progress, network.num_clients, clients_per_round)
 
-        # The lowest random numbers are chosen. Clients who are not yet admitted get 2, which is above all of them.
+        # Each admitted client draws a number in [0, 1), and the lowest draws are chosen. The other clients get 2.
         is_admitted = jnp.arange(network.num_clients) < admitted_count
         draws = jnp.where(is_admitted, jax.random.uniform(choice_key, (network.num_clients,)), 2)
-        chosen = ranking[jnp.argsort(draws)[:sampled]]
-        return self.base.exchange(network, self.work, chosen, x, server, key)
+        chosen = ranking[jnp.argsort(draws)[:clients_per_round]]
+        return self.base.exchange(network, self.work, chosen, x, server, exchange_key)
 
     def score(self, client: Client, memory: PyTree, x: PyTree, key: Array) -> Reply:
         """Reply with only the client's mean loss, which tells how hard its data are."""
         return Reply(None, memory, client.value(x), Calls(local_value=1))
 
     def work(self, client: Client, memory: PyTree, message: PyTree, key: Array) -> Reply:
-        """Take the base method's local steps, each of which draws its batch from the examples that are admitted by
-        then.
+        """Take a client's local steps of the base method, with a curriculum on the client's examples.
 
-        The client ranks its examples by their summed losses under the models that `judges` names, or at random. Step k
-        draws from the first `admitted_counts[k]` of that ranking. The client's memory is a pair: that of the base
-        method, and its last local model if that is a judge, or else None.
+        The client ranks its examples. Each step draws its batch from the first examples of this ranking, and their
+        number grows with the steps. The order "vanilla" uses all examples from the start.
+
+        `memory` is a pair: the base method's memory, and the client's last local model. That model is None unless the
+        ranking needs it.
         """
         base_memory, last_model = memory
-        visit = ClientContext(client, base_memory, *message)
-        problem = client.problem
-        ranking = admitted_counts = None
+        context = ClientContext(client, base_memory, *message)
+        ranking = None
+        admitted_counts = None
         if self.order != "vanilla":
-            models = {"global": visit.x, "local": last_model, "expert": self.expert}
+            ranking = self._rank_examples(context, last_model, key)
+            step_numbers = jnp.arange(self.base.max_local_steps(client.problem), dtype=float)
+            progress = step_numbers / self.base.count_local_steps(client)
+            admitted_counts = self.count_admitted(progress, client.size, client.problem.batch_size or 1)
 
-            def score_examples() -> Array:
-                return cast(Array, sum(client.losses(models[judge]) for judge in self.judges))
+        reply, local_model = self.base.train_locally(context, key, ranking, admitted_counts)
+        new_memory = reply.memory, None if last_model is None else local_model
+        return reply._replace(memory=new_memory, calls=reply.calls + Calls(local_value=len(self.judges)))
 
-            # If all examples are admitted from the start, their order is left as it is, as in the base method.
-            ranking = _rank_indices(self.order, score_examples, problem.largest, client.size, key)
-            ranking = jnp.where(self.initial < 1, ranking, jnp.arange(problem.largest))
-            progress = jnp.arange(self.base.max_local_steps(problem), dtype=float) / self.base.count_local_steps(client)
-            admitted_counts = self.count_admitted(progress, client.size, problem.batch_size or 1)
+    def _rank_examples(self, context: ClientContext, last_model: PyTree, key: Array) -> Array:
+        """Return the indices of a client's examples, in the order in which the curriculum admits them.
 
-        reply, local_model = self.base.train_locally(visit, key, ranking, admitted_counts)
-        calls = reply.calls + Calls(local_value=len(self.judges))
-        return reply._replace(memory=(reply.memory, None if last_model is None else local_model), calls=calls)
+        The score of an example is the sum of its losses under the models that `self.judges` names.
+        """
+        client = context.client
+        padded_size = client.problem.largest
+        models = {"global": context.x, "local": last_model, "expert": self.expert}
+
+        def score_examples() -> Array:
+            return cast(Array, sum(client.losses(models[judge]) for judge in self.judges))
+
+        ranking = _rank_indices(self.order, score_examples, padded_size, client.size, key)
+
+        # If all examples are admitted from the start, they keep their original order, as in the base method.
+        return jnp.where(self.initial < 1, ranking, jnp.arange(padded_size))
 
     def count_admitted(self, progress: Array, count: Count, min_count: int) -> Int[Array, ...]:
         """Count how many of `count` examples or clients are admitted after the fraction `progress` of the steps."""

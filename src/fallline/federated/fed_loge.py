@@ -120,17 +120,23 @@ class FedLoGe(FedAvg):
         return head.replaced(context.x, common), _personal_head(context.memory, common)
 
     def local_direction(self, context: ClientContext, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
-        """Differentiate the features under the fixed head, and the two other heads under their own losses."""
+        """Compute the gradients for a local step of the feature layers and of the two trained heads.
+
+        A head is the last layer of the classifier. The point y is a pair: the model with the common head, and the
+        client's personal head. The feature layers are trained under a third, fixed head, which the server sends.
+
+        Return the loss under the fixed head, and the gradients in the structure of y.
+        """
         model, personal_head = y
         fixed_head = context.server_extras
         client = context.client
-        layer = _find_head(client.problem, model)
+        head_layer = _find_head(client.problem, model)
 
         # JAX's compiler computes the features once, and drops the parts of these gradients that are not used.
-        value, feature_gradient = client.gradient(layer.replaced(model, fixed_head), batch)
-        common_gradient = client.layer_gradient(model, layer, batch)
-        personal_gradient = client.layer_gradient(layer.replaced(model, personal_head), layer, batch)
-        model_gradient = layer.replaced(feature_gradient, self.head_rate * common_gradient)
+        value, feature_gradient = client.gradient(head_layer.replaced(model, fixed_head), batch)
+        common_gradient = client.layer_gradient(model, head_layer, batch)
+        personal_gradient = client.layer_gradient(head_layer.replaced(model, personal_head), head_layer, batch)
+        model_gradient = head_layer.replaced(feature_gradient, self.head_rate * common_gradient)
         return value, (model_gradient, self.head_rate * personal_gradient)
 
     def calls_per_step(self, x: PyTree) -> Calls:
@@ -156,30 +162,42 @@ class FedLoGe(FedAvg):
         return layer.replaced(x, aligned), Heads(server.fixed, trained)
 
     def personal_model(self, client: Client, memory: PyTree, x: PyTree, server: PyTree) -> PyTree:
-        """Build a client's own classifier: the model x with a personal head in place of its last layer.
+        """Build a client's own classifier by replacing the last layer of the model x with a personal head.
 
-        A head is a matrix with a column for each class, whose last row is the bias. `memory` is the client's head and
-        `server.trained` the common one. The result is their sum, after the common columns are rescaled to the norms of
-        the client's. Classes that the client has never seen get a very low bias.
+        A head is a matrix with a column for each class, and with the bias as its last row. The new head is the sum of
+        the client's head, which `memory` holds, and the common head. The columns of the common head are first rescaled
+        to the norms of the client's columns. A class that the client has never seen gets a very low bias.
         """
         xp = arrays.array_namespace(x)
         layer = _find_head(client.problem, x)
-        personal_head = _personal_head(memory, server.trained) if self.warm_start else memory
-        head = _with_column_norms(server.trained, xp.linalg.norm(personal_head[:-1], axis=0)) + personal_head
+        common_head = server.trained
+        client_head = _personal_head(memory, common_head) if self.warm_start else memory
+        client_norms = xp.linalg.norm(client_head[:-1], axis=0)
+        head = _with_column_norms(common_head, client_norms) + client_head
 
-        # Find the unseen classes through the loss, since only it knows the labels. Under a head that always predicts
-        # one class, the derivative in the bias of any other class is minus that class's fraction of the labels.
+        is_unseen = self._find_unseen_classes(client, x, layer, head_template=memory)
+        weights, bias = head[:-1], head[-1]
+        return layer.replaced(x, xp.vstack([weights, bias - _UNSEEN_PENALTY * is_unseen]))
+
+    def _find_unseen_classes(self, client: Client, x: PyTree, layer: Layer, head_template: PyTree) -> Array:
+        """Return a mask of the classes that do not occur among a client's labels.
+
+        Only the loss knows the labels, so its derivatives must reveal them. Take a head that always predicts one class.
+        The derivative in the bias of any other class is then negative exactly if that class occurs.
+
+        `layer` is the model's last layer, and `head_template` is a matrix with the shape and the type of a head.
+        """
+
         def bias_gradient(predicted_class: int) -> Array:
-            constant_head = np.zeros(memory.shape)
+            constant_head = np.zeros(head_template.shape)
             constant_head[-1, predicted_class] = _UNSEEN_PENALTY
-            return client.layer_gradient(layer.replaced(x, arrays.convert_like(constant_head, memory)), layer)[-1]
+            constant_model = layer.replaced(x, arrays.convert_like(constant_head, head_template))
+            return client.layer_gradient(constant_model, layer)[-1]
 
-        # Predicting class 0 shows all others, and predicting class 1 shows class 0. Only the sign counts, since a row
-        # may have any number of labels, such as one for each token.
+        # Predicting class 0 reveals all other classes. Predicting class 1 reveals class 0.
         of_other_classes = bias_gradient(0)[1:]
         of_first_class = bias_gradient(1)[:1]
-        is_unseen = xp.hstack([of_first_class, of_other_classes]) >= 0
-        return layer.replaced(x, xp.vstack([head[:-1], head[-1] - _UNSEEN_PENALTY * is_unseen]))
+        return arrays.array_namespace(x).hstack([of_first_class, of_other_classes]) >= 0
 
 
 def _find_head(problem: Sharded, x: PyTree) -> Layer:
@@ -232,33 +250,35 @@ def sparse_classifier(
 
 @jax.jit(static_argnums=0)
 def _fit_sparse_simplex(shape: tuple[int, int], zero_count: Count, norm: Scalar, steps: Count, key: Array) -> Array:
-    """Build a sparse matrix of `shape` (features, classes), whose columns have this `norm` and wide angles between
-    them.
+    """Build a sparse matrix whose columns have equal norms and wide angles between them.
 
-    Start from a randomly rotated regular simplex, and set `zero_count` random entries to 0. Then `steps` steps of Adam
-    on the other entries restore the norms, and widen the angle from each column to its nearest neighbor.
+    The matrix has the `shape` (features, classes). Its columns start as the vertices of a randomly rotated regular
+    simplex, with `zero_count` random entries set to 0. Adam then takes `steps` steps on the other entries to minimize
+
+        Σ_c (‖column c‖ − norm)² − mean_c (angle from column c to the nearest other column).
     """
     _, classes = shape
     gaussian, random_scores = jax.random.normal(key, (2, *shape))
     basis, _ = jnp.linalg.qr(gaussian)
     simplex = (classes / (classes - 1)) ** 0.5 * basis @ (jnp.eye(classes) - 1 / classes)
 
-    # The entries with the lowest random scores become 0, but each column keeps its two highest.
-    random_scores = jnp.where(random_scores >= jnp.sort(random_scores, axis=0)[-2], jnp.inf, random_scores)
-    mask = random_scores >= jnp.sort(random_scores.ravel())[zero_count]
+    # The entries with the lowest scores become 0. An infinite score protects two entries in each column.
+    is_protected = random_scores >= jnp.sort(random_scores, axis=0)[-2]
+    scores = jnp.where(is_protected, jnp.inf, random_scores)
+    is_kept = scores >= jnp.sort(scores.ravel())[zero_count]
 
-    def objective(weights: Array, _: Array) -> Array:
-        weights = weights * mask
-        norms = jnp.linalg.norm(weights, axis=0)
-        # Subtracting 3 puts a column's cosine with itself below all others.
-        cosines = (weights / norms).T @ (weights / norms) - 3 * jnp.eye(classes)
+    def objective(weights: Array, _step: Array) -> Array:
+        sparse = weights * is_kept
+        norms = jnp.linalg.norm(sparse, axis=0)
+
+        # Subtracting 3 on the diagonal keeps a column from being its own nearest neighbor.
+        cosines = (sparse / norms).T @ (sparse / norms) - 3 * jnp.eye(classes)
         nearest_cosines = jnp.clip(jnp.max(cosines, axis=0), -_MAX_COSINE, _MAX_COSINE)
         return jnp.sum((norms - norm) ** 2) - jnp.mean(jnp.arccos(nearest_cosines))
 
-    weights, _, _ = run_optimizer_steps(
-        jax.value_and_grad(objective), simplex * mask, optax.adam(_REFINEMENT_RATE), steps
-    )
-    return weights
+    start = simplex * is_kept
+    fitted, _, _ = run_optimizer_steps(jax.value_and_grad(objective), start, optax.adam(_REFINEMENT_RATE), steps)
+    return fitted
 
 
 def fed_loge(

@@ -94,26 +94,28 @@ class FedSpeed(FedAvg):
         return arrays.cast_like(start, context.x)
 
     def local_direction(self, context: ClientContext, y: PyTree, batch: Batch, key: Array) -> tuple[Array, PyTree]:
-        """Return the loss at the local model y, and the direction of a local step: (1 − α) g₁ + α g₂ + (y − x + h)/λ.
+        """Compute the batch's loss at the local model y, and the direction of a local step of FedSpeed.
 
-        g₁ is the batch's gradient at y, and g₂ that after an ascent of length `radius` along g₁. α is `mixing`, and λ
-        is `proximal_step`. x is the server's model, and h the client's correction: the sum of its changes in earlier
-        rounds.
+            direction = (1 − mixing) g₁ + mixing · g₂ + (y − x + correction) / proximal_step
+
+        Here g₁ is the gradient at y, and g₂ is the gradient after an ascent step of length `radius` along g₁. The point
+        x is the server's model. The correction is the sum of the client's changes in earlier rounds.
         """
         client = context.client
         value, gradient = client.gradient(y, batch)
+        mixed_gradient = gradient
         if self.radius is not None:
             norm = arrays.norm(gradient)
-            safe_norm = norm + (norm == 0)  # 1 for a zero gradient
+            safe_norm = norm + (norm == 0)  # A zero norm becomes 1.
             uphill = arrays.add_scale(y, evaluate_schedule(self.radius, client.round) / safe_norm, gradient)
             _, uphill_gradient = client.gradient(arrays.cast_like(uphill, y), batch)
-            gradient = jax.tree.map(lambda g1, g2: g1 + self.mixing * (g2 - g1), gradient, uphill_gradient)
+            mixed_gradient = jax.tree.map(lambda g1, g2: g1 + self.mixing * (g2 - g1), gradient, uphill_gradient)
 
         offset = optax.tree.sub(y, context.x)
         if self.corrected:
             correction, _ = context.memory
             offset = optax.tree.add(offset, correction)
-        return value, arrays.add_scale(gradient, 1 / self.proximal_step, offset)
+        return value, arrays.add_scale(mixed_gradient, 1 / self.proximal_step, offset)
 
     def calls_per_step(self, x: PyTree) -> Calls:
         return Calls(local_gradient=1 if self.radius is None else 2)

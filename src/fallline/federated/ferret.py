@@ -146,40 +146,63 @@ class Ferret(FedAvg):
     def exchange(
         self, network: Network, work: Task, chosen: Array, x: PyTree, server: PyTree, key: Array
     ) -> tuple[PyTree, PyTree]:
-        """Collect sketches of the clients' changes, choose the server's step size, and apply the update.
+        """Collect the clients' compressed changes, and apply their weighted mean to the model.
 
-        A sketch has the coefficients of a change along random directions. Unless the user has set the server's step
-        size, the clients also report the loss's slope along the change and its curvature along the sketch's noise.
+        Each client sends a sketch, which holds the coefficients of its change along random directions. Unless the user
+        has set the server's step size, each client also measures a slope and a curvature that determine this step size.
+
         Return the new model and the server's new memory.
         """
         xp = network.xp
-        norms = server.norms
-        if self.shared:  # the server names the directions, and hears only the mean of the coefficients
+        if self.shared:  # The server chooses the directions, and receives only the mean of the coefficients.
             seed = xp.asarray(jax.random.key_data(key)) if self.redrawn else server.seed
-            budget = self.make_projection(x).allocate_directions(norms)
+            budget = self.make_projection(x).allocate_directions(server.norms)
             replies = network.ask(work, (x, (seed, budget)), chosen, self.project, is_replayed=True)
-            (coefficients, norms), slope_and_curvature = replies.mean
-            sketches = jax.tree.map(lambda a: a[None], Sketch(seed, budget, coefficients))
-        else:  # each client draws its own directions, and the server keeps all sketches
+            (coefficients, block_norms), slope_and_curvature = replies.mean
+            sketches = jax.tree.map(lambda array: array[None], Sketch(seed, budget, coefficients))
+        else:  # Each client draws its own directions, so the server keeps all sketches.
             replies = network.ask(work, (x, None), chosen, is_replayed=True, is_stacked=True)
             sketches, slope_and_curvature = _weight_sketches(network, replies, xp.asarray(chosen))
+            block_norms = server.norms
 
-        running_means = server.shape  # of the slope and the curvature
-        if slope_and_curvature is None:
-            step_size = evaluate_schedule(self.server_step_size, network.round)
-        else:
-            # This step size η minimizes −η slope + η² (slope + curvature)/2.
-            running_means = _SMOOTHING * running_means + (1 - _SMOOTHING) * slope_and_curvature
-            slope, curvature = running_means
-            step_size = xp.maximum(slope, 0) / xp.where(slope > 0, slope + xp.maximum(curvature, 0), 1)
-            if self.momentum is not None:
-                step_size = (1 - self.momentum) * step_size
-
-        # The server applies the update just as each client will replay it.
+        step_size, running_means = self._choose_server_step(network, server.shape, slope_and_curvature)
         update = Update(sketches, xp.asarray(step_size, sketches.coefficients.dtype))
         known_versions = self.sync_client_versions(network, chosen, x, server)
-        x, velocity = self.replay_update(x, server.velocity, update)
-        return x, Server(server.seed, norms, velocity, running_means, server.version + 1, known_versions, update)
+
+        # The server applies the update in the same way as the clients will.
+        new_x, velocity = self.replay_update(x, server.velocity, update)
+        return new_x, Server(
+            seed=server.seed,
+            norms=block_norms,
+            velocity=velocity,
+            shape=running_means,
+            version=server.version + 1,
+            known=known_versions,
+            update=update,
+        )
+
+    def _choose_server_step(
+        self, network: Network, running_means: Array, slope_and_curvature: Array | None
+    ) -> tuple[PyTree, Array]:
+        """Return the server's step size, and the updated running means of the slope and the curvature.
+
+        `slope_and_curvature` has this round's measurements, or is None if the user has set the step size. Otherwise the
+        step size η minimizes the quadratic model
+
+            −η · slope + η² (slope + curvature) / 2.
+
+        With momentum β, the result is (1 − β) η.
+        """
+        if slope_and_curvature is None:
+            return evaluate_schedule(self.server_step_size, network.round), running_means
+
+        xp = network.xp
+        new_means = _SMOOTHING * running_means + (1 - _SMOOTHING) * slope_and_curvature
+        slope, curvature = new_means
+        step_size = xp.maximum(slope, 0) / xp.where(slope > 0, slope + xp.maximum(curvature, 0), 1)
+        if self.momentum is None:
+            return step_size, new_means
+        return (1 - self.momentum) * step_size, new_means
 
     def sync_client_versions(
         self, network: Network, chosen: Array, x: PyTree, server: Server
@@ -266,33 +289,40 @@ class Ferret(FedAvg):
     def measure_slope_and_curvature(
         self, context: ClientContext, change: PyTree, distance: Array, errors: Array, batch: Batch, seed: Array
     ) -> Array:
-        """Measure the rate at which the loss falls along the `change`, and its curvature along the noise of the sketch.
+        """Measure how fast the loss falls along a client's change, and the loss's curvature along the sketching noise.
 
-        Return both as one array. The noise is simulated by random signs, with the norms `errors` in the model's blocks.
-        `distance` is the norm of the change.
+        The server takes the step size slope / (slope + curvature) from these two numbers.
+
+        **Arguments:**
+        - `distance`: the norm of the `change`.
+        - `errors`: the expected norm of the sketching noise in each block of the model.
+        - `seed`: the seed of the random signs that simulate this noise.
+
+        Return the array [slope, curvature].
         """
         x = context.x
         xp = arrays.small_array_namespace(x)
 
-        # The server's step may scale the noise to at most twice that distance, or to a small fraction of the model's
-        # norm.
+        # Limit the server's step size, so that the noise of its step has a norm of at most `max_noise`.
         noise_norm = xp.linalg.norm(errors)
         max_noise = xp.maximum(2 * distance, _SMALL_NOISE * arrays.norm(x))
-        max_step = xp.where(noise_norm > max_noise, max_noise / (noise_norm + (noise_norm == 0)), 1)
+        safe_noise_norm = noise_norm + (noise_norm == 0)  # A zero norm becomes 1.
+        max_step = xp.where(noise_norm > max_noise, max_noise / safe_noise_norm, 1)
 
         def batch_loss(point: PyTree) -> Array:
             return context.client.batch_value(arrays.cast_like(point, x), batch)
 
-        # The slope is a secant, and the curvature a central difference at the longest step.
+        # The slope is a forward difference along the change.
         center_loss = batch_loss(x)
         slope = (center_loss - batch_loss(arrays.add_scale(x, _SECANT_LENGTH, change))) / _SECANT_LENGTH
 
+        # The curvature is a central difference along the noise, at the largest step size.
         projection = self.make_projection(x)
         side_losses = sum(batch_loss(projection.add_noise(x, sign * max_step * errors, seed)) for sign in (-1, 1))
-        curvature = (side_losses - 2 * center_loss) / max_step**2
+        measured_curvature = (side_losses - 2 * center_loss) / max_step**2
 
-        # The server's step size is slope / (slope + curvature). Raise the curvature until that is at most `max_step`.
-        curvature = xp.maximum(curvature, slope * (1 / max_step - 1))
+        # This floor on the curvature ensures that slope / (slope + curvature) ≤ max_step.
+        curvature = xp.maximum(measured_curvature, slope * (1 / max_step - 1))
         return xp.stack([slope, curvature]).astype(arrays.real_dtype(x))
 
     def project(self, reply: PyTree, message: PyTree) -> PyTree:
@@ -321,25 +351,25 @@ class Ferret(FedAvg):
 
 
 def _weight_sketches(network: Network, replies: AggregatedReplies, chosen: Array) -> tuple[Sketch, Array | None]:
-    """Scale each chosen client's sketch by its weight, so that the sketches add up to the mean change.
+    """Scale each chosen client's sketch by the client's weight, so that the sketches add up to the mean change.
 
-    `replies.mean` has the stacked messages here: the sketches, and rows (slope, curvature) or None. Also return the
-    slope and the curvature of the sum, or None if they were not measured.
+    The replies must be stacked by client. Besides its sketch, a client may have sent a slope and a curvature.
+
+    Return the scaled sketches, and the combined array [slope, curvature] or None if these were not measured.
     """
     xp = network.xp
     sketches, measurements = replies.mean
 
-    # A client that did not reply has the value NaN, and gets no weight. The other weights are rescaled to sum to 1.
-    weights = xp.where(xp.isnan(replies.values), 0, network.problem.weights)[chosen]
-    weights = (weights / xp.where(replies.total_weight > 0, replies.total_weight, 1)).astype(
-        sketches.coefficients.dtype
-    )
+    # A client that did not reply has the loss NaN, and gets no weight. The other weights are rescaled to sum to 1.
+    raw_weights = xp.where(xp.isnan(replies.values), 0, network.problem.weights)[chosen]
+    safe_total = xp.where(replies.total_weight > 0, replies.total_weight, 1)
+    weights = (raw_weights / safe_total).astype(sketches.coefficients.dtype)
     weighted_sketches = sketches._replace(coefficients=weights[:, None] * sketches.coefficients)
     if measurements is None:
         return weighted_sketches, None
 
-    # The sketches have independent noise, so curvatures add with the squared weights. Each client has divided its own
-    # by the number of sketches, as if all weights were equal, which the first factor undoes.
+    # The sketches have independent noise, so the curvatures add up with the squared weights.
+    # Each client has divided its curvature by the number of clients, which the factor `len(chosen)` undoes.
     slope = weights @ measurements[:, 0]
     curvature = len(chosen) * weights**2 @ measurements[:, 1]
     return weighted_sketches, xp.stack([slope, curvature])

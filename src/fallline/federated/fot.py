@@ -127,18 +127,27 @@ class FOT(FedAvg):
         return self.apply_server_step(network, x, allowed), server
 
     def finish(self, network: Network, x: PyTree, server: PyTree, key: Array) -> tuple[PyTree, PyTree]:
-        """Extend each layer's protected subspace by the main directions of this task's inputs."""
+        """Extend each layer's protected subspace by the main directions of this task's inputs.
+
+        Later tasks cannot change what a layer does on its protected subspace. That subspace must hold the fraction
+        `threshold` of the energy of the inputs, which is their mean squared norm.
+
+        Return the unchanged model and the new subspaces.
+        """
         sketches = network.ask(self.sketch, (x, server.bases)).mean
         threshold = network.xp.minimum(self.threshold + server.tasks * self.increment, 1)
-        bases = []
-        ranks = []
+        new_bases = []
+        new_ranks = []
         for basis, rank, sketch in zip(server.bases, server.ranks, sketches, strict=True):
-            projections, outside_energy, total_energy, mean = sketch
-            total_energy = total_energy - self.centered * mean @ mean
-            basis, rank = _extend_basis(basis, rank, projections, (outside_energy, total_energy, mean), threshold)
-            bases.append(basis)
-            ranks.append(rank)
-        return x, Subspaces(bases, ranks, tasks=server.tasks + 1)
+            projections, unprotected_energy, raw_energy, mean = sketch
+
+            # If `self.centered` is set, the energy is measured about the mean of the inputs.
+            total_energy = raw_energy - self.centered * mean @ mean
+            moments = unprotected_energy, total_energy, mean
+            new_basis, new_rank = _extend_basis(basis, rank, projections, moments, threshold)
+            new_bases.append(new_basis)
+            new_ranks.append(new_rank)
+        return x, Subspaces(new_bases, new_ranks, tasks=server.tasks + 1)
 
     def sketch(self, client: Client, memory: PyTree, message: PyTree, key: Array) -> Reply:
         """Sketch a client's inputs to each layer, outside the protected subspace. This runs once, after the last round.
@@ -230,31 +239,48 @@ def _project_out(basis: Array, columns: Array) -> Array:
 def _extend_basis(
     basis: Array, rank: Array, projections: Array, moments: tuple[Array, Array, Array], threshold: Array
 ) -> tuple[Array, Array]:
-    """Extend a protected basis by the leading singular vectors of a sketch. Return it with its new rank.
+    """Extend an orthonormal basis until it holds the fraction `threshold` of the energy of a layer's inputs.
 
-    `basis` is square, with zeros after its first `rank` columns. `projections` are random combinations of the inputs'
-    parts outside it. `moments` has the inputs' energy (mean square) outside the basis, their total energy, and their
-    mean. The basis gets the fewest vectors with which it holds the fraction `threshold` of the total energy.
+    The energy is the mean squared norm. The new vectors are the leading left singular vectors of `projections`.
+
+    **Arguments:**
+    - `basis`: a square matrix whose first `rank` columns are the basis. The other columns are zero.
+    - `projections`: random combinations of the parts of the inputs that are orthogonal to the basis.
+    - `moments`: the energy of these orthogonal parts, the total energy, and the mean of the inputs.
+
+    Return the new basis and its rank.
     """
     xp = arrays.array_namespace(basis)
-    small_xp = arrays.small_array_namespace(basis)  # NumPy beside PyTorch's tensors
+    small_xp = arrays.small_array_namespace(basis)  # This is NumPy if the basis is a PyTorch tensor.
     vectors, singular_values, _ = xp.linalg.svd(arrays.convert_like(projections, basis), full_matrices=False)
     singular_values, (outside_energy, total_energy, mean) = arrays.to_numpy((singular_values, moments))
 
-    # Entry k is the energy that is still unprotected when k vectors have been added.
+    # Entry k of `remaining_energies` is the energy outside the basis after k vectors have been added.
     sketch_energy = small_xp.sum(singular_values**2)
     tail_energies = small_xp.cumsum(singular_values[::-1] ** 2)[::-1]
-    unprotected = outside_energy * tail_energies / (sketch_energy + (sketch_energy == 0))
+    remaining_energies = outside_energy * tail_energies / (sketch_energy + (sketch_energy == 0))
 
-    # Add vectors while the unprotected energy is above both the allowed fraction and the rounding error.
+    # Add vectors as long as the remaining energy is above both the allowed fraction and the rounding error.
     rounding_error = xp.finfo(basis.dtype).eps * small_xp.maximum(total_energy, mean @ mean)
-    added_count = small_xp.sum(unprotected > small_xp.maximum((1 - threshold) * total_energy, rounding_error))
+    allowed_energy = small_xp.maximum((1 - threshold) * total_energy, rounding_error)
+    added_count = small_xp.sum(remaining_energies > allowed_energy)
+    return _append_columns(basis, rank, vectors, added_count)
 
-    # Shapes are fixed: the new vectors are shifted behind the old ones, and columns beyond the new rank become zero.
+
+def _append_columns(basis: Array, rank: Array, vectors: Array, count: Array) -> tuple[Array, Array]:
+    """Append the first `count` columns of `vectors` to a basis, and orthonormalize the result.
+
+    The basis is stored in the first `rank` columns of a square matrix. Its other columns are zero, so that the shape
+    stays fixed. Return the new matrix and the new rank.
+    """
+    xp = arrays.array_namespace(basis)
+    small_xp = arrays.small_array_namespace(basis)
     columns = small_xp.arange(len(basis))
-    shifted_vectors = vectors[:, small_xp.clip(columns - rank, 0, len(singular_values) - 1)]
-    extended = xp.where(arrays.convert_like(columns < rank, basis) > 0, basis, shifted_vectors)
-    new_rank = small_xp.minimum(rank + added_count, len(basis))
+    shifted_vectors = vectors[:, small_xp.clip(columns - rank, 0, vectors.shape[1] - 1)]
+    is_old_column = arrays.convert_like(columns < rank, basis) > 0
+    extended = xp.where(is_old_column, basis, shifted_vectors)
+
+    new_rank = small_xp.minimum(rank + count, len(basis))
     orthonormal, _ = xp.linalg.qr(extended)
     return orthonormal * arrays.convert_like(columns < new_rank, basis), new_rank
 

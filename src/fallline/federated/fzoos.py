@@ -140,33 +140,28 @@ class FZooS(Federation):
         return Reply(y, Memory(queries, memory.weights, last=y), last_value, calls)
 
     def describe(self, client: Client, memory: Memory, message: PyTree, key: Array) -> Reply:
-        """Query the client's loss near the new common model, and reply with the weights that fit it in the shared
-        features.
+        """Approximate the client's loss by random Fourier features, and reply with the features' weights.
 
-        `message` has that model and the seed of the random Fourier features. `memory.last` is the client's last local
-        model.
+        The client first evaluates its loss near the new common model. The weights are then fitted to all stored
+        evaluations. `message` has the common model and the seed of the features, which all clients share.
         """
         x, seed = message
         flat_x = trees.flatten(x)
 
-        # The queries reach halfway to the client's last local model, unless all clients nearly agree.
-        radius = jnp.mean(jnp.abs(flat_x - memory.last)) / 2
-        radius = jnp.where(radius > _MIN_QUERY_RADIUS * self.scale, radius, _QUERY_RADIUS * self.scale)
+        # The queries reach halfway to the client's last local model. If that is very close, a fixed radius is used.
+        half_distance = jnp.mean(jnp.abs(flat_x - memory.last)) / 2
+        radius = jnp.where(half_distance > _MIN_QUERY_RADIUS * self.scale, half_distance, _QUERY_RADIUS * self.scale)
 
-        # Query the model itself, and the random points around it at which the gradient is least certain.
+        # Query the model itself, and then the random points around it at which the gradient is least certain.
         query_count = 10 * self.active
-        queries = self.query(client, x, memory.queries, flat_x[None])
+        queries_with_center = self.query(client, x, memory.queries, flat_x[None])
         queries = self.query_uncertain_points(
-            client, x, queries, flat_x, radius, query_count, candidates=4 * query_count, key=key
+            client, x, queries_with_center, flat_x, radius, query_count, candidates=4 * query_count, key=key
         )
 
         weights = fit_feature_weights(queries, self.shared_features(x, seed))
-        return Reply(
-            weights,
-            Memory(queries, weights, last=flat_x),
-            value=jnp.zeros(()),
-            calls=Calls(local_value=1 + query_count),
-        )
+        new_memory = Memory(queries, weights, last=flat_x)
+        return Reply(message=weights, memory=new_memory, value=jnp.zeros(()), calls=Calls(local_value=1 + query_count))
 
     def query_uncertain_points(
         self,

@@ -116,9 +116,13 @@ class FedAvg(Federation):
     ) -> tuple[Reply, PyTree]:
         """Take a client's local steps, and return its reply to the server and its last local model.
 
-        `visit` has the client, its memory and what the server sent. Subclasses change the steps through the hooks
-        `start`, `local_direction` and `make_client_message`. With `order` and `first`, step k draws its batch from the
-        first `first[k]` examples in that order.
+        Subclasses change the steps by overriding `local_start`, `local_direction` and `make_client_message`.
+
+        **Arguments:**
+        - `context`: the client, its memory, and what the server has sent.
+        - `order`: an optional permutation of the client's examples.
+        - `first`: an optional count for each step. Step k then draws only from the first `first[k]` examples of
+          `order`.
         """
         client = context.client
         batch_key, step_key = split_keys(key, 2)
@@ -193,17 +197,26 @@ class Scaffold(FedAvg):
         return value, optax.tree.add(gradient, optax.tree.sub(context.server_extras, context.memory))
 
     def make_client_message(self, context: ClientContext, y: PyTree) -> tuple[PyTree, PyTree]:
-        """Send the change of the model and that of the control variate, which becomes the client's mean gradient."""
-        change = optax.tree.sub(y, context.x)
-        total_step_size = self.count_local_steps(context.client) * evaluate_schedule(
-            self.step_size, context.client.round
-        )
-        mean_direction = arrays.scale(-1 / (total_step_size + (total_step_size == 0)), change)
-        variate_change = optax.tree.sub(mean_direction, context.server_extras)
+        """Update the client's control variate, and build its message after the local steps.
+
+        After K steps of size η from the server's model x to the local model y, the client's control variate changes by
+
+            (x − y) / (K η) − the server's control variate.
+
+        Return the message, which has the changes of the model and of the variate, and the client's new variate.
+        """
+        client = context.client
+        client_variate = context.memory
+        server_variate = context.server_extras
+        model_change = optax.tree.sub(y, context.x)
+        total_step_size = self.count_local_steps(client) * evaluate_schedule(self.step_size, client.round)
+        safe_total = total_step_size + (total_step_size == 0)  # A zero becomes 1.
+        mean_direction = arrays.scale(-1 / safe_total, model_change)
+        proposed_change = optax.tree.sub(mean_direction, server_variate)
 
         # If a schedule has reached 0, the steps say nothing about the gradient.
-        variate_change = arrays.select_tree(total_step_size > 0, variate_change, arrays.zeros_like(variate_change))
-        return (change, variate_change), optax.tree.add(context.memory, variate_change)
+        variate_change = arrays.select_tree(total_step_size > 0, proposed_change, arrays.zeros_like(proposed_change))
+        return (model_change, variate_change), optax.tree.add(client_variate, variate_change)
 
     def combine_replies(self, replies: AggregatedReplies, server: PyTree) -> tuple[PyTree, PyTree]:
         change, variate_change = replies.mean

@@ -35,46 +35,53 @@ def handle_message(
     storage: dict[str, NodeMessage],
     use_model: Callable[[PyTree], object],
 ) -> NodeMessage:
-    """Answer one letter of the server. `storage` is all that the node has stored, and `use_model` gets its final model.
+    """Answer one message from the server.
 
-    A letter has JSON `words` and arrays. Its "kind" is "hello", or names the method of `_Node` that handles it.
-    `storage` is updated in place. If the node no longer has the state that a letter refers to, it answers with an error
-    that says so.
+    A message has a JSON header and arrays. The header's "kind" is "hello", or the name of the method of `_Node` that
+    handles the message. If the node has lost its state for the run, the answer is an error that says so.
+
+    **Arguments:**
+    - `storage`: everything that the node keeps between messages. It is updated in place.
+    - `use_model`: the user's function that receives the final model.
 
     **Raises:** `InputError` for data that are not finite, do not fit the loss, or have another number of rows than the
     server says; and with a private method, for a request that does not follow those that were answered.
     """
-    words = node_message.header
+    header = node_message.header
 
     # A run that began in release 0.3.0 or earlier continues with that release's method.
-    agreement = agreement.for_legacy_run if words.get("is_released") else agreement.for_one_party()
+    agreement = agreement.for_legacy_run if header.get("is_released") else agreement.for_one_party()
 
-    # Take the module's buffers off the end of the letter, and put the tables' columns into the server's order.
+    # A message for a PyTorch module ends with the module's buffers.
     if isinstance(agreement.user_model, ModuleLoss):
         node_message, agreement.user_model.buffers.values = node_message.split_buffers(agreement.user_model.buffers)
-    if words.get("columns"):
-        data = _reorder_columns(data, words["columns"])
+    if header.get("columns"):
+        data = _reorder_columns(data, header["columns"])
     site = ModuleSite(agreement, data) if isinstance(agreement.user_model, ModuleLoss) else Site(agreement, data)
 
-    # A greeting is answered with the node's settings and a description of its data, for the server to compare.
-    kind = words["kind"]
+    kind = header["kind"]
     if kind == "hello":
-        table_widths = [len(column_names(table)) for table in jax.tree.leaves(data) if column_names(table)]
-        return NodeMessage(
-            {
-                **agreement.settings_fingerprint,
-                **site.describe_data(),
-                "columns": list_column_names(data),
-                "widths": table_widths,
-            }
-        )
+        return _answer_greeting(agreement, site, data)
     if kind == "start":
-        _join_run(words, storage)
-    elif not _has_state_for_run(words, storage):
+        _join_run(header, storage)
+    elif not _has_state_for_run(header, storage):
         return NodeMessage(dict(_LOST_STATE_REPLY.header))
 
-    handle = getattr(_Node(agreement, site, storage, use_model, words), kind)
+    node = _Node(agreement, site, storage, use_model, header)
+    handle = getattr(node, kind)
     return handle(node_message)
+
+
+def _answer_greeting(agreement: Agreement, site: Site | ModuleSite, data: PyTree) -> NodeMessage:
+    """Describe the node's settings and data, so that the server can decide whether the node fits the run."""
+    table_widths = [len(column_names(table)) for table in jax.tree.leaves(data) if column_names(table)]
+    header = {
+        **agreement.settings_fingerprint,
+        **site.describe_data(),
+        "columns": list_column_names(data),
+        "widths": table_widths,
+    }
+    return NodeMessage(header)
 
 
 def _memory_name(replies: int) -> str:
@@ -148,19 +155,25 @@ class _Node:
         self.party = site.join(number, sizes, facts)
 
     def start(self, node_message: NodeMessage) -> NodeMessage:
-        """Receive the present model, create the memory if there is none, and answer with the loss."""
-        log = self.party.update_log_template
-        model, carried = node_message.unpack((self.agreement.x, None if log is None else log.carried))
-        is_new = self.memory_name not in self.storage
-        if is_new:
-            self.storage[self.memory_name] = self.site.initial_memory(model)
-        if log is not None:  # the method sends updates, which the node replays on its copy of the model
-            self.storage["replica"] = NodeMessage.pack((model, carried), version=node_message.header["version"])
+        """Receive the server's current model, and create the client's memory if the node has none.
 
-        has_lost_memory = is_new and node_message.header["taken"] > 0 and bool(self.storage[self.memory_name].arrays)
-        return NodeMessage(
-            {"loss": self._report_loss(model, self.agreement.user_model.statistics), "has_lost_memory": has_lost_memory}
-        )
+        The answer has the node's loss at that model. It also says whether the node has lost an earlier memory.
+        """
+        header = node_message.header
+        update_log = self.party.update_log_template  # It is None unless the method sends updates instead of models.
+        replay_template = None if update_log is None else update_log.carried
+        model, replay_state = node_message.unpack((self.agreement.x, replay_template))
+
+        is_memory_new = self.memory_name not in self.storage
+        if is_memory_new:
+            self.storage[self.memory_name] = self.site.initial_memory(model)
+        if update_log is not None:  # The node keeps a replica of the model, to which it applies the updates.
+            self.storage["replica"] = NodeMessage.pack((model, replay_state), version=header["version"])
+
+        # "taken" counts the accepted replies of this client. A method without arrays in its memory loses nothing.
+        has_lost_memory = is_memory_new and header["taken"] > 0 and bool(self.storage[self.memory_name].arrays)
+        loss = self._report_loss(model, self.agreement.user_model.statistics)
+        return NodeMessage({"loss": loss, "has_lost_memory": has_lost_memory})
 
     def trial(self, node_message: NodeMessage) -> NodeMessage:
         """Answer with the step size that short trials on the node's data choose."""
@@ -168,41 +181,58 @@ class _Node:
         return NodeMessage({"step_size": self.site.choose_step_size()})
 
     def ask(self, node_message: NodeMessage) -> NodeMessage:
-        """Run one request of the method on the node's data, store the new memory, and answer with the reply.
+        """Run one request of the method on the node's data, store the client's new memory, and return the reply.
 
-        Some methods send compact updates in place of the model. For them the node keeps a "replica" of the model with
-        its version, and replays the updates on it.
+        Some methods send the updates since an earlier version of the model, instead of the model. The node applies
+        these updates to its stored replica of the model.
         """
-        words = node_message.header
-        party = self.party
-        request = party.find_request(words["part"], words["request"])
-        if party.method.is_private:
-            self._spend_privacy(words["round"], words["request"])
+        header = node_message.header
+        request = self.party.find_request(header["part"], header["request"])
+        if self.party.method.is_private:
+            self._spend_privacy(header["round"], header["request"])
 
-        # A letter has the whole message, or else the updates since some version of the model. A whole model can become
-        # the replica only if replaying carries no other state. A replica older than that version cannot catch up.
-        if "since" not in words:
-            message = node_message.unpack(request.message)
-            if request.is_replayed and party.update_log_template.carried is None:
-                self.storage["replica"] = NodeMessage.pack(message[0], version=words["version"])
-        elif self.storage["replica"].header["version"] < words["since"]:
+        has_whole_model = "since" not in header
+        if has_whole_model:
+            message = self._unpack_with_model(node_message, request.message, is_replayed=request.is_replayed)
+        elif self.storage["replica"].header["version"] < header["since"]:  # The replica is too old to catch up.
             return NodeMessage(dict(_LOST_STATE_REPLY.header))
         else:
-            other_content, updates = node_message.unpack(
-                (request.message[1], [party.update_log_template.update] * words["updates"])
-            )
-            message = self._replay_updates(updates, words["since"]), other_content
+            message = self._unpack_with_updates(node_message, request.message)
 
-        # Without an agreed key, the node draws from a secret one of its own.
-        key = party.key if self.agreement.key is None else jax.random.wrap_key_data(jnp.array(words["key"], np.uint32))
-        reply, memory = self.site.reply(
-            request._replace(message=message, key=key), words, self.storage[self.memory_name]
-        )
+        if self.agreement.key is None:  # Without an agreed key, the node uses its own secret key.
+            key = self.party.key
+        else:
+            key = jax.random.wrap_key_data(jnp.array(header["key"], np.uint32))
+        filled_request = request._replace(message=message, key=key)
+        reply, memory = self.site.reply(filled_request, header, self.storage[self.memory_name])
 
-        # Store the memory under the next count of replies. Older ones are kept while the server may go back to them.
-        self.storage[_memory_name(words["taken"] + 1)] = memory
-        self._forget_memories(before=words["saved"])
+        # Memories are stored by the count of accepted replies. The server may still go back to the count "saved".
+        self.storage[_memory_name(header["taken"] + 1)] = memory
+        self._forget_memories(before=header["saved"])
         return reply
+
+    def _unpack_with_model(self, node_message: NodeMessage, template: PyTree, *, is_replayed: bool) -> PyTree:
+        """Unpack the content of a request in the shapes of `template`.
+
+        If the request `is_replayed`, its content is a pair (model, other content). The model then becomes the node's
+        replica, unless applying updates needs further state, such as a momentum.
+        """
+        content = node_message.unpack(template)
+        if is_replayed and self.party.update_log_template.carried is None:
+            model = content[0]
+            self.storage["replica"] = NodeMessage.pack(model, version=node_message.header["version"])
+        return content
+
+    def _unpack_with_updates(self, node_message: NodeMessage, template: PyTree) -> PyTree:
+        """Unpack a request that has updates in place of the model, and apply the updates to the node's replica.
+
+        Return the pair (model, other content), in the shapes of `template`.
+        """
+        header = node_message.header
+        other_template = template[1]
+        update_templates = [self.party.update_log_template.update] * header["updates"]
+        other_content, updates = node_message.unpack((other_template, update_templates))
+        return self._replay_updates(updates, header["since"]), other_content
 
     def statistics(self, node_message: NodeMessage) -> NodeMessage:
         """Answer with the running statistics of a model on the node's data."""

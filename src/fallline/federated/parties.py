@@ -219,32 +219,41 @@ class Server:
             self.metrics.record(int(self.state.rounds), model())
 
     def _run_round_with_retries(self) -> FederationState | None:
-        """Run a round, and try again while no node answers. Return the new state, or None when patience has run out.
+        """Run one round, and repeat the attempt as long as no node answers.
 
-        A private method may not ask again for the same round, which would release a second noisy reply. So each of its
-        failed attempts uses up a round, and None is also returned when no rounds are left.
+        A private method must not repeat a round, since that would release a second noisy reply. So each failed attempt
+        of a private method uses up a round.
+
+        Return the new state, or None after `self.patience` seconds or when no rounds are left.
         """
         deadline = time.monotonic() + self.patience
-        is_private = self.agreement.method.is_private
         while self.state.rounds < self.agreement.rounds:
-            if self._admit_nodes() and self._choose_step_size():
-                if is_private:  # a resumed run must know that this round's privacy may be spent
-                    self._save_checkpoint(begins_private_round=True)
-                self.has_nonfinite_reply = False
-                new_state = self._run_phase("round")
-
-                # A `batch_value` of NaN means that no reply counted. That is final only if some were not finite.
-                if is_finite(new_state.batch_value) or self.has_nonfinite_reply:
+            is_ready = self._admit_nodes() and self._choose_step_size()
+            if is_ready:
+                new_state = self._attempt_round()
+                if new_state is not None:
                     return new_state
-                self.accepted_reply_counts = list(
-                    self.committed_reply_counts
-                )  # forget the replies of the failed attempt
-                if is_private:
-                    self.state = _skip_round(self.state)
-
             if time.monotonic() >= deadline:
                 return None
             time.sleep(_POLL_SECONDS)
+        return None
+
+    def _attempt_round(self) -> FederationState | None:
+        """Run one round and return the new state, or return None if the nodes did not answer."""
+        is_private = self.agreement.method.is_private
+        if is_private:  # A resumed run must know that this round's privacy may have been spent.
+            self._save_checkpoint(begins_private_round=True)
+        self.has_nonfinite_reply = False
+        new_state = self._run_phase("round")
+
+        # `batch_value` is NaN if no reply was usable. A retry is pointless if the replies were not finite.
+        if is_finite(new_state.batch_value) or self.has_nonfinite_reply:
+            return new_state
+
+        # Forget the replies of the failed attempt.
+        self.accepted_reply_counts = list(self.committed_reply_counts)
+        if is_private:
+            self.state = _skip_round(self.state)
         return None
 
     def _choose_step_size(self) -> bool:
@@ -267,16 +276,21 @@ class Server:
         return any(node in connected for node in self.nodes)
 
     def _commit_round(self, new_state: FederationState) -> None:
-        """Make a finished round the present state, and keep the compact updates that some client may still need."""
-        version = self._version()
-        log = self.party.method.update_log(new_state.server)
-        if log is not None and int(log.version) > version:
-            self.updates[version] = log.update
-            max_updates = (count_bytes(new_state.x) - 1) // count_bytes(
-                log.update
-            )  # more are no shorter than the model
-            oldest_needed = max(min(self.client_versions.values(), default=0), version + 1 - max_updates)
-            self.updates = {number: update for number, update in self.updates.items() if number >= oldest_needed}
+        """Make the result of a finished round the current state.
+
+        Some methods send compact updates instead of the model. For these, the server stores the round's update, and
+        drops the old updates that it will never send.
+        """
+        old_version = self._version()
+        update_log = self.party.method.update_log(new_state.server)
+        if update_log is not None and int(update_log.version) > old_version:
+            self.updates[old_version] = update_log.update
+
+            # A list of updates is only worth sending if it has fewer bytes than the model.
+            max_updates = (count_bytes(new_state.x) - 1) // count_bytes(update_log.update)
+            oldest_client_version = min(self.client_versions.values(), default=0)
+            oldest_needed = max(oldest_client_version, old_version + 1 - max_updates)
+            self.updates = {version: update for version, update in self.updates.items() if version >= oldest_needed}
         self.state = new_state
         self.committed_reply_counts = list(self.accepted_reply_counts)
 
@@ -296,29 +310,30 @@ class Server:
     def send_to_clients(
         self, node_message: NodeMessage | Callable[[int], NodeMessage], chosen: Sequence[int] | None = None
     ) -> dict[int, NodeMessage]:
-        """Send a letter, or `node_message(client)`, to some clients, by default to all. Return the answers by client.
+        """Send a message to the chosen clients, by default to all, and return their answers by client.
 
-        Clients that do not know the run are started first. Those without a usable answer are named in the log and left
-        out.
+        `node_message` is either one message for all, or a function that builds the message for a client. A client that
+        answers with an error is logged and left out of the result.
         """
         pending = range(len(self.nodes)) if chosen is None else chosen
         answers = {}
-        for _ in range(2):  # a client that answers that it has lost its state gets a second try
-            # `client_versions` has an entry for each client that has been started. `_start_clients` returns only the
-            # failures.
-            answers |= self._start_clients([client for client in pending if client not in self.client_versions])
-            started = [client for client in pending if client in self.client_versions]
-            letters = {
-                client: node_message if isinstance(node_message, NodeMessage) else node_message(client)
-                for client in started
-            }
-            answers |= self._send(letters)
+        for _ in range(2):  # A client that has lost its state gets a second attempt.
+            # A client must be started before it can answer. Only started clients are in `client_versions`.
+            unstarted = [client for client in pending if client not in self.client_versions]
+            failed_starts = self._start_clients(unstarted)
+            answers |= failed_starts
 
-            # A client that has lost its state counts as not started, and is tried again.
+            started = [client for client in pending if client in self.client_versions]
+            if isinstance(node_message, NodeMessage):
+                messages = dict.fromkeys(started, node_message)
+            else:
+                messages = {client: node_message(client) for client in started}
+            answers |= self._send(messages)
+
+            # A client that has lost its state must be started again.
             pending = [client for client in started if answers[client].header.get("is_lost")]
-            self.client_versions = {
-                client: version for client, version in self.client_versions.items() if client not in pending
-            }
+            for client in pending:
+                self.client_versions.pop(client, None)
 
         for client in sorted(answers):
             if "error" in answers[client].header:
@@ -326,58 +341,60 @@ class Server:
         return answers
 
     def _start_clients(self, chosen: Sequence[int]) -> dict[int, NodeMessage]:
-        """Send the chosen clients their role and the present model. Return the answers of those who fail, by client.
+        """Start the chosen clients by sending them the current model and the facts about the run.
 
-        For the others, record in `client_versions` that they have this version of the model, and before the first round
-        record their initial loss in `initial_losses`.
+        The server records which version of the model each client now has. Before the first round, the server also
+        records each client's initial loss.
+
+        Return the answers of the clients that failed to start, by client.
         """
         if not chosen:
             return {}
 
-        # A method with compact updates also sends the state that a client needs to replay them.
-        log = self.party.method.update_log(self.state.server)
-        content = self.state.x, None if log is None else log.carried
-        letter = NodeMessage.pack(
-            content, kind="start", sizes=self.sizes, facts=self.node_info, version=self._version()
+        # A method that sends compact updates also sends the state that a client needs to apply them.
+        update_log = self.party.method.update_log(self.state.server)
+        replay_state = None if update_log is None else update_log.carried
+        message = NodeMessage.pack(
+            (self.state.x, replay_state), kind="start", sizes=self.sizes, facts=self.node_info, version=self._version()
         )
 
         failures = {}
-        for client, reply in self._send(dict.fromkeys(chosen, letter)).items():
-            if "error" in reply.header:
-                failures[client] = reply
+        for client, answer in self._send(dict.fromkeys(chosen, message)).items():
+            if "error" in answer.header:
+                failures[client] = answer
                 continue
             self.client_versions[client] = self._version()
             if self.state.rounds == 0:
-                self.initial_losses[client] = as_number(reply.header.get("loss"))
-            if reply.header.get("has_lost_memory"):
-                doubt = f"client {client} lost the state of its method, which may bias it: pass a `checkpoint`"
-                self.caveats.append(doubt)
-                self.log_line(doubt)
+                self.initial_losses[client] = as_number(answer.header.get("loss"))
+            if answer.header.get("has_lost_memory"):
+                caveat = f"client {client} lost the state of its method, which may bias it: pass a `checkpoint`"
+                self.caveats.append(caveat)
+                self.log_line(caveat)
         return failures
 
     def _send(self, node_messages: dict[int, NodeMessage]) -> dict[int, NodeMessage]:
-        """Post a letter to the node of each client, and return an answer for each, which is an error if there is none.
+        """Send each client's message to the client's node, and return the answers by client.
 
-        Each letter gets the module's buffers, and the client's bookkeeping: how many of its replies the server has
-        accepted in all ("taken") and by the end of the last complete round ("saved"), and the order of the columns if
-        its own differs.
+        Each message is extended by the server's records of the client, and by the buffers of a PyTorch module. A client
+        whose node is missing or silent gets the answer `NO_ANSWER`.
         """
-        letters_by_node = {}
-        for client, letter in node_messages.items():
+        messages_by_node = {}
+        for client, message in node_messages.items():
             node = self.nodes[client]
             if node is None:
                 continue
-            bookkeeping = {
+            must_reorder_columns = node in self.roster.reordered_nodes
+            records = {
                 "run": self.run_id,
                 "number": client,
-                "taken": self.accepted_reply_counts[client],
-                "saved": self.committed_reply_counts[client],
+                "taken": self.accepted_reply_counts[client],  # the accepted replies so far
+                "saved": self.committed_reply_counts[client],  # the accepted replies up to the last complete round
                 "step_size": self.step_size,
-                "columns": self.roster.data_description["columns"] if node in self.roster.reordered_nodes else None,
+                "columns": self.roster.data_description["columns"] if must_reorder_columns else None,
             }
-            letters_by_node[node] = letter._replace(header=letter.header | bookkeeping).with_buffers(self._buffers)
+            messages_by_node[node] = message._replace(header=message.header | records).with_buffers(self._buffers)
 
-        answers: Mapping[int | None, NodeMessage] = {**self._post(letters_by_node)} if letters_by_node else {}
+        answers: Mapping[int | None, NodeMessage] = {**self._post(messages_by_node)} if messages_by_node else {}
         return {client: answers.get(self.nodes[client], NO_ANSWER) for client in node_messages}
 
     def _post(self, node_messages: Mapping[int, NodeMessage]) -> Mapping[int, NodeMessage]:
@@ -446,75 +463,83 @@ class Server:
     # ---- the end
 
     def _collect_statistics(self) -> Statistics | None:
-        """Ask the clients for the running statistics of the present model on their data, and return the weighted mean.
+        """Ask the clients for the running statistics of the current model, and return their weighted mean.
 
-        Return the initial statistics instead if the model has none, if they are to stay local, or if no client sends
-        any.
+        The initial statistics are returned instead if the statistics must stay local, or if no client sends any. The
+        result is None for a model without running statistics.
         """
         initial = self.agreement.user_model.statistics
         weights = self.party.problem.weights
         if initial is None or self.agreement.statistics == "local":
             return initial
 
-        answers = self.send_to_clients(
-            NodeMessage.pack(self.state.x, kind="statistics"), np.flatnonzero(weights).tolist()
-        )
-        by_client = {
-            client: self.unpack_client_arrays(client, letter, template=initial) for client, letter in answers.items()
-        }
-        by_client = {client: statistics for client, statistics in by_client.items() if statistics is not None}
-        if not by_client:
+        message = NodeMessage.pack(self.state.x, kind="statistics")
+        clients_with_weight = np.flatnonzero(weights).tolist()
+        statistics_by_client = {}
+        for client, answer in self.send_to_clients(message, clients_with_weight).items():
+            statistics = self.unpack_client_arrays(client, answer, template=initial)
+            if statistics is not None:
+                statistics_by_client[client] = statistics
+        if not statistics_by_client:
             self.caveats.append("no node has sent running statistics: the model has those of the start")
             return initial
-        stacked = [jnp.stack(arrays) for arrays in zip(*by_client.values(), strict=True)]
-        return mean_statistics(stacked, weights[list(by_client)])
+
+        stacked = [jnp.stack(arrays) for arrays in zip(*statistics_by_client.values(), strict=True)]
+        return mean_statistics(stacked, weights[list(statistics_by_client)])
 
     def _build_result(self, ending: Ending, cause: str) -> Trained:
-        """Run the method's finish, send the final model to all nodes, and build the result from their losses."""
-        agreed = self.agreement
+        """Finish the run, send the final model to all nodes, and build the result from the losses that they report."""
+        agreement = self.agreement
         self._admit_nodes()
-        self.state = self._run_phase("finish")  # what the method does once, after its last round
+        self.state = self._run_phase("finish")  # A method may have a last phase after its rounds.
         state = self.state
         rounds = int(state.rounds)
         statistics = self._collect_statistics()
 
         # Each node hands the final model to its user's code, and answers with its loss.
         answers = self.send_to_clients(NodeMessage.pack((state.x, state.server, statistics), kind="end", round=rounds))
-
-        # A loss that a client has not reported is None, and becomes NaN.
-        reported_losses = [
-            answers.get(client, NO_ANSWER).header.get("loss") for client in range(len(self.initial_losses))
-        ]
-        losses_before = np.array(self.initial_losses, float)
-        losses_after = np.array([as_number(loss) for loss in reported_losses], float)
-        shortfalls = [cause] if cause else []
-        if agreed.is_evaluated and not _has_improved(losses_before, losses_after):
-            shortfalls.append("the nodes report no lower loss than at the start")
+        initial_losses = np.array(self.initial_losses, float)
+        final_losses = self._read_final_losses(answers)
+        failure_reasons = [cause] if cause else []
+        if agreement.is_evaluated and not _has_improved(initial_losses, final_losses):
+            failure_reasons.append("the nodes report no lower loss than at the start")
 
         # Personal models and local statistics stay with the nodes, so the result has only the common model.
-        has_local_statistics = statistics is not None and agreed.statistics == "local"
-        has_personal_models = any(letter.header.get("is_personal") for letter in answers.values())
-        has_loaders = any(letter.header.get("has_loader") for letter in answers.values())
-        model = agreed.user_model.export(state.x, statistics)
+        has_local_statistics = statistics is not None and agreement.statistics == "local"
+        has_personal_models = any(answer.header.get("is_personal") for answer in answers.values())
+        has_loaders = any(answer.header.get("has_loader") for answer in answers.values())
+        model = agreement.user_model.export(state.x, statistics)
+        status = Status(
+            code=np.int32(ending),
+            step=np.int32(rounds),
+            test=np.int32(SOLVER_TEST_INDEX),
+            tests=(),
+            solver=self.party.method.name,
+            cause=cause,
+        )
         return Trained(
             x=model,
             common=model,
             is_personal=False,
-            losses=losses_after,
-            losses_before=losses_before,
-            is_tested=agreed.held_out > 0 and not has_loaders,
+            losses=final_losses,
+            losses_before=initial_losses,
+            is_tested=agreement.held_out > 0 and not has_loaders,
             left_out={client: count for client, count in enumerate(state.missed.tolist()) if count},
-            status=Status(
-                np.int32(ending), np.int32(rounds), np.int32(SOLVER_TEST_INDEX), (), self.party.method.name, cause
-            ),
+            status=status,
             history=self.metrics.as_history(rounds),
             calls=state.calls,
             state=state,
             remarks=self._list_remarks(are_losses_personal=has_personal_models or has_local_statistics),
-            shortfalls=tuple(shortfalls),
+            shortfalls=tuple(failure_reasons),
             doubts=tuple(dict.fromkeys(self.caveats)),
-            is_evaluated=agreed.is_evaluated,
+            is_evaluated=agreement.is_evaluated,
         )
+
+    def _read_final_losses(self, answers: Mapping[int, NodeMessage]) -> np.ndarray:
+        """Return the loss in each client's answer, or NaN for a client that has not reported a loss."""
+        client_count = len(self.initial_losses)
+        headers = [answers.get(client, NO_ANSWER).header for client in range(client_count)]
+        return np.array([as_number(header.get("loss")) for header in headers], float)
 
     def _list_remarks(self, *, are_losses_personal: bool) -> tuple[str, ...]:
         """Collect the sentences for the summary: on rejected nodes, the run's choices, the method and privacy."""
@@ -632,41 +657,55 @@ class _RemoteNetwork(HostNetwork):
         self.phase = part
 
     def collect(self, request: Request, chosen: Array) -> tuple[PyTree, Array, Calls, PyTree]:
-        """Send a request to the chosen clients, and gather the replies that are usable.
+        """Send a request to the chosen clients, and combine the replies that are usable.
 
-        Return the weighted sum of the messages (or their stack, if the request asks for it), each client's loss or NaN
-        without a reply, the oracle calls, and None for the memories, which stay with the nodes. The server's counts of
-        accepted replies, its record of each client's model version, and a module's buffers are updated.
+        The buffers of a PyTorch module become the weighted mean of the buffers in these replies.
+
+        **Returns:**
+        - the weighted sum of the clients' messages, or the stacked messages if `request.is_stacked`;
+        - each client's loss, which is NaN without a reply;
+        - the oracle calls;
+        - None in place of the clients' memories, which stay with the nodes.
         """
         server = self.server
         message, reply_shapes = server.party.describe_exchange(self.phase, self.num_requests, request)
 
-        # For a replayed request, a client may get the compact updates that it has missed in place of the model.
-        log = server.party.method.update_log(self.state.server) if request.is_replayed else None
+        # With an update log, a client may get the compact updates that it has missed instead of the model.
+        update_log = server.party.method.update_log(self.state.server) if request.is_replayed else None
         tally = ReplyAccumulator(self, request, chosen)
-        answers = server.send_to_clients(self._make_message_builder(request, message, log), tally.asked_clients)
+        answers = server.send_to_clients(self._make_message_builder(request, message, update_log), tally.asked_clients)
 
         changed_buffers: dict[int, BufferChanges] = {}
-        for client, letter in sorted(answers.items()):
-            content = server.read_reply(client, letter, reply_shapes)
+        for client, answer in sorted(answers.items()):
+            content = server.read_reply(client, answer, reply_shapes)
             if content is None:
                 continue
-            (client_message, value, calls), changed_buffers[client] = content
-            tally.add(client, client_message, value)
+            reply, buffer_changes = content
+            client_message, loss, calls = reply
+            changed_buffers[client] = buffer_changes
+            tally.add(client, client_message, loss)
             tally.calls += calls
-            server.accepted_reply_counts[client] += 1
-
-            # The client is now up to date, unless it got only the model and replaying needs more state than that.
-            if log is not None and (log.carried is None or self._missed_updates(client, log) is not None):
-                server.client_versions[client] = int(log.version)
+            self._record_accepted_reply(client, update_log)
 
         if isinstance(server.agreement.user_model, ModuleLoss):
             weights = [self.problem.weights[client] for client in changed_buffers]
             server.agreement.user_model.buffers.average(list(changed_buffers.values()), weights)
-        total = tally.total(make_template=lambda: reply_shapes[0])
+        message_shapes, _, _ = reply_shapes
+        total = tally.total(make_template=lambda: message_shapes)
         if self.xp is jnp:
             total = jax.tree.map(jnp.asarray, total)
         return total, self.xp.asarray(tally.client_losses), tally.calls, None
+
+    def _record_accepted_reply(self, client: int, update_log: UpdateLog | None) -> None:
+        """Count a client's accepted reply, and record whether its replica of the model is now up to date."""
+        self.server.accepted_reply_counts[client] += 1
+        if update_log is None:
+            return
+
+        # If applying updates needs further state, such as a momentum, the model alone does not update the replica.
+        is_up_to_date = update_log.carried is None or self._missed_updates(client, update_log) is not None
+        if is_up_to_date:
+            self.server.client_versions[client] = int(update_log.version)
 
     def _make_message_builder(
         self, request: Request, message: PyTree, log: UpdateLog | None

@@ -105,38 +105,45 @@ class Roster:
         return list(descriptions)
 
     def admit(self, connected: Sequence[int]) -> list[int]:
-        """Greet the nodes that are new, and let each take over a client with the same data. Return these clients.
+        """Greet the newly connected nodes, and assign each to a vacant client that has the same data.
 
-        A client is recognized by its seat: the place that its node states, if any, and its number of rows.
+        A client is identified by its number of rows, and by its place in the order of the clients if it states one.
+
+        Return the clients that have got a new node.
         """
         admitted = []
         new_nodes = [node for node in connected if node not in self._greeted]
         for node, greeting in self._greet(new_nodes).items():
             if not self._check_columns(node, greeting):
                 continue
-            matching_clients = [
-                client for client, seat in enumerate(self.client_identities) if seat == _client_identity(greeting)
-            ]
+            identity = _client_identity(greeting)
+            matching_clients = [client for client, known in enumerate(self.client_identities) if known == identity]
             if not matching_clients:
                 self._refuse(node, "no client of this run has its place and its number of rows")
                 continue
 
-            # A client is vacant if its node is no longer connected. A dead node stays listed for a while, though, so a
-            # new node also takes over if it states a place that only this client has.
-            is_successor = len(matching_clients) == 1 and greeting.get("place") is not None
-            vacant_clients = [
-                client for client in matching_clients if is_successor or self.nodes[client] not in connected
-            ]
-            if not vacant_clients:  # it is greeted again later, when a node with the same data may have gone
+            client = self._find_vacant_client(matching_clients, greeting, connected)
+            if client is None:  # Greet the node again later, when a matching client may have become vacant.
                 self._greeted.discard(node)
                 continue
 
-            client = vacant_clients[0]
             if self.nodes[client] is not None:
                 self._log_line(f"client {client} is back, as node {node}")
             self.nodes[client] = node
             admitted.append(client)
         return admitted
+
+    def _find_vacant_client(self, clients: list[int], greeting: _Greeting, connected: Sequence[int]) -> int | None:
+        """Return the first of these clients whose node is no longer connected, or None if there is no such client.
+
+        A dead node stays listed as connected for a while. So a client also counts as vacant if it is the only
+        candidate and the new node's `greeting` states its place.
+        """
+        is_identified_uniquely = len(clients) == 1 and greeting.get("place") is not None
+        for client in clients:
+            if is_identified_uniquely or self.nodes[client] not in connected:
+                return client
+        return None
 
     def _greet(self, nodes: Sequence[int]) -> dict[int, _Greeting]:
         """Send `hello` to nodes, and return the answers of those that agree with the server's terms. Refuse the others.

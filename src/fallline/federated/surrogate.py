@@ -121,18 +121,24 @@ def fit_gaussian_process(queries: Queries, x: Array, nearest: int, length_scales
 
 
 def fit_feature_weights(queries: Queries, features: FourierFeatures) -> Float[Array, " M"]:
-    """Find the shortest weights with which the features and a constant pass through all queries."""
-    # Centering the features and the values removes the constant.
+    """Find the feature weights of least norm that interpolate the queried values, up to an additive constant.
+
+    For the centered feature matrix A and the centered values y, the weights are
+
+        w = Aᵀ (A Aᵀ + ridge · I)⁻¹ y,
+
+    where the tiny ridge outweighs rounding errors. Queries without a finite value are ignored.
+    """
     is_known = queries.has_finite_value[:, None]
     table = jnp.column_stack([features(queries.points), queries.values]).astype(queries.values.dtype)
-    table = jnp.where(is_known, table - jnp.mean(table, axis=0, where=is_known), 0)
-    design = table[:, :-1]
-    targets = table[:, -1]
+    centered = jnp.where(is_known, table - jnp.mean(table, axis=0, where=is_known), 0)
+    design = centered[:, :-1]
+    targets = centered[:, -1]
 
     gram = design @ design.T
-    ridge = _MIN_RIDGE + 8 * jnp.finfo(gram.dtype).eps * jnp.trace(gram)  # enough to outweigh rounding
-    factor = jnp.linalg.cholesky(gram + ridge * jnp.eye(len(gram), dtype=gram.dtype))
-    return cho_solve((factor, True), targets) @ design
+    ridge = _MIN_RIDGE + 8 * jnp.finfo(gram.dtype).eps * jnp.trace(gram)
+    lower_factor = jnp.linalg.cholesky(gram + ridge * jnp.eye(len(gram), dtype=gram.dtype))
+    return cho_solve((lower_factor, True), targets) @ design
 
 
 serve_old_names(__name__)

@@ -52,9 +52,9 @@ class Regret(NamedTuple):
 def measure_regret(
     problem: EmpiricalRisk, feasible_set: FeasibleSet, points: PyTree, losses: Float[Array, " rounds"]
 ) -> Regret:
-    """Compare a learner's `losses` with those of the best fixed point in `feasible_set`, and of its first point.
+    """Compute an online learner's regret, the excess of its total loss over that of the best fixed point in the set.
 
-    `points` are the points that the learner played, stacked along a leading axis.
+    `points` are the points that the learner has played, stacked along a leading axis, and `losses` are their losses.
     """
     first_point = jax.tree.map(lambda stacked: np.asarray(stacked)[0], points)
     mean_point = jax.tree.map(_mean_over_rounds, points)
@@ -62,7 +62,7 @@ def measure_regret(
     # Search for the best fixed point by projected gradients, from the mean of the played points.
     hindsight = _search_best_fixed_point(problem, feasible_set, mean_point, first_point, losses)
 
-    # If that has not converged, Newton steps give the search a better start.
+    # If the search has not converged, Newton steps give it a better start.
     is_stationary = False
     if not hindsight.has_converged and trees.flat_size(first_point) <= _MAX_HESSIAN_SIZE:
         refined_point, is_stationary = _refine_by_newton(problem, feasible_set, hindsight.best_point)
@@ -74,14 +74,14 @@ def measure_regret(
     is_finite = np.isfinite(learner_losses) & np.isfinite(best_losses)
     regret = float(np.sum(learner_losses[is_finite] - best_losses[is_finite]))
 
-    # The gap bounds how far the best point's total loss is above the minimum. The point counts as exact if it is
-    # stationary or that gap is small, and if the learner's first point does not beat it.
+    # The gap bounds how far the total loss of the best point found is above the true minimum.
     gap = float(hindsight.gap)
     best_total = abs(float(np.sum(best_losses[is_finite])))
     has_small_gap = gap <= _MAX_GAP_REPORTED_EXACT * min(abs(regret), best_total)
-    loses_to_first_point = (
-        np.sum(best_losses[is_finite] - initial_losses[is_finite]) > _MAX_GAP_REPORTED_EXACT * best_total
-    )
+
+    # The point found cannot be the minimum if the learner's first point is clearly better.
+    excess_over_first_point = np.sum(best_losses[is_finite] - initial_losses[is_finite])
+    loses_to_first_point = excess_over_first_point > _MAX_GAP_REPORTED_EXACT * best_total
     return Regret(
         value=regret,
         upper_bound=regret + gap if is_finite.all() else math.inf,

@@ -85,32 +85,40 @@ def compute_action_weights(
 ) -> Float[Array, "horizon episodes"]:
     """Compute the weight of each action's log-probability in the policy gradient.
 
-    It is the return from that step on, minus the value that the baseline, a ridge regression, predicts. With
-    `gae_lambda` it is the generalized advantage estimate instead. `baseline_equations` is the regression's Gram matrix
-    with its
-    right-hand side as a last column, or None for no baseline. `observation_statistics` is the mean and the standard
-    deviation of the observations, or None for no Fourier features.
+    The weight is the return from that step on, minus the value that the baseline predicts. With `gae_lambda`, the
+    weight is the generalized advantage estimate instead.
+
+    **Arguments:**
+    - `baseline_equations`: the normal equations [XᵀX, Xᵀy] of the baseline's regression, or None for no baseline.
+    - `observation_statistics`: the mean and the standard deviation of the observations, for Fourier features, or None.
     """
     if baseline_equations is None:
         return _rewards_to_go(problem, episodes)
 
-    gram = baseline_equations[:, :-1]
-    right_side = baseline_equations[:, -1]
-
-    # The ridge grows with the amount of data, which the entry of the first, constant feature measures.
-    data_weight = jnp.maximum(baseline_equations[0, 0], 1)
-    ridge = _RIDGE * data_weight * jnp.eye(len(baseline_equations), dtype=baseline_equations.dtype)
-    values = _compute_baseline_features(problem, episodes, observation_statistics) @ jnp.linalg.solve(
-        gram + ridge, right_side
-    )
+    features = _compute_baseline_features(problem, episodes, observation_statistics)
+    values = features @ _solve_ridge_regression(baseline_equations)
     if gae_lambda is None:
         return _rewards_to_go(problem, episodes) - values
 
-    # The regression was fitted without the return of the problem's constant reward (`problem.baseline`), so add that
-    # back. All terms are discounted from the episode's start already, so the discount below is 1.
+    # The regression leaves out the return of the constant part of the rewards, so add that return back.
     discounts = problem.discounts(values.dtype)
-    values += discounts * problem.baseline(episodes)
-    return compute_gae_advantages(discounts * episodes.rewards, values, 1.0, jnp.asarray(gae_lambda, values.dtype))
+    full_values = values + discounts * problem.baseline(episodes)
+
+    # The rewards and the values are discounted from the episode's start already.
+    return compute_gae_advantages(
+        discounts * episodes.rewards, full_values, discount=1.0, gae_lambda=jnp.asarray(gae_lambda, full_values.dtype)
+    )
+
+
+def _solve_ridge_regression(equations: Array) -> Array:
+    """Return the coefficients of a ridge regression from its normal equations [XᵀX, Xᵀy]."""
+    gram = equations[:, :-1]
+    right_side = equations[:, -1]
+
+    # The ridge grows with the amount of data, which the entry of the first, constant feature measures.
+    data_weight = jnp.maximum(equations[0, 0], 1)
+    ridge = _RIDGE * data_weight * jnp.eye(len(equations), dtype=equations.dtype)
+    return jnp.linalg.solve(gram + ridge, right_side)
 
 
 def _rewards_to_go(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "horizon episodes"]:

@@ -222,37 +222,36 @@ class TeamPPO(EpisodeSolver):
 
 
 def _prepare_samples(problem: TeamProblem, state: TeamState, episodes: Episodes) -> tuple[_PPOSamples, Array]:
-    """Estimate the advantages and the critic's targets of new episodes, by generalized advantage estimation.
+    """Compute the advantages and the critic's targets for new episodes, by generalized advantage estimation.
 
-    Also return the updated running mean and standard deviation of the returns (`state.units`). The critic predicts
-    returns that are standardized by these.
+    The critic predicts standardized returns. `state.units` holds the running mean and standard deviation of the returns
+    for this standardization.
+
+    Return the training samples, and the updated mean and standard deviation.
     """
     alive = episodes.alive
+    rewards = episodes.rewards
     critic_inputs = _build_critic_inputs(episodes, state.x)
 
     # The return of the constant part of the rewards is known, so the critic need not learn it.
     constant_return = problem.baseline(episodes)
 
     # With values of 0 and λ = 1, the advantages are the plain discounted returns.
-    returns = (
-        compute_gae_advantages(episodes.rewards, jnp.zeros_like(episodes.rewards), problem.discount, 1.0)
-        - constant_return
-    )
+    full_returns = compute_gae_advantages(rewards, jnp.zeros_like(rewards), problem.discount, gae_lambda=1.0)
+    returns = full_returns - constant_return
 
-    # Update the statistics by a plain mean at first, and later by an exponential one.
+    # The running statistics are a plain mean at first, and later an exponential mean.
     window = jnp.minimum(state.steps + 1, _RETURN_WINDOW)
     return_statistics = state.units + (_mean_and_deviation(returns, alive) - state.units) / window
 
     mean, deviation = return_statistics
     values = alive * (mean + deviation * state.critic(critic_inputs)[..., 0])
-    advantage_estimates = compute_gae_advantages(
-        episodes.rewards, constant_return + values, problem.discount, _GAE_LAMBDA
-    )
+    advantages = compute_gae_advantages(rewards, constant_return + values, problem.discount, _GAE_LAMBDA)
     samples = _PPOSamples(
         episodes=episodes,
         critic_inputs=critic_inputs,
-        advantages=_standardize(advantage_estimates, _mean_and_deviation(advantage_estimates, alive)),
-        critic_targets=_standardize(values + advantage_estimates, return_statistics),
+        advantages=_standardize(advantages, _mean_and_deviation(advantages, alive)),
+        critic_targets=_standardize(values + advantages, return_statistics),
     )
     return samples, return_statistics
 

@@ -283,16 +283,18 @@ class PolicyGradient(EpisodeSolver):
         baseline_equations: Array | None,
         observation_statistics: Array | None,
     ) -> Scalar:
-        """Choose the step size with which the gradient of a typical single episode gives the default step length."""
+        """Choose a step size from the gradients of single episodes at the policy `x`.
+
+        The step size is the default step length, divided by the root mean square of the gradients' norms.
+        """
 
         def gradient_norm(episode: Episodes) -> Scalar:
-            return trees.norm(
-                make_gradient_estimator(problem, episode, baseline_equations, observation_statistics, self.gae_lambda)(
-                    x
-                )
+            estimate_gradient = make_gradient_estimator(
+                problem, episode, baseline_equations, observation_statistics, self.gae_lambda
             )
+            return trees.norm(estimate_gradient(x))
 
-        # Turn the axes (horizon, episodes) into (episodes, horizon, 1): a batch of one for each episode.
+        # Turn the axes (horizon, episodes) into (episodes, horizon, 1), so that each episode is a batch of its own.
         single_episodes = jax.tree.map(lambda leaf: jnp.moveaxis(leaf[:, :, None], 1, 0), episodes)
         norms = jax.vmap(gradient_norm)(single_episodes)
         root_mean_square = trees.norm(norms) / math.sqrt(_CALIBRATION_EPISODES)

@@ -74,7 +74,7 @@ class Unmixing(Problem):
         gap = jnp.sum(gradient * abundances) - jnp.sum(jnp.min(gradient, axis=1))
         return {"value": jnp.sum(residual**2) / self.energy + self.beyond, "gap": gap / self.energy}
 
-    def relative_residual(self, x: Float[Array, "... parts"]) -> Float[Array, ""]:
+    def misfit(self, x: Float[Array, "... parts"]) -> Float[Array, ""]:
         """Return the relative misfit of all signals."""
         return jnp.sqrt(self.value(x))
 

@@ -85,12 +85,16 @@ class _Swapping(NamedTuple):
 def search_by_swaps(
     score: Score, order: Order, *, move_kind: str, acyclicity: str, small: int, large: int, large_searches: int
 ) -> tuple[Order, list[float]]:
-    """Run TOPO (Deng et al. 2023): reorder pairs of variables for as long as that lowers the loss.
+    """Run TOPO (Deng et al. 2023): reorder pairs of variables for as long as the loss falls.
 
-    Pairs are ranked by the gradient of the named `acyclicity` function, and reversed by a move of the kind `move_kind`.
-    Each step tries the `small` most promising pairs. If none helps, it tries up to `large` pairs, which it may do
-    `large_searches` times in all. As a last resort, it admits the one new edge with the largest gradient. Return the
-    final order, and the loss at the start and after each step.
+    **Arguments:**
+    - `move_kind`: the kind of move that reverses a pair.
+    - `acyclicity`: the name of the acyclicity function whose gradient ranks the pairs.
+    - `small`: the number of top-ranked pairs that each step tries first.
+    - `large`: the number of pairs that a step tries if the first pairs fail.
+    - `large_searches`: the number of steps that may try `large` pairs.
+
+    **Returns:** the final order, and the loss at the start and after each step.
     """
 
     def take_step(state: _Swapping, step: int) -> _Swapping:

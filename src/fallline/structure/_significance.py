@@ -47,8 +47,9 @@ def _eliminate_backward(
 ) -> tuple[Int[np.ndarray, " parents"], Float[np.ndarray, " parents"]]:
     """Regress the last of `variables` on the others, and drop the weakest predictor until all pass a t test.
 
-    The two-sided test has the significance `level`, for `rows` samples. Return the remaining predictors and their
-    standardized coefficients, which are read from the precision matrix (the inverse of the correlations).
+    The two-sided test has the significance `level`, for `rows` samples.
+
+    Return the remaining predictors and their standardized coefficients.
     """
     precision = np.linalg.inv(correlations[np.ix_(variables, variables)])
     while len(variables) > 1:
@@ -56,13 +57,14 @@ def _eliminate_backward(
         r_squared = precision[-1, :-1] ** 2 / (precision[-1, -1] * np.diagonal(precision)[:-1])
         weakest = int(np.argmin(r_squared))
 
-        # The test is t² = dof r² / (1 − r²) > critical_t², without the division.
+        # The test statistic is t² = dof r² / (1 − r²). The comparison avoids the division.
         dof = max(rows - len(variables), 1)
         critical_t = stdtrit(dof, level / 2)
-        if dof * r_squared[weakest] > critical_t**2 * (1 - r_squared[weakest]):
+        is_significant = dof * r_squared[weakest] > critical_t**2 * (1 - r_squared[weakest])
+        if is_significant:
             break
 
-        # The precision matrix of the other variables is a Schur complement.
+        # The precision matrix of the remaining variables is a Schur complement.
         remaining = np.arange(len(variables)) != weakest
         column = precision[remaining, weakest]
         precision = precision[np.ix_(remaining, remaining)] - np.outer(column, column) / precision[weakest, weakest]

@@ -140,6 +140,7 @@ def notears_topo(
     check_positive("penalty", penalty)
     warn_of_ignored_options(f"with score={score!r}", penalty=score != "lasso" and penalty != _DEFAULT_PENALTY)
 
+    # By default, the edges of a linear model must pass a t test as well as the threshold.
     tests_edges = threshold is None and score == "linear"
     if threshold is None:
         threshold = _DEFAULT_NETWORK_THRESHOLD if score == "networks" else _DEFAULT_THRESHOLD
@@ -152,15 +153,18 @@ def notears_topo(
     seed = np.asarray(jax.random.key_data(as_random_key(key, "notears_topo"))).tolist()
     rng = np.random.default_rng(seed)
 
+    # The order by increasing variance is a possible start, and a baseline for the result.
     scorer = _make_scorer(table, score, float(penalty))
     variance_order = np.argsort(table.deviations, kind="stable")
-    if x0 is None:
-        inserted_order = search_by_insertions(scorer, rng.permutation(d), rng)
-        order = min(inserted_order, variance_order, key=scorer.loss)
-    else:
-        order = _read_initial_order(x0, d)
+    initial_order = _choose_initial_order(scorer, variance_order, rng) if x0 is None else _read_initial_order(x0, d)
     order, losses = search_by_swaps(
-        scorer, order, move_kind=moves, acyclicity=acyclicity, small=small, large=large, large_searches=int(searches)
+        scorer,
+        initial_order,
+        move_kind=moves,
+        acyclicity=acyclicity,
+        small=small,
+        large=large,
+        large_searches=int(searches),
     )
     ending = current_stop_reason() or Ending.CONVERGED
 
@@ -188,6 +192,12 @@ def notears_topo(
         ending=ending,
         warnings=tuple(warnings),
     )
+
+
+def _choose_initial_order(scorer: Score, variance_order: Order, rng: np.random.Generator) -> Order:
+    """Improve a random order by insertions, and return the result, or `variance_order` if its loss is lower."""
+    inserted_order = search_by_insertions(scorer, rng.permutation(len(variance_order)), rng)
+    return min(inserted_order, variance_order, key=scorer.loss)
 
 
 def _choose_search_sizes(small: int | None, large: int | None, d: int) -> tuple[int, int]:

@@ -103,7 +103,8 @@ class OrderLoss:
     def changes(self, order: Order, moves: Sequence[Move]) -> Float[np.ndarray, " moves"]:
         """Compute how much each move would add to the loss. The changes of moves in disjoint intervals add up.
 
-        A move affects only the residual variances in its interval, so only that block is factorized again.
+        A move (first, positions) permutes an interval of the order: the variables at `positions` go to the places from
+        `first` on. Only the residual variances in that interval change, so only that block is factorized again.
         """
         factor = self.factor(order)
         residual_variances = np.diagonal(factor) ** 2
@@ -118,11 +119,11 @@ class OrderLoss:
         return variance_changes / 2
 
     def places(self, order: Order, variable: int) -> Float[np.ndarray, " d"]:
-        """Compute the loss with `variable` inserted at each position among the others, which keep their order.
+        """Compute the loss with `variable` inserted at each position among the other variables, which keep their order.
 
-        The loss is half the sum of the residual variances. One upper Cholesky factor R of the covariance, with the
-        variable last, serves all positions. R_kk² is the residual variance of the k-th other variable, and the entry
-        z_k of the last column says how much of the variable's variance it explains, z_k².
+        The loss is half the sum of the residual variances. All positions use one upper Cholesky factor R of the
+        covariance, in which `variable` comes last. Let z be the last column of R. Then the k-th other variable has the
+        residual variance R_kk², and explains the part z_k² of the variance of `variable`.
         """
         others = order[order != variable]
         factor = self.factor(np.append(others, variable))

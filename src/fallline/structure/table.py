@@ -60,27 +60,27 @@ def read_table(X: ArrayLike, *, require_independent: bool, is_binary: bool) -> T
 
     # Divide by the largest entry first, so that squares neither overflow nor underflow.
     column_maxima = np.max(np.abs(values), axis=0)
-    scale = float(np.max(column_maxima)) or 1.0
-    values = values / scale
-    values = values - np.mean(values, axis=0)
-    deviations = np.std(values, axis=0)
+    largest_entry = float(np.max(column_maxima)) or 1.0
+    scaled = values / largest_entry
+    centered = scaled - np.mean(scaled, axis=0)
+    deviations = np.std(centered, axis=0)
 
     # A column is constant if it varies only by rounding, relative to its own largest entry.
-    constant_columns = np.flatnonzero(deviations <= _MIN_RELATIVE_DEVIATION * column_maxima / scale)
+    constant_columns = np.flatnonzero(deviations <= _MIN_RELATIVE_DEVIATION * column_maxima / largest_entry)
     if len(constant_columns) > 0:
         name = names[constant_columns[0]]
         raise InputError("X", got=f"column {name!r}, which is constant", expected="columns that vary: leave it out")
 
-    # All columns share one scale, since their relative variances determine the graph.
+    # All columns are divided by the same number, since their relative variances determine the graph.
     min_deviation = np.min(deviations)
     table = Table(
-        values=values / min_deviation,
+        values=centered / min_deviation,
         names=names,
-        deviations=deviations * scale,
-        unit=float(min_deviation) * scale,
+        deviations=deviations * largest_entry,
+        unit=float(min_deviation) * largest_entry,
     )
 
-    # The table's own standard deviations are `deviations / min_deviation`.
+    # The columns of `table.values` have the standard deviations `deviations / min_deviation`.
     correlations = table.covariance / deviations / deviations[:, None] * min_deviation**2
     _refuse_redundant_columns(table, correlations, require_independent=require_independent)
     return table

@@ -92,56 +92,65 @@ class AveragingRounds:
         self.steps = 0
 
     def _send(self, model: Tensor, *, is_training: bool) -> None:
-        """Encode the scaled difference between this worker's `model` and the common one, and begin its exchange.
+        """Start sending the scaled difference between this worker's `model` and the workers' common model.
 
-        The message ends with the flag `is_training`. It is kept in `_sent`, and the other workers' answers will arrive
-        in `_received`.
+        The last entry of the message is the flag `is_training`. The message is stored in `self._sent`, and the messages
+        of all workers will arrive in `self._received`.
         """
         torch = self._torch
         difference = torch.sub(model, self._common_model, out=self._buffer).mul_(self._gain)
         self._rounds += 1
+
+        def append_flag(vector: Tensor) -> Tensor:
+            return torch.cat([vector, vector.new_full((1,), is_training)])
+
         if self._codec is None:
-            # Uncompressed messages are summed in place by an all-reduce, so that gets a copy.
-            message = torch.cat([difference, difference.new_full((1,), is_training)])
+            # Uncompressed messages are summed by an all-reduce. That works in place, so it gets a copy.
+            message = append_flag(difference)
             self._received = self._peers.start_all_reduce_sum(message.clone())
         else:
-            # Compressed messages cannot be summed, and are gathered. A random codec gets a different seed for each
-            # worker, shard and round.
-            seed = zlib.crc32(repr((self._peers.rank, self._parameter_shard.shard_coordinates, self._rounds)).encode())
-            encoded = self._codec.encode(difference, seed)
-            message = torch.cat([encoded, encoded.new_full((1,), is_training)])
+            # A random codec needs a different seed for each worker, shard and round.
+            message_id = (self._peers.rank, self._parameter_shard.shard_coordinates, self._rounds)
+            seed = zlib.crc32(repr(message_id).encode())
+
+            # Compressed messages cannot be summed, so they are gathered.
+            message = append_flag(self._codec.encode(difference, seed))
             self._received = self._peers.start_all_gather(message)
         self._sent = message
 
     def _receive(self, model: Tensor) -> bool:
-        """Wait for the last exchange, and apply it in place to the common model and to this worker's `model`.
+        """Wait for the workers' messages, and apply them in place to the common model and to this worker's `model`.
 
-        The common model gains the weighted mean of all messages. `model` gains that mean less its own message, which it
-        already contains. Return whether any worker was still training when it sent its message; False if no exchange
-        was under way.
+        Each message is a scaled difference between a worker's model and the common model. The updates are
+
+            common model += weighted mean of all messages
+            model += weighted mean of all messages − this worker's message
+
+        Return whether any worker was still training. Without a pending exchange, return False.
         """
         self._peers.wait()
         if self._sent is None or self._received is None:
             return False
 
-        # The last entry of each message is a flag that says whether its sender was training. `_received` is the sum of
-        # uncompressed messages, or has a row for each compressed one.
+        # The last entry of each message is a flag that says whether the sender was training.
         own_message = self._sent[:-1]
         messages = self._received[..., :-1]
-
-        # A weight above 1 lengthens the step during training. After it, messages only bring the models together.
         is_anyone_training = bool(self._received[..., -1].any())
-        weight = (self._mean_weight if is_anyone_training else 1.0) / self._peers.world_size
 
-        if self._codec is None:  # an all-reduce has summed the messages already
-            update = weight * messages
+        # During training, a weight above 1 lengthens the step. After training, the plain mean is used.
+        mean_weight = self._mean_weight if is_anyone_training else 1.0
+        message_weight = mean_weight / self._peers.world_size
+
+        if self._codec is None:
+            # Uncompressed messages arrive as their sum.
+            update = message_weight * messages
             self._common_model.add_(update)
             update.sub_(own_message)
         else:
-            # `add_decoded(encoded, out, weight)` decodes a message and adds that multiple of it to `out`.
+            # Compressed messages arrive as rows. `add_decoded` adds a multiple of a decoded message to `update`.
             update = self._buffer.zero_()
             for encoded in messages:
-                self._codec.add_decoded(encoded, update, weight)
+                self._codec.add_decoded(encoded, update, message_weight)
             self._common_model.add_(update)
             self._codec.add_decoded(own_message, update, -1.0)
         model.add_(update)

@@ -78,26 +78,28 @@ class OuterMomentumRounds:
         return max_steps > 0
 
     def _send_change(self) -> None:
-        """Apply the previous round's mean change, reset the parameters, and begin to send this round's change.
+        """End a round of local steps: take an outer step, and start averaging this round's change over the workers.
 
-        The change is the distance that the local steps have moved from `_round_start`, in units of their step size. Its
-        mean over the workers will arrive in `_mean_change`.
+            change = (parameters at the start of the round − current parameters) / local step size
+
+        The outer step uses the mean change of the previous round. The new mean will arrive in `self._mean_change`.
         """
         worker_count = self._peers.world_size
-        step_size = self._step_size or 1.0  # while it is zero the model has not moved
-        contribution = (self._round_start - self._parameter_shard.read_vector()).div_(
-            step_size * worker_count
-        )  # this worker's term of the mean
+        step_size = self._step_size or 1.0  # with the step size 0 the model has not moved, and any divisor will do
+        displacement = self._round_start - self._parameter_shard.read_vector()
+        term_of_mean = displacement.div_(step_size * worker_count)
 
-        # This outer step moves `_common_model`. Without lookahead, `_round_start` is the same tensor and moves with it.
+        # The outer step moves the common model. Without lookahead, `_round_start` is the same tensor and moves too.
         self._apply_mean()
 
-        if self._outer_options.lookahead:  # the next mean has not arrived, so this worker's own change stands in for it
-            expected_move, _, _ = self._outer_step(worker_count * contribution)
+        # With lookahead, the next round starts where this worker's own change predicts the next outer step to lead.
+        if self._outer_options.lookahead:
+            own_change = worker_count * term_of_mean
+            expected_move, _, _ = self._outer_step(own_change)
             self._round_start = self._common_model - expected_move
         self._parameter_shard.write_vector(self._round_start)
 
-        self._mean_change = self._peers.start_all_reduce_sum(contribution)
+        self._mean_change = self._peers.start_all_reduce_sum(term_of_mean)
         self.steps = 0
 
     def _apply_mean(self) -> None:
@@ -109,22 +111,30 @@ class OuterMomentumRounds:
         self._common_model.sub_(move)
 
     def _outer_step(self, mean: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Return what the next outer step subtracts for this mean change, and the momentum and usual gap after it.
+        """Compute the outer momentum step for the workers' mean change `mean`, without changing any state.
 
-        The change is a round old. So it is divided by a penalty, which grows with the gap, the length of the last outer
-        step, relative to the usual gap, their running mean.
+        The mean change is one round old, so it is divided by a penalty for staleness. Unless the penalty is a constant,
+
+            penalty = 1 + (length of the last outer step) / (running mean of these lengths).
+
+        Return the vector to subtract from the model, the new momentum, and the new running mean of the lengths.
         """
-        method = self._outer_options
-        running_mean = GAP_SMOOTHING * self._mean_outer_step_length + (1 - GAP_SMOOTHING) * self._outer_step_length
-        usual_gap = self._torch.where(self._mean_outer_step_length > 0, running_mean, self._outer_step_length)
-        if method.penalty is None:
-            penalty = method.constant
-        else:
-            penalty = 1 + self._outer_step_length / self._torch.where(usual_gap > 0, usual_gap, 1)
+        options = self._outer_options
+        last_length = self._outer_step_length
+        old_mean_length = self._mean_outer_step_length
 
-        momentum = (mean / penalty).add_(self._momentum, alpha=method.momentum)
-        momentum.clamp_(-method.clip, method.clip)
-        return method.outer_step_size * self._step_size * momentum, momentum, usual_gap
+        # The running mean begins at the first nonzero length.
+        smoothed_length = GAP_SMOOTHING * old_mean_length + (1 - GAP_SMOOTHING) * last_length
+        mean_length = self._torch.where(old_mean_length > 0, smoothed_length, last_length)
+        if options.penalty is None:
+            penalty = options.constant
+        else:
+            penalty = 1 + last_length / self._torch.where(mean_length > 0, mean_length, 1)
+
+        momentum = (mean / penalty).add_(self._momentum, alpha=options.momentum)
+        momentum.clamp_(-options.clip, options.clip)
+        move = options.outer_step_size * self._step_size * momentum
+        return move, momentum, mean_length
 
     def save(self) -> dict[str, PyTree]:
         """Return a copy of the state for a checkpoint, after waiting for the exchange that is under way.

@@ -36,11 +36,10 @@ class FlowerNode:
     folder: Path | None
 
     def reply(self, message: Message, context: Context) -> Message:
-        """Answer a request of the server, and return the reply as a message of Flower.
+        """Answer a request of the server, and return the reply as a Flower message.
 
-        An error of this library becomes a reply that states it, and other errors are raised. With a differentially
-        private method, every error is only logged on the node, and the reply gives no details. A `NodeMessage` is a
-        message with the JSON fields `header`.
+        An error of this library is reported in the reply, and any other error is raised. With a differentially private
+        method, every error is only logged on the node, and the reply gives no details.
         """
         _enable_compilation_cache(self.cache)
         try:
@@ -54,20 +53,21 @@ class FlowerNode:
             else:
                 raise
 
-        reply.header["place"] = _partition_id(context)  # by which the server orders the nodes and recognizes them
+        # The server uses the partition id to order the nodes and to recognize them.
+        reply.header["place"] = _partition_id(context)
         return Message(write_records(reply), reply_to=message)
 
     def _answer(self, message: Message, context: Context) -> NodeMessage:
-        """Restore this node's state from earlier requests, compute its reply, and save the new state.
+        """Restore this node's state from earlier requests, compute the reply to a request, and save the new state.
 
-        The state is kept in a file if the run has a checkpoint folder, and otherwise in Flower's context, which a
-        restart empties. A `NodeMessage` is a message with the JSON fields `header` and some arrays.
+        If the run has a checkpoint folder, the state is kept in a file. Otherwise the state is kept in Flower's
+        context, which is lost at a restart.
         """
         file = self._state_file(context)
         state = _read_context(context.state) if file is None else _read_file(file)
         request = read_records(message.content)
 
-        # `self.load` is the user's function that returns the node's data. `handle_message` changes `state` in place.
+        # `on_node` and `load` are the user's functions. `handle_message` changes `state` in place.
         use_final_model = functools.partial(self.on_node, context)
         node_data = self.load(context)
         reply = handle_message(self.agreement, node_data, request, state, use_final_model)

@@ -131,24 +131,23 @@ class GradientSegment:
         self.missing_entries -= len(gradient)
 
     def send_gradient(self, seed: int) -> int:
-        """Encode this process's gradient by blocks, and begin to send it. Return the number of bytes sent.
+        """Encode this process's segment of the gradient, start sending it, and return the number of bytes sent.
 
-        Without a downlink, the single message goes to all processes; with one, block i goes to process i. `seed` is for
-        a random codec.
+        If the method compresses the aggregate too (it has a downlink), the segment consists of blocks, and block i goes
+        to process i. Otherwise a single block goes to all processes. `seed` is for a random codec.
         """
-        # Reset the count of the entries that the next step's gradients have yet to supply.
+        # The next backward pass must supply all entries again.
         self.missing_entries = self.size
 
         # With error feedback, `_encode` replaces each block in place by its compression error.
         has_feedback = isinstance(self._method.uplink, ErrorFeedback)
         messages: list[Tensor] = []
         for index, block in enumerate(self._outgoing):
-            messages.append(self._encode(self._uplink, block, has_feedback, seed + index))
+            messages.append(self._encode(self._uplink, block, has_feedback=has_feedback, seed=seed + index))
 
-        # What is left in the blocks, that error or the momentum, becomes the next step's memory. Clear the padding, or
-        # everything if the method has no memory.
-        has_memory = has_feedback or self._method.beta is not None
-        remembered_entries = self.size if has_memory else 0
+        # The blocks now hold the compression error or the momentum, which the next step needs. Clear everything else.
+        has_momentum = self._method.beta is not None
+        remembered_entries = self.size if has_feedback or has_momentum else 0
         self._outgoing.view(-1)[remembered_entries:] = 0
 
         if self._downlink is None:
@@ -156,32 +155,31 @@ class GradientSegment:
         return self._start_exchange(self._torch.stack(messages))
 
     def send_aggregate(self, seed: int) -> int:
-        """Aggregate the block of the gradient that this process is responsible for, and begin to send it to all.
+        """Aggregate this process's block of the gradient, and start sending the encoded result to all processes.
 
-        The processes' messages for that block were sent by `send_gradient`. The aggregate is encoded by the downlink's
-        codec, with `seed` if that is random. Return the number of bytes that are sent. Without a downlink there is
-        nothing to do, and it is 0.
+        Each process is responsible for one block, and has received that block from all other processes. The downlink
+        is the codec for the aggregate, and `seed` is used if that codec is random.
+
+        Return the number of bytes sent, which is 0 for a method without a downlink.
         """
         if self._downlink is None:
             return 0
         received_messages, finite_flags = self._wait_for_messages()
         block = self._aggregate
-        aggregate_messages(self._method.aggregator, self._uplink, received_messages, block)
+        aggregate_messages(self._method.aggregator, self._uplink, received_messages, out=block)
 
-        # Entries beyond the segment's size are padding. A codec may decode their zeros as other numbers, which must get
-        # neither into the message nor into the memory.
+        # Entries beyond the end of the segment are padding. Decoding may have made them nonzero, so clear them.
         block_start = self._group.rank() * len(block)
         padding = slice(max(0, self.size - block_start), None)
         block[padding] = 0
 
-        # Error feedback: add the last step's compression error. `_encode` leaves the new error in `block`, whose
-        # padding is then cleared again.
+        # With error feedback, add the last step's compression error. `_encode` leaves the new error in `block`.
         if self.downlink_memory is not None:
             block.add_(self.downlink_memory)
         message = self._encode(self._downlink, block, has_feedback=self.downlink_memory is not None, seed=seed)
         block[padding] = 0
 
-        # The last word of a message is 1 if its vector was finite. Pass on whether all gradients were.
+        # The last word of a message is 1 if the encoded vector is finite. Set it to 0 if any gradient was not finite.
         message[-1] &= finite_flags.amin()
         return self._start_exchange(message)
 

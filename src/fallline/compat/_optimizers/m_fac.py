@@ -67,35 +67,32 @@ class MFAC(NativeOptimizer):
         return state
 
     def _update(self, group: ParamGroup, parameters: list[Tensor]) -> None:
-        """Put the gradient g into the window G, and step along the running average of F⁻¹g, with F = λI + GᵀG/m.
+        """Take a step of M-FAC in place, for those `parameters` of the group that have a gradient.
 
-        G has the last m gradients as rows, in a ring buffer, and each parameter stores its own columns of it. F is
-        never formed: F⁻¹g = m Gᵀ (mλI + GGᵀ)⁻¹ e, where e is the unit vector of the row that holds g. `parameters` are
-        those of the group that have a gradient; they and the state change in place.
+        The rows of the window G are the last m gradients, and the Fisher matrix is F = λI + GᵀG/m. The step follows a
+        running average of F⁻¹g for the new gradient g. F is never formed, since
+
+            F⁻¹g = m Gᵀ (mλI + GGᵀ)⁻¹ e,
+
+        where the unit vector e selects the row of G that holds g.
         """
         group_state = self._group_state(group, parameters[0])
-        gram = group_state["gram"]
+        gram = group_state["gram"]  # GGᵀ
+
+        # The window is a ring buffer. Rows that have not been filled yet are zero, and need not be read.
         m = len(gram)
         newest_row = group_state["step"] % m
         group_state["step"] += 1
-        used_rows = min(group_state["step"], m)  # the others are still zero, and need not be read
+        used_rows = min(group_state["step"], m)
+        windows = self._update_windows(group, newest_row, used_rows)
 
-        # A tied parameter may be listed twice. One that has never had a gradient needs no columns in the window.
-        distinct_parameters = dict.fromkeys(group["params"])
-        window_parameters = [
-            parameter for parameter in distinct_parameters if parameter.grad is not None or self.state[parameter]
-        ]
-        windows = {
-            parameter: self._store_gradient(group, parameter, newest_row)[:used_rows] for parameter in window_parameters
-        }
-
-        # Update the new gradient's row and column of the Gram matrix GGᵀ, by a sum over all parameters and shards.
+        # Update the new gradient's row and column of GGᵀ, by a sum over all parameters and shards.
         partial_products = [window @ window[newest_row] for window in windows.values()]
-        products = sum_over_parameters(partial_products, window_parameters).to(gram.device)
+        products = sum_over_parameters(partial_products, list(windows)).to(gram.device)
         gram[newest_row, :used_rows] = products
         gram[:used_rows, newest_row] = products
 
-        # The coefficients are m (mλI + GGᵀ)⁻¹ e, so the direction is their combination of the window's rows.
+        # F⁻¹g is a linear combination of the rows of G, with the coefficients m (mλI + GGᵀ)⁻¹ e.
         damping = m * _choose_damping(group, group_state, squared_norm=products[newest_row])
         coefficients = m * _inverse_column(gram[:used_rows, :used_rows], damping, newest_row)
         for parameter in parameters:
@@ -104,6 +101,20 @@ class MFAC(NativeOptimizer):
             direction = (coefficients.to(parameter.device) @ windows[parameter]).view(weights.shape)
             momentum.lerp_(direction.to(momentum.dtype), 1 - group["momentum"])
             weights.add_(momentum, alpha=-float(group["lr"]))
+
+    def _update_windows(self, group: ParamGroup, newest_row: int, used_rows: int) -> dict[Tensor, Tensor]:
+        """Store each parameter's gradient in the row `newest_row` of its window of recent gradients.
+
+        Return the first `used_rows` rows of each window, by parameter. A parameter that has never had a gradient has no
+        window.
+        """
+        distinct_parameters = dict.fromkeys(group["params"])  # a tied parameter may be listed twice
+        windows: dict[Tensor, Tensor] = {}
+        for parameter in distinct_parameters:
+            needs_window = parameter.grad is not None or self.state[parameter]
+            if needs_window:
+                windows[parameter] = self._store_gradient(group, parameter, newest_row)[:used_rows]
+        return windows
 
     def _store_gradient(self, group: ParamGroup, parameter: Tensor, row: int) -> Tensor:
         """Put a parameter's gradient into a row of its window, and return the window as a matrix."""
@@ -117,35 +128,29 @@ class MFAC(NativeOptimizer):
         return window.view(len(window), gradient.numel())
 
     def _convert_optax_state(self, group: ParamGroup, arrays: list[Tensor], step: int) -> list[State]:
-        """Convert the saved leaves of M-FAC's Optax state into a state for each parameter of the group.
+        """Convert the saved leaves of M-FAC's Optax state into one state for each parameter of the group.
 
-        Those `arrays` begin with the window of gradients and its Gram matrix. Optax treats the group as one flat
-        vector, so their last axes are cut into the parameters. The first parameter also gets the state of the whole
-        group: the `step`, the Gram matrix, and the damping "lam".
+        Optax treats all parameters as one flat vector, so most `arrays` are split along their last axis. The first
+        parameter also gets the state of the whole group: the `step`, the Gram matrix, and the damping "lam".
         """
         window, gram, _, *optional_arrays = arrays
         group_state = {"step": step, "gram": gram, "lam": gram.new_zeros(())}
         flat_state = {"window": window, "average": torch.zeros_like(window[0])}
 
-        # Which leaves follow depends on the options, so they are recognized by their shape and dtype: the damping, the
-        # mask of the unpruned weights, and the momentum.
+        # The further leaves depend on the options, so they are recognized by their shape and dtype.
         for array in optional_arrays:
-            if array.ndim == 0:
+            if array.ndim == 0:  # the damping
                 group_state["lam"] = array
-            elif array.dtype == torch.bool:
+            elif array.dtype == torch.bool:  # the mask of the weights that are not pruned
                 flat_state["alive"] = array
-            else:
+            else:  # the momentum
                 flat_state["average"] = array
 
-        # The flat vector has the parameters sorted by name, which may differ from their order in the group.
-        parameters = group["params"]
-        optax_indices = optax_leaf_order(group)
-        sizes = [parameters[index].numel() for index in optax_indices]
-        states: list[State] = [{} for _ in parameters]
+        states: list[State] = [{} for _ in group["params"]]
         states[0] = group_state
         for name, array in flat_state.items():
-            for index, piece in zip(optax_indices, array.split(sizes, dim=-1), strict=True):
-                states[index][name] = piece.reshape((*array.shape[:-1], *parameters[index].shape))
+            for index, piece in _split_by_parameter(array, group).items():
+                states[index][name] = piece
         return states
 
 
@@ -163,25 +168,42 @@ def _choose_damping(group: ParamGroup, group_state: State, squared_norm: Tensor)
 
 
 def _inverse_column(gram: Tensor, damping: Tensor | float, column: int) -> Tensor:
-    """Return the column with this index of (gram + damping I)⁻¹, by a Cholesky factorization.
+    """Return the column with the index `column` of (gram + damping · I)⁻¹, by a Cholesky factorization.
 
-    Rounding may leave the matrix indefinite, so it is factored with several extra dampings, and the smallest that
-    succeeds is used. All are tried in one batch, since testing one before the next would wait for the device.
+    Rounding errors may make the matrix indefinite. So several extra dampings are tried, and the smallest one that
+    succeeds is used. They are tried in one batch, since testing them in turn would wait for the device each time.
     """
     identity = torch.eye(len(gram), dtype=gram.dtype, device=gram.device)
     trace = gram.diagonal().sum()
     rounding_error = torch.finfo(gram.dtype).eps * trace
-    damped_matrices = torch.stack(
-        [gram + (damping + multiple * rounding_error) * identity for multiple in _EXTRA_DAMPINGS]
-    )
+    total_dampings = [damping + multiple * rounding_error for multiple in _EXTRA_DAMPINGS]
+    damped_matrices = torch.stack([gram + total_damping * identity for total_damping in total_dampings])
 
-    # An error code of 0 means that the factorization has succeeded.
     factors, error_codes = torch.linalg.cholesky_ex(damped_matrices)
-    forward_solutions = torch.linalg.solve_triangular(factors, identity[:, column, None], upper=False)
+    unit_column = identity[:, column, None]
+    forward_solutions = torch.linalg.solve_triangular(factors, unit_column, upper=False)
     solutions = torch.linalg.solve_triangular(factors.mT, forward_solutions, upper=True)[..., 0]
 
-    # Go from the largest damping to the smallest, so that the smallest one that has succeeded is kept.
-    solution = identity[column] / (damping + trace)  # this leads to a gradient step, if no factor exists
+    # If all factorizations fail, a multiple of the unit vector remains, which gives a plain gradient step.
+    solution = identity[column] / (damping + trace)
+
+    # Go from the largest damping to the smallest, so that the smallest successful damping is kept.
     for attempt in reversed(range(len(_EXTRA_DAMPINGS))):
-        solution = torch.where(error_codes[attempt] == 0, solutions[attempt], solution)
+        has_succeeded = error_codes[attempt] == 0
+        solution = torch.where(has_succeeded, solutions[attempt], solution)
     return solution
+
+
+def _split_by_parameter(array: Tensor, group: ParamGroup) -> dict[int, Tensor]:
+    """Split an array whose last axis is Optax's flat vector of all parameters, and give each piece its shape.
+
+    Return the pieces by the index of their parameter in the group. Optax sorts the parameters by name, so its order may
+    differ from the order in the group.
+    """
+    parameters = group["params"]
+    optax_order = optax_leaf_order(group)
+    flat_pieces = array.split([parameters[index].numel() for index in optax_order], dim=-1)
+    return {
+        index: piece.reshape((*array.shape[:-1], *parameters[index].shape))
+        for index, piece in zip(optax_order, flat_pieces, strict=True)
+    }

@@ -67,31 +67,38 @@ class NativeOptimizer(OptaxOptimizer):
         check_by_tracing(lambda: OptaxOptimizer._check_options(self, group))
 
     def _load(self, group: ParamGroup, stored: list[State]) -> None:
-        """Restore the state of each parameter of a group from `stored`, which has a saved dictionary for each.
+        """Restore the saved state of each parameter in a group.
 
-        An empty dictionary belongs to a parameter that has taken no step.
+        `stored` has one dictionary for each parameter. The dictionary is empty if the parameter has taken no step.
 
         **Raises:** `InputError` for the state of another optimizer or model.
         """
-        # An old checkpoint has the leaves of one Optax state under the first parameter.
-        is_optax_state = "arrays" in stored[0]
-        if is_optax_state:
+        # An old checkpoint stores the leaves of one Optax state under the first parameter.
+        first_state = stored[0]
+        saved_states = stored
+        if "arrays" in first_state:
             try:
-                stored = self._convert_optax_state(group, list(stored[0]["arrays"]), int(stored[0]["step"]))
+                saved_states = self._convert_optax_state(group, list(first_state["arrays"]), int(first_state["step"]))
             except (IndexError, RuntimeError, ValueError) as error:  # too few arrays, or of other shapes
                 raise incompatible_state_error() from error
 
-        for parameter, saved in zip(group["params"], stored, strict=True):
-            if not saved:
-                continue
+        for parameter, saved in zip(group["params"], saved_states, strict=True):
+            if saved:
+                self.state[parameter] = self._restore_parameter_state(group, parameter, saved)
 
-            # A fresh state supplies the expected keys, and the dtype, device and sharding of each entry.
-            template = self._initial_state(group, parameter)
-            if template.keys() != saved.keys():  # this parameter may be the one that keeps the state of the group
-                template |= self._initial_group_state(group, parameter)
-            if template.keys() != saved.keys():
-                raise incompatible_state_error()
-            self.state[parameter] = {name: _restore_entry(template[name], saved[name]) for name in template}
+    def _restore_parameter_state(self, group: ParamGroup, parameter: Tensor, saved: State) -> State:
+        """Rebuild one parameter's saved state, with the dtypes, the device and the sharding of a fresh state.
+
+        **Raises:** `InputError` if the saved state has other keys or shapes than a fresh state.
+        """
+        template = self._initial_state(group, parameter)
+
+        # One parameter also keeps the state that the whole group shares, and so has further keys.
+        if template.keys() != saved.keys():
+            template |= self._initial_group_state(group, parameter)
+        if template.keys() != saved.keys():
+            raise incompatible_state_error()
+        return {name: _restore_entry(template[name], saved[name]) for name in template}
 
 
 def _autocast_device(parameter: Tensor) -> str:

@@ -128,10 +128,9 @@ class PSGD(NativeOptimizer):
         return {"step": 0, "exp_avg": zero_state(parameter), **factors._asdict()}
 
     def _update(self, group: ParamGroup, parameters: list[Tensor]) -> None:
-        """Take a step of PSGD in place for `parameters`, which are those of the group that have a gradient.
+        """Take a step of PSGD in place, for those `parameters` of the group that have a gradient.
 
-        The function for the group's form of PSGD updates the preconditioners in `states`, and yields batches of
-        parameters, each with a whole direction matrix for every parameter.
+        This also updates the preconditioners in the states of the parameters.
         """
         options = self._options(group)
         states = {parameter: self._state_of(group, parameter) for parameter in parameters}
@@ -140,11 +139,12 @@ class PSGD(NativeOptimizer):
         for batch, directions in find_directions(states, options):
             weights = [local_shard(parameter) for parameter in batch]
 
-            # Of a sharded parameter, this process applies only its own shard of the direction.
-            local_directions = [
-                local_shard(shard_like(direction.view(parameter.shape), parameter))
-                for parameter, direction in zip(batch, directions, strict=True)
-            ]
+            # Each direction is a whole matrix. For a sharded parameter, this process applies only its own shard.
+            local_directions: list[Tensor] = []
+            for parameter, direction in zip(batch, directions, strict=True):
+                sharded_direction = shard_like(direction.view(parameter.shape), parameter)
+                local_directions.append(local_shard(sharded_direction))
+
             decay_weights(group, weights)
             torch._foreach_add_(weights, local_directions, alpha=-options["lr"])
 
@@ -184,33 +184,42 @@ def _whitened_directions(
 
 
 def _whiten_batch(batch: list[Tensor], states: list[State], options: Options) -> Sequence[Tensor]:
-    """Update the momenta M of a batch of parameters of one shape, and return their directions P_left M P_right.
+    """Compute the preconditioned update directions for a batch of parameters of one shape.
 
-    M is normalized by its root mean square first, and the result is bounded in size. In some steps the preconditioners
-    P = Q² are also fitted, so that the rows and the columns of the direction become uncorrelated. The parameters'
-    `states` change in place.
+        direction = P_left M P_right
+
+    M is a parameter's momentum, normalized by its root mean square. The preconditioners P = Q² are refitted in some
+    steps, so that they whiten the rows and the columns. The momenta and the preconditioners in `states` change in
+    place.
+
+    Return one direction for each parameter, clipped in size.
     """
     step = states[0]["step"]
     gradients = [local_gradient(parameter) for parameter in batch]
     momenta = _update_momenta(states, gradients, options)
 
-    # Stack the factors of all parameters. Between two fits only the P are read, so their roots Q stay None.
     should_fit = is_fit_due(step, options["fit_interval"])
-    stacked_factors = dict.fromkeys(Factors._fields)
-    for name in Factors._fields if should_fit else ("p_left", "p_right"):
-        stacked_factors[name] = _stack([state[name] for state in states])
-    factors = Factors(**stacked_factors)
-
+    factors = _stack_factors(states, with_roots=should_fit)
     directions = whiten_matrices(torch, factors, _stack_full_matrices(momenta, batch), options["eps"])
+
     if should_fit:
-        # Fit to the preconditioned momentum or to the preconditioned gradient, as the option "whiten" says.
-        sample = directions
-        if options["whiten"] != "momentum":
+        if options["whiten"] == "momentum":
+            sample = directions
+        else:
             sample = whiten_matrices(torch, factors, _stack_full_matrices(gradients, batch), options["eps"])
         new_factors = update_factors(torch, factors, sample, options["fit_step"], options["fit_damping"])
         for name, stack in new_factors._asdict().items():
             torch._foreach_copy_([state[name] for state in states], _unstack(stack))
     return _unstack(clip_update(torch, directions, options["max_rms"]))
+
+
+def _stack_factors(states: list[State], *, with_roots: bool) -> Factors:
+    """Stack the preconditioners P = Q² of several parameters. The roots Q are None unless `with_roots` is set."""
+    needed_names = Factors._fields if with_roots else ("p_left", "p_right")
+    stacks = dict.fromkeys(Factors._fields)
+    for name in needed_names:
+        stacks[name] = _stack([state[name] for state in states])
+    return Factors(**stacks)
 
 
 def _update_momenta(states: list[State], gradients: list[Tensor], options: Options) -> list[Tensor]:

@@ -50,17 +50,24 @@ def _factor_names(parameter: Tensor) -> tuple[str, ...]:
 
 
 def initial_state(parameter: Tensor, scale: float | None) -> State:
-    """Return a parameter's state with Q = `scale` I. Without a scale it is I, until the first step chooses one."""
+    """Return a parameter's initial state, in which the Kronecker factors multiply to Q = `scale` · I.
+
+    If `scale` is None, Q begins as the identity, and the first step chooses a scale.
+    """
     shape = matrix_shape(parameter)
-    lie_group = default_group(shape if parameter.ndim > 1 else shape[:1])
-    kinds = (lie_group.left, lie_group.right) if isinstance(lie_group, Kronecker) else ("diagonal",)
-    if scale is None:
-        scale = 1.0
-    scale_per_factor = scale ** (1 / len(kinds))
+    is_matrix = parameter.ndim > 1
+    lie_group = default_group(shape if is_matrix else shape[:1])
+
+    # A Kronecker product has one factor for the rows and one for the columns. Otherwise Q is a single diagonal factor.
+    factor_kinds = (lie_group.left, lie_group.right) if isinstance(lie_group, Kronecker) else ("diagonal",)
+    factor_sizes = shape[: len(factor_kinds)]
+    total_scale = 1.0 if scale is None else scale
+    scale_per_factor = total_scale ** (1 / len(factor_kinds))
 
     state: State = {"step": 0}
-    for name, kind, length in zip(_factor_names(parameter), kinds, shape[: len(kinds)], strict=True):
-        state[name] = scale_per_factor * identity_factor(length, kind == "dense", parameter)
+    for name, kind, size in zip(_factor_names(parameter), factor_kinds, factor_sizes, strict=True):
+        is_dense = kind == "dense"
+        state[name] = scale_per_factor * identity_factor(size, is_dense, parameter)
     return state
 
 
@@ -219,16 +226,24 @@ def _scale_to_first_pair(factors: list[Tensor], v: Tensor, h: Tensor) -> list[Te
 
 
 def _fit_factors(factors: list[Tensor], v: Tensor, h: Tensor, options: Options) -> list[Tensor]:
-    """Move the factors of Q one step toward the minimum of ‖Qh‖² + ‖Q⁻ᵀv‖², for a random vector v and its image h."""
-    a = _multiply_by_factors(factors, h)
-    b = _solve_transposed(factors, v)
-    left = _step_factor(factors[0], a, b, options)
+    """Update the Kronecker factors of Q by one gradient step on PSGD's fitting criterion.
+
+        criterion = ‖Qh‖² + ‖Q⁻ᵀv‖²
+
+    `v` is a random vector, and `h` is the Hessian times `v`, or a damped gradient. `factors` holds the left factor, and
+    for a matrix parameter also the right factor.
+    """
+    q_h = _multiply_by_factors(factors, h)
+    inverse_q_v = _solve_transposed(factors, v)
+    left = _step_factor(factors[0], q_h, inverse_q_v, options)
     if len(factors) == 1:
         return [left]
-    right = _step_factor(factors[1], a.mT, b.mT, options)
+    right = _step_factor(factors[1], q_h.mT, inverse_q_v.mT, options)
 
-    # Only the product of the factors is determined, so one could grow while the other shrinks.
-    imbalance = (_max_entry(_diagonal_column(left)) / _max_entry(_diagonal_column(right))).sqrt()
+    # Only the product of the factors is determined. Balance their sizes, so that they do not drift apart.
+    left_size = _max_entry(_diagonal_column(left))
+    right_size = _max_entry(_diagonal_column(right))
+    imbalance = (left_size / right_size).sqrt()
     return [left / imbalance, right * imbalance]
 
 

@@ -102,20 +102,29 @@ def local_gradient(parameter: Tensor) -> Tensor:
 def hessian_products(parameters: list[Tensor], gradients: list[Tensor], vectors: list[Tensor]) -> list[Tensor]:
     """Multiply the Hessian of the loss by a vector, by differentiating the gradients once more.
 
-    The vector and the product have a tensor for each parameter. That of a frozen parameter is zero in the product.
+    `vectors` and the result both have one tensor for each parameter. The result is zero for a frozen parameter.
 
-    **Raises:** `InputError` if no gradient has a graph.
+    **Raises:** `InputError` if no gradient has an autograd graph.
     """
-    pairs = [(gradient, vector) for gradient, vector in zip(gradients, vectors, strict=True) if gradient.requires_grad]
-    if not pairs:
+    differentiable_gradients: list[Tensor] = []
+    cotangents: list[Tensor] = []
+    for gradient, vector in zip(gradients, vectors, strict=True):
+        if gradient.requires_grad:
+            differentiable_gradients.append(gradient)
+            cotangents.append(vector)
+    if not differentiable_gradients:
         raise InputError(
             "gradients", got="those without a graph", expected="those of `loss.backward(create_graph=True)`"
         )
-    outputs, cotangents = zip(*pairs, strict=True)
 
-    trained = [parameter for parameter in parameters if parameter.requires_grad]
-    products = iter(torch.autograd.grad(outputs, trained, cotangents, retain_graph=True, materialize_grads=True))
-    return [next(products) if parameter.requires_grad else torch.zeros_like(parameter) for parameter in parameters]
+    trainable = [parameter for parameter in parameters if parameter.requires_grad]
+    products = torch.autograd.grad(
+        differentiable_gradients, trainable, cotangents, retain_graph=True, materialize_grads=True
+    )
+
+    # Insert zeros at the positions of the frozen parameters.
+    remaining = iter(products)
+    return [next(remaining) if parameter.requires_grad else torch.zeros_like(parameter) for parameter in parameters]
 
 
 # Each of the following functions also takes a plain tensor, as one that has a single shard.

@@ -131,52 +131,60 @@ def _in_order_of_slsqp(constraints: Constraints, multipliers: np.ndarray, blocks
 def compute_point_fields(
     problem: HostProblem, x: np.ndarray, multipliers: np.ndarray | None, model: ActiveSetModel | None, method: str
 ) -> dict[str, object]:
-    """Compute the result's fields for the derivatives and constraints at `x`, as SciPy's `method` names them.
+    """Compute the fields of SciPy's result that describe the derivatives and the constraints at `x`.
 
-    `multipliers` has one Lagrange multiplier for each row of the stacked constraints; None counts as zeros. `model` is
-    the quadratic model of the objective at `x`. The field `hess_inv` exists only with such a model, and only for a
-    small problem without constraints.
+    **Arguments:**
+    - `multipliers`: a Lagrange multiplier for each row of the stacked constraints. None stands for zeros.
+    - `model`: the quadratic model of the objective at `x`, which supplies the field `hess_inv`, or None.
+    - `method`: the name of SciPy's method, which determines the names and the types of the fields.
     """
     gradient = problem.objective.gradient(x)
     fields: dict[str, object] = {"jac": gradient, "constr_violation": 0.0, "maxcv": 0.0, "multipliers": np.zeros(0)}
 
-    # These fields have an entry for each of the user's constraints: its values, Jacobian and multipliers ("v").
-    per_constraint: dict[str, list] = {"constr": [], "constr_jac": [], "v": []}
-    lagrangian_gradient = gradient
-
     constraints = problem.constraints
-    if constraints is not None:
-        if multipliers is None:
-            # `least` has the lower limit of each row of the constraints.
-            multipliers = np.zeros(len(constraints.least))
+    if constraints is None:
+        lagrangian_gradient = gradient
+        per_constraint: dict[str, list] = {"constr": [], "constr_jac": [], "v": []}
+        if model is not None and model.is_finite and len(x) <= MAX_DENSE_VARIABLES:
+            fields.update(_inverse_hessian_field(model, method))
+    else:
+        row_count = len(constraints.least)
+        row_multipliers = np.zeros(row_count) if multipliers is None else multipliers
         jacobian = constraints.function.jacobian(x)
-        lagrangian_gradient = gradient + multipliers @ jacobian
+        lagrangian_gradient = gradient + row_multipliers @ jacobian
 
+        # SciPy lists the values, the Jacobian and the multipliers ("v") separately for each of the user's constraints.
         row_slices = _constraint_blocks(constraints)
-        stacked = {"constr": constraints.function.values(x), "constr_jac": jacobian, "v": multipliers}
-        per_constraint = {name: [array[block] for block in row_slices] for name, array in stacked.items()}
+        values = constraints.function.values(x)
+        per_constraint = {
+            "constr": [values[rows] for rows in row_slices],
+            "constr_jac": [jacobian[rows] for rows in row_slices],
+            "v": [row_multipliers[rows] for rows in row_slices],
+        }
         violation = float(np.max(np.abs(constraints.excess(x))))
         fields.update(per_constraint, constr_violation=violation, maxcv=violation)
-        fields["multipliers"] = _in_order_of_slsqp(constraints, multipliers, row_slices)
-    elif model is not None and model.is_finite and len(x) <= MAX_DENSE_VARIABLES:
-        fields.update(_inverse_hessian_field(model, method))
+        fields["multipliers"] = _in_order_of_slsqp(constraints, row_multipliers, row_slices)
 
-    # Optimality is the largest entry of the Lagrangian's gradient, except where a bound blocks the descent.
-    is_held_by_lower = (x <= problem.lower) & (lagrangian_gradient > 0)
-    is_held_by_upper = (x >= problem.upper) & (lagrangian_gradient < 0)
-    projected_gradient = np.where(is_held_by_lower | is_held_by_upper, 0, lagrangian_gradient)
+    projected_gradient = _zero_blocked_entries(problem, x, lagrangian_gradient)
     fields["optimality"] = float(np.max(np.abs(projected_gradient)))
     if method != "trust-constr":
         return fields
 
-    # trust-constr treats the bounds as its last constraint, whose multipliers cancel the blocked entries. Its `jac` is
-    # the list of the constraints' Jacobians, and the objective's gradient is `grad`.
+    # trust-constr treats the bounds as a last constraint, and uses the name "jac" for the constraints' Jacobians.
     if problem.is_bounded:
+        bound_multipliers = projected_gradient - lagrangian_gradient
         per_constraint["constr"].append(x.copy())
         per_constraint["constr_jac"].append(_identity(len(x)))
-        per_constraint["v"].append(projected_gradient - lagrangian_gradient)
-    trust_constr_fields = {"grad": gradient, "jac": per_constraint["constr_jac"], "lagrangian_grad": projected_gradient}
-    return {**fields, **per_constraint, **trust_constr_fields}
+        per_constraint["v"].append(bound_multipliers)
+    fields.update(per_constraint, grad=gradient, jac=per_constraint["constr_jac"], lagrangian_grad=projected_gradient)
+    return fields
+
+
+def _zero_blocked_entries(problem: HostProblem, x: np.ndarray, gradient: np.ndarray) -> np.ndarray:
+    """Return the gradient at `x`, with 0 for each variable whose descent is blocked by a bound."""
+    is_held_by_lower = (x <= problem.lower) & (gradient > 0)
+    is_held_by_upper = (x >= problem.upper) & (gradient < 0)
+    return np.where(is_held_by_lower | is_held_by_upper, 0, gradient)
 
 
 def _constraint_blocks(constraints: Constraints) -> list[slice]:

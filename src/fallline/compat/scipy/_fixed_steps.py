@@ -60,17 +60,22 @@ class FixedStepDifferences(Function):
         return weights[0] * (self._differentiate(x).hessian - self._differentiate(x, step_factor=2).hessian)
 
     def _differentiate(self, x: np.ndarray, step_factor: int = 1) -> _Derivatives:
-        """Return the gradient and the Hessian at `x`, by differences whose steps are multiplied by 1 or 2."""
-        key = x.tobytes(), step_factor
-        if key not in self._cache:
-            steps = self._choose_steps(x, step_factor)
-            if step_factor == 2:
-                self._last_doubled = x.copy(), steps
-            if self.inner.given_jacobian:
-                self._cache[key] = self._difference_gradients(x, steps)
-            else:
-                self._cache[key] = self._difference_values(x, steps)
-        return self._cache[key]
+        """Return the gradient and the Hessian at `x` by finite differences, and cache them.
+
+        `step_factor` is 1 for the usual steps, or 2 for doubled steps. The last doubled steps are also stored.
+        """
+        cache_key = x.tobytes(), step_factor
+        if cache_key in self._cache:
+            return self._cache[cache_key]
+
+        steps = self._choose_steps(x, step_factor)
+        if step_factor == 2:
+            self._last_doubled = x.copy(), steps
+
+        has_user_gradient = self.inner.given_jacobian
+        derivatives = self._difference_gradients(x, steps) if has_user_gradient else self._difference_values(x, steps)
+        self._cache[cache_key] = derivatives
+        return derivatives
 
     def _choose_steps(self, x: np.ndarray, step_factor: int) -> np.ndarray:
         """Return a signed step for each variable, which leads away from the nearer bound."""
@@ -95,37 +100,41 @@ class FixedStepDifferences(Function):
         return _Derivatives(gradient, (hessian + hessian.T) / 2)
 
     def _difference_values(self, x: np.ndarray, steps: np.ndarray) -> _Derivatives:
-        """Compute the gradient and the Hessian at `x` from function values, with the signed `steps` along the axes.
+        """Compute the gradient and the Hessian at `x` by finite differences of function values.
 
-        A parabola through three points on each axis gives the gradient and the Hessian's diagonal, and one further
-        value for each pair of axes gives a mixed derivative. A variable with the step 0 is skipped. This sets
-        `has_unresolved_step` if a step leaves the value unchanged.
+        A parabola through three points on each axis gives the gradient and the diagonal of the Hessian. One further
+        value for each pair of axes gives a mixed derivative.
+
+        `steps` has a signed step for each variable, and a variable with the step 0 is skipped. If a step leaves the
+        value unchanged, `self.has_unresolved_step` is set.
         """
         value = self.values(x)[0]
 
         def measure_increase(step: np.ndarray) -> float:
-            """Return f(x + step) − f(x). `probe` evaluates the function without caching, as a vector of one entry."""
+            """Return f(x + step) − f(x). `probe` returns the function's value as a vector of one entry."""
             return self.inner.probe(x + step)[0] - value
 
         step_vectors = np.diag(steps)
-        increases = {i: measure_increase(step_vectors[i]) for i in np.flatnonzero(steps).tolist()}
-        self.has_unresolved_step |= 0 in increases.values()
+        moving_axes = np.flatnonzero(steps).tolist()
+        increases = {i: measure_increase(step_vectors[i]) for i in moving_axes}
+        if 0 in increases.values():
+            self.has_unresolved_step = True
 
-        # The third point of a parabola is one step back, or two steps ahead if a bound is in the way. `inside` clips a
-        # point to the bounds.
-        can_step_back = self.inner.inside(x - steps) == x - steps
+        # The third point of a parabola is one step back, or two steps ahead if the step back would cross a bound.
+        backward_point = x - steps
+        can_step_back = self.inner.inside(backward_point) == backward_point
         third_point_multiples = np.where(can_step_back, -1, 2)
 
         gradient = np.zeros(len(x))
         hessian = np.zeros_like(step_vectors)
-        for i, increase in increases.items():
-            # For either third point, this is the second derivative times the squared step.
-            second_difference = (
-                measure_increase(third_point_multiples[i] * step_vectors[i]) - third_point_multiples[i] * increase
-            )
-            gradient[i] = (increase - second_difference / 2) / steps[i]
+        for i in moving_axes:
+            # For the step h and the multiple m = −1 or 2: f(x + mh) − f(x) − m (f(x + h) − f(x)) ≈ f″h².
+            multiple = third_point_multiples[i]
+            second_difference = measure_increase(multiple * step_vectors[i]) - multiple * increases[i]
+            gradient[i] = (increases[i] - second_difference / 2) / steps[i]
             hessian[i, i] = second_difference / steps[i] ** 2
-        for i, j in itertools.combinations(increases, 2):
+
+        for i, j in itertools.combinations(moving_axes, 2):
             mixed_difference = measure_increase(step_vectors[i] + step_vectors[j]) - increases[i] - increases[j]
             hessian[i, j] = hessian[j, i] = mixed_difference / (steps[i] * steps[j])
         return _Derivatives(gradient, hessian)

@@ -62,77 +62,93 @@ def refine_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
 
 
 def _take_step(model: ActiveSetModel, tolerance: float) -> tuple[np.ndarray, np.ndarray | None] | None:
-    """Return the point and the Lagrange multipliers after one Newton step on the quadratic `model` at `model.x`.
+    """Take one Newton step on a quadratic model, and return the new point and its Lagrange multipliers.
 
-    Return None if the model is not strictly convex, or if the step is negligible, too long, or no improvement. The
-    multipliers are None without constraints, and `tolerance` is the violation of the constraints that the new point may
-    have.
+    The multipliers are None without constraints. The new point may violate the constraints by at most `tolerance`.
+
+    Return None if the model is not strictly convex, or if the step is negligible, too long, or no improvement.
     """
-    # `model.factorize_shifted(shift)` factors H + shift · I, or gives None unless that is positive definite along the
-    # constraints. Some curvature is required, since along a flat direction the step would undo SciPy's choice among the
-    # minima, which is often that of least norm.
+    # Require that H − δI is positive definite for a small δ. Along a flat direction, a step would undo SciPy's choice
+    # among the minima, which is often the minimum of least norm.
     is_strictly_convex = model.is_finite and model.num_free and model.factorize_shifted(-_FLAT_CURVATURE)
-    factorization = model.factorize_shifted(0) if is_strictly_convex else None
+    if not is_strictly_convex:
+        return None
+    factorization = model.factorize_shifted(0)
     if factorization is None:
         return None
 
-    # The step is judged in the user's variables, relative to max(|x|, 1).
+    # The length of the step is measured relative to max(|x|, 1).
     scaled_step, multipliers = model.newton_step(factorization)
     step = model.step_to_user_units(scaled_step)
-    is_negligible = np.all(np.abs(step) <= _NEGLIGIBLE_STEP * variable_sizes_of(model.x))
-    is_short = np.all(np.abs(step) <= _MAX_STEP * variable_sizes_of(model.x))
+    variable_sizes = variable_sizes_of(model.x)
+    is_negligible = np.all(np.abs(step) <= _NEGLIGIBLE_STEP * variable_sizes)
+    is_short = np.all(np.abs(step) <= _MAX_STEP * variable_sizes)
     if is_negligible or not is_short:
         return None
 
-    # Clip the new point to the bounds. Its value may rise by a few rounding errors.
+    next_x = model.problem.inside(model.x + step)
+    if not _is_improvement(model, next_x, multipliers, tolerance):
+        return None
+    has_constraints = model.problem.constraints is not None
+    return next_x, (multipliers if has_constraints else None)
+
+
+def _is_improvement(model: ActiveSetModel, x: np.ndarray, multipliers: np.ndarray, tolerance: float) -> bool:
+    """Return whether the point `x`, with its Lagrange multipliers, is at least as good as the point `model.x`.
+
+    The value may rise by a few rounding errors, and the constraints may be violated by at most `tolerance`.
+    """
     problem = model.problem
-    x = problem.inside(model.x + step)
-    max_accepted_value = model.value + _VALUE_ROUNDINGS * problem.rounding * abs(model.value)
+    max_value = model.value + _VALUE_ROUNDINGS * problem.rounding * abs(model.value)
     if problem.constraints is None:
-        return (x, None) if problem.objective.value(x) <= max_accepted_value else None
+        return bool(problem.objective.value(x) <= max_value)
 
-    # As in an exact penalty, removing a violation may raise the value in proportion to its multiplier.
-    max_accepted_value += 2 * np.abs(multipliers[model.is_active]) @ np.abs(model.constraint_residuals)
+    # As in an exact penalty, removing a violation may raise the value in proportion to the constraint's multiplier.
+    allowed_rise = 2 * np.abs(multipliers[model.is_active]) @ np.abs(model.constraint_residuals)
 
-    # `least` and `most` are the limits of the constraints. An inequality's multiplier must not change its sign.
+    # The multiplier of an inequality must not change its sign.
     is_inequality = problem.constraints.least < problem.constraints.most
     keeps_signs = np.all((multipliers * model.multipliers)[is_inequality] >= 0)
-    is_better = (
-        keeps_signs and problem.objective.value(x) <= max_accepted_value and problem.infeasibility(x) <= tolerance
-    )
-    return (x, multipliers) if is_better else None
+    if not keeps_signs:
+        return False
+    return bool(problem.objective.value(x) <= max_value + allowed_rise and problem.infeasibility(x) <= tolerance)
 
 
 def find_saddle_escape(problem: HostProblem, x: np.ndarray, max_products: int) -> np.ndarray | None:
-    """Look for a point below a possible saddle `x`, along a direction of negative curvature. Return it, or None.
+    """Search for a point below a possible saddle `x`, along a direction of negative curvature.
 
-    The direction comes from at most `max_products` Lanczos steps on the Hessian. The mean of the values on both sides
-    of `x` must be lower, which cancels the effect of a remaining gradient.
+    The direction comes from at most `max_products` Lanczos steps on the Hessian. Steps are tried on both sides of `x`,
+    and the mean of the two values must be lower than the value at `x`. The mean cancels any remaining slope.
+
+    Return the lower of the two points, or None if the search fails.
     """
-    # Each variable is measured in units of max(|x|, 1). One next to a bound gets the scale 0, and does not move.
-    variable_scales = variable_sizes_of(x)
-    variable_scales *= np.minimum(x - problem.lower, problem.upper - x) >= _PRODUCT_STEP * variable_scales
+    # Each variable is measured in units of max(|x|, 1). A variable next to a bound gets the scale 0, and stays fixed.
+    sizes = variable_sizes_of(x)
+    distance_to_bound = np.minimum(x - problem.lower, problem.upper - x)
+    can_move = distance_to_bound >= _PRODUCT_STEP * sizes
+    scales = sizes * can_move
 
     value = problem.objective.value(x)
-    basis, hessian_products = _run_lanczos(problem, x, variable_scales, max_products)
+    basis, hessian_products = _run_lanczos(problem, x, scales, max_products)
     if len(basis) == 0 or not np.isfinite(hessian_products).all():
         return None
 
     # The Ritz vector of the lowest Ritz value is the direction of the most negative curvature found.
     projected_hessian = basis @ np.transpose(hessian_products)
     curvatures, eigenvectors = np.linalg.eigh((projected_hessian + projected_hessian.T) / 2)
+    lowest_curvature, highest_curvature = curvatures[0], curvatures[-1]
     direction = eigenvectors[:, 0] @ basis
 
-    # A decrease counts only if it is notable beside the value, and beside the largest curvature over the step of the
-    # differences. Try shorter and shorter steps, while the curvature predicts that much.
-    min_decrease = max(_MIN_SADDLE_DEPTH * abs(value), _PRODUCT_STEP**2 * curvatures[-1])
+    # A decrease must exceed both a fraction of the value and the second-order term of one finite-difference step.
+    min_decrease = max(_MIN_SADDLE_DEPTH * abs(value), _PRODUCT_STEP**2 * highest_curvature)
+
+    # Try shorter and shorter steps, as long as the curvature predicts a sufficient decrease.
     for length in _ESCAPE_LENGTHS:
-        predicted_decrease = -curvatures[0] * length**2 / 2
+        predicted_decrease = -lowest_curvature * length**2 / 2
         if not predicted_decrease > min_decrease:
             break
-        points = [
-            problem.inside(x + signed_length * variable_scales * direction) for signed_length in (length, -length)
-        ]
+        step = length * scales * direction
+        points = [problem.inside(x + step), problem.inside(x - step)]
         values = [problem.objective.value(point) for point in points]
         if np.mean(values) < value - min_decrease:
             return points[int(np.argmin(values))]

@@ -66,42 +66,50 @@ def run_stages(stages: MinimizeStages, *, uses_scipy: bool) -> OptimizeResult:
 
 
 def _solve_with_fallback(stages: MinimizeStages) -> OptimizeResult:
-    """Run the default solver from the start, and fall back on SciPy's method if it stays infeasible.
+    """Minimize with the default solver, and try SciPy's method if the solver ends at an infeasible point.
 
-    That may happen at a kink. The fallback exists only for a small problem with constraints. A run's ending is final if
-    it has converged or was interrupted. Return the result in SciPy's form.
+    The default solver may stay infeasible at a kink. SciPy's method is tried only on a small problem with constraints.
+
+    Return the result in SciPy's form.
     """
     has_fallback = bool(stages.constraints) and _is_small_problem(stages)
 
-    # The default solver leaves half of the steps to SciPy's method, and later gets back those that remain.
+    # Half of the steps are reserved for SciPy's method.
     steps = math.ceil(stages.steps_left / 2) if has_fallback else stages.steps_left
-    solved = stages.run_default_solver(stages.start, steps)
-    if not has_fallback or solved.termination in _FINAL_TERMINATIONS or not stages.steps_left:
-        return _confirm_kink(stages, solved)
+    first_run = stages.run_default_solver(stages.start, steps)
+    if not has_fallback:
+        return _confirm_kink(stages, first_run)
 
-    # `MIN_RELATIVE_DECREASE` is the tolerance of a certificate, 1e-6.
-    is_feasible = stages.problem.infeasibility(solved.run.x) <= MIN_RELATIVE_DECREASE
-    scipy_result = None if is_feasible else stages.run_scipy(stages.start)
-    if scipy_result is not None and scipy_result.ending in _FINAL_TERMINATIONS:
-        return _review_result(stages, scipy_result, _MAX_SADDLE_ESCAPES)
+    is_converged_or_interrupted = first_run.termination in _FINAL_TERMINATIONS
+    if is_converged_or_interrupted or not stages.steps_left:
+        return _confirm_kink(stages, first_run)
 
-    # SciPy's method was not needed or did not help, so the default solver continues if it was cut short.
-    if solved.run.status.ending is Ending.STEP_LIMIT and stages.steps_left:
-        solved = stages.run_default_solver(solved.run.x, stages.steps_left)
-    return _confirm_kink(stages, solved)
+    feasibility_tolerance = MIN_RELATIVE_DECREASE
+    is_feasible = stages.problem.infeasibility(first_run.run.x) <= feasibility_tolerance
+    if not is_feasible:
+        scipy_result = stages.run_scipy(stages.start)
+        if scipy_result is not None and scipy_result.ending in _FINAL_TERMINATIONS:
+            return _review_result(stages, scipy_result, _MAX_SADDLE_ESCAPES)
+
+    # SciPy's method was not needed or did not help, so the default solver may use the remaining steps.
+    was_cut_short = first_run.run.status.ending is Ending.STEP_LIMIT
+    if was_cut_short and stages.steps_left:
+        continued_run = stages.run_default_solver(first_run.run.x, stages.steps_left)
+        return _confirm_kink(stages, continued_run)
+    return _confirm_kink(stages, first_run)
 
 
 def _confirm_kink(stages: MinimizeStages, solver_run: Solved) -> OptimizeResult:
-    """Convert the default solver's run `solver_run` to a result. If a kink left it uncertified, try to confirm it.
+    """Convert a run of the default solver to SciPy's form, and test its end by other methods if that is a kink.
 
-    No certificate can be given at a kink. On a small problem, the run still counts as a success if SciPy's method
-    succeeds with a value that is as low and, without constraints, a Nelder–Mead search from the better of the two
-    points finds nothing lower.
+    At a kink the objective is not differentiable, so optimality cannot be certified. On a small problem the run still
+    counts as a success if SciPy's method reaches an equally low value, and a Nelder–Mead search finds no lower value.
     """
-    if not (_is_on_kink(solver_run) and stages.steps_left and _is_small_problem(stages)):
+    should_test = _is_on_kink(solver_run) and stages.steps_left and _is_small_problem(stages)
+    if not should_test:
         return stages.to_scipy_result(solver_run)
 
-    # SciPy's method confirms nothing if it fails, or ends clearly above the default solver.
+    # SciPy's method confirms nothing if it fails, or if it ends clearly above the default solver.
     scipy_result = stages.run_scipy(stages.start)
     if scipy_result is None or not scipy_result.success or _is_below_scipy(stages, solver_run, scipy_result):
         return stages.to_scipy_result(solver_run)
@@ -109,184 +117,253 @@ def _confirm_kink(stages: MinimizeStages, solver_run: Solved) -> OptimizeResult:
     scipy_is_better = scipy_result.fun < solver_run.run.value - _SIGNIFICANT_DECREASE * abs(scipy_result.fun)
     best_result = scipy_result if scipy_is_better else stages.to_scipy_result(solver_run)
 
-    # The tolerance is relative to the value (`MIN_RELATIVE_DECREASE` is 1e-6), or near 0 to the run's whole decrease.
-    tolerance = max(MIN_RELATIVE_DECREASE * abs(best_result.fun), _KINK_RESIDUE * _value_scale(stages, best_result))
-    if not stages.constraints and search_by_nelder_mead(stages.problem, best_result.x) < best_result.fun - tolerance:
+    if _nelder_mead_finds_lower_value(stages, best_result):
         return OptimizeResult(
             best_result, ending=Ending.UNCERTIFIED, message="uncertified: the value falls along a kink"
         )
     return OptimizeResult(best_result, ending=Ending.CONVERGED, message=scipy_result.message)
 
 
-def _review_result(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_left: int) -> OptimizeResult:
-    """Return the final result after a run of SciPy's method: repair its failure, or test its success and improve on it.
+def _nelder_mead_finds_lower_value(stages: MinimizeStages, result: OptimizeResult) -> bool:
+    """Return whether a Nelder–Mead search from the point of `result` finds a clearly lower value.
 
-    `scipy_result.ending` says how that run has ended. `escapes_left` is how often the method may still be restarted
-    from a point below a saddle.
+    No search is made if the problem has constraints.
     """
-    # The user's limits and callback are respected.
-    if scipy_result.ending in (Ending.STEP_LIMIT, Ending.INTERRUPTED):
+    # The tolerance is relative to the value. For a value near 0, it is relative to the decrease over the whole run.
+    tolerance = max(MIN_RELATIVE_DECREASE * abs(result.fun), _KINK_RESIDUE * _value_scale(stages, result))
+    if stages.constraints:
+        return False
+    return search_by_nelder_mead(stages.problem, result.x) < result.fun - tolerance
+
+
+def _review_result(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_left: int) -> OptimizeResult:
+    """Check the result of SciPy's method, improve on it if necessary, and return the final result.
+
+    After a failure, the default solver runs. After a success, the point is tested for being a minimum. If the point is
+    a saddle, SciPy's method restarts from a lower point, at most `escapes_left` times.
+    """
+    was_stopped_by_user = scipy_result.ending in (Ending.STEP_LIMIT, Ending.INTERRUPTED)
+    if was_stopped_by_user:
         return scipy_result
 
-    # After a failure the default solver takes over, unless the problem is large and the user's tolerances are loose.
-    if scipy_result.ending is not Ending.CONVERGED or not _is_finite(scipy_result):
+    has_succeeded = scipy_result.ending is Ending.CONVERGED and _is_finite(scipy_result)
+    if not has_succeeded:
         may_repair = _is_small_problem(stages) or not stages.has_loose_tolerance
         return _repair_scipy_failure(stages, scipy_result) if may_repair else scipy_result
 
     try:
-        decided_result = _test_success(stages, scipy_result, escapes_left)
-        if decided_result is not None:
-            return decided_result
-
-        # No affordable test has decided. Look for negative curvature, at a cost in proportion to SciPy's steps.
-        if stages.constraints or not escapes_left:
-            return scipy_result
-        max_hessian_products = min(max(stages.steps // 3, _MIN_PRODUCTS), _MAX_PRODUCTS)
-        lower_point = find_saddle_escape(stages.problem, stages.problem.inside(scipy_result.x), max_hessian_products)
+        tested_result = _test_success(stages, scipy_result, escapes_left)
+        if tested_result is not None:
+            return tested_result
+        lower_point = _find_point_below_saddle(stages, scipy_result) if escapes_left else None
     except CallsExhausted:  # the limit on the function calls was reached during the tests
         return scipy_result
     except InputError as error:
-        # An error with a cause wraps one of the user's function, at a point that SciPy would not have tried.
-        if error.__cause__ is None:
-            raise
-        return scipy_result
+        # The user's function may fail at a test point that SciPy would not have tried. Then the success stands.
+        has_user_function_failed = error.__cause__ is not None
+        if has_user_function_failed:
+            return scipy_result
+        raise
 
-    restarted = None if lower_point is None else stages.run_scipy(lower_point)
-    return scipy_result if restarted is None else _review_result(stages, restarted, escapes_left - 1)
+    if lower_point is None:
+        return scipy_result
+    restarted_result = stages.run_scipy(lower_point)
+    if restarted_result is None:
+        return scipy_result
+    return _review_result(stages, restarted_result, escapes_left - 1)
+
+
+def _find_point_below_saddle(stages: MinimizeStages, scipy_result: OptimizeResult) -> np.ndarray | None:
+    """Search for a point below SciPy's result along a direction of negative curvature.
+
+    The cost of the search is in proportion to the steps taken so far. Return None if no lower point is found, or if the
+    problem has constraints.
+    """
+    if stages.constraints:
+        return None
+    max_hessian_products = min(max(stages.steps // 3, _MIN_PRODUCTS), _MAX_PRODUCTS)
+    return find_saddle_escape(stages.problem, stages.problem.inside(scipy_result.x), max_hessian_products)
 
 
 def _test_success(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_left: int) -> OptimizeResult | None:
-    """Test a success of SciPy's method with a certificate or with better differences, where that is affordable.
+    """Test whether a successful run of SciPy's method has reached a minimum, and continue the run if it has not.
 
-    Return the final result, or None if no such test has decided. `stages.refine_and_certify` takes Newton steps and
-    certifies their end; `is_quick` lets it use cheaper differences with fixed steps. `escapes_left` is how often the
-    method may still be restarted from below a saddle.
+    Three tests are considered, each only if it applies and is affordable. `escapes_left` is the number of times that
+    the method may still be restarted from below a saddle.
+
+    Return the final result, or None if no test has decided.
     """
-    # The full test needs a Hessian, and is made only if the user's tolerances ask for full accuracy.
+    # Test 1: take Newton steps to full accuracy, and certify their end. This needs a Hessian.
     if _is_small_problem(stages) and not stages.has_loose_tolerance and _can_afford_hessian(stages):
-        # The status of trust-constr promises a gradient below 1e-8, which fixed steps do not resolve.
-        refined = stages.refine_and_certify(
-            scipy_result.x, stages.steps_left, is_quick=stages.method_name != "trust-constr"
-        )
-        return _continue_to_minimum(stages, scipy_result, refined)
+        # trust-constr promises a gradient below 1e-8, which the quick finite differences cannot resolve.
+        may_use_quick_differences = stages.method_name != "trust-constr"
+        newton_run = stages.refine_and_certify(scipy_result.x, stages.steps_left, is_quick=may_use_quick_differences)
+        return _continue_to_minimum(stages, scipy_result, newton_run)
 
-    has_moved = not np.array_equal(scipy_result.x, stages.start)
-    if stages.uses_scipy_differences and (not has_moved or _has_single_precision(stages, scipy_result)):
-        # SciPy's difference step of 1.5e-8 may not have changed the value at all. Run its method again with steps that
-        # suit the function's precision, and review that run if it ends clearly lower.
-        stages.use_adaptive_differences()
-        rerun = stages.run_scipy(scipy_result.x)
+    # Test 2: run again with better finite differences, since SciPy's step of 1.5e-8 may not change the value at all.
+    has_stayed_at_start = np.array_equal(scipy_result.x, stages.start)
+    if stages.uses_scipy_differences and (has_stayed_at_start or _has_single_precision(stages, scipy_result)):
+        rerun = _rerun_with_adaptive_differences(stages, scipy_result)
         if rerun is not None:
-            threshold = scipy_result.fun - _SIGNIFICANT_DECREASE * _value_scale(stages, scipy_result)
-            if rerun.ending is Ending.INTERRUPTED or rerun.fun < threshold:
-                return _review_result(stages, rerun, escapes_left)
+            return _review_result(stages, rerun, escapes_left)
 
-    # Otherwise examine the point without moving it, and continue only from a saddle or a plateau.
-    if _is_small_problem(stages) and (stages.constraints or not has_moved):
-        examined = stages.refine_and_certify(scipy_result.x, steps=0, is_quick=True)
-        return _continue_to_minimum(stages, scipy_result, examined) if _is_saddle_or_plateau(examined) else scipy_result
+    # Test 3: classify the point without moving it, and continue only from a saddle or a plateau.
+    if _is_small_problem(stages) and (stages.constraints or has_stayed_at_start):
+        classified_run = stages.refine_and_certify(scipy_result.x, steps=0, is_quick=True)
+        if _is_saddle_or_plateau(classified_run):
+            return _continue_to_minimum(stages, scipy_result, classified_run)
+        return scipy_result
+    return None
+
+
+def _rerun_with_adaptive_differences(stages: MinimizeStages, scipy_result: OptimizeResult) -> OptimizeResult | None:
+    """Continue SciPy's method from its result, with finite differences that suit the precision of the function.
+
+    Return the new result if its value is clearly lower, or if the user has interrupted the run. Otherwise return None.
+    """
+    stages.use_adaptive_differences()
+    rerun = stages.run_scipy(scipy_result.x)
+    if rerun is None:
+        return None
+
+    threshold = scipy_result.fun - _SIGNIFICANT_DECREASE * _value_scale(stages, scipy_result)
+    if rerun.ending is Ending.INTERRUPTED or rerun.fun < threshold:
+        return rerun
     return None
 
 
 def _continue_to_minimum(stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved) -> OptimizeResult:
-    """Continue from a success of SciPy's method toward a certified minimum, and return the final result.
+    """Continue from a successful result of SciPy's method toward a certified minimum, and return the final result.
 
-    `scipy_result` is SciPy's, and `newton_run` is the run of Newton steps from its point, with the certificate of its
-    end. An ending is final if the run has converged or was interrupted. If no minimum is certified, SciPy's success
-    stands, unless it is at a saddle or on a plateau, or the value keeps falling.
+    `newton_run` is a run of Newton steps from SciPy's point, with a certificate that classifies the end of that run.
     """
-    # The first attempt may have failed because of a wrong derivative, which differences then replace, or because of its
-    # cheap differences. Try again, unless Newton's method has no step, as on a plateau.
-    if newton_run.termination not in _FINAL_TERMINATIONS:
-        stages.check_derivatives(scipy_result.x, may_replace=True)
-        if not _is_on_plateau(newton_run):
-            newton_run = stages.refine_and_certify(newton_run.run.x, stages.steps_left)
-    if newton_run.termination in _FINAL_TERMINATIONS:
+    if newton_run.termination in _FINAL_TERMINATIONS:  # converged or interrupted
         return stages.to_scipy_result(newton_run)
 
-    # Nothing speaks against SciPy's success if there is no certificate, or if it finds no direction of descent.
-    if newton_run.certificate is None or newton_run.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY:
-        return scipy_result
-
-    # A short trial of the default solver shows whether the value falls further.
-    if _is_on_kink(newton_run):
-        trial = stages.search_kinks(newton_run, min(stages.steps_left, _LONG_TRIAL_STEPS))
+    # The Newton steps may have failed because of a wrong derivative or of rough finite differences. Replace these, and
+    # try again. On a plateau there is no Newton step to try.
+    stages.check_derivatives(scipy_result.x, may_replace=True)
+    if _is_on_plateau(newton_run):
+        last_run = newton_run
     else:
-        trial_steps = _LONG_TRIAL_STEPS if stages.constraints else _TRIAL_STEPS
-        trial = stages.run_default_solver(newton_run.run.x, min(stages.steps_left, trial_steps))
+        last_run = stages.refine_and_certify(newton_run.run.x, stages.steps_left)
+    if last_run.termination in _FINAL_TERMINATIONS:
+        return stages.to_scipy_result(last_run)
+
+    # SciPy's success stands unless the certificate has found a reason to doubt it.
+    if last_run.certificate is None or last_run.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY:
+        return scipy_result
+    return _decide_by_trial(stages, scipy_result, last_run)
+
+
+def _decide_by_trial(stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved) -> OptimizeResult:
+    """Test a doubtful success of SciPy's method by a short trial run of the default solver.
+
+    The trial starts at the end of `newton_run`, a run of Newton steps from SciPy's point that has not converged.
+
+    Return SciPy's result if the trial does not refute it, and otherwise the result of the default solver.
+    """
+    trial = _run_trial(stages, newton_run)
+    is_false_success = _is_saddle_or_plateau(newton_run)
 
     # A trial that converges above SciPy's value has been led into another basin by the barrier method.
-    is_false_success = _is_saddle_or_plateau(newton_run)
-    if trial.termination is Ending.CONVERGED and not is_false_success and _is_above_scipy(stages, trial, scipy_result):
+    has_converged = trial.termination is Ending.CONVERGED
+    if has_converged and not is_false_success and _is_above_scipy(stages, trial, scipy_result):
         return scipy_result
-    if trial.termination in _FINAL_TERMINATIONS:
+    if trial.termination in _FINAL_TERMINATIONS:  # converged or interrupted
         return stages.to_scipy_result(trial)
-    if not (_is_below_scipy(stages, trial, scipy_result) or is_false_success):
+
+    is_refuted = _is_below_scipy(stages, trial, scipy_result) or is_false_success
+    if not is_refuted:
         return scipy_result
 
-    # SciPy's point was not a minimum, so the trial goes on if that is promising, and its end is reported.
     extended_trial = _extend_trial(stages, scipy_result, newton_run, trial)
     return _describe_continuation(stages, scipy_result, newton_run, extended_trial)
 
 
+def _run_trial(stages: MinimizeStages, newton_run: Solved) -> Solved:
+    """Take a limited number of further steps from the end of `newton_run`, to see whether the value still falls."""
+    if _is_on_kink(newton_run):
+        return stages.search_kinks(newton_run, min(stages.steps_left, _LONG_TRIAL_STEPS))
+    trial_steps = _LONG_TRIAL_STEPS if stages.constraints else _TRIAL_STEPS
+    return stages.run_default_solver(newton_run.run.x, min(stages.steps_left, trial_steps))
+
+
 def _extend_trial(stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved, trial: Solved) -> Solved:
-    """Give more steps to a `trial` of the default solver that is on a kink, or far below SciPy's `scipy_result`."""
+    """Give more steps to a short trial run of the default solver, if the trial is promising.
+
+    The `trial` has started at the end of `newton_run`. It is promising if that start was a kink, or if the trial has
+    reached its step limit far below the value of `scipy_result`.
+    """
     was_cut_short = trial.termination is Ending.STEP_LIMIT and stages.steps_left
     if _is_on_kink(newton_run):
-        trial = stages.search_kinks(trial, stages.steps_left)
+        extended = stages.search_kinks(trial, stages.steps_left)
     elif was_cut_short and _is_below_scipy(stages, trial, scipy_result, _REFUTING_DECREASE):
-        trial = stages.run_default_solver(trial.run.x, min(stages.steps_left, _FURTHER_STEPS))
+        extended = stages.run_default_solver(trial.run.x, min(stages.steps_left, _FURTHER_STEPS))
+    else:
+        extended = trial
 
-    # The caller cannot raise the step limit of a trial, so the status must not suggest that.
-    if trial.termination is Ending.STEP_LIMIT and stages.steps_left:
-        return trial._replace(run=with_termination(trial.run, Ending.UNCERTIFIED))
-    return trial
+    # The user cannot raise the internal step limit of a trial, so the status must not name that limit as the cause.
+    has_hit_internal_limit = extended.termination is Ending.STEP_LIMIT and stages.steps_left
+    if has_hit_internal_limit:
+        return extended._replace(run=with_termination(extended.run, Ending.UNCERTIFIED))
+    return extended
 
 
 def _describe_continuation(
     stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved, solver_run: Solved
 ) -> OptimizeResult:
-    """Return the result of the run `solver_run`, which has continued from SciPy's success to a better point.
+    """Build the result of a run that has continued from a success of SciPy's method to a better point.
 
-    Even without a certificate that is a success, unless the value is still falling far below SciPy's, or SciPy's point
-    (`newton_run`) was on a plateau and the new one is not stationary either.
+    If the run could not certify a minimum, it normally still counts as a success, since SciPy's method had succeeded.
+
+    **Arguments:**
+    - `newton_run`: the Newton steps that have examined SciPy's point.
+    - `solver_run`: the default solver's run to the better point.
     """
-    continued = stages.to_scipy_result(solver_run)
-    is_undecided = solver_run.termination in (Ending.UNCERTIFIED, Ending.STEP_LIMIT) and not _is_saddle_or_plateau(
-        solver_run
-    )
+    result = stages.to_scipy_result(solver_run)
+    is_uncertified = solver_run.termination in (Ending.UNCERTIFIED, Ending.STEP_LIMIT)
+    is_undecided = is_uncertified and not _is_saddle_or_plateau(solver_run)
     if solver_run.certificate is None or not is_undecided:
-        return continued
+        return result
 
+    # The run is no success if the value is still falling far below SciPy's value, or if the run has started on a
+    # plateau and has not reached a stationary point.
     verdict = solver_run.certificate.verdict
-    is_falling = verdict is Verdict.NOT_STATIONARY and _is_below_scipy(
-        stages, solver_run, scipy_result, _REFUTING_DECREASE
-    )
+    has_slope = verdict is Verdict.NOT_STATIONARY
+    is_falling = has_slope and _is_below_scipy(stages, solver_run, scipy_result, _REFUTING_DECREASE)
     is_unresolved_plateau = _is_on_plateau(newton_run) and verdict is not Verdict.SECOND_ORDER_STATIONARY
-    if not (is_falling or is_unresolved_plateau):
-        continued.update(ending=Ending.CONVERGED, message=f"{scipy_result.message}; then {continued.message}")
-    return continued
+    if is_falling or is_unresolved_plateau:
+        return result
+
+    result.update(ending=Ending.CONVERGED, message=f"{scipy_result.message}; then {result.message}")
+    return result
 
 
 def _repair_scipy_failure(stages: MinimizeStages, scipy_result: OptimizeResult) -> OptimizeResult:
-    """Run the default solver after SciPy's method has failed with this `scipy_result`, and return the best outcome.
+    """Run the default solver after SciPy's method has failed, and return the result of the best attempt.
 
-    It starts at SciPy's last point, if that is finite and not the initial one. Unless that run converges or is
-    interrupted, another starts at the initial point, with the steps that are left.
+    The first attempt starts at SciPy's last point, if that point is usable. If the first attempt fails too, a second
+    attempt starts at the initial point.
     """
     # A wrong derivative may have caused the failure, and raises an error here.
     stages.check_derivatives(stages.start, may_replace=False)
-    attempts = []
-    if _is_finite(scipy_result) and not np.array_equal(scipy_result.x, stages.start):
-        attempts.append(stages.run_default_solver(scipy_result.x, stages.steps_left))
-    if not attempts or (attempts[0].ending not in _FINAL_TERMINATIONS and stages.steps_left):
+
+    attempts: list[Solved] = []
+    should_restart = True
+    is_last_point_usable = _is_finite(scipy_result) and not np.array_equal(scipy_result.x, stages.start)
+    if is_last_point_usable:
+        continued_run = stages.run_default_solver(scipy_result.x, stages.steps_left)
+        attempts.append(continued_run)
+        should_restart = continued_run.ending not in _FINAL_TERMINATIONS and stages.steps_left
+    if should_restart:
         attempts.append(stages.run_default_solver(stages.start, stages.steps_left))
 
-    def rank(solved: Solved) -> tuple[bool, bool, float]:
-        """Prefer a finished run, then a feasible and finite one, then the lower value."""
-        is_unfinished = solved.termination not in _FINAL_TERMINATIONS
-        is_unusable = solved.termination in (Ending.INFEASIBLE, Ending.DIVERGED)
-        return is_unfinished, is_unusable, solved.run.value
+    def rank(attempt: Solved) -> tuple[bool, bool, float]:
+        """Prefer a converged or interrupted run, then a feasible and finite run, then the lower value."""
+        is_unfinished = attempt.termination not in _FINAL_TERMINATIONS
+        is_unusable = attempt.termination in (Ending.INFEASIBLE, Ending.DIVERGED)
+        return is_unfinished, is_unusable, attempt.run.value
 
     return stages.to_scipy_result(min(attempts, key=rank))
 

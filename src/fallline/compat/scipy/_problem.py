@@ -92,43 +92,59 @@ def problem_of(
 ) -> HostProblem:
     """Build the default solver's problem from the user's functions and from SciPy's bounds and constraints.
 
-    `counted` has the objective, the gradient and the Hessian–vector product, wrapped to count their calls. Differences
-    replace the derivatives that were not given. The initial point is `x`, clipped to the bounds. With `checks`, the
-    given derivatives are tested against differences.
+    Finite differences replace the derivatives that the user has not given.
+
+    **Arguments:**
+    - `counted`: the objective, the gradient and the Hessian–vector product, in wrappers that count their calls.
+    - `x`: the initial point, which is clipped to the bounds.
+    - `checks`: whether to test the given derivatives against finite differences.
     """
     lower, upper = split_bounds(bounds, len(x))
-    x = np.clip(x, lower, upper)
+    start = np.clip(x, lower, upper)
 
-    # A wrapper whose `function` is None stands for a derivative that the user has not given.
-    callables = [function if function.function else None for function in counted]
-    objective = HostObjective(HostFunctions(*callables), Flattener(x))  # type: ignore[arg-type]
+    # The wrapper of a derivative that the user has not given holds no function.
+    given_functions = [wrapper if wrapper.function else None for wrapper in counted]
+    objective = HostObjective(HostFunctions(*given_functions), Flattener(start))  # type: ignore[arg-type]
     if checks:
-        check_given(objective, x, lower, upper)
+        check_given(objective, start, lower, upper)
 
     def evaluate(x: np.ndarray) -> np.ndarray:
-        """Return the objective's value as a vector of one entry, since `Numerical` takes functions to vectors."""
+        """Return the objective's value as a vector of one entry, since `Numerical` expects a vector."""
         value = objective.functions.call_by_name("value", x)
         return np.array([value]) if isinstance(value, float) else objective.as_value(value).reshape(1)
 
     derivatives = _given_derivatives(UserFunctions(*counted), objective)
     function = Numerical(evaluate, lower, upper, is_scalar=True, **derivatives)  # pyright: ignore[reportArgumentType]
-    problem = HostProblem(Scalar(function), lower, upper, x)
+    problem = HostProblem(Scalar(function), lower, upper, start)
     if list_named_constraints(constraints):
         return dataclasses.replace(problem, constraints=host_constraints(problem, constraints, (), traces=False))
 
-    # Without constraints, also offer the functions in a form that JAX can call. The certificate needs that for Lanczos'
-    # method, where the Hessian is too large to be formed.
+    # If the Hessian is too large to be formed, the certificate uses Lanczos' method, which runs in JAX.
+    jax_problem = _prepare_for_jax(objective, start)
+    return dataclasses.replace(problem, traced=lambda: jax_problem)
+
+
+def _prepare_for_jax(objective: HostObjective, start: np.ndarray) -> PreparedProblem:
+    """Wrap the user's NumPy functions as a problem that JAX can call. The point is a flat vector already."""
     oracles = Oracles(objective.functions.value, objective.functions.gradient, objective.functions.hvp)
-    prepared = PreparedProblem(oracles, x, lambda x: x, oracles)
-    return dataclasses.replace(problem, traced=lambda: prepared)
+    return PreparedProblem(problem=oracles, x=start, rebuild=lambda x: x, declared=oracles)
 
 
 def _given_derivatives(functions: UserFunctions, objective: HostObjective) -> dict[str, Callable[..., np.ndarray]]:
-    """Return the user's derivatives as keyword arguments of `Numerical`, for a function with one output."""
-    derivatives: dict[str, Callable[..., np.ndarray]] = {}
-    if functions.gradient.function:
-        derivatives["jacobian"] = lambda x: objective.gradient(x).astype(np.float64)[None]
+    """Return the derivatives that the user has given, as keyword arguments for `Numerical`.
 
+    `Numerical` describes a function with several outputs. So the gradient becomes a Jacobian with one row, and the
+    Hessian is multiplied by the weight of the single output.
+    """
+    derivatives: dict[str, Callable[..., np.ndarray]] = {}
+
+    def compute_jacobian(x: np.ndarray) -> np.ndarray:
+        return objective.gradient(x).astype(np.float64)[None]
+
+    if functions.gradient.function:
+        derivatives["jacobian"] = compute_jacobian
+
+    # The wrapper is a `Products` if the user has given the Hessian as a matrix, and not only its products with vectors.
     hessian = functions.hessian_product
     if isinstance(hessian, Products):
         derivatives["curvature"] = lambda x, weights: weights[0] * as_matrix(hessian.matrix(x), len(x))

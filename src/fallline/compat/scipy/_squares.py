@@ -37,13 +37,17 @@ class _StoppingTest:
     """The default solver's callback. It ends the run at a loose tolerance, or if it stays above `scipy_value`."""
 
     def __init__(self, solver: DefaultSolver, tolerances: Tolerances, scipy_value: float):
+        """Set up the stopping test at the solver's initial point. `scipy_value` is the cost that SciPy has reached."""
         self.solver = solver
         self.scipy_value = scipy_value
 
-        # With tighter tolerances the run continues to full precision, so they are switched off.
-        self.tolerances = [
-            tolerance if tolerance and tolerance >= MIN_RELATIVE_DECREASE else 0.0 for tolerance in tolerances
-        ]
+        # Only a loose tolerance ends the run early. A tight one is set to 0, so the run continues to full precision.
+        self.tolerances: list[float] = []
+        for tolerance in tolerances:
+            if tolerance and tolerance >= MIN_RELATIVE_DECREASE:
+                self.tolerances.append(tolerance)
+            else:
+                self.tolerances.append(0.0)
 
         self.x = solver.problem.like
         self.value = solver.problem.objective.uncounted_value(self.x)
@@ -58,93 +62,110 @@ class _StoppingTest:
     def __call__(self, x: np.ndarray, value: float) -> bool:
         """Record the solver's step to `x`, call the user's callback, and return whether the run must end.
 
-        It ends if the callback asks for that, if a step meets one of SciPy's tolerances, or if after
-        `_MAX_STEPS_BEHIND_SCIPY` steps the value is still clearly above the one that SciPy's method has reached.
+        The run ends if the callback asks for that, or if the step meets one of SciPy's tolerances. The run also ends
+        if, after many steps, its value is still clearly above the value that SciPy's method has reached.
         """
         self.steps += 1
         user_callback = self.solver.step_callback
         self.is_stopped_by_user = bool(user_callback and user_callback(x.copy(), value))
 
-        # `self.x` and `self.value` are still the previous iterate's. A tolerance that is switched off is 0.
-        if value < self.value and any(self.tolerances):
-            ftol, xtol, gtol = self.tolerances  # SciPy's tests of the decrease, the step and the gradient
-            self.meets_tolerance = bool(
-                self.value - value < ftol * value
-                or np.linalg.norm(x - self.x) < xtol * (xtol + np.linalg.norm(x))
-                or np.max(np.abs(self.solver.problem.objective.gradient(x))) < gtol
-            )
+        has_decreased = value < self.value
+        if has_decreased and any(self.tolerances):
+            self.meets_tolerance = self._step_meets_tolerance(x, value)
         self.x = x
         self.value = value
 
         gives_up = self.steps >= _MAX_STEPS_BEHIND_SCIPY and self.is_behind_scipy(value)
         return self.is_stopped_by_user or self.meets_tolerance or gives_up
 
+    def _step_meets_tolerance(self, x: np.ndarray, value: float) -> bool:
+        """Apply SciPy's tests of the decrease, the step length and the gradient to the step from `self.x` to `x`."""
+        ftol, xtol, gtol = self.tolerances
+        if self.value - value < ftol * value:
+            return True
+        if np.linalg.norm(x - self.x) < xtol * (xtol + np.linalg.norm(x)):
+            return True
+        return bool(np.max(np.abs(self.solver.problem.objective.gradient(x))) < gtol)
+
 
 def solve_least_squares(solver: DefaultSolver, method: str, tolerances: Tolerances) -> Solved:
     """Minimize a sum of squares with the default solver, and end no higher than SciPy's `least_squares` would.
 
-    SciPy's `method` runs first, if the limit on the steps is generous enough. The default solver then runs from the
-    same initial point, `problem.like`. If it stays clearly above SciPy's value, it continues from SciPy's point. Return
-    its run with the certificate.
+    SciPy's `method` runs first, if the step limit allows that. The default solver then runs from the same initial
+    point. If the default solver ends clearly above SciPy's value, it runs again from SciPy's point.
+
+    Return the last run, with its certificate.
     """
     problem = solver.problem
-    scipy_x = problem.like
-    scipy_value = np.inf
+    start = problem.like
     if solver.steps > _MAX_CALLS:
         scipy_x, scipy_value = _run_scipy(problem, method, tolerances)
+    else:
+        scipy_x, scipy_value = start, np.inf
 
-    # The test is called after each step. It ends the run at a loose tolerance, or if the run lags behind SciPy's.
+    # The test is called after each step. It ends the run at a loose tolerance, or if the run lags behind SciPy.
     stopping_test = _StoppingTest(solver, tolerances, scipy_value)
-    solver = dataclasses.replace(solver, step_callback=stopping_test)
-    solved = solver.solve(problem.like)
+    tested_solver = dataclasses.replace(solver, step_callback=stopping_test)
+    solved = tested_solver.solve(start)
 
-    # A run that the test has ended counts as interrupted too, but only the user's interruption is final.
-    is_ended_by_test = not stopping_test.is_stopped_by_user and (
-        stopping_test.meets_tolerance or stopping_test.steps >= _MAX_STEPS_BEHIND_SCIPY
-    )
-    may_continue = is_ended_by_test or solved.termination is not Ending.INTERRUPTED
-
-    # If the value has fallen to the level of rounding, a lower value of SciPy's means nothing.
-    is_exact_fit = (
-        solved.run.value <= problem.rounding * solved.run.first_value and solved.termination is Ending.CONVERGED
-    )
-    if stopping_test.is_behind_scipy(solved.run.value) and may_continue and not is_exact_fit:
+    if _should_continue_from_scipy(problem, solved, stopping_test):
         stopping_test.meets_tolerance = False
-        solved = solver.finish_and_certify(solver.run_algorithm(scipy_x, solver.steps - solved.run.steps, solved.run))
+        steps_left = tested_solver.steps - solved.run.steps
+        continued_run = tested_solver.run_algorithm(scipy_x, steps_left, solved.run)
+        solved = tested_solver.finish_and_certify(continued_run)
 
-    # Meeting the user's tolerance is convergence, although the solver has recorded an interruption.
+    # The solver records any stop by the test as an interruption, but meeting the user's tolerance is convergence.
     if stopping_test.meets_tolerance and not stopping_test.is_stopped_by_user:
-        return solver.certify(with_termination(solved.run, Ending.CONVERGED))
+        return tested_solver.certify(with_termination(solved.run, Ending.CONVERGED))
     return solved
 
 
+def _should_continue_from_scipy(problem: HostProblem, solved: Solved, stopping_test: _StoppingTest) -> bool:
+    """Return whether the default solver's run has ended clearly above SciPy's value, and may be continued."""
+    # A run that the stopping test has ended is recorded as interrupted, but only the user's interruption is final.
+    has_test_fired = stopping_test.meets_tolerance or stopping_test.steps >= _MAX_STEPS_BEHIND_SCIPY
+    is_ended_by_test = has_test_fired and not stopping_test.is_stopped_by_user
+    may_continue = is_ended_by_test or solved.termination is not Ending.INTERRUPTED
+
+    # If the value has fallen to the level of rounding errors, a still lower value is no improvement.
+    is_negligible = solved.run.value <= problem.rounding * solved.run.first_value
+    is_exact_fit = is_negligible and solved.termination is Ending.CONVERGED
+    return stopping_test.is_behind_scipy(solved.run.value) and may_continue and not is_exact_fit
+
+
 def _run_scipy(problem: HostProblem, method: str, tolerances: Tolerances) -> tuple[np.ndarray, float]:
-    """Run SciPy's `least_squares` briefly from the initial point `problem.like`, and return its last point and cost.
+    """Run SciPy's `least_squares` briefly from the problem's initial point, and return the last point and its cost.
 
     The cost is infinite if the method fails or does not converge, or if the problem is too large for dense matrices.
     """
     assert isinstance(problem.objective, Squares)
     residual_function = problem.objective.function
     loss = problem.objective.loss
+    start = problem.like
     if len(problem.lower) > MAX_DENSE_VARIABLES:
-        return problem.like, np.inf
-    if method == "lm" and (problem.is_bounded or loss):  # MINPACK takes neither
+        return start, np.inf
+
+    # MINPACK's method "lm" accepts neither bounds nor a robust loss.
+    if method == "lm" and (problem.is_bounded or loss):
         method = "trf"
+
+    def compute_residuals(x: np.ndarray) -> np.ndarray:
+        return residual_function.values(x).copy()
 
     def compute_jacobian(x: np.ndarray) -> np.ndarray:
         """Return the user's Jacobian, or else forward differences, as a new dense matrix."""
-        # `rough_jacobian` multiplies these by max(|x|, 1), which gives MINPACK's steps: √ε |x|, or √ε at x = 0.
-        # `problem.rounding` is ε.
-        steps = problem.rounding**0.5 * np.where(x, np.minimum(np.abs(x), 1), 1)
-        return dense(residual_function.rough_jacobian(x, steps)).copy()
+        # MINPACK's steps are √ε |x|, or √ε at x = 0. `rough_jacobian` takes steps in units of max(|x|, 1).
+        eps = problem.rounding
+        relative_steps = eps**0.5 * np.where(x != 0, np.minimum(np.abs(x), 1), 1)
+        return dense(residual_function.rough_jacobian(x, relative_steps)).copy()
 
-    # This run only has to reach its basin, so it needs no tight tolerances.
+    # This run only has to find the basin of a minimum, so it needs no tight tolerances.
     ftol, xtol, gtol = (max(tolerance or 0, _MIN_TOLERANCE) for tolerance in tolerances)
     try:
         with np.errstate(all="ignore"):
             result = least_squares(
-                lambda x: residual_function.values(x).copy(),
-                problem.like.copy(),
+                compute_residuals,
+                start.copy(),
                 jac=compute_jacobian,  # pyright: ignore[reportArgumentType]
                 bounds=(problem.lower, problem.upper),
                 method=method,
@@ -158,5 +179,5 @@ def _run_scipy(problem: HostProblem, method: str, tolerances: Tolerances) -> tup
     except ValueError as error:  # a problem that this method does not take, or derivatives that are not finite
         if is_from_user(error):
             raise
-        return problem.like, np.inf
+        return start, np.inf
     return result.x, (result.cost if result.success else np.inf)

@@ -193,30 +193,31 @@ class MinimizeStages:
         self._jac = lambda x: self.problem.objective.gradient(np.array(x, float)).copy()
 
     def run_scipy(self, x: np.ndarray) -> OptimizeResult | None:
-        """Run SciPy's method from `x`, and return its result with the further field `ending`, the reason for its end.
+        """Run SciPy's method from `x`, and record its steps and its last iterate.
 
-        Return None if the method cannot take the problem, or if its own arithmetic breaks down. The run's iterations
-        are added to `self.steps`, and its result becomes `self.last_iterate`.
+        Return SciPy's result with the further field `ending`, which says why the run has ended. Return None if the
+        method does not accept the problem, or if the method breaks down numerically.
         """
         if not self._suits_method():
             return None
+
         steps_before = self.steps
         try:
             result = self._call_scipy(x)
         except StopIteration:
-            # The user's callback ends a run by this exception, which TNC does not catch. Any other is passed on.
-            if not self._is_stopped:
-                raise
-            return self.result_after_early_stop(Ending.INTERRUPTED)
+            # The user's callback ends a run by this exception, which the method TNC does not catch.
+            if self._is_stopped:
+                return self.result_after_early_stop(Ending.INTERRUPTED)
+            raise
         except (ArithmeticError, ValueError) as error:
-            if is_numerical_breakdown(error):  # the default solver steps back from such a point, or names the cause
+            if is_numerical_breakdown(error):
                 return None
             raise
 
-        # SciPy's own count replaces that of the callback. COBYLA reports no iterations, so its calls count.
+        # COBYLA reports no iterations, so its function calls count as steps.
         self.steps = steps_before + result.get("nit", result.nfev)
 
-        # Rebuild the inverse Hessian from its steps `sk` and gradient changes `yk`, as an operator that can be indexed.
+        # Rebuild the inverse Hessian from the steps `sk` and gradient changes `yk`, as an operator that can be indexed.
         if self.method_name == "l-bfgs-b" and result.get("hess_inv") is not None:
             result.hess_inv = InverseHessian(result.hess_inv.sk, result.hess_inv.yk)
         self.last_iterate = OptimizeResult(result)
@@ -225,8 +226,10 @@ class MinimizeStages:
             result.update(ending=Ending.INTERRUPTED, certificate=None)
         elif result.success:
             result.ending = Ending.CONVERGED
+        elif self._has_reached_limit(result):
+            result.ending = Ending.STEP_LIMIT
         else:
-            result.ending = Ending.STEP_LIMIT if self._has_reached_limit(result) else Ending.UNCERTIFIED
+            result.ending = Ending.UNCERTIFIED
         return result
 
     def _has_reached_limit(self, result: OptimizeResult) -> bool:
@@ -329,17 +332,23 @@ class MinimizeStages:
         return self._count_step(None)
 
     def _describe_iterate(self, x: np.ndarray, value: float) -> dict[str, object]:
-        """Build the intermediate result that the user's callback gets, with the fields that SciPy's method has."""
+        """Build the fields of the intermediate result for the user's callback, as SciPy's method would supply them."""
         if np.isnan(value):  # some of SciPy's methods pass only the point
             value = self.problem.objective.value(x)
         fields: dict[str, object] = {"fun": value, "nfev": self.functions.objective.calls}
 
         if self.method_name == "cobyla":
             constraints = self.problem.constraints
-            fields["maxcv"] = 0.0 if constraints is None else float(np.max(np.abs(constraints.excess(x))))
-        elif self.method_name == "trust-constr":
-            multipliers = self.problem.constraints and estimate_multipliers(self.problem, x, MIN_RELATIVE_DECREASE)
-            fields = {**self.last_iterate, **fields, **self._describe_point(self.problem, x, multipliers, None)}
+            max_violation = 0.0 if constraints is None else float(np.max(np.abs(constraints.excess(x))))
+            return {**fields, "maxcv": max_violation}
+
+        if self.method_name == "trust-constr":
+            # trust-constr passes a complete result, so update the last one with the derivatives at `x`.
+            multipliers = None
+            if self.problem.constraints is not None:
+                multipliers = estimate_multipliers(self.problem, x, MIN_RELATIVE_DECREASE)
+            derivative_fields = self._describe_point(self.problem, x, multipliers, None)
+            return {**self.last_iterate, **fields, **derivative_fields}
         return fields
 
     def _describe_point(
@@ -357,30 +366,36 @@ class MinimizeStages:
         return fields
 
     def refine_and_certify(self, x: np.ndarray, steps: int, *, is_quick: bool = False) -> Solved:
-        """Take at most `steps` Newton steps from `x`, near a minimum. Return the run with its certificate.
+        """Take at most `steps` Newton steps from a point `x` near a minimum, and certify the last point.
 
-        With `is_quick`, derivatives that the user has not given come from differences with fixed steps. These take
-        fewer calls than the usual steps, which are adapted to the function.
+        Missing derivatives normally come from finite differences whose step sizes are adapted to the function. With
+        `is_quick`, the step sizes are fixed instead, which takes fewer function calls.
+
+        Return the run with its certificate.
         """
         problem = self.problem
         function = problem.objective.function
-        fixed_steps = None
+        quick_differences = None
         if is_quick and isinstance(function, Numerical) and function.is_approximate:
-            fixed_steps = FixedStepDifferences(function)
-            problem = dataclasses.replace(problem, objective=Scalar(fixed_steps))
+            quick_differences = FixedStepDifferences(function)
+            problem = dataclasses.replace(problem, objective=Scalar(quick_differences))
 
         solver = DefaultSolver(problem)
         start = problem.inside(x)
-        run = run_on_host("Newton", refine_by_newton, problem, start, steps, solver.options, self._after_solver_step)
+        newton_run = run_on_host(
+            "Newton", refine_by_newton, problem, start, steps, solver.options, self._after_solver_step
+        )
 
-        # Whether a flat end is a plateau is judged against the start of the whole minimization, not of this run.
-        run = run._replace(start=self.start, first_value=self.functions.objective.first_value)
+        # The test for a plateau compares the end with the start, which must be the start of the whole minimization.
+        whole_run = newton_run._replace(start=self.start, first_value=self.functions.objective.first_value)
 
-        # With its limit set to the steps already taken, `finish_and_certify` only certifies the end.
-        solved = dataclasses.replace(solver, steps=run.steps).finish_and_certify(run)
+        # A solver that has no steps left only certifies the last point.
+        exhausted_solver = dataclasses.replace(solver, steps=whole_run.steps)
+        solved = exhausted_solver.finish_and_certify(whole_run)
 
-        # If a fixed step was too short to change the value, the certificate means nothing. Repeat with adapted steps.
-        if fixed_steps is not None and fixed_steps.has_unresolved_step and solved.termination is Ending.CONVERGED:
+        # If a fixed step was too short to change the value, the certificate is unreliable. Repeat with adapted steps.
+        is_unreliable = quick_differences is not None and quick_differences.has_unresolved_step
+        if is_unreliable and solved.termination is Ending.CONVERGED:
             return self.refine_and_certify(solved.run.x, min(steps, self.steps_left))
         return solved
 
@@ -394,15 +409,14 @@ class MinimizeStages:
         return DefaultSolver(self.problem, steps, step_callback=self._after_solver_step).solve(self.problem.inside(x))
 
     def to_scipy_result(self, solver_run: Solved) -> OptimizeResult:
-        """Convert a run of the default solver, with its certificate, to a result in SciPy's form.
+        """Convert a run of the default solver to a result in SciPy's form.
 
-        The result starts from `self.last_iterate`, the last one of SciPy's method, so that the fields which only that
-        method has are kept. Those that depend on the point are updated. The message is printed if the options ask for
-        that.
+        The result begins as a copy of the last iterate of SciPy's method, so that it has all fields of that method. The
+        fields that depend on the point are then updated. The message is printed if the options ask for that.
         """
         run = solver_run.run
 
-        # The quadratic model at the end, if there is one, knows the problem on which the run was made.
+        # The run may have used a variant of `self.problem`, which its final quadratic model stores.
         problem = self.problem if solver_run.model is None else solver_run.model.problem
         result = OptimizeResult(
             self.last_iterate, x=run.x, fun=run.value, certificate=solver_run.certificate, ending=solver_run.termination
@@ -413,16 +427,20 @@ class MinimizeStages:
         solution = build_solution(DefaultSolver(problem), solver_run)
         result.message = message(dataclasses.replace(solution, steps=np.int32(self.steps)))
 
-        if "hess" in result and isinstance(self.functions.hessian_product, Products):
-            result.hess = self.functions.hessian_product.matrix(run.x)
-
-        # Nelder–Mead's result has the vertices and their values, of which the first must be the result's point.
-        if "final_simplex" in result:
-            vertices, values = result.final_simplex
-            result.final_simplex = np.vstack([run.x, vertices[1:]]), np.append(run.value, values[1:])
+        self._update_hessian_and_simplex(result)
         if self.options.get("disp") or self.options.get("verbose"):
             print(result.message)
         return result
+
+    def _update_hessian_and_simplex(self, result: OptimizeResult) -> None:
+        """Update the fields `hess` and `final_simplex` in place, if they exist, so that they match `result.x`."""
+        if "hess" in result and isinstance(self.functions.hessian_product, Products):
+            result.hess = self.functions.hessian_product.matrix(result.x)
+
+        # The first vertex of Nelder–Mead's simplex must be the result's point.
+        if "final_simplex" in result:
+            vertices, values = result.final_simplex
+            result.final_simplex = np.vstack([result.x, vertices[1:]]), np.append(result.fun, values[1:])
 
     # ---- the end -----------------------------------------------------------------------------------
 
@@ -477,33 +495,39 @@ class MinimizeStages:
         return lazy_result
 
     def _certify_final_point(self, x: np.ndarray, value: float) -> dict[str, object]:
-        """Compute the certificate and the derivative fields at the final point `x`, when the user first reads them.
+        """Compute the certificate and the derivative fields of a result whose final point is `x`.
 
-        That may be long after the run, and the user's function may depend on variables that have changed since. So the
-        certificate is inconclusive unless the function still returns `value` at `x`.
+        These fields are computed when the user first reads them, which may be long after the run. If the user's
+        function no longer returns `value` at `x`, the function has changed, and the certificate is inconclusive.
         """
         # The run's limit on the function calls does not apply any more.
         self.functions.objective.limit = np.inf
         with scipy_call_context(), np.errstate(all="ignore"):
             problem = self.problem
-
-            # Evaluate another point first, so that no cached value answers for `x`. `MIN_RELATIVE_DECREASE` is a
-            # certificate's tolerance.
-            problem.objective.function.probe(self.start)
-            current_value = problem.objective.function.probe(x)[0]
-            if not np.isclose(current_value, value, rtol=10 * MIN_RELATIVE_DECREASE, atol=MIN_RELATIVE_DECREASE**2):
-                reason = "the function has changed since the run: read the certificate before its data change"
-
-                # The two NaNs stand for the measurements that were not made.
-                certificate = Certificate(
-                    Verdict.INCONCLUSIVE, reason, x, value, np.nan, np.nan, MIN_RELATIVE_DECREASE, len(x)
+            if not self._still_has_value(x, value):
+                inconclusive = Certificate(
+                    verdict=Verdict.INCONCLUSIVE,
+                    reason="the function has changed since the run: read the certificate before its data change",
+                    x=x,
+                    value=value,
+                    gradient_norm=np.nan,
+                    gradient_scale=np.nan,
+                    tolerance=MIN_RELATIVE_DECREASE,
+                    dimension=len(x),
                 )
-                return {"certificate": certificate}
+                return {"certificate": inconclusive}
 
-            x = problem.inside(x)
-            certificate, model = certify_point(problem, x, None, CertificateLimits(key=0), time.perf_counter())
+            clipped_x = problem.inside(x)
+            certificate, model = certify_point(problem, clipped_x, None, CertificateLimits(key=0), time.perf_counter())
             multipliers = None if model is None else model.multipliers
-            return {
-                **compute_point_fields(problem, x, multipliers, model, self.method_name),
-                "certificate": certificate,
-            }
+            derivative_fields = compute_point_fields(problem, clipped_x, multipliers, model, self.method_name)
+            return {**derivative_fields, "certificate": certificate}
+
+    def _still_has_value(self, x: np.ndarray, value: float) -> bool:
+        """Evaluate the user's function at `x` again, and return whether the result is close to the earlier `value`."""
+        function = self.problem.objective.function
+
+        # Evaluate another point first, so that the value at `x` cannot come from a cache.
+        function.probe(self.start)
+        current_value = function.probe(x)[0]
+        return bool(np.isclose(current_value, value, rtol=10 * MIN_RELATIVE_DECREASE, atol=MIN_RELATIVE_DECREASE**2))

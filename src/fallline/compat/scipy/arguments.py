@@ -160,27 +160,32 @@ class Callback:
         self.takes_both = takes_both
 
     def __call__(self, x: np.ndarray, value: float, state: OptimizeResult | None = None) -> bool:
-        """Call the user's callback after a step to `x` with this `value`, and return whether it ends the run.
+        """Call the user's callback after a step to `x`, and return whether the callback ends the run.
 
-        SciPy has three forms: `callback(x)`, `callback(intermediate_result)` if `takes_result`, and trust-constr's
-        `callback(x, result)` if `takes_both`. Each can end the run by raising `StopIteration`. `state` is the
-        intermediate result of SciPy's own method, while that is running.
+        SciPy accepts three forms of callback, and each form can end the run by raising `StopIteration`:
+        - `callback(x)`, the default.
+        - `callback(intermediate_result)`, if `self.takes_result`.
+        - trust-constr's `callback(x, result)`, if `self.takes_both`.
+
+        `value` is the objective at `x`. `state` is the intermediate result of SciPy's own method, if that is running.
         """
         self.steps += 1
+        takes_only_point = not (self.takes_result or self.takes_both)
         try:
-            if not (self.takes_result or self.takes_both):
+            if takes_only_point:
                 self.callback(x)
                 return False
 
-            # Compute the fields ourselves unless SciPy's method has supplied a result with the value.
+            # Some of SciPy's methods supply no value, and then the fields must be computed here.
             fields = state if state is not None and "fun" in state else self.fields(x, value)
             result = OptimizeResult(fields, x=x, nit=self.steps, niter=self.steps)
             answer = self.callback(intermediate_result=result) if self.takes_result else self.callback(x, result)
         except StopIteration:
             return True
 
-        # Only for trust-constr does an answer of True end the run.
-        return self.takes_both and isinstance(answer, bool | np.bool_) and bool(answer)
+        # A callback of trust-constr can also end the run by returning True.
+        has_returned_true = isinstance(answer, bool | np.bool_) and bool(answer)
+        return self.takes_both and has_returned_true
 
 
 serve_old_names(__name__)

@@ -232,22 +232,27 @@ def _evaluate_jacobian(jac: Callable[..., Any], shape: tuple[int, int], x: np.nd
 def _solve(
     problem: HostProblem, max_nfev: int | None, callback: Callable[..., Any] | None, method: str, tolerances: Tolerances
 ) -> tuple[OptimizeResult, Solved]:
-    """Solve a least-squares problem. Return a result like SciPy's, and the default solver's run.
+    """Solve a least-squares problem with the default solver.
 
-    `max_nfev`, `callback` and `tolerances` are the user's arguments. `method` is the one of SciPy that is run for
-    comparison.
+    `max_nfev`, `callback` and `tolerances` have their meanings in SciPy's `least_squares`. `method` names the method of
+    SciPy that is run for comparison.
+
+    Return a result in SciPy's form, and the default solver's run.
     """
     if max_nfev is not None:
         check_count("max_nfev", max_nfev, 1)
     objective = problem.objective
 
     def describe_iterate(x: np.ndarray, value: float) -> dict[str, Any]:
-        """Return the fields of the intermediate result for the user's callback. "fun" has the residuals."""
-        return {"cost": value, "fun": objective.function.values(x), "nfev": objective.calls["gradient"]}
+        """Return the fields of the intermediate result for the user's callback."""
+        residuals = objective.function.values(x)
+        return {"cost": value, "fun": residuals, "nfev": objective.calls["gradient"]}
 
-    each_step = callback and Callback(callback, describe_iterate, takes_both=False)
-    max_steps = DEFAULT_STEPS if max_nfev is None else int(max_nfev) - 1  # the first evaluation is no step
-    solver = DefaultSolver(problem, max_steps, step_callback=each_step)
+    step_callback = callback and Callback(callback, describe_iterate, takes_both=False)
+
+    # Each step costs one evaluation, and the initial point costs one more.
+    max_steps = DEFAULT_STEPS if max_nfev is None else int(max_nfev) - 1
+    solver = DefaultSolver(problem, max_steps, step_callback=step_callback)
     solved = solve_least_squares(solver, method, tolerances)
     return _build_result(solver, solved), solved
 
@@ -460,7 +465,11 @@ def _fit_warnings(
 
 
 def _default_start(f: Callable[..., Any], bounds: object) -> np.ndarray:
-    """Return SciPy's default initial point: 1 for each parameter of `f`, or a point within its bounds."""
+    """Return SciPy's default initial point for the parameters of the model `f(x, *parameters)`.
+
+    A parameter with two bounds starts at their midpoint. A parameter with one bound starts at the distance 1 from that
+    bound, and a parameter without bounds starts at 1.
+    """
     positional_kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
     argument_count = sum(parameter.kind in positional_kinds for parameter in inspect.signature(f).parameters.values())
     parameter_count = argument_count - 1  # the first argument is x
@@ -471,17 +480,17 @@ def _default_start(f: Callable[..., Any], bounds: object) -> np.ndarray:
     lower, upper = _bound_vectors(bounds, parameter_count)
     with np.errstate(invalid="ignore"):
         candidates = np.array([(lower + upper) / 2, lower + 1, upper - 1, np.ones(parameter_count)])
-    return candidates[np.argmax(np.isfinite(candidates), axis=0), np.arange(parameter_count)]
+    first_finite = np.argmax(np.isfinite(candidates), axis=0)
+    return candidates[first_finite, np.arange(parameter_count)]
 
 
 def _prepare_data(
     xdata: Any, ydata: Any, sigma: Any, check_finite: bool | None, nan_policy: str | None
 ) -> _CurveFitData:
-    """Convert the data of `curve_fit` to arrays, and drop the missing points from x, y and `sigma`.
+    """Convert the data of `curve_fit` to arrays, and drop the missing points.
 
-    Points run along the last axis. One is missing if it is masked in any of the three, or has a NaN in x or y and
-    `nan_policy` is "omit". An `xdata` that is no array stays as it is. `sigma` becomes None, a scalar, a vector of
-    standard errors, or a covariance matrix.
+    The points run along the last axis. A point is missing if it is masked in `xdata`, `ydata` or `sigma`. With
+    `nan_policy="omit"`, a point is also missing if its x or y is NaN. An `xdata` that is not an array stays unchanged.
     """
     _check_nan_policy(nan_policy)
     x_is_array = isinstance(xdata, list | tuple | np.ndarray) or getattr(xdata, "ndim", 0) == 1
@@ -495,8 +504,8 @@ def _prepare_data(
     if check_finite is None:
         check_finite = nan_policy is None
 
-    # `_find_missing` gives a flag for each point, or a single False. It raises an error for forbidden entries.
-    is_missing = np.zeros(y.shape[-1:], bool) | _find_missing("ydata", ydata, y, check_finite, nan_policy)
+    is_missing = np.zeros(y.shape[-1:], bool)
+    is_missing = is_missing | _find_missing("ydata", ydata, y, check_finite, nan_policy)
     if x_is_array:
         is_missing = is_missing | _find_missing("xdata", xdata, x, check_finite, nan_policy)
     if np.ma.isMaskedArray(sigma) and sigma.shape == is_missing.shape:
@@ -506,13 +515,21 @@ def _prepare_data(
         is_present = ~is_missing
         x = x[..., is_present]
         y = y[..., is_present]
-        if sigma_array is not None and sigma_array.ndim > 0:
-            sigma_array = (
-                sigma_array[is_present] if sigma_array.ndim == 1 else sigma_array[np.ix_(is_present, is_present)]
-            )
+        sigma_array = _select_points_of_sigma(sigma_array, is_present)
+
+    # A `sigma` with two axes is a covariance matrix, and any other holds standard errors.
     if sigma_array is not None and sigma_array.ndim < 2:
         _check_standard_errors(sigma_array, is_missing)
-    return _CurveFitData(x, y, sigma_array)
+    return _CurveFitData(x=x, y=y, sigma=sigma_array)
+
+
+def _select_points_of_sigma(sigma: np.ndarray | None, is_present: np.ndarray) -> np.ndarray | None:
+    """Restrict standard errors or a covariance matrix to the points that are present. A scalar stays unchanged."""
+    if sigma is None or sigma.ndim == 0:
+        return sigma
+    if sigma.ndim == 1:
+        return sigma[is_present]
+    return sigma[np.ix_(is_present, is_present)]
 
 
 def _check_nan_policy(nan_policy: str | None) -> None:
@@ -541,10 +558,16 @@ def _as_sigma(sigma: ArrayLike | None, point_count: int) -> np.ndarray | None:
 def _find_missing(
     argument: str, original: ArrayLike, array: np.ndarray, check_finite: bool, nan_policy: str | None
 ) -> np.ndarray:
-    """Flag the points, along the last axis of `array`, that are masked in `original` or omitted as NaN.
+    """Flag the data points that have a masked entry, or a NaN that is to be omitted.
 
-    If there are none, return a single False, which fits any shape. Raise an `InputError` for other entries that
-    `check_finite` or `nan_policy` forbids.
+    **Arguments:**
+    - `argument`: the name of the data in error messages.
+    - `original`: the user's data, which may be a masked array.
+    - `array`: the same data as a plain array, with the points along the last axis.
+
+    Return a flag for each point. If no point is missing, return a scalar False, which broadcasts to any shape.
+
+    **Raises:** `InputError` for a remaining entry that `check_finite` or `nan_policy` forbids.
     """
     is_missing = np.ma.getmaskarray(original) if np.ma.isMaskedArray(original) else np.zeros(array.shape, bool)
     if nan_policy == "omit":
@@ -556,7 +579,8 @@ def _find_missing(
 
     if not is_missing.any():
         return np.array(False)
-    return np.asarray(is_missing.any(axis=tuple(range(is_missing.ndim - 1))))
+    leading_axes = tuple(range(is_missing.ndim - 1))
+    return np.asarray(is_missing.any(axis=leading_axes))
 
 
 def _check_standard_errors(errors: np.ndarray, is_missing: np.ndarray) -> None:
@@ -573,27 +597,32 @@ def _check_standard_errors(errors: np.ndarray, is_missing: np.ndarray) -> None:
 
 
 def _covariance(problem: HostProblem, solver_run: Solved, point_count: int, absolute_sigma: bool) -> np.ndarray:
-    """Return the covariance of the fitted parameters: (JᵀJ)⁻¹, times the residuals' variance unless `absolute_sigma`.
+    """Estimate the covariance matrix of the parameters at the end of a least-squares run.
 
-    J is the Jacobian of the `point_count` residuals at the end of the run `solver_run`. Entries that the data do not
-    determine are infinite. As in SciPy, a parameter at a bound counts like any other.
+        covariance = s² (JᵀJ)⁻¹
+
+    J is the Jacobian of the `point_count` residuals. s² is the estimated variance of the residuals, or 1 with
+    `absolute_sigma`. Entries that the data do not determine are infinite.
     """
     parameter_count = len(problem.lower)
     with np.errstate(all="ignore"):
-        # The run's quadratic model leaves out the parameters that a bound holds. `holds=False` builds one with them,
-        # and `is_linear` asks for the Gauss–Newton matrix JᵀJ in the place of the Hessian.
+        # SciPy treats a parameter at a bound like any other. If the run's quadratic model leaves out such a parameter,
+        # build a model that includes it.
         model = solver_run.model
         if model is None or not model.is_free.all():
             model = ActiveSetModel(problem, solver_run.run.x, may_be_held=False)
-        inverse = invert_curvature(model, uses_gauss_newton=True) if model.is_finite and model.num_free else None
+        can_invert = model.is_finite and model.num_free
+        inverse = invert_curvature(model, uses_gauss_newton=True) if can_invert else None
 
     degrees_of_freedom = point_count - model.num_free
-    if inverse is None or (degrees_of_freedom <= 0 and not absolute_sigma):
+    is_variance_known = absolute_sigma or degrees_of_freedom > 0
+    if inverse is None or not is_variance_known:
         return np.full((parameter_count, parameter_count), np.inf)
 
-    # The run's value is half the sum of squares. The rows of `inverse.flat_directions` are the directions without
-    # curvature, and a parameter with a component in one of them is undetermined.
+    # The run's value is half the sum of squares.
     variance = 1 if absolute_sigma else 2 * solver_run.run.value / degrees_of_freedom
+
+    # A parameter is undetermined if it changes along a direction without curvature.
     is_undetermined = np.any(inverse.flat_directions, axis=0)
     involves_undetermined = np.logical_or.outer(is_undetermined, is_undetermined)
     free_covariance = np.where(involves_undetermined, np.inf, dense(inverse.matrix) * variance)

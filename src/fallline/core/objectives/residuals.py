@@ -304,7 +304,7 @@ class _Traced(Residuals):
         return self.model(self.consts, x) if inputs is None else self.model(self.consts, x, inputs)
 
     def kinks(self, x: PyTree) -> list[str]:
-        kinks = set(self.model.kinks())  # type: ignore[attr-defined]
+        kinks = set(self.model.nonsmooth_operations())  # type: ignore[attr-defined]
         if self.loss == "huber":  # its second derivative jumps
             kinks.add("where")
         return sorted(kinks)

@@ -80,10 +80,13 @@ class ModuleClient:
     def batches(
         self, steps: int, key: Array, order: PyTree = None, first: PyTree = None
     ) -> Callable[[int], ModuleBatch]:
-        """Return a function from the number of a local step to its batch.
+        """Return a function that gives the batch of local step k, for k = 0, …, `steps` − 1.
 
-        A loader gives its next batches. Rows of arrays are drawn as for a model of JAX: with `order` and `first`, step
-        k draws from the first `first[k]` examples in that order.
+        A client with a data loader takes the loader's next batch. A client with arrays draws rows at random.
+
+        **Arguments:**
+        - `order`: an optional permutation of the client's rows.
+        - `first`: an optional count for each step. Step k then draws only from the first `first[k]` rows of `order`.
         """
         seed = numpy_seed_from_key(key)
         if isinstance(self.data, LoaderData):
@@ -100,15 +103,19 @@ class ModuleClient:
     def _make_sampler(
         self, data: ArrayData, steps: int, key: Array, order: PyTree, first: PyTree
     ) -> Callable[[int], PyTree]:
-        """Return the function that draws the rows of step k from arrays, with replacement."""
+        """Return a function that draws the batch of local step k from the client's arrays.
+
+        Step k draws with replacement from the first `first[k]` rows of the permutation `order`. If `first` is None,
+        all rows are available. If `order` is None, the rows keep their stored order. Without a batch size, a step
+        takes all available rows.
+        """
         available = np.broadcast_to(data.size if first is None else np.asarray(first), steps)
         batch_size = self.problem.batch_size
         random_bits = None if batch_size is None else np.asarray(draw_random_bits(key, (steps, batch_size)))
 
         def draw_rows(k: int) -> PyTree:
-            indices = np.arange(available[k]) if random_bits is None else random_bits[k] % available[k]
-            if order is not None:
-                indices = np.asarray(order)[indices]
+            positions = np.arange(available[k]) if random_bits is None else random_bits[k] % available[k]
+            indices = positions if order is None else np.asarray(order)[positions]
             return take_rows(data.rows, indices)
 
         return draw_rows
@@ -129,20 +136,28 @@ class ModuleClient:
         steps: int,
         key: Array,
     ) -> tuple[PyTree, float]:
-        """Take local steps from `start`, and return the last point and the mean value of the batches that have labels.
+        """Take local steps of an optimizer from the weights `start`.
 
-        The steps get no keys: the generators of PyTorch, NumPy and Python are seeded instead.
+        `direction(weights, k, None)` gives the loss and the gradient for step k. Its last argument would be a random
+        key in JAX. Here `key` seeds the global generators of PyTorch, NumPy and Python instead.
+
+        Return the final weights and the mean loss of the batches that have labels. Without such a batch, that is NaN.
         """
-        unused_gradients = {id(zeros) for zeros in self.loss.unused_gradients.values()}
-        descent = LocalDescent(start, optimizer, step_size, unused_gradients)
+        unused_gradient_ids = {id(zeros) for zeros in self.loss.unused_gradients.values()}
+        descent = LocalDescent(start, optimizer, step_size, unused_gradient_ids)
         self.loss.seed_all(numpy_seed_from_key(key) % 2**32)
-        values = []
+
+        def evaluate_at_current_weights(k: int) -> tuple[Tensor, PyTree]:
+            return direction(descent.y, k, None)
+
+        losses = []
         for k in range(steps):
-            value = descent.step(lambda k=k: direction(descent.y, k, None))
-            if not self._is_unlabeled:
-                values.append(value)
-        mean_value = float(sum(values)) / len(values) if values else math.nan
-        return descent.y, mean_value
+            batch_loss = descent.step(functools.partial(evaluate_at_current_weights, k))
+            if self._is_unlabeled:  # Evaluating the batch has set this flag.
+                continue
+            losses.append(batch_loss)
+        mean_loss = float(sum(losses)) / len(losses) if losses else math.nan
+        return descent.y, mean_loss
 
     def gradient(self, x: Weights, batch: ModuleBatch) -> tuple[Tensor, Weights]:
         value, gradient = self.loss.gradient(x, batch.rows, "training", batch.seed)
@@ -158,68 +173,78 @@ class ModuleClient:
         return self.loss.mean_value(x, batches, "records")
 
     def losses(self, x: Weights) -> np.ndarray:
-        """Compute the loss of each of the client's rows at the weights x, padded with zeros to the largest client's
-        size.
+        """Compute the loss of each of the client's rows at the weights x.
 
-        The mode "records" has no dropout, and normalizes by the statistics of each batch. The mode "testing" normalizes
-        by given running statistics.
+        The result is padded with zeros to the size of the largest client.
         """
         assert isinstance(self.data, ArrayData)
         rows = self.data.rows
-        all_losses = np.zeros(self.problem.largest, arrays.real_dtype(x))
+        row_losses = np.zeros(self.problem.largest, arrays.real_dtype(x))
         for indices in self.data.batch_indices():
             batch = take_rows(rows, indices)
-            with import_torch().no_grad():
-                losses = as_array(self.loss.losses(x, self.loss.to_device(batch), "records", 0))
 
-            # If the user's loss returns only the batch's mean, call it for each row alone, with the batch's statistics.
-            if len(losses) != len(indices):
-                statistics = self.loss.estimate_statistics(x, [batch]) if self.loss.statistics else None
-                losses = [self.loss.mean_value(x, [take_rows(rows, [i])], "testing", statistics) for i in indices]
-            all_losses[indices] = losses
-        return all_losses
+            # The mode "records" has no dropout, and normalizes by the statistics of the batch.
+            with import_torch().no_grad():
+                batch_losses = as_array(self.loss.losses(x, self.loss.to_device(batch), mode="records", seed=0))
+            if len(batch_losses) == len(indices):
+                row_losses[indices] = batch_losses
+                continue
+
+            # The user's loss has returned only the mean. So evaluate each row alone, normalized as in the batch.
+            statistics = self.loss.estimate_statistics(x, [batch]) if self.loss.statistics else None
+            for index in indices:
+                single_row = take_rows(rows, [index])
+                row_losses[index] = self.loss.mean_value(x, [single_row], mode="testing", statistics=statistics)
+        return row_losses
 
     def layer_gradient(self, x: Weights, layer: Layer, batch: ModuleBatch | None = None) -> Tensor:
-        """Compute the gradient of the mean loss in one layer, as a matrix with the bias as its last row.
+        """Compute the gradient of the mean loss with respect to one layer's weights and bias.
 
-        It is that of the given batch in training mode, or else that of all the client's data without dropout.
+        With a `batch`, the loss is that of the batch in training mode. Without one, the loss is that of all the
+        client's data, with dropout switched off.
+
+        Return the gradient as a matrix whose last row belongs to the bias.
         """
         # The layer refers to its weights and its bias by their positions among the module's parameters.
-        parameter_names = [name for i, name in enumerate(self.loss.parameters) if i in (layer.weights, layer.bias)]
+        positions = (layer.weights, layer.bias)
+        parameter_names = [name for position, name in enumerate(self.loss.parameters) if position in positions]
         if batch is not None:
-            _, gradient = self.loss.gradient(x, batch.rows, "training", batch.seed, only=parameter_names)
+            _, gradient = self.loss.gradient(x, batch.rows, mode="training", seed=batch.seed, only=parameter_names)
             return layer.matrix(gradient)
 
         weighted_sum = 0
         row_count = 0
         for rows in map(self.loss.to_device, self.data.read_all()):
-            _, gradient = self.loss.gradient(x, rows, "records", 0, only=parameter_names)
+            _, gradient = self.loss.gradient(x, rows, mode="records", seed=0, only=parameter_names)
             weighted_sum = weighted_sum + count_rows(rows) * layer.matrix(gradient)
             row_count += count_rows(rows)
         return weighted_sum / row_count
 
     def sum_layer_inputs(self, x: Weights, add: Callable[..., PyTree], sums: list[PyTree]) -> tuple[PyTree, int]:
-        """Accumulate sums over the inputs of each layer on all the client's data. Return them and the number of rows.
+        """Run the model x on all the client's data, and accumulate sums over the inputs of each layer.
 
-        `add(sums, layer, inputs, inputs_per_row, draw)` adds some inputs to the sums of one layer, and `draw` is a new
-        number in each call. If the model uses a layer several times, all uses count.
+        **Arguments:**
+        - `sums`: the initial sums, with one entry for each layer.
+        - `add`: `add(layer_sums, layer_index, inputs, inputs_per_row, call_number)` returns the layer's sums with a
+          matrix of inputs added. One row of data gives several inputs to a convolution or to a reused layer.
+
+        Return the final sums and the number of rows of the data.
         """
         from .layers import collect_inputs  # it loads the package `networks`
 
-        sums = list(sums)
-        draws = itertools.count()
+        totals = list(sums)
+        call_numbers = itertools.count()
         row_count = 0
         for batch in self.data.read_all():
-            # Each use of a layer is a pair: its inputs as an iterator of matrices, and their total number of rows.
+            # Each use of a layer is a pair: an iterator over matrices of inputs, and the number of these inputs.
             uses_by_layer = collect_inputs(self.loss, x, batch)
             row_count += count_rows(batch)
             for index, layer in enumerate(self.problem.layers):
-                uses = uses_by_layer.pop(layer, [])  # removed, so that their memory is freed
+                uses = uses_by_layer.pop(layer, [])  # Removing the uses frees their memory.
                 inputs_per_row = sum(input_count for _, input_count in uses) / count_rows(batch)
-                for pieces, _ in uses:
-                    for inputs in pieces:
-                        sums[index] = add(sums[index], index, inputs, inputs_per_row, next(draws))
-        return sums, row_count
+                for inputs in itertools.chain.from_iterable(matrices for matrices, _ in uses):
+                    totals[index] = add(totals[index], index, inputs, inputs_per_row, next(call_numbers))
+        return totals, row_count
 
 
 class IdleClient(ModuleClient):

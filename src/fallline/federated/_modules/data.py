@@ -86,19 +86,21 @@ class LoaderData:
 
     @functools.cached_property
     def stated_size(self) -> int:
-        """The number of rows in a pass of a `DataLoader`, without reading any.
+        """The number of rows in one pass of a PyTorch `DataLoader`, found without reading any data.
 
-        It is 0 for other loaders, and for one whose data set makes the batches itself.
+        The result is 0 if the number is unknown: for other loaders, and if the data set itself makes the batches.
         """
         batch_sampler = getattr(self.loader, "batch_sampler", None)
         if batch_sampler is None or not self.batches_per_pass:
             return 0
-        if type(batch_sampler) is import_torch().utils.data.BatchSampler:
+        torch = import_torch()
+        if type(batch_sampler) is torch.utils.data.BatchSampler:
             return count_items(batch_sampler.sampler) or count_items(getattr(self.loader, "dataset", None))
 
-        # The loader's own `sampler` covers the whole data set, whichever rows the user's batches have.
+        # A custom batch sampler may use only some rows, so count the indices that it yields in one pass.
+        # The counting must leave the random generators unchanged.
         generator = getattr(batch_sampler, "generator", None)
-        generators = [generator] if isinstance(generator, import_torch().Generator) else []
+        generators = [generator] if isinstance(generator, torch.Generator) else []
         with TORCH_CALL_LOCK, preserving_random_state(self.position["seed"] % 2**32, extra_generators=generators):
             return sum(len(indices) for indices in itertools.islice(batch_sampler, self.batches_per_pass))
 
@@ -110,41 +112,47 @@ class LoaderData:
         return self.stated_size or self.batches_per_pass * count_rows(self.sample(1)[0])
 
     def take_batch(self) -> PyTree:
-        """Return the next batch, and advance the position. Raise `LoaderExhausted` at the end of an iterator.
+        """Return the loader's next batch, and advance `self.position`.
 
-        The first batches of a loader are kept as a sample, and are served from there. `position` records how many were
-        taken, and the loader's own state if it reports one.
+        The position records the number of batches taken, and the loader's own state if the loader reports one.
+
+        **Raises:** `LoaderExhausted` if the loader is an iterator that has ended.
         """
         batch_number = self.position["taken"]
-        loader_state = None
-        is_in_sample = batch_number < len(self.sample(batch_number + 1))
-        if is_in_sample:
+
+        # The first few batches are cached as a sample of the data.
+        is_cached = batch_number < len(self.sample(batch_number + 1))
+        if is_cached:
             batch = self._first_batches[batch_number]
+            loader_state = None
         else:
             assert self._reader is not None
-
-            # `_next_batch_index` is the number of the batch that the reader would give. It lags after resuming from a
-            # checkpoint.
-            if self._next_batch_index < batch_number:
+            is_reader_behind = self._next_batch_index < batch_number  # This happens when a run resumes.
+            if is_reader_behind:
                 self._skip_to(batch_number)
             batch = self._read_next()
             loader_state = self._reader.position
+
         if batch is None:
             raise LoaderExhausted(self.name, f"an iterator of {batch_number} batches", "enough for its rounds")
         self.position = LoaderPosition(seed=self.position["seed"], taken=batch_number + 1, state=loader_state)
         return batch
 
     def sample(self, count: int) -> list[PyTree]:
-        """Return up to so many of the first batches. Those that are read now will still be taken."""
+        """Return up to `count` of the loader's first batches, without consuming them.
+
+        The batches are cached, so that `take_batch` still returns them later. The cache is limited in its number of
+        batches and in its bytes.
+        """
         max_count = min(count, MAX_SAMPLE_BATCHES, self.batches_per_pass or math.inf)
         while len(self._first_batches) < max_count and self._first_bytes < _SAMPLE_BYTES:
             batch = self._read_next()
             if batch is None:
                 break
             self._first_batches.append(batch)
-            self._first_bytes += sum(
-                a.nbytes for a in arrays_by_path(batch).values() if not getattr(a, "is_sparse", False)
-            )
+            for array in arrays_by_path(batch).values():
+                if not getattr(array, "is_sparse", False):
+                    self._first_bytes += array.nbytes
         return self._first_batches[:count]
 
     def read_all(self) -> Iterator[PyTree]:
@@ -165,22 +173,23 @@ class LoaderData:
             return self._reader.next_batch()
 
     def _skip_to(self, number: int) -> None:
-        """Advance the reader so that it gives the batch with this `number` next, as needed to resume from a checkpoint.
+        """Advance the reader until its next batch is the batch with this `number`.
 
-        Restore the loader's stored state if it has one. Otherwise read and discard the batches before that one.
-        `_next_batch_index` is the number of the batch that the reader gives next.
+        A run needs this when it resumes from a checkpoint. If the loader's state was stored, the state is restored.
+        Otherwise the earlier batches are read and discarded.
         """
         assert self._reader is not None
-        if self._reader.seek(self.position["state"]):
+        was_restored = self._reader.seek(self.position["state"])
+        if was_restored:
             self._next_batch_index = number
             return
 
-        # A `DataLoader` without a generator of its own shuffles by the global one, which is seeded for each batch. So
-        # earlier passes do not matter, and a new reader can begin at the current pass.
+        # A `DataLoader` whose `generator` is None shuffles with the global generator, which is seeded for each batch.
+        # Earlier passes over the data then do not matter, so a new reader can begin at the current pass.
         start_of_pass = number - number % self.batches_per_pass if self.batches_per_pass else 0
         uses_global_generator = getattr(self.loader, "generator", True) is None
         if uses_global_generator and start_of_pass > self._next_batch_index:
-            self._reader = None
+            self._reader = None  # The next read opens a new reader.
             self._next_batch_index = start_of_pass
         while self._next_batch_index < number:
             self._read_next()

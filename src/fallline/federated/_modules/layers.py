@@ -15,25 +15,27 @@ from .loss import ModuleLoss, Weights
 
 
 def visit_layers(loss: ModuleLoss, x: Weights, batch: PyTree, visit: Callable[[Layer, LayerCall], object]) -> None:
-    """Evaluate the loss on a batch, and call `visit(layer, product)` each time that it multiplies by a layer's weights.
+    """Evaluate the loss on a batch, and report each use of a dense or convolutional layer.
 
-    `layer` gives the positions of the weights and the bias among the trainable parameters, and `product` describes that
-    multiplication and its inputs.
+    For each use, `visit(layer, call)` is called. `layer` has the positions of the weights and the bias among the
+    trainable parameters. `call` gives access to the layer's inputs.
     """
-    names = {id(p): name for name, p in loss.parameters.items()}
-    numbers = {name: i for i, name in enumerate(loss.parameters)}
+    name_by_id = {id(parameter): name for name, parameter in loss.parameters.items()}
+    position_by_name = {name: position for position, name in enumerate(loss.parameters)}
 
     def handle(function: Callable, args: tuple, kwargs: dict) -> object:
-        """Report the products with weights in one intercepted call of a PyTorch function, and then make the call."""
-        for product in find_layer_calls(function, args, kwargs, names):
-            layer = product.layer
-            if layer.groups == 1:  # a convolution in groups is no single matrix
-                visit(Layer(numbers[layer.weight], layer.input_axes, numbers.get(layer.bias or "")), product)
+        """Report the layers that an intercepted call of PyTorch uses, and then make the call."""
+        for call in find_layer_calls(function, args, kwargs, name_by_id):
+            if call.layer.groups != 1:  # A grouped convolution is not a product with a single matrix.
+                continue
+            weight_position = position_by_name[call.layer.weight]
+            bias_position = position_by_name.get(call.layer.bias or "")
+            visit(Layer(weights=weight_position, axes=call.layer.input_axes, bias=bias_position), call)
         return function(*args, **kwargs)
 
-    batch = loss.to_device(batch)
+    batch_on_device = loss.to_device(batch)
     with intercept_torch_calls(handle):
-        loss.value(x, batch, "records", 0)
+        loss.value(x, batch_on_device, "records", 0)
 
 
 def find_layers(loss: ModuleLoss, batch: PyTree) -> list[Layer]:
@@ -55,14 +57,25 @@ def collect_inputs(loss: ModuleLoss, x: Weights, batch: PyTree) -> dict[Layer, l
 
 
 def _read_inputs(layer: Layer, product: LayerCall) -> tuple[Iterator[Tensor], int]:
-    """Return the rows that multiply the layer's `matrix`, in pieces, and their number. A bias gets a column of 1."""
-    data = product.read_input().clone()  # the pieces are read after the pass, which may write to it
+    """Arrange the inputs of one use of a layer as matrices that have one input vector in each row.
+
+    The input vectors of a convolution are the patches of the images. If the layer has a bias, each vector ends with an
+    additional 1.
+
+    Return an iterator over the matrices, and their total number of rows.
+    """
+    # The matrices are read after the forward pass, which may overwrite the input.
+    data = product.read_input().clone()
     if product.window is None:
-        pieces = [data.reshape(-1, data.shape[-1])]
-        count = len(pieces[0])
-    else:  # a convolution multiplies patches
-        pieces = (patches[0] for patches in extract_patches(data, product.window, 1))
+        vectors = data.reshape(-1, data.shape[-1])
+        matrices = [vectors]
+        row_count = len(vectors)
+    else:
+        matrices = (patches[0] for patches in extract_patches(data, product.window, 1))
         images = data.reshape(-1, *data.shape[-len(layer.axes) :])
-        count = len(images) * math.prod(next(extract_patches(images[:1], product.window, 1)).shape[:2])
-    ones = 0 if layer.bias is None else 1
-    return (import_torch().nn.functional.pad(piece, (0, ones), value=1) for piece in pieces), count
+        patches_of_first_image = next(extract_patches(images[:1], product.window, 1))
+        row_count = len(images) * math.prod(patches_of_first_image.shape[:2])
+
+    bias_columns = 0 if layer.bias is None else 1
+    padded = (import_torch().nn.functional.pad(matrix, (0, bias_columns), value=1) for matrix in matrices)
+    return padded, row_count

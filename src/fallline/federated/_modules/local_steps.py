@@ -33,11 +33,14 @@ class LocalDescent:
             self._state = optimizer.make(self._parameters, self._step_size)
 
     def step(self, direction: Direction) -> Tensor:
-        """Step along `direction()`, the value and the gradient at `y`, and return that value."""
+        """Take one step of the optimizer, which updates the weights `self.y` in place.
+
+        `direction()` gives the loss and the gradient at the current weights. Return the loss before the step.
+        """
         if isinstance(self._factory, TorchOptimizer):
             return self._step_in_pytorch(direction)
         value, gradient = direction()
-        if self._factory is optax.sgd:  # this needs no call of JAX
+        if self._factory is optax.sgd:  # Plain SGD needs no call of JAX.
             update = gradient
             factor = -self._step_size
         else:
@@ -56,28 +59,21 @@ class LocalDescent:
         return arrays.cast_like(update, self.y)
 
     def _step_in_pytorch(self, direction: Direction) -> Tensor:
-        """Take a step of a PyTorch optimizer, and return the loss before the step.
+        """Take one step of a PyTorch optimizer, and return the loss before the step.
 
-        `direction()` returns the loss and the gradient at `self.y`. The optimizer may call it repeatedly, as L-BFGS
-        does. `_sync_with_optimizer` keeps `self.y` pointing at the optimizer's current parameters.
+        `direction()` gives the loss and the gradient at the weights `self.y`. Optimizers such as L-BFGS evaluate these
+        several times in one step.
         """
         optimizer = self._state
-        values = []
+        losses = []
 
         def closure() -> Tensor:
-            """Evaluate the direction at the optimizer's current point, and store it as the parameters' gradients."""
+            """Compute the loss at the optimizer's current parameters, and store their gradients."""
             self._sync_with_optimizer()
-            value, gradients = direction()
-            for parameter, gradient in zip(self._parameters, jax.tree.leaves(gradients), strict=True):
-                # A parameter that the loss does not use gets None, so that PyTorch skips it and its weight decay.
-                if id(gradient) in self._unused_gradient_ids:
-                    parameter.grad = None
-                elif isinstance(optimizer, import_torch().optim.SparseAdam):
-                    parameter.grad = gradient.to_sparse(1)
-                else:
-                    parameter.grad = gradient.contiguous()
-            values.append(value)
-            return value
+            loss, gradients = direction()
+            self._store_gradients(gradients)
+            losses.append(loss)
+            return loss
 
         if self._needs_closure:
             optimizer.step(closure)
@@ -88,7 +84,19 @@ class LocalDescent:
         self._sync_with_optimizer()
         for parameter in self._parameters:
             parameter.grad = None
-        return values[0]
+        return losses[0]
+
+    def _store_gradients(self, gradients: PyTree) -> None:
+        """Store each gradient in its parameter's attribute `grad`, where the PyTorch optimizer reads it."""
+        optimizer = self._state
+        for parameter, gradient in zip(self._parameters, jax.tree.leaves(gradients), strict=True):
+            # A parameter that the loss does not use gets None, so that PyTorch skips it and its weight decay.
+            if id(gradient) in self._unused_gradient_ids:
+                parameter.grad = None
+            elif isinstance(optimizer, import_torch().optim.SparseAdam):
+                parameter.grad = gradient.to_sparse(1)
+            else:
+                parameter.grad = gradient.contiguous()
 
     def _sync_with_optimizer(self) -> None:
         """Follow an optimizer that gives its parameters new `data`, where most write to the old."""

@@ -97,9 +97,10 @@ class ModuleLoss:
 
     @contextlib.contextmanager
     def borrow_module(self, client: str = "") -> Generator[None]:
-        """Inside, the module may have other weights. Afterwards it and the random generators are as they were.
+        """Lock the user's module, so that the code in the `with` block can change it temporarily.
 
-        It has the carried `buffers`. `client` is as for `attribute_errors_to`.
+        On entry, the module gets the current values of `self.buffers`. On exit, the module and the random generators
+        are restored. Errors of the loss within the block name the given `client`.
         """
         with (
             TORCH_CALL_LOCK,
@@ -147,11 +148,16 @@ class ModuleLoss:
         return map_arrays(convert, batch)
 
     def losses(self, x: Weights, batch: PyTree, mode: str, seed: int | None = None) -> Tensor:
-        """Call the user's loss at x on a batch from `to_device`. Return a vector: the rows' losses, or their mean.
+        """Evaluate the user's loss on a batch at the weights x. The module keeps these weights afterward.
 
-        The module's parameters are bound to x, and stay so afterward. `mode` is `"training"`; `"records"`, without
-        dropout but normalizing by the batch's statistics; or `"testing"`. The same `seed` gives the same dropout. Any
-        failure of the loss, except for a lack of memory, becomes an `InputError`.
+        **Arguments:**
+        - `batch`: a batch that `to_device` has converted.
+        - `mode`: `"training"`, `"testing"`, or `"records"`, which has no dropout but uses the batch's statistics.
+        - `seed`: the seed of the dropout.
+
+        Return a vector with the loss of each row, or with only their mean if the user's function returns that.
+
+        **Raises:** `InputError` for any failure of the loss, except for a lack of memory.
         """
         self._bind_weights(x)
         self._set_mode(mode)
@@ -164,34 +170,43 @@ class ModuleLoss:
         except import_torch().OutOfMemoryError:
             raise
         except Exception as error:
-            expected = _EXPECTED_LOSS
-            is_list_of_batches = isinstance(batch, list) and all(isinstance(part, Mapping | Sequence) for part in batch)
-            if is_list_of_batches:
-                expected += "; pass a list of batches as DataLoader(batches, batch_size=None)"
-            raise InputError(
-                "loss", got=f"a function that fails{client_clause} with {summarize_error(error)}", expected=expected
-            ) from error
+            got = f"a function that fails{client_clause} with {summarize_error(error)}"
+            raise InputError("loss", got=got, expected=self._describe_expected_loss(batch)) from error
 
         if not is_tensor(losses) or losses.squeeze().ndim > 1 or not losses.is_floating_point():
             got = f"{losses.dtype} of shape {tuple(losses.shape)}" if is_tensor(losses) else type(losses).__name__
             raise InputError("loss", got=f"a function that returns {got}{client_clause}", expected=_EXPECTED_LOSS)
         return _promote_to_float32(losses).reshape(-1)
 
+    def _describe_expected_loss(self, batch: PyTree) -> str:
+        """Describe a valid loss for an error message, with a hint if the batch looks like a list of batches."""
+        is_list_of_batches = isinstance(batch, list) and all(isinstance(part, Mapping | Sequence) for part in batch)
+        if is_list_of_batches:
+            return _EXPECTED_LOSS + "; pass a list of batches as DataLoader(batches, batch_size=None)"
+        return _EXPECTED_LOSS
+
     def _call_user_loss(self, batch: PyTree) -> Tensor:
-        """Call the user's loss on a copy of the batch, since it may write to it.
+        """Call the user's loss on a copy of the batch, since the loss may modify its argument.
 
-        Batch normalization refuses a single row. It gets that row twice, as in a batch drawn with replacement.
+        Batch normalization raises a `ValueError` for a batch of one row. In that case the call is repeated with two
+        copies of the row.
         """
-        try:
-            return self.function(self.module, map_arrays(lambda _, a: a.clone() if is_tensor(a) else a, batch))
-        except ValueError:
-            if count_rows(batch) != 1 or not self._has_batch_normalization:
-                raise
 
-        def repeat(_: str, array: PyTree) -> PyTree:
+        def clone(_path: str, array: PyTree) -> PyTree:
+            return array.clone() if is_tensor(array) else array
+
+        def duplicate_row(_path: str, array: PyTree) -> PyTree:
             return import_torch().cat([array, array]) if is_tensor(array) and array.shape[:1] == (1,) else array
 
-        losses = self.function(self.module, map_arrays(repeat, batch))
+        try:
+            return self.function(self.module, map_arrays(clone, batch))
+        except ValueError:
+            can_retry = count_rows(batch) == 1 and self._has_batch_normalization
+            if not can_retry:
+                raise
+
+        # If the result has a loss for each of the two copies, keep only the first loss.
+        losses = self.function(self.module, map_arrays(duplicate_row, batch))
         return losses[:1] if is_tensor(losses) and losses.shape[:1] == (2,) else losses
 
     def value(self, x: Weights, batch: PyTree, mode: str, seed: int | None = None) -> float:
@@ -204,21 +219,29 @@ class ModuleLoss:
     def gradient(
         self, x: Weights, batch: PyTree, mode: str, seed: int | None, only: Sequence[str] = ()
     ) -> tuple[Tensor, Weights]:
-        """Compute the mean loss and its gradient. With `only`, that of all other parameters is left at zero."""
+        """Compute the mean loss of a batch and its gradient at the weights x.
+
+        If `only` names some parameters, the gradients of all other parameters are zero. `mode` and `seed` are passed
+        to `losses`.
+        """
         with import_torch().enable_grad():
             value = self.losses(x, batch, mode, seed).mean()
         if value.requires_grad:
-            value.backward(inputs=[self.parameters[name] for name in only] or None)
-        gradient = {
-            name: _promote_to_float32(p.grad.to_dense()) for name, p in self.parameters.items() if p.grad is not None
-        }
-        for p in self.parameters.values():
-            p.grad = None
+            selected_parameters = [self.parameters[name] for name in only]
+            value.backward(inputs=selected_parameters or None)
+
+        # Take the gradients out of the parameters, where the next backward pass would add to them.
+        gradient = {}
+        for name, parameter in self.parameters.items():
+            if parameter.grad is not None:
+                gradient[name] = _promote_to_float32(parameter.grad.to_dense())
+        for parameter in self.parameters.values():
+            parameter.grad = None
+
         if not gradient:
-            raise InputError(
-                "loss", got="one without a gradient", expected="one that is computed from the module that it gets"
-            )
-        return value.detach(), self.unused_gradients | gradient
+            expected = "one that is computed from the module that it gets"
+            raise InputError("loss", got="one without a gradient", expected=expected)
+        return value.detach(), self.unused_gradients | gradient  # The remaining parameters get zeros.
 
     def labeled_value(self, x: Weights, batch: PyTree, mode: str, seed: int) -> float | None:
         """Compute the mean loss, or return None for a batch without labels."""
@@ -229,17 +252,21 @@ class ModuleLoss:
         return value
 
     def mean_value(self, x: Weights, batches: Iterable[PyTree], mode: str, statistics: PyTree = None) -> float:
-        """Compute the mean loss over the rows of all labeled batches, or NaN. Testing uses these `statistics`."""
+        """Compute the mean loss at the weights x over the rows of all batches that have labels.
+
+        The result is NaN if no batch has labels. In the mode `"testing"`, normalization layers use the given running
+        `statistics`, by default those of the initial module.
+        """
         if mode == "testing":
             self._write_statistics(statistics or self.statistics or [])
-        total = 0.0
-        rows = 0
+        loss_sum = 0.0
+        row_count = 0
         for batch in batches:
-            value = self.labeled_value(x, self.to_device(batch), mode, 0)
-            if value is not None:
-                total += count_rows(batch) * value
-                rows += count_rows(batch)
-        return total / rows if rows else np.nan
+            batch_loss = self.labeled_value(x, self.to_device(batch), mode, 0)
+            if batch_loss is not None:
+                loss_sum += count_rows(batch) * batch_loss
+                row_count += count_rows(batch)
+        return loss_sum / row_count if row_count else np.nan
 
     def estimate_statistics(self, x: Weights, batches: Iterable[PyTree]) -> list[np.ndarray]:
         """Estimate the running statistics as their means over these batches."""
@@ -253,30 +280,33 @@ class ModuleLoss:
         return self._read_statistics()
 
     def export(self, x: Weights, statistics: PyTree = None) -> Module:
-        """Build a copy of the module with the trainable weights x, these running `statistics`, and the carried buffers.
+        """Build a copy of the user's module that has the trainable weights x.
 
-        Its frozen parameters share their memory with those of the user's module.
+        The copy gets the current values of `self.buffers`, and the running `statistics` if these are given. The frozen
+        parameters of the copy share their memory with the user's module.
         """
-        torch = import_torch()
         with TORCH_CALL_LOCK:
-            # Map each frozen parameter's `id` to the object that takes its place in the copy.
-            shared_parameters = {}
-            for parameter in self.module.parameters():
-                if parameter.requires_grad:
-                    continue
-                if type(parameter) is torch.nn.Parameter:
-                    shared_parameters[id(parameter)] = torch.nn.Parameter(parameter.detach(), requires_grad=False)
-                else:  # a subclass, such as that of quantized weights, may hold more than its data
-                    shared_parameters[id(parameter)] = parameter
-            module = copy_module(self.module, shared_parameters, "x0")
+            module = self._copy_with_shared_frozen_parameters()
 
-        # Overwrite the copy's tensors in place. Without `statistics` it keeps the module's own.
         tensors = dict(module.named_parameters()) | dict(module.named_buffers())
-        new_values = x | dict(zip(self._statistic_names, statistics or (), strict=False))
-        for name, value in new_values.items():
+        statistics_by_name = dict(zip(self._statistic_names, statistics or (), strict=False))
+        for name, value in (x | statistics_by_name).items():
             tensors[name].detach().copy_(arrays.convert_like(value, tensors[name]))
         self.buffers.write_to_module(module)
         return module
+
+    def _copy_with_shared_frozen_parameters(self) -> Module:
+        """Copy the user's module, but let the copy share the memory of the frozen parameters."""
+        torch = import_torch()
+        replacement_by_id = {}
+        for parameter in self.module.parameters():
+            if parameter.requires_grad:
+                continue
+            if type(parameter) is torch.nn.Parameter:
+                replacement_by_id[id(parameter)] = torch.nn.Parameter(parameter.detach(), requires_grad=False)
+            else:  # A subclass, such as that of quantized weights, may hold more than its data.
+                replacement_by_id[id(parameter)] = parameter
+        return copy_module(self.module, replacement_by_id, "x0")
 
     def fork(self) -> ModuleLoss:
         """Return the loss with carried buffers of its own, for one party of a federation."""

@@ -80,12 +80,12 @@ def init_client_memory(method: Federation, problem: ModuleClients, x: Weights, n
 
 
 def init_federation_state(method: Federation, problem: ModuleClients, key: Array, memories: PyTree) -> FederationState:
-    """Create the state before the first round, as `Federation.init` does, but with a list of the clients' `memories`.
+    """Create the state of a federation before the first round, for a PyTorch module.
 
-    All counters start at 0, as NumPy scalars. The server's memory is drawn with the first half of the key, as the
-    clients' memories are with the second.
+    `memories` is a list with the initial memory of each client. All counters start at 0, as NumPy scalars.
     """
     client_count = problem.workers.count
+    server_key, _ = split_keys(key, 2)  # The second key belongs to the clients.
     fields: dict[str, PyTree] = {
         "x": problem.loss.x,
         "calls": jax.tree.map(np.int64, Calls(local_gradient=0, local_value=0)),
@@ -93,7 +93,7 @@ def init_federation_state(method: Federation, problem: ModuleClients, key: Array
         "rounds": np.int32(0),
         "bytes_up": np.float64(0),
         "bytes_down": np.float64(0),
-        "server": method.init_server_memory(cast(Sharded, problem), problem.loss.x, split_keys(key, 2)[0]),
+        "server": method.init_server_memory(cast(Sharded, problem), problem.loss.x, server_key),
         "clients": memories,
         "missed": np.zeros(client_count, np.int32),
         "unanswered": np.zeros(client_count, bool),

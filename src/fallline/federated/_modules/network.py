@@ -37,11 +37,16 @@ class ModuleNetwork(HostNetwork):
         self.data = data
 
     def collect(self, request: Request, chosen: Array) -> tuple[PyTree, PyTree, Calls, PyTree]:
-        """Run a request on the chosen clients in turn, and gather the replies that are finite.
+        """Run a request on the chosen clients in turn, and combine their replies.
 
-        Return the weighted sum of the messages (or their stack, if the request asks for it), each client's loss or NaN
-        without a reply, the oracle calls, and the memories of all clients. A client whose reply is not finite keeps its
-        old memory. The module's buffers are replaced by the weighted mean of those of the clients who replied.
+        A reply that is not finite is ignored, and its client keeps its old memory. The module's buffers become the
+        weighted mean of the buffers of the remaining clients.
+
+        **Returns:**
+        - the weighted sum of the clients' messages, or the stacked messages if `request.is_stacked`;
+        - each client's loss, which is NaN without a reply;
+        - the oracle calls;
+        - the memories of all clients.
         """
         problem = cast(ModuleClients, self.problem)
         memories = list(self.state.clients)
@@ -51,12 +56,15 @@ class ModuleNetwork(HostNetwork):
             client = ModuleClient(problem, self.data[number], number, int(self.round))
             reply = run_task(request, client, memories[number])
             tally.calls += reply.calls
-            if arrays.is_finite((reply.message, reply.value)) and not has_nan(client.changed_buffers):
+            is_usable = arrays.is_finite((reply.message, reply.value)) and not has_nan(client.changed_buffers)
+            if is_usable:
                 tally.add(number, reply.message, reply.value)
                 memories[number] = reply.memory
                 changed_buffers[number] = client.changed_buffers
-            del reply  # it is as large as the model
-        problem.loss.buffers.average(list(changed_buffers.values()), problem.weights[list(changed_buffers)].tolist())
+            del reply  # A reply takes as much memory as the model.
+
+        replying_clients = list(changed_buffers)
+        problem.loss.buffers.average(list(changed_buffers.values()), problem.weights[replying_clients].tolist())
 
         # If nobody has replied, a client without data supplies the shapes of a message.
         total = tally.total(make_template=lambda: run_task(request, IdleClient(problem), memories[0]).message)

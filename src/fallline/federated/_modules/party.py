@@ -45,28 +45,29 @@ class ModuleParty:
     def __init__(
         self, agreement: Agreement, sizes: Sequence[int], node_info: Mapping[str, PyTree], local_size: int = 1
     ):
-        """Prepare the agreed method for clients of these `sizes`, and build the state before the first round.
+        """Prepare the agreed method, and build its state before the first round.
 
-        `node_info` has what the nodes have told the server: the model's "layers" if the method needs them, whether all
-        nodes know their sizes ("has_sizes"), and a "step_size" from their trials. `local_size` is this party's number
-        of rows.
+        **Arguments:**
+        - `sizes`: each client's number of rows.
+        - `node_info`: what the nodes have told the server. "layers" lists the model's layers, if the method needs them.
+          "has_sizes" says whether all nodes know their sizes. "step_size" is the result of the nodes' trials, if any.
+        - `local_size`: the number of rows that this party holds.
         """
-        layers = [Layer(layer["weights"], tuple(layer["axes"]), layer["bias"]) for layer in node_info["layers"] or ()]
-        weights = normalize_client_weights(
-            agreement.weights, np.array(sizes) if node_info["has_sizes"] else np.ones(len(sizes))
-        )
-        self.clients = ModuleClients(
-            cast(ModuleLoss, agreement.user_model), local_size, weights, agreement.batch_size, layers
-        )
+        layer_descriptions = node_info["layers"] or ()
+        layers = [Layer(layer["weights"], tuple(layer["axes"]), layer["bias"]) for layer in layer_descriptions]
+        sizes_for_weights = np.array(sizes) if node_info["has_sizes"] else np.ones(len(sizes))
+        weights = normalize_client_weights(agreement.weights, sizes_for_weights)
+        loss = cast(ModuleLoss, agreement.user_model)
+        self.clients = ModuleClients(loss, local_size, weights, agreement.batch_size, layers)
         self.problem = cast(Sharded, self.clients)
 
         self.key = agreement.key_for_step(0)
         self.method = methods.prepare_method(agreement.method, self.clients, agreement.rounds)
-        if node_info.get("step_size") and self.method.measured:
+        uses_trial_step_size = node_info.get("step_size") and self.method.measured
+        if uses_trial_step_size:
             self.method = cast(Federation, self.method.with_step_size(node_info["step_size"]))
 
-        # The initial state (`state_template`) and a client's initial memory also serve as templates for decoding
-        # messages.
+        # These templates give the shapes and dtypes that are needed to decode messages.
         self.state_template = methods.init_federation_state(self.method, self.clients, self.key, memories=None)
         self.memory_template = methods.init_client_memory(
             self.method, self.clients, agreement.x, number=0, key=self.key
@@ -82,10 +83,12 @@ class ModuleParty:
         return arrays.cast_like(state, template)
 
     def find_request(self, part: str, number: int) -> Request:
-        """Return the request with this number in the method's `"round"` or `"finish"`, with a template of its message.
+        """Find the request with this `number` in the method's phase `part`, which is `"round"` or `"finish"`.
 
-        A letter names a request only by its number. To learn what it means, the node plays the server's part with
-        templates for replies, and stops by an exception when the method makes that request.
+        The server sends only the number of a request, since the request contains a function. So the node runs the
+        server's code on a dummy network, which raises an exception as soon as that request is made.
+
+        Return the request. Its message has the right shapes, but not the server's values.
         """
         party = self
 
@@ -94,15 +97,18 @@ class ModuleParty:
                 if self.num_requests == number:
                     raise _RequestFound(request)
 
-                # Answer an earlier request as if nobody had replied. A reply is (message, loss, oracle calls).
-                _, (message_template, _, _) = party.describe_exchange(part, self.num_requests, request)
+                # Answer an earlier request as if no client had replied.
+                _, reply_template = party.describe_exchange(part, self.num_requests, request)
+                message_template, _loss, _calls = reply_template
                 tally = ReplyAccumulator(self, request, chosen)
-                return tally.total(make_template=lambda: message_template), tally.client_losses, Calls(), None
+                empty_total = tally.total(make_template=lambda: message_template)
+                return empty_total, tally.client_losses, Calls(), None
 
         try:
             self.method.run_phase(part, self.problem, self.state_template, self.key, Rehearsal)
-        except _RequestFound as signal:
-            return signal.args[0]
+        except _RequestFound as found:
+            (found_request,) = found.args
+            return found_request
         raise InputError("request", got=number, expected=f"one that {self.method.name} makes")
 
     def describe_exchange(self, part: str, number: int, request: Request) -> tuple[PyTree, PyTree]:
@@ -158,24 +164,31 @@ class ModuleSite:
         }
 
     def join(self, number: int, sizes: Sequence[int], node_info: Mapping[str, PyTree]) -> ModuleParty:
-        """Become the client with this number, and return the method and problem that follow from the clients' `sizes`.
+        """Set up this node as the client with the given `number`.
 
-        `node_info` has what the server has told the node, and the stored position of its loader. A loader is seeded for
-        this client and continues from that position. Of arrays, some rows are held out for testing. Errors call the
-        data "load", after the user's function that returns them.
+        A data loader gets this client's seed, and continues from its stored position. Arrays are split into training
+        rows and test rows.
+
+        **Arguments:**
+        - `sizes`: each client's number of rows.
+        - `node_info`: the facts that the server has sent, and the stored "position" of the loader.
+
+        Return the party, which holds the prepared method and the problem.
         """
-        agreed = self._agreement
+        agreement = self._agreement
         self._number = number
-        self._party = ModuleParty(agreed, sizes, node_info, self.size)
+        self._party = ModuleParty(agreement, sizes, node_info, self.size)
         self._test_data = None
+
+        data_name = "load"  # Error messages name the user's function that returns the data.
         if isinstance(self._data, LoaderData):
             seed = numpy_seed_from_key(self._party.key) + number
-            self._data = LoaderData(self._data.loader, "load", seed, tracks=True, tables=[])
+            self._data = LoaderData(self._data.loader, data_name, seed, tracks=True, tables=[])
             self._data.position = node_info.get("position") or self._data.position
-        elif agreed.held_out:
-            training, testing = split_held_out_rows(self._data.rows, agreed.held_out, number)
-            self._data = ArrayData(training, agreed.batch_size, "load")
-            self._test_data = ArrayData(testing, agreed.batch_size, "load")
+        elif agreement.held_out:
+            training, testing = split_held_out_rows(self._data.rows, agreement.held_out, number)
+            self._data = ArrayData(training, agreement.batch_size, data_name)
+            self._test_data = ArrayData(testing, agreement.batch_size, data_name)
         return self._party
 
     def choose_step_size(self) -> float:

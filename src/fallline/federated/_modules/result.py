@@ -78,71 +78,94 @@ def build_training_result(
 def _find_personal_models(
     simulation: Simulation, state: FederationState, common: Model, *, has_local_statistics: bool
 ) -> tuple[dict[int, Model], bool]:
-    """Find the clients whose model differs from the `common` one. A model is a pair (weights, running statistics).
+    """Build the models of the clients whose model differs from the `common` model.
 
-    A client has its own if the method gives it personal weights, or if `has_local_statistics` lets it keep its own
-    running statistics. Return these models by client, and whether any has personal weights. Clients whose data were
-    never read are skipped.
+    A model is a pair (weights, running statistics). A client's model differs if the method gives the client personal
+    weights, or if `has_local_statistics` lets the client keep its own statistics.
+
+    Return these models by client number, and whether any client has personal weights.
     """
     loss = simulation.loss
     _, common_statistics = common
     own_models: dict[int, Model] = {}
-    is_personal = False
+    any_personal_weights = False
     for number, data in enumerate(simulation.training_data):
         if not simulation.was_read(number):
             continue
         client = cast(Client, ModuleClient(simulation.problem, data, number, int(state.rounds)))
         with loss.borrow_module(data.name):
             personal_weights = simulation.method.personal_model(client, state.clients[number], state.x, state.server)
-        is_personal |= personal_weights is not None
+        has_personal_weights = personal_weights is not None
+        any_personal_weights |= has_personal_weights
 
-        has_single_row = isinstance(data, ArrayData) and data.size <= 1  # one row gives no estimate of a variance
+        has_single_row = isinstance(data, ArrayData) and data.size <= 1  # One row gives no estimate of a variance.
         can_estimate_statistics = bool(loss.statistics) and not has_single_row
-        if personal_weights is not None or (has_local_statistics and can_estimate_statistics):
-            client_weights = personal_weights or state.x
-            statistics = (
-                simulation.estimate_statistics(number, client_weights) if can_estimate_statistics else common_statistics
-            )
-            own_models[number] = client_weights, statistics
-    return own_models, is_personal
+        weights = personal_weights or state.x
+        if can_estimate_statistics and (has_personal_weights or has_local_statistics):
+            own_models[number] = weights, simulation.estimate_statistics(number, weights)
+        elif has_personal_weights:
+            own_models[number] = weights, common_statistics
+    return own_models, any_personal_weights
 
 
 def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], clients: Sequence[PyTree]) -> Evaluation:
-    """Test each client's model, and compare the training loss with those of the start and of a constant prediction.
+    """Test each client's trained model, and check whether the training has worked.
 
-    `models` has a pair (weights, running statistics) for each client. The result has each client's test loss before and
-    after the training and for the constant, the reasons why the training failed, and doubts about the data.
+    `models` has a pair (weights, running statistics) for each client. `clients` has the data as the user gave them.
+
+    Return each client's test loss for the initial model, the trained model and a constant prediction. The result also
+    has the reasons for a failure, and warnings about the data.
     """
-    loss = simulation.loss
-
-    # Test the initial model with the module's own buffers, by setting the trained ones aside meanwhile.
-    trained_buffers = loss.buffers.values
-    loss.buffers.values = {}
-    before = _test_models(simulation, [(loss.x, None)] * len(clients))
-    loss.buffers.values = trained_buffers
-    after = mark_diverged(_test_models(simulation, models), before)
-
-    def weights_of(client: int) -> Weights:
-        return models[client][0]
+    initial_losses = _test_initial_model(simulation, len(clients))
+    final_losses = mark_diverged(_test_models(simulation, models), initial_losses)
 
     # A model predicts a constant if its inputs are replaced by their mean. The transform is None if that is impossible.
-    # `run.initial_carry.measure` is the training loss before the first round.
     use_mean_inputs = _make_mean_input_transform(simulation)
-    training_loss = simulation.estimate_training_loss(weights_of)
-    constant_loss = None if use_mean_inputs is None else simulation.estimate_training_loss(weights_of, use_mean_inputs)
-    shortfalls = explain_loss_failure(training_loss, run.initial_carry.measure, constant_loss)
+    failure_reasons = _check_training_loss(simulation, run, models, use_mean_inputs)
     evaluation = Evaluation.unknown(len(clients))._replace(
-        initial_losses=before, final_losses=after, failure_reasons=shortfalls
+        initial_losses=initial_losses, final_losses=final_losses, failure_reasons=failure_reasons
     )
     if use_mean_inputs is None:
         return evaluation
 
-    evaluation = evaluation._replace(constant_losses=_test_models(simulation, models, use_mean_inputs))
-    if simulation.has_loaders:  # doubts are about the columns of whole arrays, which loaders do not provide
-        return evaluation
-    dtype = arrays.real_dtype(loss.x)
-    doubts = find_data_warnings(as_pytree(clients), dtype, "standardize the columns", shortfalls, run.status)
-    return evaluation._replace(data_warnings=doubts)
+    constant_losses = _test_models(simulation, models, use_mean_inputs)
+    if simulation.has_loaders:  # The warnings examine the columns of whole arrays, which loaders do not provide.
+        return evaluation._replace(constant_losses=constant_losses)
+    dtype = arrays.real_dtype(simulation.loss.x)
+    advice = "standardize the columns"
+    data_warnings = find_data_warnings(as_pytree(clients), dtype, advice, failure_reasons, run.status)
+    return evaluation._replace(constant_losses=constant_losses, data_warnings=data_warnings)
+
+
+def _test_initial_model(simulation: Simulation, client_count: int) -> np.ndarray:
+    """Compute each client's test loss for the initial weights and the module's original buffers."""
+    loss = simulation.loss
+    trained_buffers = loss.buffers.values
+    loss.buffers.values = {}
+    initial_losses = _test_models(simulation, [(loss.x, None)] * client_count)
+    loss.buffers.values = trained_buffers
+    return initial_losses
+
+
+def _check_training_loss(
+    simulation: Simulation, run: RoundLoop, models: Sequence[Model], use_mean_inputs: BatchTransform | None
+) -> tuple[str, ...]:
+    """Compare the final training loss with the initial loss, and with the loss of a constant prediction.
+
+    `use_mean_inputs` replaces the inputs of a batch by their mean, so that a model predicts a constant. If it is None,
+    the second comparison is skipped.
+
+    Return the reason why the training has failed, or an empty tuple.
+    """
+
+    def weights_of(client: int) -> Weights:
+        weights, _ = models[client]
+        return weights
+
+    initial_loss = run.initial_carry.measure
+    final_loss = simulation.estimate_training_loss(weights_of)
+    constant_loss = None if use_mean_inputs is None else simulation.estimate_training_loss(weights_of, use_mean_inputs)
+    return explain_loss_failure(final_loss, initial_loss, constant_loss)
 
 
 def _export_client_model(export: Callable[..., PyTree], models: Sequence[Model], client: int) -> PyTree:
@@ -178,34 +201,45 @@ def _test_models(
 
 
 def _make_mean_input_transform(simulation: Simulation) -> BatchTransform | None:
-    """Return the function that replaces the inputs of a batch by their mean, so that the model predicts a constant.
+    """Return a function that replaces the inputs of a batch by their mean, so that a model predicts a constant.
 
-    The inputs are taken to be the largest tensor of a batch. The result is None unless they are dense floats, and there
-    is another tensor to predict. The mean is over the first batches of a few clients.
+    The mean is estimated from the first batch of a few clients. The result is None if the inputs cannot be identified.
     """
     to_device = simulation.loss.to_device
-    first_batches = [
-        simulation.training_data[client].sample(1)[0] for client in simulation.monitored_clients[:MAX_AVERAGED_CLIENTS]
-    ]
+    clients = simulation.monitored_clients[:MAX_AVERAGED_CLIENTS]
+    first_batches = [simulation.training_data[client].sample(1)[0] for client in clients]
     batches = [arrays_by_path(to_device(batch)) for batch in first_batches]
-
-    # Adding the number of axes breaks a tie in favor of the tensor with more of them.
-    sizes = {path: a.numel() + a.ndim for path, a in batches[0].items() if is_tensor(a)}
-    if len(sizes) < 2:
-        return None
-    input_path = max(sizes, key=sizes.__getitem__)
-    first_inputs = batches[0][input_path]
-    if not first_inputs.is_floating_point() or first_inputs.is_sparse:
+    input_path = _find_input_path(batches[0])
+    if input_path is None:
         return None
 
-    # Sequences may differ in length. Only those like the first are averaged, and others get the mean of all entries.
+    # Sequences may differ in length. Only the inputs with the row shape of the first batch are averaged.
+    row_shape = batches[0][input_path].shape[1:]
     all_inputs = [batch[input_path] for batch in batches if input_path in batch]
-    mean = import_torch().cat([a for a in all_inputs if a.shape[1:] == first_inputs.shape[1:]]).nanmean(0)
+    matching_inputs = [inputs for inputs in all_inputs if inputs.shape[1:] == row_shape]
+    mean = import_torch().cat(matching_inputs).nanmean(0)
 
     def replace(path: str, array: PyTree) -> PyTree:
+        """Replace the inputs by the mean row. Inputs of another shape get the mean of all entries."""
         if path != input_path:
             return array
         constant = mean if array.shape[1:] == mean.shape else mean.mean()
         return constant.expand(array.shape)
 
     return lambda batch: map_arrays(replace, to_device(batch))
+
+
+def _find_input_path(array_by_path: dict[str, PyTree]) -> str | None:
+    """Return the path of a batch's largest tensor, which is assumed to hold the model's inputs.
+
+    Return None if that tensor is not dense and floating, or if the batch has no second tensor to predict.
+    """
+    # Adding the number of axes breaks a tie in favor of the tensor with more axes.
+    sizes = {path: array.numel() + array.ndim for path, array in array_by_path.items() if is_tensor(array)}
+    if len(sizes) < 2:
+        return None
+    largest_path = max(sizes, key=sizes.__getitem__)
+    largest = array_by_path[largest_path]
+    if not largest.is_floating_point() or largest.is_sparse:
+        return None
+    return largest_path

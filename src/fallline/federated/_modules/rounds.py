@@ -7,6 +7,7 @@ import json
 import math
 import time
 import zlib
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -61,8 +62,8 @@ class RoundLoop:
     ):
         """Check the options of the loop, and run all rounds.
 
-        The run is measured by its training loss ("value") if `is_evaluated`, and otherwise by the norm of the model.
-        That measure is computed once in `every` rounds, and is the only one that stopping rules can use.
+        The run monitors one metric: the training loss if `is_evaluated`, and otherwise the norm of the model. The
+        option `every` gives the number of rounds between its evaluations. Stopping rules can use only this metric.
         """
         self._metrics = metrics
         self._simulation = simulation
@@ -71,8 +72,8 @@ class RoundLoop:
         self._loaders = [data for data in simulation.training_data if isinstance(data, LoaderData)]
         stop = options.get("stop", "auto")
         self._rules = parse_stopping_rules(
-            stop, None, (self._metric_name,), None, "Clients"
-        )  # there is no default rule
+            stop, default=None, metric_names=(self._metric_name,), lower_bound=None, label="Clients"
+        )
         self._start_time = time.perf_counter()
 
         every = options.get("every")
@@ -88,16 +89,18 @@ class RoundLoop:
         self._run(rounds)
 
     def _run(self, rounds: int) -> None:
-        """Run the host loop, and set the attributes `initial_carry`, `carry`, `history`, `status` and `warnings`.
+        """Run the rounds, and store the outcome in the attributes `carry`, `history`, `status` and `warnings`.
 
-        A carry is the loop's whole state: `initial_carry` is that before the first round, and `carry` the last one.
+        A carry is the whole state of the loop. `self.initial_carry` keeps the state before the first round.
         """
         simulation = self._simulation
         identity = self._describe_run()
         self.initial_carry = self._make_initial_carry()
 
-        # Callbacks and metrics get complete modules. `met` is the index of a stopping rule that is met, or
-        # `SOLVER_TEST_INDEX`.
+        def has_met_stopping_rule(carry: Carry) -> bool:
+            return carry.met != SOLVER_TEST_INDEX  # This index stands for no rule.
+
+        # Callbacks and metrics get a complete module in place of the weights.
         with using_point_transform(lambda x: x, simulation.export, self._metrics):
             loop = run_host_loop(
                 simulation.method.name,
@@ -105,50 +108,47 @@ class RoundLoop:
                 self._advance,
                 rounds,
                 count=lambda carry: int(carry.state.rounds),
-                is_done=lambda carry: carry.met != SOLVER_TEST_INDEX,
+                is_done=has_met_stopping_rule,
                 compute_metrics=self._read_metrics,
                 get_point=self._read_point,
                 identity=identity,
             )
 
-        # Bring the module's buffers and the loaders to the final state, which may come straight from a checkpoint.
+        # The final state may come straight from a checkpoint, so the buffers and the loaders must be set from it.
         self.carry = loop.state
         self._restore_from_carry(self.carry)
 
-        history = loop.history
-        self.history = {name: history[name][:: self._record_interval] for name in (*self._recorded_names, "step")}
+        self.history = {name: loop.history[name][:: self._record_interval] for name in (*self._recorded_names, "step")}
         if self._metrics is not None:
             self.history |= self._metrics.columns(self.history["step"])
 
         self.status = self._make_status(loop.stop_reason or Ending.STEP_LIMIT, loop.step)
-
-        # The loop ends early without a reason of its own only if a loader has run out.
         self.warnings: tuple[str, ...] = ()
-        if self.status.ending is Ending.STEP_LIMIT and loop.step < rounds:
+        has_loader_run_out = self.status.ending is Ending.STEP_LIMIT and loop.step < rounds
+        if has_loader_run_out:
             self.warnings = (f"the stream ended after {loop.step} of {rounds} steps",)
 
     def _describe_run(self) -> dict[str, object]:
-        """Return the settings that a checkpoint must agree on, under the names that its error message uses.
+        """Return the settings that must be unchanged when a run resumes from a checkpoint.
 
-        An entry of None exempts the argument of that name from the comparison.
+        The keys are the names by which an error message reports a difference. A setting of None is not compared.
         """
         simulation = self._simulation
+        training_rows = [data.rows for data in simulation.training_data if isinstance(data, ArrayData)]
+        test_rows = [data.rows for data in simulation.test_data if isinstance(data, ArrayData)]
 
         # Loaders are identified by their lengths, and arrays by their contents.
         if self._loaders:
             clients = tuple(loader.batches_per_pass for loader in self._loaders)
         else:
-            clients = (
-                len(simulation.training_data),
-                [data.rows for data in simulation.training_data if isinstance(data, ArrayData)],
-            )
+            clients = len(simulation.training_data), training_rows
         with TORCH_CALL_LOCK:
             initial_module = dict(simulation.loss.module.state_dict())
         return {
             "rounds": None,
-            "loss": None,  # `_restore_from_carry` compares the loss's value on a first batch instead
+            "loss": None,  # `_restore_from_carry` compares the loss's value on the first batch instead.
             "clients": clients,
-            "held_out": [data.rows for data in simulation.test_data if isinstance(data, ArrayData)],
+            "held_out": test_rows,
             "key": simulation.key,
             "stop": tuple(rule.describe() for rule in self._rules),
             "every": self._record_interval,
@@ -158,26 +158,26 @@ class RoundLoop:
         }
 
     def _make_status(self, ending: Ending, steps: int) -> Status:
-        """Build the status from the loop's own `ending`, unless the run has diverged or met a stopping rule.
+        """Build the status of the finished run.
 
-        `carry.met` is the index of the rule that was met, or `SOLVER_TEST_INDEX` if there is none.
+        `ending` and `steps` are what the host loop has reported. A divergence or a stopping rule overrides the ending.
         """
-        carry = self.carry
+        rule_index = self.carry.met
+        has_met_rule = rule_index != SOLVER_TEST_INDEX
         cause = ""
-        if carry.has_diverged:
+        if self.carry.has_diverged:
             ending = Ending.DIVERGED
             cause = "the replies of the clients, or the losses of most of them, are not finite"
-            steps += 1  # the round that failed
-        elif carry.met != SOLVER_TEST_INDEX:
-            ending = Ending.CONVERGED if self._rules[carry.met].converges else Ending.BUDGET
-        rule_descriptions = tuple(rule.describe() for rule in self._rules)
+            steps += 1  # The round that failed counts too.
+        elif has_met_rule:
+            ending = Ending.CONVERGED if self._rules[rule_index].converges else Ending.BUDGET
         return Status(
-            np.int32(ending),
-            np.int32(steps),
-            np.int32(carry.met),
-            rule_descriptions,
-            self._simulation.method.name,
-            cause,
+            code=np.int32(ending),
+            step=np.int32(steps),
+            test=np.int32(rule_index),
+            tests=tuple(rule.describe() for rule in self._rules),
+            solver=self._simulation.method.name,
+            cause=cause,
         )
 
     def _make_initial_carry(self) -> Carry:
@@ -209,56 +209,64 @@ class RoundLoop:
         return self._compute_metric(carry)
 
     def _advance(self, carry: Carry, number: int) -> Carry:
-        """Run the round with this number, counted from 1, and return the loop's new state.
+        """Run one round, and return the loop's new state. The round's `number` is counted from 1.
 
-        If the data run out or the round diverges, the count of rounds in the state stays as it was, which ends the
-        loop.
+        If a loader runs out or the round diverges, the returned state still has the old count of rounds. The host loop
+        stops when that count does not advance.
         """
         simulation = self._simulation
         self._restore_from_carry(carry)
-
-        # If the user has left the step size open, short trials on a few clients choose it before the first round.
-        needs_step_size = simulation.method.measured and not carry.step_size
-        if needs_step_size:
-            trial_data = [simulation.training_data[client] for client in simulation.monitored_clients]
-            step_size, calls = choose_step_size(simulation.loss, get_base_method(simulation.method), trial_data)
-            carry = _add_calls(carry._replace(step_size=step_size), calls)
-
+        carry = self._ensure_step_size(carry)
         try:
             state = simulation.run_phase("round", carry.state, carry.step_size)
-        except LoaderExhausted:  # a loader has ended, which is an error only if no round could be run
-            if number == 1:
+        except LoaderExhausted:
+            if number == 1:  # The data must suffice for at least one round.
                 raise
             return carry
 
         buffers = simulation.loss.buffers.as_list()
         new_carry = carry._replace(state=state, positions=self._encode_positions(), buffers=buffers)
-        is_recorded = number % self._record_interval == 0
-        if is_recorded:
+        is_measured = number % self._record_interval == 0
+        if is_measured:
             new_carry = self._compute_metric(new_carry)
         if not arrays.is_finite((state.x, state.batch_value, new_carry.measure)):
             return carry._replace(has_diverged=True)
-        return self._check_stopping_rules(new_carry, is_measured=is_recorded)
+        return self._check_stopping_rules(new_carry, is_measured=is_measured)
+
+    def _ensure_step_size(self, carry: Carry) -> Carry:
+        """Choose the step size by short trials on a few clients, unless the user or an earlier round has set it."""
+        simulation = self._simulation
+        needs_step_size = simulation.method.measured and not carry.step_size
+        if not needs_step_size:
+            return carry
+        trial_data = [simulation.training_data[client] for client in simulation.monitored_clients]
+        step_size, calls = choose_step_size(simulation.loss, get_base_method(simulation.method), trial_data)
+        return _add_calls(carry._replace(step_size=step_size), calls)
 
     def _restore_from_carry(self, carry: Carry) -> None:
-        """Set the module's buffers and the loaders' positions to those in the loop state `carry`.
+        """Set the module's buffers and the loaders' positions from the loop state `carry`.
 
-        The carry may come from a checkpoint. Then its loss on the first batch must match this run's
-        (`self.initial_carry`), or an error says that the loss function has changed.
+        **Raises:** an error if the state comes from a checkpoint that was written with another loss function.
         """
         self._simulation.loss.buffers.load_list(carry.buffers)
         if self._checkpoint is None:
             return
 
-        # A loader may shuffle in its own way, so the first losses can be compared only if the checksums of the first
-        # batches agree. A checksum of 0 says nothing.
-        has_same_batch = carry.first_batch != 0 and carry.first_batch == self.initial_carry.first_batch
-        has_same_loss = np.isclose(carry.first_loss, self.initial_carry.first_loss, rtol=_LOSS_ROUNDING, equal_nan=True)
-        if (has_same_batch or not self._loaders) and not has_same_loss:
-            raise checkpoint_mismatch_error(Checkpoint.of(self._checkpoint).folder, "loss")
-
-        for loader, position in zip(self._loaders, json.loads(carry.positions.tobytes()), strict=True):
+        self._check_same_loss(carry, self._checkpoint)
+        positions = json.loads(carry.positions.tobytes())
+        for loader, position in zip(self._loaders, positions, strict=True):
             loader.position = position
+
+    def _check_same_loss(self, carry: Carry, checkpoint: Checkpoint | str | Path) -> None:
+        """Raise an error if the loss of the first batch differs between the stored `carry` and the present run."""
+        present = self.initial_carry
+
+        # A loader may give another first batch in each run. `first_batch` is that batch's checksum, or 0 if unknown.
+        has_same_batch = carry.first_batch != 0 and carry.first_batch == present.first_batch
+        are_comparable = has_same_batch or not self._loaders
+        has_same_loss = np.isclose(carry.first_loss, present.first_loss, rtol=_LOSS_ROUNDING, equal_nan=True)
+        if are_comparable and not has_same_loss:
+            raise checkpoint_mismatch_error(Checkpoint.of(checkpoint).folder, "loss")
 
     def _read_point(self, carry: Carry) -> Weights:
         """Return the weights of a carry, and let its buffers go into the module that is made of them."""
@@ -285,15 +293,31 @@ class RoundLoop:
         return {self._metric_name: carry.measure, **scalars}
 
     def _check_stopping_rules(self, carry: Carry, *, is_measured: bool) -> Carry:
-        """Evaluate the stopping rules, and return the carry with their new memories and the first rule that is met.
+        """Evaluate the stopping rules after a round.
 
-        `met` is that rule's index, or `SOLVER_TEST_INDEX` for none. Rules that need the loss or the model's norm are
-        skipped unless it `is_measured` in this round.
+        `is_measured` says whether this round has computed the monitored metric. If not, the rules that need the metric
+        are skipped.
+
+        Return the carry with the rules' new memories, and with the index of the first rule that is met.
         """
         if not self._rules:
             return carry
 
-        # Budgets count oracle calls in units of a pass over all data.
+        observation = self._observe_run(carry)
+        no_rule = SOLVER_TEST_INDEX
+        first_met = no_rule
+        memories = list(carry.memories)
+        for index, rule in enumerate(self._rules):
+            can_evaluate = is_measured or self._metric_name not in rule.needs
+            if can_evaluate:
+                is_met, memories[index] = rule(observation, memories[index])
+                if is_met and first_met == no_rule:
+                    first_met = index
+        return carry._replace(met=first_met, memories=memories)
+
+    def _observe_run(self, carry: Carry) -> RunObservation:
+        """Collect what the stopping rules look at: the metric, the oracle calls with their prices, and the time."""
+        # The prices are in units of one pass over all data.
         clients = self._simulation.training_data
         batches_per_pass = math.fsum(data.batches_per_pass or 1 for data in clients)
         prices = {
@@ -302,20 +326,14 @@ class RoundLoop:
             "local_value": DEFAULT_ORACLE_COSTS["value"] / len(clients),
         }
         seconds: PyTree = time.perf_counter() - self._start_time
-
-        # `RunObservation` is what a rule gets to see: the measures, the oracle calls with their prices, and the time.
-        progress = RunObservation(
-            {self._metric_name: carry.measure}, None, carry.state.calls, carry.state.calls, prices, seconds
+        return RunObservation(
+            measures={self._metric_name: carry.measure},
+            lower_bound=None,
+            calls=carry.state.calls,
+            solver_calls=carry.state.calls,
+            prices=prices,
+            seconds=seconds,
         )
-
-        first_met = SOLVER_TEST_INDEX
-        memories = list(carry.memories)
-        for index, rule in enumerate(self._rules):
-            if is_measured or self._metric_name not in rule.needs:
-                is_met, memories[index] = rule(progress, memories[index])
-                if is_met and first_met == SOLVER_TEST_INDEX:
-                    first_met = index
-        return carry._replace(met=first_met, memories=memories)
 
 
 def _hash_batches(batches: list[PyTree]) -> np.uint32:

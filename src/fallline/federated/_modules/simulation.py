@@ -116,22 +116,25 @@ class Simulation:
     def estimate_training_loss(
         self, model: Callable[[int], Weights], transform: Callable[[PyTree], PyTree] = lambda batch: batch
     ) -> float:
-        """Estimate the training loss on the panel's samples, at `model(client)` and after a transform of each batch.
+        """Estimate the training loss from a sample of the batches of each monitored client.
 
-        Clients whose loss is not finite do not count. If they have more than half of the weight, the result is NaN.
+        `model(client)` gives the parameters for a client, and `transform` is applied to each batch first.
+
+        Return the weighted mean of the clients' finite losses. The result is NaN if the clients with finite losses have
+        less than half of the total weight.
         """
 
-        def client_value(client: int) -> float:
+        def client_loss(client: int) -> float:
             with self.loss.attribute_errors_to(self.training_data[client].name):
-                return self.loss.mean_value(model(client), map(transform, self.sample_batches(client)), "records")
+                return self.loss.mean_value(model(client), map(transform, self.sample_batches(client)), mode="records")
 
         with self.loss.borrow_module():
-            values = np.array([client_value(client) for client in self.monitored_clients])
+            losses = np.array([client_loss(client) for client in self.monitored_clients])
         weights = self.problem.weights[self.monitored_clients]
-        is_counted = np.isfinite(values)
-        if 2 * weights[is_counted].sum() < weights.sum():
+        is_finite = np.isfinite(losses)
+        if 2 * weights[is_finite].sum() < weights.sum():
             return math.nan
-        return float(np.average(values[is_counted], weights=weights[is_counted]))
+        return float(np.average(losses[is_finite], weights=weights[is_finite]))
 
     def was_read(self, client: int) -> bool:
         """Whether a client has finite arrays, or a loader that the run has opened."""
@@ -155,15 +158,22 @@ class Simulation:
         if self.loss.statistics is None:
             return None
         weights = self.problem.weights
-        order = np.random.default_rng(0).permutation(len(weights))
-        clients = [client for client in order if weights[client] > 0 and self.was_read(client)][:MAX_AVERAGED_CLIENTS]
+        shuffled_clients = np.random.default_rng(0).permutation(len(weights))
+        eligible_clients = [client for client in shuffled_clients if weights[client] > 0 and self.was_read(client)]
 
-        estimates = {client: self.estimate_statistics(client, x) for client in clients}
-        estimates = {client: estimate for client, estimate in estimates.items() if arrays.is_finite(estimate)}
-        if not estimates:
+        finite_estimates = []
+        used_clients = []
+        for client in eligible_clients[:MAX_AVERAGED_CLIENTS]:
+            estimate = self.estimate_statistics(client, x)
+            if arrays.is_finite(estimate):
+                finite_estimates.append(estimate)
+                used_clients.append(client)
+        if not used_clients:
             return None
-        by_buffer = zip(*estimates.values(), strict=True)
-        return [np.average(values, axis=0, weights=weights[list(estimates)]) for values in by_buffer]
+
+        # An estimate is a list with one array for each statistic. Average each statistic over the clients.
+        estimates_by_statistic = zip(*finite_estimates, strict=True)
+        return [np.average(estimates, axis=0, weights=weights[used_clients]) for estimates in estimates_by_statistic]
 
     def export(self, x: Weights) -> PyTree:
         """Build the complete common module for these weights, with its buffers and its running statistics."""
@@ -184,41 +194,50 @@ class Simulation:
     def _read_with_loaders(
         self, clients: Sequence[PyTree], held_out: PyTree
     ) -> tuple[list[ArrayData | LoaderData], list[ArrayData | LoaderData]]:
-        """Return each client's data for training and for testing, where at least one of the two comes from loaders.
+        """Wrap each client's training data and test data, when some of these are data loaders.
 
-        Rows cannot be split off a loader, so `held_out` must be None, 0, or a list with the test data of each client.
-        Without test data the second list is empty.
+        Rows cannot be split off a loader. So `held_out` must be None, 0, or a list with the test data of each client.
+
+        Return the list of training data and the list of test data. The second list is empty without test data.
         """
-        if held_out is None or (np.isscalar(held_out) and held_out == 0):
-            held_out = []
-        elif not isinstance(held_out, list | tuple) or len(held_out) != len(clients):
-            expected = f"a list with arrays or a loader for each of {len(clients)} clients, since there are loaders"
-            raise InputError(
-                "held_out", got=held_out if np.isscalar(held_out) else trees.describe_array(held_out), expected=expected
-            )
-        for i, data in enumerate(clients):
-            if self.has_loaders and not is_loader(data):
-                raise InputError(
-                    f"clients[{i}]", got=trees.describe_array(data), expected="a loader, as other clients have"
-                )
-        for i, data in enumerate(held_out):
-            if is_loader(data) and count_items(data) == 0:
-                raise InputError(
-                    f"held_out[{i}]", got="a loader without a length", expected="arrays, or a loader with a length"
-                )
+        test_sources = self._list_test_sources(held_out, len(clients))
+        self._check_loaders(clients, test_sources)
 
-        # All arrays must have the form of the first ones.
-        first_arrays = next((as_pytree(data) for data in (*clients, *held_out) if not is_loader(data)), None)
+        # All arrays must have the same structure as the first arrays that were given.
+        array_sources = (as_pytree(source) for source in (*clients, *test_sources) if not is_loader(source))
+        template = next(array_sources, None)
 
-        def read(name: str, client: int, data: PyTree) -> ArrayData | LoaderData:
-            if is_loader(data):
-                return self._open_loader(data, name, seed=numpy_seed_from_key(fold_into_key(self.key, 0)) + client)
-            (rows,) = convert_client_data([as_pytree(data)], name, first_arrays, is_numbered=False)
+        def wrap(name: str, client: int, source: PyTree) -> ArrayData | LoaderData:
+            if is_loader(source):
+                seed = numpy_seed_from_key(fold_into_key(self.key, 0)) + client
+                return self._open_loader(source, name, seed=seed)
+            (rows,) = convert_client_data([as_pytree(source)], name, template, is_numbered=False)
             return ArrayData(rows, self._batch_size, name)
 
-        training = [read(f"clients[{i}]", i, data) for i, data in enumerate(clients)]
-        testing = [read(f"held_out[{i}]", i, data) for i, data in enumerate(held_out)]
+        training = [wrap(f"clients[{i}]", i, source) for i, source in enumerate(clients)]
+        testing = [wrap(f"held_out[{i}]", i, source) for i, source in enumerate(test_sources)]
         return training, testing
+
+    def _list_test_sources(self, held_out: PyTree, client_count: int) -> Sequence[PyTree]:
+        """Return `held_out` as a list with the test data of each client, or an empty list for None or 0."""
+        if held_out is None or (np.isscalar(held_out) and held_out == 0):
+            return []
+        if not isinstance(held_out, list | tuple) or len(held_out) != client_count:
+            got = held_out if np.isscalar(held_out) else trees.describe_array(held_out)
+            expected = f"a list with arrays or a loader for each of {client_count} clients, since there are loaders"
+            raise InputError("held_out", got=got, expected=expected)
+        return held_out
+
+    def _check_loaders(self, clients: Sequence[PyTree], test_sources: Sequence[PyTree]) -> None:
+        """Refuse training data that mix loaders with arrays, and test loaders that have no length."""
+        for i, source in enumerate(clients):
+            if self.has_loaders and not is_loader(source):
+                expected = "a loader, as other clients have"
+                raise InputError(f"clients[{i}]", got=trees.describe_array(source), expected=expected)
+        for i, source in enumerate(test_sources):
+            if is_loader(source) and count_items(source) == 0:
+                expected = "arrays, or a loader with a length"
+                raise InputError(f"held_out[{i}]", got="a loader without a length", expected=expected)
 
     def _find_finite_clients(self) -> np.ndarray:
         """Return for each client whether all its arrays are finite. Loaders are not read for this."""
@@ -229,43 +248,53 @@ class Simulation:
         return are_finite
 
     def _count_rows(self, weights: str | ArrayLike | None) -> list[int]:
-        """Return each client's number of rows, for weighing the clients by size, or numbers that stand in for them.
+        """Return each client's number of rows, from which weights by size are computed.
 
-        With loaders all are 1 if the weights do not depend on sizes, or if a loader has no length. They are numbers of
-        batches if rows cannot be counted cheaply. A substitution that changes the weights is noted in `self.remarks`.
+        For data loaders, counting may be unnecessary, impossible or costly. Then all counts are 1, or they are the
+        numbers of batches. If that changes the weights, `self.remarks` says so.
         """
         loaders = [data for data in self.training_data if isinstance(data, LoaderData)]
         if not loaders:
             return [data.size for data in self.training_data]
 
+        equal_counts = [1] * len(loaders)
         weighs_by_size = weights is None or (isinstance(weights, str) and weights == "size")
         if not weighs_by_size:
-            return [1] * len(loaders)
-        if not all(loader.batches_per_pass for loader in loaders):
-            if weights is not None:
-                raise InputError(
-                    "weights", got='"size"', expected="a number for each client, since a loader has no length"
-                )
-            self.remarks = ("all clients have the same weight, since a loader has no length",)
-            return [1] * len(loaders)
+            return equal_counts
 
-        # A loader without a `stated_size` would have to be opened to count its rows, even if its client is never
-        # sampled.
-        if self._clients_per_round and not all(loader.stated_size for loader in loaders):
+        all_have_length = all(loader.batches_per_pass for loader in loaders)
+        if not all_have_length:
+            if weights is not None:
+                expected = "a number for each client, since a loader has no length"
+                raise InputError("weights", got='"size"', expected=expected)
+            self.remarks = ("all clients have the same weight, since a loader has no length",)
+            return equal_counts
+
+        # If the rounds sample clients, some loaders may never be needed. Avoid opening them only to count their rows.
+        is_counting_costly = self._clients_per_round and not all(loader.stated_size for loader in loaders)
+        if is_counting_costly:
             self.remarks = ("the clients' weights are the numbers of their batches",)
             return [loader.batches_per_pass for loader in loaders]
         return [loader.size for loader in loaders]
 
     def _choose_monitored_clients(self, weights: np.ndarray) -> list[int]:
-        """Choose the clients whose data are measured: all, or if that is costly those of the first round."""
+        """Choose the clients on whose data the training loss and the step size are measured.
+
+        Usually these are all clients with a positive weight. If the method samples clients and measuring is costly,
+        only the clients of the first round are candidates.
+        """
         candidates = range(len(weights))
         if self._clients_per_round:
-            # These are the splits by which `Federation.run_phase` and `FedAvg.round` derive the key of the first
-            # sample.
+            # Derive the key of the first round's sample in the same way as `Federation.run_phase` and `FedAvg.round`.
             server_key, _ = split_keys(fold_into_key(self.key, 1), 2)
             choice_key, _ = split_keys(server_key, 2)
             candidates = draw_permutation(choice_key, len(weights)).tolist()
-            if self.has_loaders or self.loss.is_large:
+            is_measuring_costly = self.has_loaders or self.loss.is_large
+            if is_measuring_costly:
                 candidates = candidates[: self._clients_per_round]
-        panel = [client for client in candidates if weights[client] > 0]
-        return panel or [int(np.argmax(weights))]
+
+        monitored = [client for client in candidates if weights[client] > 0]
+        if monitored:
+            return monitored
+        heaviest_client = int(np.argmax(weights))
+        return [heaviest_client]

@@ -143,9 +143,11 @@ def choose_step_size(
 
 
 def _search_step_exponent(trials: _StepSizeTrials) -> tuple[int, float]:
-    """Search for the power of 2 by which to multiply the usual step size. Return it, and the gain of the best trial.
+    """Search for the exponent p for which 2^p times the default step size trains best.
 
-    A trial's gain is its decrease of the test loss. If no trial is stable, the result is (0, −∞).
+    The gain of a trial is its decrease of the test loss. A trial is stable unless it raises that loss clearly.
+
+    Return the exponent and the gain of the best trial. If no trial is stable, return (0, −∞).
     """
     if not math.isfinite(trials.initial_loss):
         return 0, -math.inf
@@ -153,19 +155,23 @@ def _search_step_exponent(trials: _StepSizeTrials) -> tuple[int, float]:
 
     # Divide the step size by 4 until a trial is stable.
     min_gain = -_MAX_RISE * abs(trials.initial_loss)
-    first_stable = next((power for power in range(0, _MIN_POWER, -2) if gain(power) >= min_gain), None)
+    stable_exponents = (exponent for exponent in range(0, _MIN_POWER, -2) if gain(exponent) >= min_gain)
+    first_stable = next(stable_exponents, None)
     if first_stable is None:
         return 0, -math.inf
 
-    # Double it while that helps. If it never does, halve it while that clearly helps.
+    # Double the step size as long as the gain grows.
     best = first_stable
     while best < _MAX_POWER and gain(best + 1) > gain(best):
         best += 1
+
+    # If doubling did not help, halve the step size as long as the gain grows clearly.
     if best == first_stable:
         lowest = first_stable - _MAX_HALVINGS
         while best > lowest and gain(best - 1) > gain(best) + _MIN_ADVANTAGE * abs(gain(best)):
             best -= 1
 
-    # Keep a margin: take half of the best step size if twice it raises the loss, or was not tried.
-    is_at_edge = best == _MAX_POWER or gain(best + 1) < 0
-    return (best - 1 if is_at_edge else best), gain(best)
+    # If twice the best step size raises the loss or is out of range, halve the best step size for safety.
+    is_near_instability = best == _MAX_POWER or gain(best + 1) < 0
+    safe_exponent = best - 1 if is_near_instability else best
+    return safe_exponent, gain(best)
