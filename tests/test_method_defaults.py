@@ -135,7 +135,7 @@ def test_a_circular_blur_is_inverted_exactly_and_cut_into_tiles(random):
     gram = Gram(fl.recovery.FromFunctions(blur, blur, (40, 65)))
     pull = jax.jit(lambda image: blur(blur(image)) / gram.squared_norm)
     np.testing.assert_allclose(gram.solve(pull(images[0]) + 0.01 * images[0], 0.01), images[0], atol=1e-4)
-    small, (pulled, tiles) = gram.on_tiles(np.asarray(pull(images)), images)
+    small, (pulled, tiles) = gram.transfer_to_tiles(np.asarray(pull(images)), images)
     np.testing.assert_allclose(pulled, pull(tiles), atol=1e-4)
     np.testing.assert_allclose(small(tiles[0]), pulled[0], atol=1e-4)
     assert Gram(fl.recovery.FromFunctions(jnp.triu, jnp.triu, (40, 65))).gains is None

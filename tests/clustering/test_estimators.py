@@ -8,7 +8,7 @@ from sklearn.utils.estimator_checks import parametrize_with_checks
 
 from fallline import InputError
 from fallline.clustering import FewShot, PowerKMeans, SimpleBinaryClassifier, TransductiveFewShot, _few_shot_estimator
-from fallline.clustering._annealing import power_step
+from fallline.clustering._annealing import power_k_means_step
 
 RNG = np.random.default_rng(0)
 
@@ -122,7 +122,7 @@ def test_a_step_on_the_host_is_the_weighted_mean_of_the_paper():
     s = -2.5
     distances = np.sum((points[:, None] - centers) ** 2, axis=2)
     weights = distances ** (s - 1) * np.mean(distances**s, axis=1, keepdims=True) ** (1 / s - 1)
-    moved = power_step(points, np.sum(points**2, axis=1), centers, s)
+    moved = power_k_means_step(points, np.sum(points**2, axis=1), centers, s)
     np.testing.assert_allclose(moved, weights.T @ points / weights.sum(axis=0)[:, None], rtol=1e-9)
 
 

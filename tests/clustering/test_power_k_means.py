@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.clustering.power_k_means import PowerKMeans, log_power_mean, log_tangent, power_k_means
+from fallline.clustering.power_k_means import PowerKMeans, log_power_mean, log_power_mean_derivative, power_k_means
 from fallline.parts.k_means import KMeans, assign, lloyd
 
 RNG = np.random.default_rng(0)
@@ -61,7 +61,7 @@ def test_power_mean_and_weights(x64, s):
     y = distances(POINTS[:20], START + 0.1)
     log_mean = log_power_mean(jnp.log(y), s)
     np.testing.assert_allclose(np.exp(log_mean), power_mean(y, s), rtol=1e-12)
-    w = np.exp(log_tangent(jnp.log(y), log_mean, s))
+    w = np.exp(log_power_mean_derivative(jnp.log(y), log_mean, s))
     np.testing.assert_allclose(w, weights(y, s), rtol=1e-11)
     np.testing.assert_allclose((w * y).sum(axis=1), power_mean(y, s), rtol=1e-12)  # Euler: M_s is homogeneous
     # The derivative by differences, in a direction.
@@ -88,7 +88,7 @@ def test_tangent_majorizes(x64, s):
     y = distances(POINTS, START + 0.1)
     z = distances(POINTS, START[::-1] + RNG.standard_normal((4, 3)))
     log_mean = log_power_mean(jnp.log(y), s)
-    tangent = np.exp(log_mean) + (np.exp(log_tangent(jnp.log(y), log_mean, s)) * (z - y)).sum(axis=1)
+    tangent = np.exp(log_mean) + (np.exp(log_power_mean_derivative(jnp.log(y), log_mean, s)) * (z - y)).sum(axis=1)
     assert np.all(np.exp(log_power_mean(jnp.log(z), s)) <= tangent * (1 + 1e-12))
 
 
@@ -204,7 +204,7 @@ def test_a_center_on_a_point(dtype, s):
     """At D = 0 the weight of the coincident center is k^{−1/s}, that of the others 0."""
     points = POINTS.astype(dtype)
     state = run(points, points[[3, 17, 29, 51]], power_k_means(s), steps=0).state
-    w = np.asarray(jnp.exp(log_tangent(state.log_ratios, state.log_means, state.s)))
+    w = np.asarray(jnp.exp(log_power_mean_derivative(state.log_ratios, state.log_means, state.s)))
     tolerance = 100 * np.finfo(dtype).eps
     for j, i in enumerate([3, 17, 29, 51]):
         np.testing.assert_allclose(w[i], np.where(np.arange(4) == j, 4 ** (-1 / s), 0), rtol=tolerance, atol=1e-30)

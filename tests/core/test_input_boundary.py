@@ -47,7 +47,7 @@ def test_columns_are_matched_by_name_unless_the_names_are_others():
 def test_transport_and_clients_match_frames_by_name():
     costs = fl.transport.costs(SOURCE, TURNED)
     np.testing.assert_array_equal(costs.y, TARGET)
-    np.testing.assert_array_equal(costs.T.moved_to(TURNED).x, TARGET)
+    np.testing.assert_array_equal(costs.T.with_sources(TURNED).x, TARGET)
     assert fl.transport.gap(SOURCE, TURNED, exact=True) == 0  # a shift is optimal
     np.testing.assert_array_equal(convert_client_data([(SOURCE, SOURCE.a), (TURNED, SOURCE.a)])[1][0], TARGET)
 

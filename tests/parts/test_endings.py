@@ -98,8 +98,8 @@ def test_chunks_that_follow_from_the_size_of_a_problem(run, chunk_size, first, f
 
 @pytest.mark.usefixtures("long_call")
 def test_a_plan_that_is_not_stored_ends_at_ctrl_c(monkeypatch):
-    monkeypatch.setattr("fallline.transport.groups._GROUPS", 4)
-    monkeypatch.setattr("fallline.transport.cost.ONE_BLOCK", 1)
+    monkeypatch.setattr("fallline.transport.groups._MAX_GROUPS", 4)
+    monkeypatch.setattr("fallline.transport.cost.MAX_SINGLE_BLOCK_ENTRIES", 1)
     monkeypatch.setattr(ProgressBar, "update", lambda *_: signal.raise_signal(signal.SIGINT))
     early = transport.sinkhorn_newton_sparse(POINTS[0], POINTS[1, :11])
     assert early.status.name == "interrupted" and int(early.steps) == 8 and np.isfinite(early.x).all()

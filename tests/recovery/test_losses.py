@@ -81,7 +81,7 @@ def test_the_mask_of_truncated_wirtinger_flow_is_the_papers(x64, is_complex):
         a, y, z = _case(is_complex, seed)
         u = jnp.asarray(a @ z)
         relative = Recovery(Dense(a), y)._relative_sizes(jnp.asarray(z), u, jnp.sqrt(N) / jnp.linalg.norm(a, axis=1))
-        kept = np.asarray(TruncatedPoisson()._find_kept(u, jnp.asarray(y), relative))
+        kept = np.asarray(TruncatedPoisson()._find_trusted_measurements(u, jnp.asarray(y), relative))
         np.testing.assert_array_equal(kept, _truncation(a, y, z))
         both |= set(kept.tolist())
     assert both == {True, False}

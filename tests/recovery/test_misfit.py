@@ -11,8 +11,8 @@ import pytest
 import fallline as fl
 from fallline import recovery as fr
 from fallline.recovery import PSD, Dense, Entries, Factors, Recovery, RobustPCA, TwoFactors, observed
-from fallline.recovery.low_rank.matrix_completion import warn_of_entries
-from fallline.recovery.low_rank.matrix_sensing import warn_of_few
+from fallline.recovery.low_rank.matrix_completion import warn_of_insufficient_entries
+from fallline.recovery.low_rank.matrix_sensing import warn_of_few_measurements
 
 pytestmark = pytest.mark.usefixtures("x32")
 
@@ -173,11 +173,11 @@ def test_symmetric_measurements_are_warned_of_wherever_two_factors_are_measured(
 
 def test_data_that_say_everything_are_not_called_too_few():
     """A 6 × 5 matrix of rank 4 has 28 degrees of freedom and 30 entries, a symmetric 6 × 6 one 18 and 21."""
-    warn_of_entries(*np.indices((6, 5)).reshape(2, -1), (6, 5), 4, False)
-    warn_of_entries(*np.triu_indices(6), (6, 6), 4, True)
-    warn_of_few(Dense(np.eye(30), (6, 5)), 4, False)
+    warn_of_insufficient_entries(*np.indices((6, 5)).reshape(2, -1), (6, 5), 4, False)
+    warn_of_insufficient_entries(*np.triu_indices(6), (6, 6), 4, True)
+    warn_of_few_measurements(Dense(np.eye(30), (6, 5)), 4, False)
     with pytest.warns(UserWarning, match="29 entries are 1 times the 28 degrees of freedom"):
-        warn_of_entries(*np.indices((6, 5)).reshape(2, -1)[:, 1:], (6, 5), 4, False)
+        warn_of_insufficient_entries(*np.indices((6, 5)).reshape(2, -1)[:, 1:], (6, 5), 4, False)
 
 
 @pytest.mark.parametrize(

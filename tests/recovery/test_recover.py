@@ -10,7 +10,7 @@ import fallline as fl
 from fallline.recovery.losses import Absolute, Amplitude, Intensity
 from fallline.recovery.operators import Dense
 from fallline.recovery.problem import Recovery
-from fallline.recovery.recover import default_stop, recover
+from fallline.recovery.recover import default_stopping_rule, recover
 from fallline.recovery.starts import STARTS, random, signs, spectral, start
 from fallline.recovery.structures import Factors, TwoFactors
 
@@ -104,7 +104,7 @@ def test_the_default_stop_is_relative_to_the_size_of_the_signal():
     assert end.gradient_norm <= 1e-8 * radius
     assert end.history["gradient_norm"][-2] > 1e-8 * radius
     problem = Recovery(jnp.asarray(ROWS), jnp.asarray(1e6 * INTENSITIES), loss=Amplitude())
-    assert default_stop(problem).describe() == f"gradient_norm({1e-8 * 1e3 * radius:g})"
+    assert default_stopping_rule(problem).describe() == f"gradient_norm({1e-8 * 1e3 * radius:g})"
 
 
 @pytest.mark.slow

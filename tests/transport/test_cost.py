@@ -25,7 +25,7 @@ def squares(x, y):
 @pytest.fixture
 def small_blocks(monkeypatch):
     """Blocks of 5 rows, of which the last has 3 new ones."""
-    monkeypatch.setattr("fallline.transport.cost.ONE_BLOCK", 1)
+    monkeypatch.setattr("fallline.transport.cost.MAX_SINGLE_BLOCK_ENTRIES", 1)
     monkeypatch.setitem(blocks._BLOCK_SIZE_BY_BACKEND, "cpu", 5 * 17)
     jax.clear_caches()
     yield

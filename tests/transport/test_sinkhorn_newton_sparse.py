@@ -8,7 +8,7 @@ from scipy.optimize import linear_sum_assignment
 
 from fallline import InputError
 from fallline.transport import blocks, costs, sinkhorn_newton_sparse
-from fallline.transport.newton import Iterate, climb
+from fallline.transport.newton import Iterate, search_ascent_step
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(40, 2))
@@ -65,8 +65,8 @@ def test_units_and_sides(scale, x64):
 @pytest.mark.parametrize("options", [{"threshold": 1e-3, "growing": True}, {}], ids=["largest", "groups"])
 def test_without_a_stored_plan(options, x64, monkeypatch):
     """With the largest entries of each row, and with ten groups of four rows and four columns."""
-    monkeypatch.setattr("fallline.transport.groups._GROUPS", 10)
-    monkeypatch.setattr("fallline.transport.cost.ONE_BLOCK", 1)
+    monkeypatch.setattr("fallline.transport.groups._MAX_GROUPS", 10)
+    monkeypatch.setattr("fallline.transport.cost.MAX_SINGLE_BLOCK_ENTRIES", 1)
     monkeypatch.setitem(blocks._BLOCK_SIZE_BY_BACKEND, "cpu", 15 * 40)
     jax.clear_caches()
     plan = sinkhorn_newton_sparse(X, Y, a=A, eta=100, **options)
@@ -87,7 +87,7 @@ def test_a_step_that_is_too_long_is_cut_where_rounding_hides_the_loss():
     b = jnp.full(2, 0.5)
     v = jnp.array([0.01, -0.01])
     u, columns = kernel.balanced(v, a, 1000 * a)
-    there = climb(kernel, a, b, Iterate(u, v, columns, a[0], jnp.int32(0)), -4 * v)
+    there = search_ascent_step(kernel, a, b, Iterate(u, v, columns, a[0], jnp.int32(0)), -4 * v)
     np.testing.assert_allclose(there.v, 0, atol=1e-6)
 
 

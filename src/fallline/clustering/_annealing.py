@@ -11,7 +11,7 @@ from scipy import sparse
 from sklearn.cluster import kmeans_plusplus
 from sklearn.metrics import pairwise_distances_argmin
 
-__all__ = ["Centers", "Masses", "Points", "annealed_centers", "power_step"]
+__all__ = ["Centers", "Masses", "Points", "anneal_centers", "power_k_means_step"]
 
 Points = Float[np.ndarray, "n d"]
 Centers = Float[np.ndarray, "k d"]
@@ -30,7 +30,7 @@ _MIN_EXPONENT = {4: -80, 8: -700}  # below it, exp returns subnormal numbers, wh
 _MIN_LOG_WEIGHT = -50  # relative to the largest weight; a smaller one is lost in rounding
 
 
-def power_step(
+def power_k_means_step(
     points: Points, squared_norms: Float[np.ndarray, " n"], centers: Centers, s: float, masses: Masses | None = None
 ) -> Centers:
     """Return the centers after one step of power k-means with the exponent `s` < 0.
@@ -58,7 +58,7 @@ def power_step(
     return weights @ points / weights.sum(axis=1, keepdims=True)
 
 
-def annealed_centers(
+def anneal_centers(
     points: Points,
     cluster_count: int,
     s0: float | None,
@@ -93,7 +93,7 @@ def annealed_centers(
 
         # Take at least one step, even if the initial exponent is already past the last one.
         while steps < max_steps and (steps == 0 or s > _LAST_POWER):
-            centers = power_step(sample, squared_norms, centers, s, sample_masses)
+            centers = power_k_means_step(sample, squared_norms, centers, s, sample_masses)
             s = eta * s
             steps += 1
         candidates.append((centers, steps))

@@ -22,7 +22,7 @@ from ._estimator_inputs import (
     prepare_new_points,
     validate_training_data,
 )
-from .sign_patterns import Level, count, scored
+from .sign_patterns import Level, count_patterns, score_points
 
 __all__ = ["SimpleBinaryClassifier"]
 
@@ -75,7 +75,7 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         generator = as_generator(self.random_state)
         self._learn_classes(labels)
         if np.all(points == points[0]):
-            raise InputError("X", "points that are all equal", "points that differ")
+            raise InputError("X", got="points that are all equal", expected="points that differ")
 
         # The first stage sees the points, standardized if requested. The class scores of each stage feed the next.
         features = learn_scales(self, X, points)
@@ -87,7 +87,7 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
             levels = self._count_patterns(bits, generator)
             self.projections_.append(projection)
             self.levels_.append(levels)
-            features = scored(bits, levels)
+            features = score_points(bits, levels)
         return self
 
     def fit_bits(self, bits: ArrayLike, y: ArrayLike) -> SimpleBinaryClassifier:
@@ -96,11 +96,13 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         bits = _as_bits(bits)
         y = np.asarray(y)
         if y.shape != (len(bits),):
-            raise InputError("y", f"shape {y.shape}", f"a label for each of {len(bits)} rows of bits")
+            raise InputError("y", got=f"shape {y.shape}", expected=f"a label for each of {len(bits)} rows of bits")
         if self.stages != 1:
-            raise InputError("stages", self.stages, "1: further stages need points")
+            raise InputError("stages", got=self.stages, expected="1: further stages need points")
         if bits.all() or not bits.any():
-            raise InputError("bits", "bits that are all equal", "bits that tell points apart: center the data first")
+            raise InputError(
+                "bits", got="bits that are all equal", expected="bits that tell points apart: center the data first"
+            )
 
         # There is a single stage, and no hyperplanes: the empty `projections_` makes `transform` refuse points.
         self._learn_classes(y)
@@ -112,10 +114,10 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         """Return the last stage's score r̃ of each row of `X` for each class."""
         check_is_fitted(self, "levels_")
         if not self.projections_:
-            raise InputError("X", "points for a classifier of bits", "its own bits: `predict_bits`")
+            raise InputError("X", got="points for a classifier of bits", expected="its own bits: `predict_bits`")
         features = prepare_new_points(self, X)
         for projection, levels in zip(self.projections_, self.levels_, strict=True):
-            features = scored(_measure_bits(features, projection), levels)
+            features = score_points(_measure_bits(features, projection), levels)
         return features
 
     def predict(self, X: ArrayLike) -> np.ndarray:
@@ -128,8 +130,8 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         bits = _as_bits(bits)
         bit_count = len(self.levels_[0][0].sets)
         if bits.shape[1] != bit_count:
-            raise InputError("bits", f"{bits.shape[1]} a row", f"{bit_count}, as in training")
-        return self._best_classes(scored(bits, self.levels_[0]))
+            raise InputError("bits", got=f"{bits.shape[1]} a row", expected=f"{bit_count}, as in training")
+        return self._best_classes(score_points(bits, self.levels_[0]))
 
     def _check_parameters(self) -> None:
         """Check the constructor's arguments, which scikit-learn leaves to `fit`."""
@@ -138,7 +140,7 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         check_count("stages", self.stages, 1)
         check_flag("offsets", self.offsets)
         if self.levels > _MAX_LEVELS:
-            raise InputError("levels", self.levels, f"at most {_MAX_LEVELS}")
+            raise InputError("levels", got=self.levels, expected=f"at most {_MAX_LEVELS}")
 
     def _learn_classes(self, y: np.ndarray) -> None:
         """Check the labels `y`, and store what is derived from them.
@@ -148,16 +150,18 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         """
         self.classes_, self._labels = np.unique(y, return_inverse=True)
         if len(self.classes_) < 2:
-            raise InputError("y", f"1 class, {self.classes_[0]!r}", "more than one class: the classifier needs two")
+            raise InputError(
+                "y", got=f"1 class, {self.classes_[0]!r}", expected="more than one class: the classifier needs two"
+            )
         self.class_counts_ = np.bincount(self._labels)
 
         try:
             self._weights = compute_class_weight(self.class_weight, classes=self.classes_, y=y)
         except ValueError:
             expected = "'balanced', or a dictionary with a weight for each class"
-            raise InputError("class_weight", repr(self.class_weight), expected) from None
+            raise InputError("class_weight", got=repr(self.class_weight), expected=expected) from None
         if not (np.min(self._weights) > 0 and np.max(self._weights) < np.inf):
-            raise InputError("class_weight", self.class_weight, "finite weights above 0")
+            raise InputError("class_weight", got=self.class_weight, expected="finite weights above 0")
 
     def _draw_projection(self, points: Points, generator: np.random.RandomState) -> _Projection:
         """Draw random hyperplanes through the mean of the points, or with `offsets` through random points."""
@@ -176,7 +180,7 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         """
         bit_count = bits.shape[1]
         if self.levels > bit_count:
-            raise InputError("levels", self.levels, f"at most the number of bits, {bit_count}")
+            raise InputError("levels", got=self.levels, expected=f"at most the number of bits, {bit_count}")
 
         levels = []
         for set_size in range(1, self.levels + 1):
@@ -186,7 +190,7 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
                 # Sorting random numbers gives a random permutation in each row, whose first entries are distinct bits.
                 permutations = np.argsort(generator.random_sample((bit_count, bit_count)), axis=1)
                 sets = permutations[:, :set_size]
-            levels.append(count(bits, self._labels, self._weights, sets))
+            levels.append(count_patterns(bits, self._labels, self._weights, sets))
         return levels
 
     def _best_classes(self, scores: Float[np.ndarray, "n classes"]) -> np.ndarray:
@@ -208,10 +212,10 @@ def _as_bits(bits: ArrayLike) -> _Bits:
         array = np.asarray(bits)
         values = set(np.unique(array).tolist())
     except (TypeError, ValueError):  # rows of different lengths
-        raise InputError("bits", type(bits).__name__, expected) from None
+        raise InputError("bits", got=type(bits).__name__, expected=expected) from None
 
     is_matrix = array.ndim == 2 and array.size > 0
     is_binary = values <= {0, 1} or values <= {-1, 1}
     if not (is_matrix and is_binary):
-        raise InputError("bits", f"{len(values)} different values of shape {array.shape}", expected)
+        raise InputError("bits", got=f"{len(values)} different values of shape {array.shape}", expected=expected)
     return array > 0

@@ -73,7 +73,7 @@ def check_class_labels(y: ArrayLike) -> None:
     try:
         check_classification_targets(y)
     except ValueError as error:
-        raise InputError("y", str(error).split(".")[0], "a class for each point") from None
+        raise InputError("y", got=str(error).split(".")[0], expected="a class for each point") from None
 
 
 def as_generator(random_state: Seed) -> np.random.RandomState:
@@ -81,4 +81,4 @@ def as_generator(random_state: Seed) -> np.random.RandomState:
     try:
         return check_random_state(random_state)
     except ValueError:
-        raise InputError("random_state", repr(random_state), "a seed, or NumPy's RandomState") from None
+        raise InputError("random_state", got=repr(random_state), expected="a seed, or NumPy's RandomState") from None

@@ -24,7 +24,7 @@ from ._estimator_inputs import (
     prepare_new_points,
     validate_training_data,
 )
-from ._nearest_labeled import graph_loses, unchecked_labels_warning
+from ._nearest_labeled import is_graph_worse_than_baseline, unchecked_labels_warning
 from ._propagation import Propagation, prefers_propagation
 from .transductive_few_shot import transductive_few_shot
 
@@ -96,7 +96,7 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         """Store `classes_`, and return the index of each point's class, or −1 for an unlabeled point."""
         is_labeled = np.array([label not in _MISSING_LABELS for label in y.tolist()])
         if not is_labeled.any():
-            raise InputError("y", "no label", "a labeled point of each class, and −1 for the others")
+            raise InputError("y", got="no label", expected="a labeled point of each class, and −1 for the others")
         check_class_labels(y[is_labeled])
 
         self.classes_, class_indices = np.unique(y[is_labeled], return_inverse=True)
@@ -109,7 +109,7 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         center = points.mean(axis=0) if self.center is None else self.center
         self._middle = cast(np.ndarray, check_array(center, ensure_2d=False, dtype="float64", input_name="center"))
         if self._middle.shape != points.shape[1:]:
-            raise InputError("center", self.center, f"{points.shape[1]} numbers")
+            raise InputError("center", got=self.center, expected=f"{points.shape[1]} numbers")
         if self.center is not None and self.scales_ is not None:
             self._middle = self.scales_.standardize(self._middle)
         self._spread = np.sqrt(np.mean(np.sum((points - self._middle) ** 2, axis=1))) or 1.0
@@ -186,7 +186,7 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
 
         distributions = graph.distributions(labels)
         predictions = np.argmax(distributions, axis=1)
-        if graph_loses(graph, predictions, features, labels):
+        if is_graph_worse_than_baseline(graph, predictions, features, labels):
             if not self.propagate:
                 return False
             warn_user("propagate: the graph labels these points worse than the nearest labeled point does; pass None")

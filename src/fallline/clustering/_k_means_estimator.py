@@ -16,7 +16,7 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from ..core.arrays.inputs import as_float64, masked_to_nan
 from ..core.errors import InputError, check_count, warn_user
 from ..parts.scaling import ColumnScales
-from ._annealing import annealed_centers
+from ._annealing import anneal_centers
 from ._estimator_inputs import (
     Points,
     Seed,
@@ -24,7 +24,7 @@ from ._estimator_inputs import (
     learn_scales,
     prepare_new_points,
 )
-from ._large_k_means import cluster_large, is_large
+from ._large_k_means import is_large, run_large_k_means
 from ._relaxed_lloyd import Clustering
 from .power_k_means import power_k_means
 
@@ -37,7 +37,7 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
     """Power k-means from seeds of k-means++, then Lloyd's algorithm. `power_k_means` says what `s0` and `eta` are.
 
     By default the k-means objective chooses `s0`. Of many points a sample is annealed; Lloyd's algorithm sees all.
-    Where points × clusters × (columns + 64) exceeds 2·10⁸, most steps run in float32 on a sample or on 64 principal
+    Where points × clusters × (columns + 64) exceeds 2·10⁷, most steps run in float32 on a sample or on 64 principal
     components, and Lloyd's algorithm ends once a step lowers the inertia by less than 0.05%.
 
     After `fit`, as with scikit-learn's `KMeans`: `cluster_centers_`, `labels_`, `inertia_`, `n_iter_`. With
@@ -83,26 +83,28 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         if not is_large_problem:
             points = points.astype(np.float64, copy=False)
         if self.n_clusters > len(points):
-            raise InputError("n_clusters", self.n_clusters, f"at most the number of points, n_samples={len(points)}")
+            raise InputError(
+                "n_clusters", got=self.n_clusters, expected=f"at most the number of points, n_samples={len(points)}"
+            )
 
         weights = _as_sample_weights(sample_weight, len(points))
         positive_weight_rows = slice(None) if weights is None else weights > 0
         positive_weight_count = len(points[positive_weight_rows])
         if self.n_clusters > positive_weight_count:
             got = f"{positive_weight_count} weights above zero"
-            raise InputError("sample_weight", got, f"at least n_clusters={self.n_clusters}")
+            raise InputError("sample_weight", got, expected=f"at least n_clusters={self.n_clusters}")
 
         # This sets `scales_`, and standardizes the points if `standardize` is set.
         points = learn_scales(self, X, points, positive_weight_rows)
 
-        # Anneal by power k-means and finish with Lloyd's algorithm; `cluster_large` does both.
+        # Anneal by power k-means and finish with Lloyd's algorithm; `run_large_k_means` does both.
         settings = (int(self.n_clusters), self.s0, self.eta, self.max_iter, generator)
         if is_large_problem:
-            clustering = cluster_large(points, weights, *settings)
+            clustering = run_large_k_means(points, weights, *settings)
             annealing_steps = 0  # not counted in `n_iter_`, since they see only a small sample
         else:
             masses = None if weights is None else weights[positive_weight_rows]
-            centers, annealing_steps = annealed_centers(points[positive_weight_rows], *settings, masses)
+            centers, annealing_steps = anneal_centers(points[positive_weight_rows], *settings, masses)
             clustering = self._run_lloyd(points, centers, weights)
         if self.max_iter > 1 and clustering.steps == self.max_iter:
             warn_user(f"Lloyd's algorithm has not converged in max_iter={self.max_iter} steps")
@@ -155,7 +157,7 @@ def _as_sample_weights(sample_weight: ArrayLike | None, count: int) -> Float[np.
     expected = f"{count} numbers of at least 0, not all zero"
     weights = as_float64("sample_weight", sample_weight, expected)
     if weights.shape not in ((), (count,)):
-        raise InputError("sample_weight", f"the shape {weights.shape}", expected)
+        raise InputError("sample_weight", got=f"the shape {weights.shape}", expected=expected)
     if weights.min() < 0 or not weights.any():
-        raise InputError("sample_weight", f"a weight of {weights.min():g}", expected)
+        raise InputError("sample_weight", got=f"a weight of {weights.min():g}", expected=expected)
     return weights * np.ones(count)

@@ -18,16 +18,18 @@ from jaxtyping import Float, Int
 from sklearn.cluster import KMeans, kmeans_plusplus
 from sklearn.utils.extmath import randomized_svd
 
-from ._annealing import Centers, Masses, Points, power_step
+from ..parts._threads import one_blas_thread
+from ._annealing import Centers, Masses, Points, power_k_means_step
 from ._relaxed_lloyd import Clustering, average_clusters, draw_seeds, run_lloyd
 
-__all__ = ["cluster_large", "is_large"]
+__all__ = ["is_large", "run_large_k_means"]
 
 # Work is counted in multiply-adds of a matrix product.
-_MIN_LARGE_WORK = 2e8  # of one of Lloyd's steps: from here on, annealing in full and converging take seconds
+_MIN_LARGE_WORK = 2e7  # of one of Lloyd's steps: from here on, annealing in full and converging take a second
 _ARGMIN_WORK = 64  # for each distance, in the search for the nearest center
 _POWER_WORK = 500  # for each distance, in the logarithm and the exponentials of a step of power k-means
 _ANNEALING_BUDGET = 2  # of Lloyd's steps on all points: the gain of annealing is at most a few percent
+_MIN_ANNEALING_WORK = 2e9  # about a twentieth of a second
 _MIN_ANNEALING_STEPS = 8  # with fewer, the exponent jumps, and the centers do not follow it
 
 _COMPONENT_COUNT = 64  # with fewer, a distance costs hardly less, since the search for its minimum dominates
@@ -45,7 +47,7 @@ _FLOAT32_INERTIA = 1e-4  # of the total variance: below it, rounding in float32 
 
 
 def is_large(shape: tuple[int, ...], cluster_count: int) -> bool:
-    """Return whether points of this shape are so many, for so many clusters, that `cluster_large` pays."""
+    """Return whether points of this shape are so many, for so many clusters, that `run_large_k_means` pays."""
     return _count_step_work(shape, cluster_count) >= _MIN_LARGE_WORK
 
 
@@ -54,7 +56,8 @@ def _count_step_work(shape: tuple[int, ...], cluster_count: int) -> float:
     return float(shape[0]) * cluster_count * (shape[1] + _ARGMIN_WORK)
 
 
-def cluster_large(
+@one_blas_thread()
+def run_large_k_means(
     points: Points,
     masses: Masses | None,
     cluster_count: int,
@@ -77,10 +80,10 @@ def cluster_large(
     centered /= scale
     centered = centered.astype(np.float32, order="C", copy=False)
 
-    # `_project` returns the leading principal components, or the same array if there are few columns.
-    reduced = _project(centered, generator)
+    # `_project_on_components` returns the leading principal components, or the same array if there are few columns.
+    reduced = _project_on_components(centered, generator)
     squared_norms = np.einsum("nd,nd->n", centered, centered).astype(np.float64)
-    annealing_work = _ANNEALING_BUDGET * _count_step_work(points.shape, cluster_count)
+    annealing_work = max(_ANNEALING_BUDGET * _count_step_work(points.shape, cluster_count), _MIN_ANNEALING_WORK)
     centers = _start_on_sample(reduced, squared_norms, masses, cluster_count, s0, eta, annealing_work, generator)
     result = run_lloyd(reduced, masses, centers, max_steps)
 
@@ -111,7 +114,7 @@ def _converge_in_float64(
     return min(runs, key=lambda run: run.inertia)
 
 
-def _project(points: Points, generator: np.random.RandomState) -> Points:
+def _project_on_components(points: Points, generator: np.random.RandomState) -> Points:
     """Return the leading principal components of centered points, or the points if they have few columns."""
     if points.shape[1] <= 2 * _COMPONENT_COUNT or len(points) < _PCA_ROWS:
         return points
@@ -181,7 +184,7 @@ def _start_on_sample(
         centers = seeds.astype(np.float32)
         rounded_weights = weights.astype(np.float32)
         for exponent in exponents.tolist():
-            centers = power_step(sample, sample_norms, centers, exponent, rounded_weights)
+            centers = power_k_means_step(sample, sample_norms, centers, exponent, rounded_weights)
         starts.append(centers)
 
     runs = [run_lloyd(sample, weights, centers, _SAMPLE_STEPS) for centers in starts]

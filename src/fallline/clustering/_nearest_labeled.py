@@ -22,7 +22,7 @@ from ._propagation import (
     has_enough_points,
 )
 
-__all__ = ["Replacement", "find_replacement", "graph_loses", "unchecked_labels_warning"]
+__all__ = ["Replacement", "find_better_labeling", "is_graph_worse_than_baseline", "unchecked_labels_warning"]
 
 _SAMPLE_SIZE = 500  # points whose neighbors are examined; a fraction of 10% is then known to about 1%
 _NEIGHBOR_COUNT = 5
@@ -33,7 +33,7 @@ _MAX_UNCHECKED_FRACTION = 0.1  # a labeling loses at most as much accuracy as th
 _CUT_MARGIN_LOW_DIMENSION = 1.1
 _CUT_MARGIN_HIGH_DIMENSION = 1.5
 
-_CAUSE = "prototypes do not suit these points"
+_REPLACEMENT_REASON = "prototypes do not suit these points"
 
 
 class Replacement(NamedTuple):
@@ -43,7 +43,7 @@ class Replacement(NamedTuple):
     reason: str
 
 
-class _Baseline:
+class _NearestLabelBaseline:
     """The labeling by the nearest labeled point, and the means to compare another labeling with it."""
 
     def __init__(self, points: Points, labels: Labels):
@@ -64,13 +64,14 @@ class _Baseline:
         # Predict each labeled point from the other labeled ones. The only labeled point of a class cannot be held out,
         # and has the fold −1.
         self.held_out_rows = np.flatnonzero(assign_folds(labels) >= 0)
-        self.errors = 0
+        self.num_errors = 0
         if len(self.held_out_rows):
             own_positions = np.searchsorted(labeled_rows, self.held_out_rows)
             nearest_others = nearest_points(points[self.held_out_rows], labeled_points, 1, excluded=own_positions)
-            self.errors = self.count_errors(known_labels[nearest_others[:, 0]])
+            self.num_errors = self.count_errors(known_labels[nearest_others[:, 0]])
 
-        # Find the neighbors of a fixed random sample, on which `cut` measures how often neighbors get different labels.
+        # Find the neighbors of a fixed random sample, on which `cut_fraction` measures how often neighbors get
+        # different labels.
         neighbor_count = min(_NEIGHBOR_COUNT, len(points) - 1)
         self._sample = np.random.default_rng(0).permutation(len(points))[:_SAMPLE_SIZE]
         self._neighbors = nearest_points(points[self._sample], points, neighbor_count, excluded=self._sample)
@@ -79,7 +80,7 @@ class _Baseline:
         """Count the wrong ones among predictions for the points of `held_out_rows`."""
         return int(np.sum(held_out_predictions != self.labels[self.held_out_rows]))
 
-    def cut(self, predictions: Labels) -> float:
+    def cut_fraction(self, predictions: Labels) -> float:
         """Estimate the fraction of the pairs of neighbors whose predicted labels differ."""
         return float(np.mean(predictions[self._sample, None] != predictions[self._neighbors]))
 
@@ -90,13 +91,13 @@ class _Baseline:
         with the smaller cut wins, the cut being the fraction of neighboring pairs whose labels differ.
         """
         # The variance of a difference of two Poisson counts is their sum.
-        excess_errors = errors - self.errors
-        standard_error = np.sqrt(errors + self.errors)
+        excess_errors = errors - self.num_errors
+        standard_error = np.sqrt(errors + self.num_errors)
         if abs(excess_errors) > 2 * standard_error:
             return excess_errors > 0
 
-        cut = self.cut(predictions)
-        baseline_cut = self.cut(self.predictions)
+        cut = self.cut_fraction(predictions)
+        baseline_cut = self.cut_fraction(self.predictions)
         if excess_errors > 0:
             return cut > baseline_cut
 
@@ -134,9 +135,9 @@ def _predict_leaving_out(features: Points, predictions: Labels, rows: np.ndarray
     return np.argmin(squares, axis=1)
 
 
-def graph_loses(graph: Propagation, predictions: Labels, points: Points, labels: Labels) -> bool:
+def is_graph_worse_than_baseline(graph: Propagation, predictions: Labels, points: Points, labels: Labels) -> bool:
     """Return whether the `predictions` of label propagation on `graph` lose to the nearest labeled point."""
-    baseline = _Baseline(points, labels)
+    baseline = _NearestLabelBaseline(points, labels)
     errors = baseline.count_errors(graph.held_out_labels(labels)[baseline.held_out_rows])
     return baseline.beats(predictions, errors)
 
@@ -158,7 +159,7 @@ def unchecked_labels_warning(predictions: Labels, points: Points, labels: Labels
     if np.any(assign_folds(labels) >= 0):
         return ""
 
-    differs = predictions != _Baseline(points, labels).predictions
+    differs = predictions != _NearestLabelBaseline(points, labels).predictions
     mismatch = np.mean(differs[is_unlabeled])
     if mismatch <= _MAX_UNCHECKED_FRACTION:
         return ""
@@ -168,7 +169,7 @@ def unchecked_labels_warning(predictions: Labels, points: Points, labels: Labels
     )
 
 
-def find_replacement(predictions: Labels, points: Points, labels: Labels, features: Points) -> Replacement | None:
+def find_better_labeling(predictions: Labels, points: Points, labels: Labels, features: Points) -> Replacement | None:
     """Return a better labeling than the `predictions` of class prototypes, or None if these are good enough.
 
     The candidates are label propagation on a graph of neighbors, and then the baseline, which gives each point the
@@ -183,7 +184,7 @@ def find_replacement(predictions: Labels, points: Points, labels: Labels, featur
     if class_count < 2 or labels.min() >= 0:
         return None
 
-    baseline = _Baseline(points, labels)
+    baseline = _NearestLabelBaseline(points, labels)
     held_out_rows = baseline.held_out_rows
     prototype_errors = 0
     if len(held_out_rows):
@@ -201,11 +202,15 @@ def find_replacement(predictions: Labels, points: Points, labels: Labels, featur
         graph_predictions = np.argmax(graph_scores, axis=1)
         graph_errors = baseline.count_errors(graph.held_out_labels(labels)[held_out_rows])
 
-        graph_halves_cut = baseline.cut(graph_predictions) < baseline.cut(predictions) / 2
+        graph_halves_cut = baseline.cut_fraction(graph_predictions) < baseline.cut_fraction(predictions) / 2
         is_clearly_better = graph_errors <= prototype_errors and graph_halves_cut
         if (prototypes_lose or is_clearly_better) and not baseline.beats(graph_predictions, graph_errors):
-            return Replacement(graph_scores, f"{_CAUSE}, so the labels were spread along a graph of nearest neighbors")
+            return Replacement(
+                graph_scores, f"{_REPLACEMENT_REASON}, so the labels were spread along a graph of nearest neighbors"
+            )
 
     if prototypes_lose:
-        return Replacement(baseline.scores(), f"{_CAUSE}, so each has the class of the nearest labeled point")
+        return Replacement(
+            baseline.scores(), f"{_REPLACEMENT_REASON}, so each has the class of the nearest labeled point"
+        )
     return None

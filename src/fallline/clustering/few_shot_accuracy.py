@@ -44,7 +44,7 @@ def few_shot_accuracy(X: ArrayLike, y: ArrayLike, **options: Unpack[FewShotOptio
     class_sizes = [len(rows) for rows in rows_by_class]
     min_class_size = min(class_sizes, default=0)
     if min_class_size < 2:
-        raise InputError("y", f"a class with {min_class_size} labeled points", "at least 2 of each class")
+        raise InputError("y", got=f"a class with {min_class_size} labeled points", expected="at least 2 of each class")
 
     # Fold i hides the i-th labeled point of each class.
     labels_by_fold = np.tile(labels, (max(class_sizes), 1))

@@ -57,7 +57,9 @@ def _encode_labels(first: ArrayLike, second: ArrayLike) -> tuple[np.ndarray, np.
     b = np.asarray(second)
     if a.ndim != 1 or a.shape != b.shape or not a.size:
         raise InputError(
-            "labels", f"{describe_array(a)} and {describe_array(b)}", "two vectors of one length of at least 1"
+            "labels",
+            got=f"{describe_array(a)} and {describe_array(b)}",
+            expected="two vectors of one length of at least 1",
         )
     return np.unique(a, return_inverse=True)[1], np.unique(b, return_inverse=True)[1]
 

@@ -102,9 +102,9 @@ class PowerKMeans(Solver):
         """Move each center to a weighted mean of the points, and make the exponent s of the power mean more negative.
 
         The weight of point i for center j is ∂M_s/∂D_ij, where M_s is the power mean of the point's squared distances
-        D_ij from all centers. `log_tangent` computes its logarithm from values cached in the state.
+        D_ij from all centers. `log_power_mean_derivative` computes its logarithm from values cached in the state.
         """
-        log_weights = log_tangent(state.log_ratios, state.log_means, state.s)
+        log_weights = log_power_mean_derivative(state.log_ratios, state.log_means, state.s)
 
         # The softmax over the points normalizes each center's weights to sum to 1.
         weights = jax.nn.softmax(log_weights, axis=0)
@@ -163,7 +163,9 @@ def log_power_mean(log_y: Float[Array, "n k"], s: Float[Array, ""]) -> Float[Arr
     return (jax.nn.logsumexp(s * log_y, axis=1) - jnp.log(log_y.shape[1])) / s
 
 
-def log_tangent(log_y: Float[Array, "n k"], log_mean: Float[Array, " n"], s: Float[Array, ""]) -> Float[Array, "n k"]:
+def log_power_mean_derivative(
+    log_y: Float[Array, "n k"], log_mean: Float[Array, " n"], s: Float[Array, ""]
+) -> Float[Array, "n k"]:
     """Return the logarithm of the derivative of the power mean, ∂M_s/∂y = (1/k) (M_s / y)^(1 − s)."""
     return (1 - s) * (log_mean[:, None] - log_y) - jnp.log(log_y.shape[1])
 
@@ -201,7 +203,7 @@ def power_k_means(s0: float = -1.0, *, eta: float = 1.05, anneal_every: int = 1,
     _check_between("eta", eta, 1.0, math.inf)
     check_count("anneal_every", anneal_every, 1)
     if not is_traced((s0, s_min)) and s_min > s0:
-        raise InputError("s_min", s_min, f"at most s0 = {s0:g}")
+        raise InputError("s_min", got=s_min, expected=f"at most s0 = {s0:g}")
     return PowerKMeans(s0, eta, anneal_every, s_min)
 
 
@@ -216,4 +218,4 @@ def _check_between(argument: str, value: float, lower: float, upper: float) -> N
         is_inside = False
     if not is_inside:
         bound = f"above {lower:g}" if math.isfinite(lower) else f"below {upper:g}"
-        raise InputError(argument, repr(value), f"a finite number {bound}")
+        raise InputError(argument, got=repr(value), expected=f"a finite number {bound}")

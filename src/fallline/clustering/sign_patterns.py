@@ -7,7 +7,9 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Bool, Float, Int
 
-__all__ = ["Level", "count", "membership", "numbered", "scored"]
+from .._deprecated import serve_old_names
+
+__all__ = ["Level", "compute_membership_scores", "count_patterns", "encode_patterns", "score_points"]
 
 
 class Level(NamedTuple):
@@ -22,7 +24,7 @@ class Level(NamedTuple):
     scores: Float[np.ndarray, "seen classes"]
 
 
-def numbered(bits: Bool[np.ndarray, "n m"], sets: Int[np.ndarray, "m l"]) -> Int[np.ndarray, "n m"]:
+def encode_patterns(bits: Bool[np.ndarray, "n m"], sets: Int[np.ndarray, "m l"]) -> Int[np.ndarray, "n m"]:
     """Encode each point's pattern on each set of bits as an integer: the index of the set, followed by the bits."""
     codes = np.broadcast_to(np.arange(len(sets)), (len(bits), len(sets)))
     for bit_indices in sets.T:
@@ -30,14 +32,14 @@ def numbered(bits: Bool[np.ndarray, "n m"], sets: Int[np.ndarray, "m l"]) -> Int
     return codes
 
 
-def membership(counts: Float[np.ndarray, "seen classes"]) -> Float[np.ndarray, "seen classes"]:
+def compute_membership_scores(counts: Float[np.ndarray, "seen classes"]) -> Float[np.ndarray, "seen classes"]:
     """Score how much each pattern speaks for each class g: p_g Σ_j |p_g − p_j|, with p the fractions of its counts."""
     fractions = counts / np.sum(counts, axis=1, keepdims=True)
     imbalances = np.sum(np.abs(fractions[:, :, None] - fractions[:, None]), axis=2)
     return fractions * imbalances
 
 
-def count(
+def count_patterns(
     bits: Bool[np.ndarray, "n m"],
     labels: Int[np.ndarray, " n"],
     weights: Float[np.ndarray, " classes"],
@@ -45,23 +47,26 @@ def count(
 ) -> Level:
     """Count the patterns that the points of each class show on the `sets` of bits, with the `weights` of classes."""
     class_count = len(weights)
-    patterns, pattern_indices = np.unique(numbered(bits, sets), return_inverse=True)
+    patterns, pattern_indices = np.unique(encode_patterns(bits, sets), return_inverse=True)
 
     # Index the flattened table that has a row for each pattern and a column for each class.
     cells = pattern_indices.reshape(len(bits), -1) * class_count + labels[:, None]
     counts = np.bincount(cells.ravel(), minlength=len(patterns) * class_count).reshape(-1, class_count)
-    return Level(sets, patterns, membership(counts * weights))
+    return Level(sets, patterns, compute_membership_scores(counts * weights))
 
 
-def scored(bits: Bool[np.ndarray, "n m"], levels: list[Level]) -> Float[np.ndarray, "n classes"]:
+def score_points(bits: Bool[np.ndarray, "n m"], levels: list[Level]) -> Float[np.ndarray, "n classes"]:
     """Average the scores of each point's patterns over all sets of all levels. An unknown pattern scores zero."""
     set_count = len(levels[0].sets)
     class_count = levels[0].scores.shape[1]
     total = np.zeros((len(bits), class_count))
     for level in levels:
-        codes = numbered(bits, level.sets)
+        codes = encode_patterns(bits, level.sets)
         positions = np.minimum(np.searchsorted(level.patterns, codes), len(level.patterns) - 1)
         for set_positions, set_codes in zip(positions.T, codes.T, strict=True):
             is_known = level.patterns[set_positions] == set_codes
             total += np.where(is_known[:, None], level.scores[set_positions], 0)
     return total / (len(levels) * set_count)
+
+
+serve_old_names(__name__)

@@ -120,7 +120,9 @@ def _as_label_vector(y: ArrayLike, point_count: int) -> np.ndarray:
     except ValueError:  # rows of different lengths
         labels = np.empty(0)
     if labels.shape != (point_count,):
-        raise InputError("y", trees.describe_array(y), f"an array of shape ({point_count},), a label for each row of X")
+        raise InputError(
+            "y", got=trees.describe_array(y), expected=f"an array of shape ({point_count},), a label for each row of X"
+        )
     check_finite("y", labels)
     return labels
 

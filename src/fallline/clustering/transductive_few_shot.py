@@ -80,7 +80,7 @@ _MAX_ASSIGNMENT_UPDATES = 300
 _MEAN_SHIFT_TOLERANCE = 1e-5  # the step that ends a mean shift; the features have norms of about 1
 _MIN_CONFIDENCE_RATIO = 1.1  # mean scores below this multiple of 1 / classes are hardly more than guesses
 _NEIGHBOR_BATCH_SIZE = 256  # rows of the distance matrix that are in memory at once
-_CHUNK = 2**26  # points times classes times features, summed over the steps between two checks for Ctrl-C
+_WORK_PER_CHUNK = 2**26  # points times classes times features, summed over the steps between two checks for Ctrl-C
 
 
 class FewShot(Result, eqx.Module):
@@ -206,7 +206,7 @@ def transductive_few_shot(
     check_flag("directions", directions)
     check_flag("corrected", corrected)
     if neighbors >= point_count:
-        raise InputError("neighbors", neighbors, f"fewer than the {point_count} points")
+        raise InputError("neighbors", got=neighbors, expected=f"fewer than the {point_count} points")
     classes = _count_classes(classes, labels, point_count)
     points = _center_points(X, points, center, standardize)
 
@@ -221,7 +221,7 @@ def transductive_few_shot(
         cast(_SoFar | None, None),
         lambda state, until: solve(until, state),
         int(steps),
-        chunk=max(_CHUNK // work_per_step, 1),
+        chunk=max(_WORK_PER_CHUNK // work_per_step, 1),
         count=lambda state: int(state.found.steps) if state else 0,
         is_done=lambda state: bool(state and state.found.is_settled),
         compute_metrics=lambda state: {"energy": float(state.found.energy) if state else math.nan},
@@ -248,7 +248,7 @@ def _center_points(
     dimension = points.shape[1]
     expected_center = f"a real array of shape ({dimension},)"
     if center is not None and as_floats("center", center, expected_center, ndim=1).shape != (dimension,):
-        raise InputError("center", trees.describe_array(center), expected_center)
+        raise InputError("center", got=trees.describe_array(center), expected=expected_center)
     if standardize is not None:
         check_flag("standardize", standardize)
 
@@ -264,7 +264,7 @@ def _center_points(
 
     # What remains are traced inputs, or a given center without standardization.
     if standardize:
-        raise InputError("standardize", True, "None under jit and vmap: standardize X before")
+        raise InputError("standardize", got=True, expected="None under jit and vmap: standardize X before")
     if center is None:
         return points - jnp.mean(points, axis=0)
     return points - jnp.asarray(center)
@@ -278,7 +278,7 @@ def _check_against_baseline(
     The baseline gives each point the class of the nearest labeled point. Where too few labels are known to compare
     them, a warning is stored in `_doubt` instead. `labels` is −1 for an unlabeled point.
     """
-    from ._nearest_labeled import find_replacement, unchecked_labels_warning  # here, because SciPy imports slowly
+    from ._nearest_labeled import find_better_labeling, unchecked_labels_warning  # here, because SciPy imports slowly
 
     # Rebuild the features that the prototypes saw: with `directions`, the points scaled to unit length.
     points = points / (np.max(np.abs(points)) or 1.0)
@@ -287,7 +287,7 @@ def _check_against_baseline(
         norms = np.linalg.norm(points, axis=1, keepdims=True)
         features = points / np.where(norms > 0, norms, 1)
 
-    replacement = find_replacement(np.asarray(result.labels), points, labels, features)
+    replacement = find_better_labeling(np.asarray(result.labels), points, labels, features)
     if replacement is not None:
         scores = jax.device_put(replacement.scores.astype(result.scores.dtype))
         predictions = jax.device_put(np.argmax(replacement.scores, axis=1).astype(result.labels.dtype))
@@ -575,11 +575,11 @@ def as_labels(y: ArrayLike, n: int) -> Int[Array, " n"]:
     try:
         labels = cast(Array, y) if is_traced(y) else np.asarray(y)
     except ValueError:  # rows of different lengths
-        raise InputError("y", type(y).__name__, expected) from None
+        raise InputError("y", got=type(y).__name__, expected=expected) from None
     if labels.shape != (n,) or not jnp.issubdtype(labels.dtype, jnp.integer):
-        raise InputError("y", trees.describe_array(y), expected)
+        raise InputError("y", got=trees.describe_array(y), expected=expected)
     if not is_traced(labels) and labels.min() < -1:
-        raise InputError("y", f"labels down to {labels.min()}", expected)
+        raise InputError("y", got=f"labels down to {labels.min()}", expected=expected)
     return jnp.asarray(labels, jnp.int32)
 
 
@@ -591,19 +591,19 @@ def _count_classes(classes: int | None, labels: Int[Array, " n"], point_count: i
     """
     if classes is None:
         if is_traced(labels):
-            raise InputError("classes", None, "their number, under jit and vmap")
+            raise InputError("classes", got=None, expected="their number, under jit and vmap")
         classes = int(labels.max()) + 1
         if classes == 0:
-            raise InputError("classes", None, "their number, where no point has a label")
+            raise InputError("classes", got=None, expected="their number, where no point has a label")
     check_count("classes", classes, 1)
     if classes > point_count:
-        raise InputError("classes", classes, f"at most the {point_count} points")
+        raise InputError("classes", got=classes, expected=f"at most the {point_count} points")
 
     if not is_traced(labels) and np.any(np.asarray(labels) >= 0):
         expected = f"a labeled point for each of {classes} classes"
         missing_classes = set(range(classes)) - set(np.asarray(labels).tolist())
         if missing_classes:
-            raise InputError("y", f"no labeled point of class {min(missing_classes)}", expected)
+            raise InputError("y", got=f"no labeled point of class {min(missing_classes)}", expected=expected)
         if int(labels.max()) >= classes:
-            raise InputError("y", f"a label {int(labels.max())}", expected)
+            raise InputError("y", got=f"a label {int(labels.max())}", expected=expected)
     return int(classes)

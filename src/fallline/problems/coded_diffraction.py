@@ -29,8 +29,8 @@ from ..recovery.losses import LOSSES
 from ..recovery.operators import CodedDiffraction
 from ..recovery.operators import coded_diffraction as random_masks
 from ..recovery.problem import Recovery
-from ..recovery.recover import default_stop
-from ..recovery.result import judged
+from ..recovery.recover import default_stopping_rule
+from ..recovery.result import judge_recovery
 from ..recovery.starts import start
 from .instance import Images, Instance, OutputFile, as_default_float
 from .phase_retrieval import tabulate_signal
@@ -128,8 +128,8 @@ def coded_diffraction(
         measure=measure,
         view=view if len(operator.shape) == 2 else None,
         solver=optimizer(optax.sgd, learning_rate=_STEP_SIZES.get(loss, 1.0)),
-        stop=default_stop(problem, 1e-9),
-        judge=lambda solution: judged(problem, solution, noise),
+        stop=default_stopping_rule(problem, 1e-9),
+        judge=lambda solution: judge_recovery(problem, solution, noise),
         readings=readings,
         outputs=outputs,
     )

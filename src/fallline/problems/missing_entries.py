@@ -22,15 +22,15 @@ from ..core.results.solution import Solution
 from ..core.results.status import Ending
 from ..data.matrices import LabeledMatrix, extract_matrix, load_matrix
 from ..data.packaged import load_indian_pines_scene
-from ..recovery.low_rank._completion import column_scales
-from ..recovery.low_rank._factor_model import Known, column_means
-from ..recovery.low_rank._held_out import Compression, HeldOut, compression_for
+from ..recovery.low_rank._completion import choose_column_scales
+from ..recovery.low_rank._factor_model import KnownEntries, column_means
+from ..recovery.low_rank._held_out import Compression, HeldOut, choose_compression
 from ..recovery.low_rank.alternating_least_squares import alternating_least_squares
 from ..recovery.low_rank.matrix_completion import matrix_completion
 from ..recovery.operators.entries import Entries
 from ..recovery.problem import Recovery
-from ..recovery.recover import default_stop
-from ..recovery.result import Recovered, judged
+from ..recovery.recover import default_stopping_rule
+from ..recovery.result import Recovered, judge_recovery
 from ..recovery.starts import spectral
 from ..recovery.structures import Factors, TwoFactors
 from ._ratings import (
@@ -113,7 +113,7 @@ def missing_entries(
         is_training = generator.random(len(entries.values)) < known
         source = f"{known:.0%} of {_SCENE_SIDE} × {_SCENE_SIDE} pixels of Indian Pines in {_SCENE_BANDS} bands"
     else:
-        entries = Known(*file.entries)
+        entries = KnownEntries(*file.entries)
         is_training = generator.random(len(entries.values)) >= held_out
         source = file.reading.file
     if not is_training.any():
@@ -127,7 +127,7 @@ def missing_entries(
     compression = None
     limits = _NO_LIMITS
     if isinstance(file, Ratings):
-        compression = compression_for(entries.values)
+        compression = choose_compression(entries.values)
         limits = (entries.values.min(), entries.values.max())
     compressed = entries if compression is None else entries._replace(values=compression.compress(entries.values))
 
@@ -160,7 +160,7 @@ def missing_entries(
     def judge(solution: Solution) -> Solution:
         """Call a run a poor fit if its misfit is large, or if the column means predict the test entries as well."""
         if not isinstance(solution, Recovered):  # The driver's result has been judged by its misfit already.
-            solution = judged(problem, solution, _DEFAULT_NOISE if noise is None else noise)
+            solution = judge_recovery(problem, solution, _DEFAULT_NOISE if noise is None else noise)
         if not solution.status.converged or not len(test.values):
             return solution
 
@@ -174,7 +174,7 @@ def missing_entries(
 
     def view(x0: Factors, x: Factors) -> Images:
         """Show the training entries beside the completed matrix, or one band of each for the default scene."""
-        observed = training.table()
+        observed = training.to_dense_table()
         completed = np.asarray(x.left) @ np.asarray(x.right).T
         if data is None:
             return {f"band {_SHOWN_BAND}: what is known": _take_band(observed), "completed": _take_band(completed)}
@@ -208,7 +208,7 @@ def missing_entries(
         measure=measure,
         view=view if np.prod(entries.shape) <= _MAX_SHOWN_ENTRIES else None,
         solver=alternating_least_squares(),
-        stop=default_stop(problem),
+        stop=default_stopping_rule(problem),
         judge=judge,
         readings=tuple(readings),
         outputs=outputs,
@@ -253,14 +253,14 @@ def _read_file(
     return matrix._replace(reading=matrix.reading.with_notes(note))
 
 
-def _load_scene_entries() -> Known:
+def _load_scene_entries() -> KnownEntries:
     """Return all entries of the default matrix, which has a row for each pixel and a column for each band."""
     scene = load_indian_pines_scene()[:_SCENE_SIDE, :_SCENE_SIDE].reshape(-1, _SCENE_BANDS)
     rows, columns = (index.reshape(-1) for index in np.indices(scene.shape))
-    return Known(rows, columns, scene.reshape(-1), (_SCENE_SIDE**2, _SCENE_BANDS))
+    return KnownEntries(rows, columns, scene.reshape(-1), (_SCENE_SIDE**2, _SCENE_BANDS))
 
 
-def _select_test_entries(entries: Known, is_drawn: Bool[np.ndarray, " m"]) -> Bool[np.ndarray, " m"]:
+def _select_test_entries(entries: KnownEntries, is_drawn: Bool[np.ndarray, " m"]) -> Bool[np.ndarray, " m"]:
     """Mark the entries that were drawn for testing, except those of a row or column that would have no other."""
     is_test = is_drawn.copy()
     for indices, size in zip((entries.rows, entries.columns), entries.shape, strict=True):
@@ -293,21 +293,23 @@ def _predict(
     return np.clip(entries, *limits)
 
 
-def _compute_relative_error(predict: Predict, entries: Known) -> float:
+def _compute_relative_error(predict: Predict, entries: KnownEntries) -> float:
     """Return the norm of the errors of the predictions of these entries, divided by the norm of the entries."""
     errors = predict(entries.rows, entries.columns) - entries.values
     return float(np.linalg.norm(errors) / np.linalg.norm(entries.values))
 
 
-def _compare_with_column_means(training: Known, test: Known, predictions: Float[np.ndarray, " m"]) -> HeldOut:
+def _compare_with_column_means(
+    training: KnownEntries, test: KnownEntries, predictions: Float[np.ndarray, " m"]
+) -> HeldOut:
     """Collect the test entries, their predictions and the means of their columns, scaled so that all count alike."""
-    scales = column_scales(training, None)[0]
+    scales = choose_column_scales(training, None)[0]
     means = column_means(training._replace(values=training.values / scales[training.columns]))
     test_scales = scales[test.columns]
     return HeldOut(test.values / test_scales, predictions / test_scales, means[test.columns])
 
 
-def _tabulate_completion(x: Factors, known: Known, file: LabeledMatrix | None) -> OutputTable:
+def _tabulate_completion(x: Factors, known: KnownEntries, file: LabeledMatrix | None) -> OutputTable:
     """Tabulate the known entries and the estimates of the others, with the labels of the file if there is one.
 
     A row or column without any known entry has no estimate, and stays empty.

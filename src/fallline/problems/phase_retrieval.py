@@ -22,12 +22,12 @@ from ..core.errors import check_choice, check_count, check_positive
 from ..core.results.solution import Solution
 from ..data.files import read_magnitudes
 from ..data.reading import ReadSummary
-from ..recovery._gains import uneven_gains
+from ..recovery._gains import find_uneven_row_norms
 from ..recovery.phase.phase_retrieval import METHODS
 from ..recovery.phase.phase_retrieval import phase_retrieval as retrieve
 from ..recovery.problem import Recovery
-from ..recovery.recover import default_stop
-from ..recovery.result import Recovered, judged
+from ..recovery.recover import default_stopping_rule
+from ..recovery.result import Recovered, judge_recovery
 from ..recovery.starts import start
 from .digits import digits
 from .instance import Instance, OutputFile, OutputTable, as_default_float
@@ -88,12 +88,12 @@ def phase_retrieval(
 
     def judge(solution: Solution) -> Solution:
         """Judge a run by its misfit, unless it comes from the driver, which has done so."""
-        return solution if isinstance(solution, Recovered) else judged(problem, solution, noise)
+        return solution if isinstance(solution, Recovered) else judge_recovery(problem, solution, noise)
 
     # A driver replaces the plain run of the solver. If the rows of the matrix differ much in scale (uneven detector
     # gains), use `recovery.phase_retrieval`, which can make a second attempt for that case.
     driver = None
-    if uneven_gains(np.abs(rows)) is not None:
+    if find_uneven_row_norms(np.abs(rows)) is not None:
         driver = functools.partial(retrieve, rows, problem.y, method, noise=noise)
 
     source = "a digit" if data is None else Path(data).name
@@ -104,8 +104,8 @@ def phase_retrieval(
         description=f"Phase retrieval: {source}, {len(rows)} magnitudes of {problem.op.size} coordinates, by {method}.",
         answer="the signal itself, up to its sign or phase, if there are enough measurements",
         measure=measure,
-        solver=recipe.solver(recipe.own_step(is_real)),
-        stop=default_stop(problem),
+        solver=recipe.solver(recipe.default_step_size(is_real)),
+        stop=default_stopping_rule(problem),
         judge=judge,
         readings=() if data is None else (ReadSummary(source, "NumPy", content),),
         outputs=lambda x: {"signal.csv": tabulate_signal(x)},

@@ -30,7 +30,7 @@ from ..core.running.stopping import StoppingRule
 from ..data.files import Mixtures, read_mixtures
 from ..data.packaged import INDIAN_PINES_CLASSES, load_indian_pines_labels, load_indian_pines_scene
 from ..data.reading import ReadSummary
-from ..recovery.result import judged
+from ..recovery.result import judge_recovery
 from ..solvers.minimize import minimize
 from .instance import Images, Instance, OutputFile, OutputTable, as_default_float, override_termination
 
@@ -194,7 +194,7 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
             solution = override_termination(
                 solution, Ending.UNCERTIFIED, f"the misfit² may be {gap:.1g} above its minimum"
             )
-        return judged(problem, solution, noise)
+        return judge_recovery(problem, solution, noise)
 
     def outputs(x: Array) -> dict[str, OutputFile]:
         """Tabulate the indices and the abundances of each signal."""

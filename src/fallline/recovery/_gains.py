@@ -23,16 +23,16 @@ from ..parts.released_runs import is_legacy_checkpoint
 from .operators import Dense, Operator
 from .result import Recovered
 
-__all__ = ["uneven_gains", "with_even_gains"]
+__all__ = ["find_uneven_row_norms", "solve_with_row_scaling"]
 
 _MAX_GAIN_RATIO = (
     2.0  # the largest norm of a row over the median one; Gaussian rows of ten entries or more stay below it
 )
-_EXACT_MISFIT = 1e-4  # a misfit that leaves no room for a wrong answer, even where the strong rows hide the weak ones
+_EXACT_RESIDUAL = 1e-4  # a misfit that leaves no room for a wrong answer, even where the strong rows hide the weak ones
 _MIN_IMPROVEMENT = 3.0  # ratio of two misfits that another weighting of the same noise does not explain
 
 
-def uneven_gains(rows: np.ndarray) -> np.ndarray | None:
+def find_uneven_row_norms(rows: np.ndarray) -> np.ndarray | None:
     """Return the norms of the rows of a real matrix, with 1 for rows of zeros, or None if they are about equal."""
     norms = np.sqrt(np.einsum("mn,mn->m", rows, rows, dtype=np.float64))
     if not norms.any() or not norms.max() > _MAX_GAIN_RATIO * np.median(norms[norms > 0]):
@@ -40,7 +40,7 @@ def uneven_gains(rows: np.ndarray) -> np.ndarray | None:
     return np.where(norms > 0, norms, 1)
 
 
-def with_even_gains(
+def solve_with_row_scaling(
     op: Operator,
     y: ArrayLike,
     solve: Callable[[Operator, ArrayLike, Mapping[str, Any]], Recovered],
@@ -60,7 +60,7 @@ def with_even_gains(
 
     # The norms are None if they are about equal. A run from the checkpoint of an earlier release is not repeated.
     rows = np.asarray(op.rows)
-    row_norms = uneven_gains(rows)
+    row_norms = find_uneven_row_norms(rows)
     if row_norms is None or is_legacy_checkpoint(options.get("checkpoint")):
         return solve(op, y, options)
 
@@ -70,7 +70,7 @@ def with_even_gains(
         result = solve(op, y, trial_options)
 
         # No second attempt follows an exact fit, or a run that was stopped from outside.
-        is_settled = current_stop_reason() or (result.success and result.misfit <= _EXACT_MISFIT)
+        is_settled = current_stop_reason() or (result.success and result.misfit <= _EXACT_RESIDUAL)
         if not is_settled:
             even_op = eqx.tree_at(lambda op: op.rows, op, (rows / row_norms[:, None]).astype(rows.dtype))
             data = as_numpy(y)

@@ -200,7 +200,7 @@ def _as_pytree(point: _Point) -> PyTree:
 def _check_names(record: Sequence[str] | None) -> Sequence[str]:
     """Check the option `record`, and return the names to record."""
     if record is not None and not isinstance(record, list | tuple):
-        raise InputError("record", repr(record), "a tuple of names, such as ('value', 'gradient_norm')")
+        raise InputError("record", got=repr(record), expected="a tuple of names, such as ('value', 'gradient_norm')")
     for name in record or ():
         check_choice("record", name, (*_MEASURES, *(f"calls.{oracle}" for oracle in DEFAULT_ORACLE_COSTS)))
     return _MEASURES if record is None else record

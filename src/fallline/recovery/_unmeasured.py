@@ -11,16 +11,21 @@ from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_traced
 from .operators import CodedDiffraction, Dense, Operator
 from .operators.entries import Entries
-from .result import Recovered, with_undetermined
+from .result import Recovered, flag_undetermined
 from .structures import PSD, Structure, TwoFactors
 
-__all__ = ["in_null_space", "unmeasured", "with_open_lines", "with_unmeasured"]
+__all__ = [
+    "find_null_space_support",
+    "find_unmeasured_coordinates",
+    "flag_undetermined_lines",
+    "flag_unmeasured_unknowns",
+]
 
 _MAX_OPERATIONS = 2e9  # operations of the test for dependent columns, about a second
 _MIN_NULL_SPACE_PART = 1e-6  # squared length of a coordinate's axis in the null space, far above rounding errors
 
 
-def with_unmeasured(
+def flag_unmeasured_unknowns(
     result: Recovered, op: Operator, structure: Structure | None = None, *, has_prior: bool = False
 ) -> Recovered:
     """Add to a result the unknowns that `op` does not measure, or measures only in combinations, and warn of them.
@@ -37,25 +42,25 @@ def with_unmeasured(
         rows = np.asarray(op.rows)
         columns = np.asarray(op.columns)
         is_symmetric = isinstance(structure, PSD)
-        return with_open_lines(result, rows, columns, op.matrix, structure.rank, is_symmetric=is_symmetric)
+        return flag_undetermined_lines(result, rows, columns, op.matrix, structure.rank, is_symmetric=is_symmetric)
 
     # This mask has the signal's shape, and marks the coordinates on which no measurement depends.
     is_unseen = _find_zero_columns(op)
     reason = "no measurement sees them"
     if isinstance(structure, PSD):  # a row of X is seen through the row and through the column of X Xᵀ
-        return with_undetermined(result, "rows", np.asarray((is_unseen & is_unseen.T).all(axis=1)), reason)
+        return flag_undetermined(result, "rows", np.asarray((is_unseen & is_unseen.T).all(axis=1)), reason)
     if isinstance(structure, TwoFactors):
-        result = with_undetermined(result, "rows", np.asarray(is_unseen.all(axis=1)), reason)
-        return with_undetermined(result, "columns", np.asarray(is_unseen.all(axis=0)), reason)
+        result = flag_undetermined(result, "rows", np.asarray(is_unseen.all(axis=1)), reason)
+        return flag_undetermined(result, "columns", np.asarray(is_unseen.all(axis=0)), reason)
 
     # For a stored matrix, also find the coordinates that a vector of its null space can change.
-    is_undetermined = unmeasured(op) if isinstance(op, Dense) else is_unseen
+    is_undetermined = find_unmeasured_coordinates(op) if isinstance(op, Dense) else is_unseen
     if is_undetermined.sum() > is_unseen.sum():
         reason = "the columns of the matrix are dependent, so that other values give the same measurements"
-    return with_undetermined(result, "coordinates", is_undetermined, reason, aloud=not has_prior)
+    return flag_undetermined(result, "coordinates", is_undetermined, reason, should_warn=not has_prior)
 
 
-def with_open_lines(
+def flag_undetermined_lines(
     result: Recovered, rows: np.ndarray, columns: np.ndarray, shape: tuple[int, int], rank: int, *, is_symmetric: bool
 ) -> Recovered:
     """Add to a result the rows and columns of a low-rank matrix that its observed entries do not determine.
@@ -80,15 +85,15 @@ def with_open_lines(
         "no chain of entries ties them to the largest block, so that the entries between the blocks are arbitrary"
     )
     for name, nodes in (("rows", slice(shape[0])), ("columns", slice(shape[0], None))):
-        result = with_undetermined(result, name, has_few_entries[nodes], too_few, aloud=False)
-        result = with_undetermined(result, f"separate {name}", is_separate[nodes], no_chain)
+        result = flag_undetermined(result, name, has_few_entries[nodes], too_few, should_warn=False)
+        result = flag_undetermined(result, f"separate {name}", is_separate[nodes], no_chain)
     return result
 
 
-def unmeasured(op: Operator) -> np.ndarray:
+def find_unmeasured_coordinates(op: Operator) -> np.ndarray:
     """Return for each coordinate of the signal whether the measurements leave it undetermined."""
     if isinstance(op, Dense) and not op.is_complex:
-        return in_null_space(np.asarray(op.rows)).reshape(op.shape) | _find_zero_columns(op)
+        return find_null_space_support(np.asarray(op.rows)).reshape(op.shape) | _find_zero_columns(op)
     return _find_zero_columns(op)
 
 
@@ -110,7 +115,7 @@ def _back_projection(op: Operator, probe: np.ndarray) -> Array:
     return op.adjoint(jnp.asarray(probe, jnp.result_type(op.dtype, probe.dtype)))
 
 
-def in_null_space(rows: np.ndarray) -> np.ndarray:
+def find_null_space_support(rows: np.ndarray) -> np.ndarray:
     """Return for each coordinate whether some vector in the null space of the matrix is nonzero there.
 
     A matrix that is too large for an SVD is judged by its shape alone.

@@ -70,9 +70,9 @@ from ..core.running.stopping import StoppingRule
 from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts._number_types import Scalar
 from ..parts.averaging import Averaged
-from ._unmeasured import in_null_space
-from .result import Recovered, judged
-from .trivial import BesideMean, beside_mean
+from ._unmeasured import find_null_space_support
+from .result import Recovered, judge_recovery
+from .trivial import BesideMean, compare_with_data_mean
 
 __all__ = ["OneFilter", "convotron", "filter_from_moments", "patch_indices"]
 
@@ -95,7 +95,7 @@ def patch_indices(shape: Sequence[int], filter_shape: Sequence[int], stride: int
     shape = tuple(map(int, shape))
     filter_shape = tuple(map(int, filter_shape))
     if len(shape) != len(filter_shape) or any(width > size for width, size in zip(filter_shape, shape, strict=True)):
-        raise InputError("filter_shape", filter_shape, f"a shape that fits into that of an input, {shape}")
+        raise InputError("filter_shape", got=filter_shape, expected=f"a shape that fits into that of an input, {shape}")
 
     indices = np.arange(math.prod(shape)).reshape(shape)
     offsets = [range(0, size - width + 1, stride) for width, size in zip(filter_shape, shape, strict=True)]
@@ -111,11 +111,13 @@ def _convert_examples(X: npt.ArrayLike, y: npt.ArrayLike) -> tuple[Array | np.nd
     expected = "a real array of shape (n, length) or (n, height, width)"
     inputs = as_floats("X", X, expected)
     if np.ndim(inputs) < 2:
-        raise InputError("X", trees.describe_array(X), expected)
+        raise InputError("X", got=trees.describe_array(X), expected=expected)
     n = len(inputs)
     targets = as_floats("y", y, f"a real array of shape ({n},)", ndim=1)
     if len(targets) != n:
-        raise InputError("y", trees.describe_array(y), f"a real array of shape ({n},), a number for each input")
+        raise InputError(
+            "y", got=trees.describe_array(y), expected=f"a real array of shape ({n},), a number for each input"
+        )
     return inputs, targets
 
 
@@ -135,10 +137,10 @@ def _check_full_rank(patch_sums: Float[Array, "n r"], triangle: Float[np.ndarray
     got = (
         f"{len(patch_sums)} inputs whose patches leave out {len(norms) - rank} of {len(norms)} directions of the filter"
     )
-    undetermined_weights = np.flatnonzero(in_null_space(np.asarray(patch_sums)))
+    undetermined_weights = np.flatnonzero(find_null_space_support(np.asarray(patch_sums)))
     if len(undetermined_weights):
         got += f" (in the weights {join_first_names([str(k) for k in undetermined_weights], 5)})"
-    raise InputError("X", got, "more inputs, which vary in all of them at the precision of the run")
+    raise InputError("X", got, expected="more inputs, which vary in all of them at the precision of the run")
 
 
 class OneFilter(EmpiricalRisk):
@@ -192,7 +194,9 @@ class OneFilter(EmpiricalRisk):
             self.places = _convert_patches(patches, math.prod(shape))
             self.filter_shape = self.places.shape[1:]
         elif filter_shape is None:
-            raise InputError("filter_shape", None, "the filter's length, or its height and width; or `patches`")
+            raise InputError(
+                "filter_shape", got=None, expected="the filter's length, or its height and width; or `patches`"
+            )
         else:
             filter_sides = (
                 filter_shape if isinstance(filter_shape, Sequence | np.ndarray) else [filter_shape] * len(shape)
@@ -200,7 +204,7 @@ class OneFilter(EmpiricalRisk):
             self.places = patch_indices(shape, filter_sides, stride)
             self.filter_shape = tuple(map(int, filter_sides))
         if first_alone and np.isin(self.places[1:], self.places[0]).any():
-            raise InputError("first_alone", True, "False: other patches overlap the first")
+            raise InputError("first_alone", got=True, expected="False: other patches overlap the first")
 
         flat_inputs = jnp.asarray(inputs).reshape(n, -1)
 
@@ -259,7 +263,7 @@ class OneFilter(EmpiricalRisk):
     def beside_mean(self, x: Float[Array, ...]) -> BesideMean:
         """Compare the misfit of the filter `x` with that of the mean of the targets."""
         patches, _, y = self.data
-        return beside_mean(self.predict(x, patches) - y, jnp.asarray(y))
+        return compare_with_data_mean(self.predict(x, patches) - y, jnp.asarray(y))
 
 
 class ConvotronState(State):
@@ -334,7 +338,7 @@ def filter_from_moments(problem: OneFilter) -> Float[np.ndarray, ...]:
     **Raises:** `InputError` for another kind of problem.
     """
     if not isinstance(problem, OneFilter):
-        raise InputError("problem", type(problem).__name__, "a OneFilter problem")
+        raise InputError("problem", got=type(problem).__name__, expected="a OneFilter problem")
     _, sums, y = (np.asarray(a, float) for a in problem.data)
     weights = 2 * len(problem.places) / (1 + float(problem.leak)) * np.linalg.lstsq(sums, y, rcond=0)[0]
     return weights.reshape(problem.filter_shape)
@@ -405,7 +409,7 @@ def convotron(
     def run_from_zero(solver: Solver) -> Recovered:
         """Run the solver from the zero filter, and judge its misfit. With minibatches, the iterates are averaged."""
         solver = solver if batch_size is None else Averaged(solver)
-        return judged(problem, loop.run(problem, start, solver, steps=steps, key=key, progress=progress), noise)
+        return judge_recovery(problem, loop.run(problem, start, solver, steps=steps, key=key, progress=progress), noise)
 
     with suppress_divergence_warnings():
         result = run_from_zero(Convotron(step_size, _TOLERANCE, preconditions=preconditions))
@@ -423,11 +427,11 @@ def _convert_patches(patches: npt.ArrayLike, length: int) -> Int[np.ndarray, "k 
     try:
         indices = np.asarray(patches)
     except ValueError:
-        raise InputError("patches", "patches of different lengths", expected) from None
+        raise InputError("patches", got="patches of different lengths", expected=expected) from None
     if indices.ndim != 2 or not np.issubdtype(indices.dtype, np.integer) or 0 in indices.shape:
-        raise InputError("patches", trees.describe_array(patches), expected)
+        raise InputError("patches", got=trees.describe_array(patches), expected=expected)
     if indices.min() < 0 or indices.max() >= length:
-        raise InputError("patches", f"numbers from {indices.min()} to {indices.max()}", expected)
+        raise InputError("patches", got=f"numbers from {indices.min()} to {indices.max()}", expected=expected)
     return indices
 
 

@@ -32,6 +32,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_positive, is_traced
 from ..parts._number_types import Count, Scalar
@@ -47,18 +48,18 @@ __all__ = [
     "TruncatedAmplitude",
     "TruncatedPoisson",
     "as_loss",
-    "robust_radius",
+    "estimate_robust_norm",
 ]
 
 _NORMAL_QUARTILE = 0.31864  # P(|z| ≤ 0.31864) = ¼ for a standard normal z
 
 
-def square(u: Array) -> Float[Array, ...]:
+def squared_modulus(u: Array) -> Float[Array, ...]:
     """Return |u|² in a form that is smooth for complex numbers too."""
     return jnp.real(u) ** 2 + jnp.imag(u) ** 2 if jnp.iscomplexobj(u) else u**2
 
 
-def times(factor: Array | float, u: Array) -> Array:
+def scale_by_real(factor: Array | float, u: Array) -> Array:
     """Multiply `u` by a real factor.
 
     For complex `u` this is faster than `factor * u`, which makes the factor complex.
@@ -72,14 +73,14 @@ def modulus(u: Array) -> Float[Array, ...]:
     """Return |u|, with the derivative 0 at 0. For complex `u` this is much faster than `jnp.abs`, but may overflow."""
     if not jnp.iscomplexobj(u):
         return jnp.abs(u)
-    squared = square(u)
+    squared = squared_modulus(u)
     return jnp.where(squared > 0, jnp.sqrt(jnp.where(squared > 0, squared, 1)), 0)
 
 
-def _phase(u: Array, size: Array) -> Array:
-    """Return u/|u|, and 0 where u is 0. `size` is |u|."""
-    size = jnp.where(size > 0, size, 1)
-    return jax.lax.complex(jnp.real(u) / size, jnp.imag(u) / size) if jnp.iscomplexobj(u) else u / size
+def _phase(u: Array, magnitude: Array) -> Array:
+    """Return u/|u|, and 0 where u is 0. `magnitude` is |u|."""
+    magnitude = jnp.where(magnitude > 0, magnitude, 1)
+    return jax.lax.complex(jnp.real(u) / magnitude, jnp.imag(u) / magnitude) if jnp.iscomplexobj(u) else u / magnitude
 
 
 class Loss(eqx.Module):
@@ -123,7 +124,7 @@ class Loss(eqx.Module):
         return jnp.linalg.norm(jnp.where(self.trusted(y), y, 0).reshape(-1)) / jnp.sqrt(gain)
 
 
-def robust_radius(y: Array, gain: Scalar, count: Count) -> Float[Array, ""]:
+def estimate_robust_norm(y: Array, gain: Scalar, count: Count) -> Float[Array, ""]:
     """Estimate the norm of a signal x from the lower quartile of its linear measurements `y`, which may have outliers.
 
     With m = `count` Gaussian rows, the measurements are normal with standard deviation ‖x‖ √(gain/m). If fewer than
@@ -141,10 +142,10 @@ class Intensity(Loss):
     step_size: ClassVar[float | None] = 0.1
 
     def value(self, u: Array, y: Array, relative: Array) -> Float[Array, ""]:
-        return jnp.sum((square(u) - y) ** 2) / 4
+        return jnp.sum((squared_modulus(u) - y) ** 2) / 4
 
     def dual(self, u: Array, y: Array, relative: Array) -> Array:
-        return times(square(u) - y, u)
+        return scale_by_real(squared_modulus(u) - y, u)
 
     def unit(self, y: Array, count: Count) -> Scalar:
         return jnp.sum(y) / count
@@ -168,27 +169,27 @@ class TruncatedPoisson(Loss):
         for name, number in {"lower": lower, "upper": upper, "misfit": misfit}.items():
             check_positive(name, number)
         if not is_traced((lower, upper)) and lower > upper:
-            raise InputError("lower", lower, f"at most upper = {upper:g}")
+            raise InputError("lower", got=lower, expected=f"at most upper = {upper:g}")
         self.lower = lower
         self.upper = upper
         self.misfit = misfit
 
-    def _find_kept(self, u: Array, y: Array, relative: Array) -> Array:
+    def _find_trusted_measurements(self, u: Array, y: Array, relative: Array) -> Array:
         """Return which measurements have a moderate relative size and a moderate error, and so count in the loss."""
-        errors = jnp.abs(y - square(u))
+        errors = jnp.abs(y - squared_modulus(u))
         has_moderate_size = (self.lower <= relative) & (relative <= self.upper)
         mean_error = jnp.sum(errors) / jnp.maximum(jnp.sum(relative > 0), 1)  # rows of zeros do not count
         return has_moderate_size & (errors <= self.misfit * mean_error * relative)
 
     def value(self, u: Array, y: Array, relative: Array) -> Float[Array, ""]:
-        is_kept = self._find_kept(u, y, relative)
-        intensities = jnp.where(is_kept, square(u), 1)  # 1 avoids NaN in the logarithm
+        is_kept = self._find_trusted_measurements(u, y, relative)
+        intensities = jnp.where(is_kept, squared_modulus(u), 1)  # 1 avoids NaN in the logarithm
         return jnp.sum(jnp.where(is_kept, intensities - y * jnp.log(intensities), 0))
 
     def dual(self, u: Array, y: Array, relative: Array) -> Array:
-        is_kept = self._find_kept(u, y, relative)
-        intensities = jnp.where(is_kept, square(u), 1)
-        return times(jnp.where(is_kept, 2 * (1 - y / intensities), 0), u)
+        is_kept = self._find_trusted_measurements(u, y, relative)
+        intensities = jnp.where(is_kept, squared_modulus(u), 1)
+        return scale_by_real(jnp.where(is_kept, 2 * (1 - y / intensities), 0), u)
 
 
 class Amplitude(Loss):
@@ -208,7 +209,7 @@ class Amplitude(Loss):
     def dual(self, u: Array, y: Array, relative: Array) -> Array:
         size = modulus(u)
         amplitude = jnp.sqrt(y)
-        return times(self.weight(size, amplitude), u - times(amplitude, _phase(u, size)))
+        return scale_by_real(self.weight(size, amplitude), u - scale_by_real(amplitude, _phase(u, size)))
 
 
 class TruncatedAmplitude(Amplitude):
@@ -250,7 +251,7 @@ class Squared(Loss):
     step_size: ClassVar[float | None] = 0.5
 
     def value(self, u: Array, y: Array, relative: Array) -> Float[Array, ""]:
-        return jnp.sum(square(u - y)) / 2
+        return jnp.sum(squared_modulus(u - y)) / 2
 
     def dual(self, u: Array, y: Array, relative: Array) -> Array:
         return u - y
@@ -273,7 +274,7 @@ class Absolute(Loss):
         return size <= 5 * jnp.median(size)
 
     def radius(self, y: Array, gain: Scalar, count: Count) -> Float[Array, ""]:
-        return robust_radius(y, gain, count)
+        return estimate_robust_norm(y, gain, count)
 
 
 LOSSES: dict[str, type[Loss]] = {
@@ -301,5 +302,8 @@ def as_loss(loss: object) -> Loss:
         return LOSSES[name]()
     if not isinstance(loss, Loss):
         got = f"the class {loss.__name__}" if isinstance(loss, type) else trees.describe_array(loss)
-        raise InputError("loss", got, f"a loss such as Squared(), or its name: {', '.join(LOSSES)}")
+        raise InputError("loss", got, expected=f"a loss such as Squared(), or its name: {', '.join(LOSSES)}")
     return loss
+
+
+serve_old_names(__name__)

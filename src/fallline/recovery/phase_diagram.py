@@ -73,9 +73,9 @@ def phase_diagram(
     check_count("seeds", seeds, 1)
     check_progress_option(progress)
     if not callable(trial):
-        raise InputError("trial", repr(trial), "a function that returns one True or False")
+        raise InputError("trial", got=repr(trial), expected="a function that returns one True or False")
     if not isinstance(labels, list | tuple) or [type(label) for label in labels] != [str, str]:
-        raise InputError("labels", repr(labels), "two names")
+        raise InputError("labels", got=repr(labels), expected="two names")
     first_axis = _convert_axis("first", first)
     second_axis = _convert_axis("second", second)
     keys = jax.random.split(as_random_key(key, "the trials"), seeds)
@@ -87,7 +87,9 @@ def phase_diagram(
         def run_trial(b: Array, key: Array) -> Array:
             success = trial(a, b, key)
             if getattr(success, "dtype", type(success)) not in (jnp.bool_, bool) or np.shape(success):
-                raise InputError("trial", trees.describe_array(success), "a function that returns one True or False")
+                raise InputError(
+                    "trial", got=trees.describe_array(success), expected="a function that returns one True or False"
+                )
             return jnp.asarray(success)
 
         run_row = jax.vmap(run_trial, in_axes=(0, None))
@@ -106,5 +108,5 @@ def _convert_axis(name: str, numbers: Sequence[float]) -> Float[np.ndarray, " k"
     """Return the numbers along an axis as an array, and check that they are finite and ascending."""
     axis = as_plain(name, numbers, np.float64)
     if axis.ndim != 1 or not axis.size or not np.all(np.isfinite(axis)) or np.any(np.diff(axis) <= 0):
-        raise InputError(name, numbers, "one or more finite numbers, ascending")
+        raise InputError(name, got=numbers, expected="one or more finite numbers, ascending")
     return axis

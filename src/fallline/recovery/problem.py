@@ -23,10 +23,10 @@ from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, is_traced, warn_user
 from ..core.objectives.problem import Problem
-from .losses import Absolute, Loss, Squared, as_loss, modulus, times
+from .losses import Absolute, Loss, Squared, as_loss, modulus, scale_by_real
 from .operators import Operator, as_operator
 from .structures import PSD, Structure, TwoFactors, Vector, as_structure
-from .trivial import BesideMean, beside_mean
+from .trivial import BesideMean, compare_with_data_mean
 
 __all__ = ["Recovery", "check_problem"]
 
@@ -83,7 +83,9 @@ class Recovery(Problem):
         dtype = trees.real_dtype(self.y)
         self.gain = self.op.gain.astype(dtype)
         if not is_traced(self.gain) and not self.gain > 0:
-            raise InputError("op", f"a {type(self.op).__name__} of zeros", "an operator that measures something")
+            raise InputError(
+                "op", got=f"a {type(self.op).__name__} of zeros", expected="an operator that measures something"
+            )
 
         # The curvature of the squared loss depends on the structure, such as on the size of a matrix's factors.
         unit = self.loss.unit(jnp.asarray(self.y), self.op.count)
@@ -148,8 +150,8 @@ class Recovery(Problem):
             loss, gradient = self._sum_over_parts(x, *parts)
         loss = loss / self.gain
 
-        # `times` multiplies a real or complex array by a real factor.
-        gradient = jax.tree.map(lambda leaf: times(1 / scale, leaf), gradient)
+        # `scale_by_real` multiplies a real or complex array by a real factor.
+        gradient = jax.tree.map(lambda leaf: scale_by_real(1 / scale, leaf), gradient)
 
         penalty, penalty_gradient = self.structure.penalty(x)
         if penalty_gradient is not None:
@@ -164,7 +166,7 @@ class Recovery(Problem):
         u = self.structure.measure(self.op, x)
         value, dual = self.loss.value_and_dual(u, self.y, self._relative_sizes(x, u, self.rho))
         scale = self.gain * self.unit
-        return (value / scale).astype(trees.real_dtype(x)), times(1 / scale, self.op.adjoint(dual))
+        return (value / scale).astype(trees.real_dtype(x)), scale_by_real(1 / scale, self.op.adjoint(dual))
 
     @property
     def lower_bound(self) -> float | None:
@@ -196,8 +198,8 @@ class Recovery(Problem):
         columns = self.op.column_numbers
         is_counted = is_trusted & (self.rho > 0)  # rows of zeros are no measurements
         if columns is None:
-            return beside_mean(residuals, data, is_counted)
-        return beside_mean(residuals, data, is_counted, columns, self.op.shape[1])
+            return compare_with_data_mean(residuals, data, is_counted)
+        return compare_with_data_mean(residuals, data, is_counted, columns, self.op.shape[1])
 
     def _compare_with_data(self, x: PyTree) -> tuple[Array, Array, bool | Array]:
         """Return the residuals, the data, and which of them are no outliers. Intensities are compared as magnitudes."""
@@ -233,7 +235,7 @@ def _inverse_row_norms(squares: Array, size: float, dtype: np.dtype) -> Array:
 def check_problem(problem: object) -> None:
     """Reject anything but a recovery problem."""
     if not isinstance(problem, Recovery):
-        raise InputError("problem", type(problem).__name__, "a Recovery problem")
+        raise InputError("problem", got=type(problem).__name__, expected="a Recovery problem")
 
 
 def _sees_symmetric_part_only(op: Operator) -> bool:
@@ -259,17 +261,23 @@ def convert_data(y: Any, op: Operator, loss: Loss) -> Array:
     """
     y = as_floats("y", y, "a real floating array", requires_finite=False)
     if tuple(np.shape(y)) != tuple(op.out_shape):
-        raise InputError("y", trees.describe_array(y), f"the shape of the operator's measurements, {op.out_shape}")
+        raise InputError(
+            "y", got=trees.describe_array(y), expected=f"the shape of the operator's measurements, {op.out_shape}"
+        )
     if is_traced(y):
         return y
 
     data = np.asarray(y)
     if not np.all(np.isfinite(data)):
         position = tuple(int(i) for i in np.argwhere(~np.isfinite(data))[0])
-        raise InputError("y", f"{data[position]} at {list(position)}", "finite numbers; leave out missing measurements")
+        raise InputError(
+            "y", got=f"{data[position]} at {list(position)}", expected="finite numbers; leave out missing measurements"
+        )
     if loss.phaseless and np.any(data < 0):
         position = tuple(int(i) for i in np.argwhere(data < 0)[0])
-        raise InputError("y", f"{data[position]:g} at {list(position)}", "intensities, which are never negative")
+        raise InputError(
+            "y", got=f"{data[position]:g} at {list(position)}", expected="intensities, which are never negative"
+        )
     if not np.any(data):
-        raise InputError("y", "all zeros", "data of a signal other than 0")
+        raise InputError("y", got="all zeros", expected="data of a signal other than 0")
     return y

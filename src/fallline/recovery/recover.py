@@ -15,7 +15,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, PyTree
 
-from .._deprecated import renamed_keywords
+from .._deprecated import renamed_keywords, serve_old_names
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.arrays import trees
@@ -29,17 +29,31 @@ from ..core.running.setup import as_random_key
 from ..core.running.stopping import StoppingRule, gradient_norm
 from ..parts.released_runs import first_format, is_legacy_checkpoint
 from . import starts
-from ._gains import with_even_gains
-from ._unmeasured import with_unmeasured
+from ._gains import solve_with_row_scaling
+from ._unmeasured import flag_unmeasured_unknowns
 from .learned.plug_and_play import plug_and_play
 from .losses import Loss, as_loss
 from .operators import Operator, as_operator
 from .problem import Recovery
-from .result import Recovered, judged
+from .result import Recovered, judge_recovery
 from .structures import PSD, Structure, TwoFactors, Vector
-from .whitening import StepSolver, warn_if_uneven, with_even_columns, with_even_sides, with_small_mean
+from .whitening import (
+    StepSolver,
+    shrink_equation_mean,
+    solve_with_equilibrated_sides,
+    solve_with_orthogonal_columns,
+    warn_if_columns_uneven,
+)
 
-__all__ = ["Recovered", "begin", "default_solver", "default_stop", "judged", "recover", "run"]
+__all__ = [
+    "Recovered",
+    "default_solver",
+    "default_stopping_rule",
+    "judge_recovery",
+    "make_initial_point",
+    "recover",
+    "run_recovery",
+]
 
 _START_KEY_INDEX = 2**31  # folded into the key for the start; steps have smaller numbers
 _TOLERANCE = 1e-8  # for the norm of the gradient, relative to the size of the signal
@@ -105,13 +119,17 @@ def recover(
     """
     if prior is not None:
         if not callable(prior):
-            raise InputError("prior", type(prior).__name__, "a denoiser: a function from a signal to a signal")
+            raise InputError(
+                "prior", got=type(prior).__name__, expected="a denoiser: a function from a signal to a signal"
+            )
         watch_options: Any = {name: options.pop(name) for name in WatchOptions.__optional_keys__ if name in options}
         unsupported = {"structure": structure, "loss": loss, "x0": x0, "solver": solver, "stop": stop, **options}
         for name, value in unsupported.items():
             is_default = value is None or (isinstance(value, str) and value == "auto")
             if not is_default:
-                raise InputError(name, type(value).__name__, "none with a prior; `plug_and_play` has its settings")
+                raise InputError(
+                    name, got=type(value).__name__, expected="none with a prior; `plug_and_play` has its settings"
+                )
         return plug_and_play(op, y, prior, noise=noise, steps=steps, **watch_options)
 
     def solve(op: Operator, y: PyTree, options: Mapping[str, Any]) -> Recovered:
@@ -120,29 +138,33 @@ def recover(
         checked_key = as_random_key(key, "the initial point")
         start = _start_of_format_1(problem, x0) if first_format(options.get("checkpoint")) == 1 else x0
         chosen_solver = default_solver(problem) if solver is None else solver
-        point = begin(problem, start, checked_key)
-        return run(problem, point, chosen_solver, noise=noise, steps=steps, stop=stop, key=checked_key, **options)
+        point = make_initial_point(problem, start, checked_key)
+        return run_recovery(
+            problem, point, chosen_solver, noise=noise, steps=steps, stop=stop, key=checked_key, **options
+        )
 
     has_defaults = isinstance(solver, StepSolver) and solver.has_defaults
 
     def solve_with_scaling(op: Operator, y: PyTree, options: Mapping[str, Any]) -> Recovered:
         """Run the solver in variables in which the columns of the operator are about orthonormal."""
         if structure is None or type(structure) is Vector:
-            return with_even_columns(op, lambda even: solve(even, y, options), options)
+            return solve_with_orthogonal_columns(op, lambda even: solve(even, y, options), options)
         if has_defaults and type(structure) is TwoFactors:
-            op, y = with_small_mean(op, as_floats("y", y, "a real floating array", requires_finite=False))
-            return with_even_sides(op, lambda even: solve(even, y, options), options)
+            op, y = shrink_equation_mean(op, as_floats("y", y, "a real floating array", requires_finite=False))
+            return solve_with_equilibrated_sides(op, lambda even: solve(even, y, options), options)
         return solve(op, y, options)
 
     # A solver, point or stopping rule that the user chose refers to the user's units, so these must then stay.
     is_start_from_data = isinstance(x0, str) or (has_defaults and getattr(x0, "__module__", None) == starts.__name__)
     may_rescale = (solver is None or has_defaults) and is_start_from_data and isinstance(stop, str)
     if may_rescale and not is_legacy_checkpoint(options.get("checkpoint")):
-        return with_even_gains(as_operator(op), y, solve_with_scaling, options, is_phaseless=as_loss(loss).phaseless)
+        return solve_with_row_scaling(
+            as_operator(op), y, solve_with_scaling, options, is_phaseless=as_loss(loss).phaseless
+        )
     return solve(op, y, options)
 
 
-def run(
+def run_recovery(
     problem: Recovery,
     x0: PyTree,
     solver: Solver,
@@ -159,20 +181,20 @@ def run(
     check_positive("noise", noise)
     if isinstance(stop, str) and stop == "auto" and isinstance(solver, Solver):
         # A solver without a stopping rule ends by its own test. A resumed run keeps the rule of its checkpoint.
-        default_rule = default_stop(problem) if solver.stopping() else None
-        stop = _stored_rule(default_rule) or default_rule
+        default_rule = default_stopping_rule(problem) if solver.stopping() else None
+        stop = _stored_stopping_rule(default_rule) or default_rule
 
     solution = loop.run(problem, x0, solver, stop=stop, throw=throw, **options)
 
     # Add the misfit, and turn convergence into "poor fit" if the misfit is above `noise`.
-    result = judged(problem, solution, noise)
+    result = judge_recovery(problem, solution, noise)
 
     # Warn of measurement matrices that are unevenly scaled. Undetermined unknowns can only be found for the built-in
     # problem and structures.
     if isinstance(getattr(problem, "structure", None), PSD | TwoFactors):
-        result = dataclasses.replace(result, warnings=(*result.warnings, *warn_if_uneven(problem.op)))
+        result = dataclasses.replace(result, warnings=(*result.warnings, *warn_if_columns_uneven(problem.op)))
     if type(problem) is Recovery and type(problem.structure) in (Vector, PSD, TwoFactors):
-        result = with_unmeasured(result, problem.op, problem.structure)
+        result = flag_unmeasured_unknowns(result, problem.op, problem.structure)
     if throw:
         result.raise_for_status()
     return result
@@ -189,7 +211,7 @@ def _start_of_format_1(problem: Recovery, x0: PyTree) -> PyTree:
     return x0
 
 
-def _stored_rule(default: StoppingRule | None) -> StoppingRule | None:
+def _stored_stopping_rule(default: StoppingRule | None) -> StoppingRule | None:
     """Return the default stopping rule with which a checkpointed run began, if it differs from today's `default`.
 
     A run can only be resumed with the same rule. The default is a tolerance for the gradient norm, which can differ in
@@ -222,7 +244,7 @@ def _parse_tolerance(description: str) -> float | None:
 
 
 @renamed_keywords(init="x0")
-def begin(problem: Recovery, x0: str | starts.Start | PyTree, key: Array) -> PyTree:
+def make_initial_point(problem: Recovery, x0: str | starts.Start | PyTree, key: Array) -> PyTree:
     """Return the initial point for `x0`, which is a name, a function `(problem, key) -> point`, or a point.
 
     It uses a new key derived from `key`. If the operator was drawn with the same `key`, the initial point would
@@ -242,7 +264,7 @@ def begin(problem: Recovery, x0: str | starts.Start | PyTree, key: Array) -> PyT
     if [np.shape(leaf) for leaf in leaves] != [leaf.shape for leaf in template_leaves]:
         got = ", ".join(map(trees.describe_array, leaves)) or repr(point)
         expected = ", ".join(map(trees.describe_array, template_leaves))
-        raise InputError("x0", got, f"a name, a function or a point, {expected}")
+        raise InputError("x0", got, expected=f"a name, a function or a point, {expected}")
     return jax.tree.unflatten(jax.tree.structure(template), leaves)
 
 
@@ -265,7 +287,7 @@ def _find_start(problem: Recovery, name: str) -> starts.Start:
     if name == "auto":
         return choices[best]
     if name not in choices:
-        raise InputError("x0", repr(name), f"one of auto, {', '.join(choices)}, a function or a point")
+        raise InputError("x0", got=repr(name), expected=f"one of auto, {', '.join(choices)}, a function or a point")
     return choices[name]
 
 
@@ -275,12 +297,17 @@ def default_solver(problem: Recovery) -> Solver:
     **Raises:** `InputError` for a loss that has none.
     """
     if problem.loss.step_size is None:
-        raise InputError("solver", None, f"a solver: {type(problem.loss).__name__} has no step size that always works")
+        raise InputError(
+            "solver", got=None, expected=f"a solver: {type(problem.loss).__name__} has no step size that always works"
+        )
     return optimizer(optax.sgd, learning_rate=problem.loss.step_size)
 
 
-def default_stop(problem: Recovery, tolerance: float = _TOLERANCE) -> StoppingRule:
+def default_stopping_rule(problem: Recovery, tolerance: float = _TOLERANCE) -> StoppingRule:
     """Stop at a small gradient norm relative to the size of the signal, but not below the level of rounding errors."""
     epsilon = float(jnp.finfo(trees.real_dtype(problem.y)).eps)
     threshold = max(tolerance, _MIN_TOLERANCE_IN_EPSILONS * epsilon) * problem.scale
     return gradient_norm(cast(float, threshold) if is_traced(threshold) else float(threshold))
+
+
+serve_old_names(__name__)

@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_traced, join_first_names, warn_user
@@ -20,11 +21,11 @@ from ..parts.endings import flag
 from .problem import Recovery
 from .trivial import BesideMean
 
-__all__ = ["Recovered", "judged", "with_undetermined", "with_verdict"]
+__all__ = ["Recovered", "flag_undetermined", "judge_recovery", "make_recovered_result"]
 
 R = TypeVar("R", bound="Recovered")
 
-_MAX_NAMED = 5  # a message lists at most this many unknowns
+_MAX_NAMED_UNKNOWNS = 5  # a message lists at most this many unknowns
 _MEAN_MISFIT_FACTOR = 2.5  # the misfit may be this times `noise`, relative to that of the mean of the data
 # A run that ended early is a success if its misfit is this small relative to that of the mean, or its gradient
 # relative to the point.
@@ -68,7 +69,7 @@ class Recovered(Solution):
         return "\n".join([status, *rest])
 
 
-def judged(problem: Any, solution: Solution, noise: float) -> Recovered:
+def judge_recovery(problem: Any, solution: Solution, noise: float) -> Recovered:
     """Add the misfit to a solution, and change its status to "poor fit" if the misfit is above what `noise` allows.
 
     The problem needs the method `misfit`, and may have `beside_mean` for a comparison with the mean of the data.
@@ -86,28 +87,33 @@ def judged(problem: Any, solution: Solution, noise: float) -> Recovered:
         if not is_traced(gradient_norm):
             gradient_norm = np.asarray(gradient_norm)
         has_vanishing_gradient = gradient_norm <= _FLAT_GRADIENT * point_norm
-    return with_verdict(solution, misfit, BesideMean(misfit_of_mean, ratio_to_mean), noise, has_vanishing_gradient)
+    return make_recovered_result(
+        solution, misfit, BesideMean(misfit_of_mean, ratio_to_mean), noise, has_vanishing_gradient
+    )
 
 
-def misfit_cause(misfit: float, share: float, noise: float) -> str:
+def explain_poor_fit(misfit: float, ratio_to_baseline: float, noise: float) -> str:
     """Say why a misfit is too large for `noise`, or return "" if it is not.
 
-    `share` is its ratio to the mean's misfit.
+    `ratio_to_baseline` is its ratio to the mean's misfit.
     """
     if misfit > noise:
         return f"relative misfit {misfit:.2g}, above noise={noise:g}"
-    if share > _MEAN_MISFIT_FACTOR * noise:
-        return f"the misfit is {share:.2g} of that of the mean, above {_MEAN_MISFIT_FACTOR:g} times noise={noise:g}"
+    if ratio_to_baseline > _MEAN_MISFIT_FACTOR * noise:
+        return f"the misfit is {ratio_to_baseline:.2g} of that of the mean, above {_MEAN_MISFIT_FACTOR:g} times noise={noise:g}"
     return ""
 
 
-def with_verdict(solution: Solution, misfit: Any, beside: BesideMean, noise: float, is_flat: Any = False) -> Recovered:
+def make_recovered_result(
+    solution: Solution, misfit: Any, mean_comparison: BesideMean, noise: float, is_flat: Any = False
+) -> Recovered:
     """Turn a solution into a `Recovered`, whose status is "poor fit" if it converged without explaining the data.
 
-    `misfit` is the relative error of the fit, and `noise` the largest that is acceptable. `beside` compares it with the
-    misfit of the data's mean. `is_flat` says whether the gradient vanishes, so that further steps would change nothing.
+    `misfit` is the relative error of the fit, and `noise` the largest that is acceptable. `mean_comparison` compares it
+    with the misfit of the data's mean. `is_flat` says whether the gradient vanishes, so that further steps would change
+    nothing.
     """
-    misfit_of_mean, ratio_to_mean = beside
+    misfit_of_mean, ratio_to_mean = mean_comparison
     if isinstance(misfit, float):
         misfit = np.float64(misfit)  # so that comparisons give booleans that `~` negates
 
@@ -122,7 +128,7 @@ def with_verdict(solution: Solution, misfit: Any, beside: BesideMean, noise: flo
         code = jnp.where(converged_poorly, int(Ending.POOR_FIT), status.code)
         status = eqx.tree_at(lambda status: status.code, status, code)
     elif converged_poorly:
-        cause = misfit_cause(float(misfit), float(ratio_to_mean), noise)
+        cause = explain_poor_fit(float(misfit), float(ratio_to_mean), noise)
         status = type(status)(np.int32(Ending.POOR_FIT), status.step, status.test, status.tests, status.solver, cause)
 
     # A final answer counts as a success even if the run ended early, such as at its step limit.
@@ -132,20 +138,18 @@ def with_verdict(solution: Solution, misfit: Any, beside: BesideMean, noise: flo
     return Recovered(**fields)
 
 
-def with_undetermined(result: R, name: str, is_undetermined: np.ndarray, reason: str, *, aloud: bool = True) -> R:
+def flag_undetermined(result: R, name: str, is_undetermined: np.ndarray, reason: str, *, should_warn: bool = True) -> R:
     """Record in a result which unknowns its data do not determine, and add a warning that gives the `reason`.
 
-    `name` is their kind, such as "rows". With `aloud`, the warning is also issued as a Python warning.
+    `name` is their kind, such as "rows". With `should_warn`, the warning is also issued as a Python warning.
     """
     indices = np.argwhere(is_undetermined) if is_undetermined.ndim > 1 else np.flatnonzero(is_undetermined)
     if not len(indices) or np.array_equal(indices, result.undetermined.get(name, ())):
         return result
-    labels = [str(index) for index in indices[:_MAX_NAMED].tolist()]
-    labels += [""] * (len(indices) - _MAX_NAMED)  # the others are only counted
-    message = (
-        f"the data do not determine {len(indices)} of the {name} ({join_first_names(labels, _MAX_NAMED)}): {reason}"
-    )
-    if aloud:
+    labels = [str(index) for index in indices[:_MAX_NAMED_UNKNOWNS].tolist()]
+    labels += [""] * (len(indices) - _MAX_NAMED_UNKNOWNS)  # the others are only counted
+    message = f"the data do not determine {len(indices)} of the {name} ({join_first_names(labels, _MAX_NAMED_UNKNOWNS)}): {reason}"
+    if should_warn:
         warn_user(message)
     undetermined = {**result.undetermined, name: indices}
     return dataclasses.replace(result, undetermined=undetermined, warnings=(*result.warnings, message))
@@ -157,3 +161,6 @@ def _misfits(problem: Any, x: PyTree) -> tuple[Array, ...]:
     misfit = problem.misfit(x)
     beside = problem.beside_mean(x) if hasattr(problem, "beside_mean") else (jnp.ones_like(misfit), misfit)
     return misfit, *beside, trees.norm(x)
+
+
+serve_old_names(__name__)

@@ -39,7 +39,7 @@ from ..core.errors import InputError, check_choice, check_count, check_flag, che
 from ..core.running.setup import as_random_key
 from ..parts._number_types import Count, Scalar
 from ..parts.linalg import leading_eigenpairs, leading_eigenvector, leading_svd
-from .losses import robust_radius, times
+from .losses import estimate_robust_norm, scale_by_real
 from .operators import Operator
 from .problem import Recovery, check_problem
 from .structures import PSD, Factors, TwoFactors
@@ -154,14 +154,14 @@ def _compute_leading_vector(
         ).astype(y.dtype)
 
     def apply_covariance(vector: Array) -> Array:
-        """Apply the weighted covariance, with scaled columns. `pull` is the adjoint, and `times` a real scaling."""
-        x = times(column_scales, to_signal(vector))
-        back_projection = problem.structure.pull(op, x, times(weights, op.mv(x)))
-        product, _ = _real_view(times(column_scales, back_projection))
+        """Apply the weighted covariance, with scaled columns. `pull` is the adjoint, and `scale_by_real` a real scaling."""
+        x = scale_by_real(column_scales, to_signal(vector))
+        back_projection = problem.structure.pull(op, x, scale_by_real(weights, op.mv(x)))
+        product, _ = _real_view(scale_by_real(column_scales, back_projection))
         return product / problem.gain
 
     _, eigenvector = leading_eigenvector(apply_covariance, initial_vector / jnp.linalg.norm(initial_vector), steps)
-    return times(problem.radius * column_scales, to_signal(eigenvector))
+    return scale_by_real(problem.radius * column_scales, to_signal(eigenvector))
 
 
 def _is_complex(op: Operator) -> bool:
@@ -198,7 +198,7 @@ def signs(problem: Recovery, key: Array) -> PyTree:
     y = jnp.asarray(problem.y)
     count = problem.op.count
     entry_size = jnp.sqrt(problem.gain / count)  # the standard deviation of an entry of the operator
-    size = robust_radius(y, problem.gain, count) * entry_size  # that of a measurement without outliers
+    size = estimate_robust_norm(y, problem.gain, count) * entry_size  # that of a measurement without outliers
     return _compute_leading_factors(problem, jnp.sign(y) * (size / problem.gain).astype(y.dtype), key)
 
 
@@ -224,7 +224,7 @@ def _compute_leading_factors(problem: Recovery, measurements: Array, key: Array)
         return vectors * jnp.sqrt(jnp.maximum(values, 0))
 
     if not isinstance(structure, TwoFactors):
-        raise InputError("x0", "a spectral start of linear measurements", "a low-rank structure")
+        raise InputError("x0", got="a spectral start of linear measurements", expected="a low-rank structure")
     left, values, right = leading_svd(multiply, multiply_transposed, op.shape, structure.rank, key, dtype)
     return Factors(left * jnp.sqrt(values), right * jnp.sqrt(values))
 

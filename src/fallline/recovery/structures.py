@@ -110,11 +110,13 @@ class _LowRank(Structure):
 
     def check(self, op: Operator) -> None:
         if len(op.shape) != 2:
-            raise InputError("op", f"an operator on signals of shape {op.shape}", "one on matrices")
+            raise InputError("op", got=f"an operator on signals of shape {op.shape}", expected="one on matrices")
         if jnp.issubdtype(op.dtype, jnp.complexfloating):
-            raise InputError("op", f"a complex operator, {type(op).__name__}", "a real one: low-rank matrices are real")
+            raise InputError(
+                "op", got=f"a complex operator, {type(op).__name__}", expected="a real one: low-rank matrices are real"
+            )
         if self.rank > min(op.shape):
-            raise InputError("rank", self.rank, f"at most the smaller dimension, {min(op.shape)}")
+            raise InputError("rank", got=self.rank, expected=f"at most the smaller dimension, {min(op.shape)}")
 
 
 @jit_run_once
@@ -135,7 +137,7 @@ class PSD(_LowRank):
     def check(self, op: Operator) -> None:
         super().check(op)
         if op.shape[0] != op.shape[1]:
-            raise InputError("op", f"an operator on matrices of shape {op.shape}", "square ones")
+            raise InputError("op", got=f"an operator on matrices of shape {op.shape}", expected="square ones")
 
     def lift(self, x: Float[Array, "n r"]) -> Float[Array, "n n"]:
         return x @ x.T
@@ -212,7 +214,7 @@ def as_structure(structure: object) -> Structure:
         return Vector()
     if not isinstance(structure, Structure):
         got = repr(structure) if isinstance(structure, str) else trees.describe_array(structure)
-        raise InputError("structure", got, "None for a vector, PSD(rank) or TwoFactors(rank)")
+        raise InputError("structure", got, expected="None for a vector, PSD(rank) or TwoFactors(rank)")
     return structure
 
 

@@ -13,7 +13,9 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-__all__ = ["BesideMean", "beside_mean"]
+from .._deprecated import serve_old_names
+
+__all__ = ["BesideMean", "compare_with_data_mean"]
 
 # Data above this multiple of the geometric mean may hide the misfit of the rest, if they are at most this fraction.
 _HUGE_FACTOR = 1e3
@@ -33,35 +35,37 @@ class BesideMean(NamedTuple):
     share: Float[Array | np.ndarray, ""]
 
 
-def beside_mean(
-    off: Array | np.ndarray, y: Array | np.ndarray, kept: Any = True, columns: Any = 0, count: int = 1
+def compare_with_data_mean(
+    residuals: Array | np.ndarray, y: Array | np.ndarray, is_included: Any = True, columns: Any = 0, count: int = 1
 ) -> BesideMean:
-    """Compare the residuals `off` of an answer with those of the mean of the data `y`, where `kept` is true.
+    """Compare the residuals `residuals` of an answer with those of the mean of the data `y`, where `is_included` is true.
 
     For entries of a matrix with `count` columns, `columns` holds the column of each entry, and each column has its own
     mean. The result has the relative misfit of the mean (`baseline`), and the answer's misfit divided by the mean's
     (`share`). A few huge data could hide a poor fit of the rest, so the comparison is also made without them, and the
     worse ratio counts. Residuals in NumPy are compared on the host.
     """
-    xp: Any = np if isinstance(off, np.ndarray) else jnp
+    xp: Any = np if isinstance(residuals, np.ndarray) else jnp
 
     # A datum is huge if it is far above the geometric mean of the magnitudes, provided that only few data are.
-    is_nonzero = kept & (y != 0)
+    is_nonzero = is_included & (y != 0)
     log_sizes = xp.log(xp.where(is_nonzero, xp.abs(y), 1))
     mean_log_size = xp.sum(log_sizes) / xp.maximum(xp.sum(is_nonzero), 1)
     is_huge = is_nonzero & (log_sizes > mean_log_size + math.log(_HUGE_FACTOR))
     is_huge &= xp.sum(is_huge) <= _MAX_HUGE_FRACTION * xp.sum(is_nonzero)
 
     def compare(mask: Array | np.ndarray) -> BesideMean:
-        return _compare_with_means(xp, off, y, mask, columns, count)
+        return _compare_with_means(xp, residuals, y, mask, columns, count)
 
     if xp is np:
-        with_all = compare(kept)
-        without_huge = compare(kept & ~is_huge) if is_huge.any() else with_all
+        with_all = compare(is_included)
+        without_huge = compare(is_included & ~is_huge) if is_huge.any() else with_all
         return BesideMean(with_all.baseline, xp.maximum(with_all.share, without_huge.share))
 
     # In JAX, both comparisons are stacked so that they share compiled code. The first is that with all data.
-    with_and_without_huge = jax.lax.map(compare, jnp.stack([jnp.broadcast_to(kept, y.shape), kept & ~is_huge]))
+    with_and_without_huge = jax.lax.map(
+        compare, jnp.stack([jnp.broadcast_to(is_included, y.shape), is_included & ~is_huge])
+    )
     return BesideMean(with_and_without_huge.baseline[0], jnp.max(with_and_without_huge.share))
 
 
@@ -121,3 +125,6 @@ def _compare_with_means(
     return BesideMean(
         baseline=xp.sqrt(divide(total_centered_squares, total_data_squares, fallback=1)), share=xp.sqrt(squared_ratio)
     )
+
+
+serve_old_names(__name__)

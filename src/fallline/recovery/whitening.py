@@ -22,22 +22,22 @@ from ..core.errors import is_traced, warn_user
 from ..core.running._job import using_point_transform
 from ..parts._power_iteration import power_iteration
 from ..parts.released_runs import is_legacy_checkpoint
-from ._unmeasured import with_unmeasured
+from ._unmeasured import flag_unmeasured_unknowns
 from .operators import Dense, Operator
 from .result import Recovered
 from .structures import Factors
 
 __all__ = [
     "StepSolver",
-    "even_columns",
     "has_large_mean",
-    "share_of_mean",
-    "warn_if_uneven",
-    "with_even_columns",
-    "with_even_factor",
-    "with_even_sides",
-    "with_share_of_mean",
-    "with_small_mean",
+    "mean_shrink_factor",
+    "orthogonalize_columns",
+    "scale_mean",
+    "shrink_equation_mean",
+    "solve_with_equilibrated_factor",
+    "solve_with_equilibrated_sides",
+    "solve_with_orthogonal_columns",
+    "warn_if_columns_uneven",
 ]
 
 _MAX_NORM_RATIO = 4.0  # columns whose norms differ by more than this factor are rescaled
@@ -53,7 +53,9 @@ class StepSolver(Solver):
     has_defaults: bool = eqx.field(static=True, default=False, kw_only=True)
 
 
-def with_even_columns(op: Operator, solve: Callable[[Operator], Recovered], options: Mapping[str, Any]) -> Recovered:
+def solve_with_orthogonal_columns(
+    op: Operator, solve: Callable[[Operator], Recovered], options: Mapping[str, Any]
+) -> Recovered:
     """Call `solve(op)`, but if the columns of a real matrix A = QR are uneven or correlated, solve for z = Rx with Q.
 
     Q has orthonormal columns and gives z the same measurements as A gives x. The result's point is mapped back to the
@@ -64,7 +66,7 @@ def with_even_columns(op: Operator, solve: Callable[[Operator], Recovered], opti
         return solve(op)
 
     # R⁻¹ is None if the columns are even already, or dependent.
-    q_factor, inverse_triangle = even_columns(np.asarray(op.rows))
+    q_factor, inverse_triangle = orthogonalize_columns(np.asarray(op.rows))
     if inverse_triangle is None:
         return solve(op)
 
@@ -76,7 +78,7 @@ def with_even_columns(op: Operator, solve: Callable[[Operator], Recovered], opti
     result = _solve_and_restore(solve, Dense(q_factor, op.signal), restore)
 
     # Look for undetermined coordinates in A, since Q hides columns that differ only by rounding errors.
-    return with_unmeasured(result, op)
+    return flag_unmeasured_unknowns(result, op)
 
 
 def _solve_and_restore(
@@ -88,7 +90,7 @@ def _solve_and_restore(
     return dataclasses.replace(result, x=restore(result.x))
 
 
-def even_columns(rows: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
+def orthogonalize_columns(rows: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
     """Return Q and R⁻¹ of the QR decomposition of a real matrix whose columns are uneven or correlated.
 
     If its columns are about as even as random ones, or are dependent, return the matrix itself and None.
@@ -103,18 +105,19 @@ def even_columns(rows: np.ndarray) -> tuple[np.ndarray, np.ndarray | None]:
     return basis.astype(rows.dtype), solve_triangular(triangle, np.eye(len(triangle)))
 
 
-def with_small_mean(op: Operator, y: PyTree) -> tuple[Operator, PyTree]:
+def shrink_equation_mean(op: Operator, y: PyTree) -> tuple[Operator, PyTree]:
     """Shrink the mean of the linear equations `op`(x) = `y` to the size that the mean of random equations has.
 
-    The exact solutions stay the same. Unlike `even_columns` this does not transform the signal, which keeps its rank.
+    The exact solutions stay the same. Unlike `orthogonalize_columns` this does not transform the signal, which keeps
+    its rank.
     """
     if not isinstance(op, Dense) or is_traced(y) or np.shape(y) != op.out_shape or not has_large_mean(op):
         return op, y
     if not np.isfinite(y).all():
         return op, y
     rows = np.asarray(op.rows)
-    share = share_of_mean(rows, 0, _MAX_NORM_RATIO**2)
-    return Dense(with_share_of_mean(rows, 0, share), op.signal), with_share_of_mean(np.asarray(y), 0, share)
+    share = mean_shrink_factor(rows, 0, _MAX_NORM_RATIO**2)
+    return Dense(scale_mean(rows, 0, share), op.signal), scale_mean(np.asarray(y), 0, share)
 
 
 def has_large_mean(op: Operator) -> bool:
@@ -122,32 +125,34 @@ def has_large_mean(op: Operator) -> bool:
     if not isinstance(op, Dense) or op.is_complex or is_traced(op):
         return False
     rows = np.asarray(op.rows)
-    return bool(rows.any(axis=1).all()) and share_of_mean(rows, 0, _MAX_NORM_RATIO**2) != 1
+    return bool(rows.any(axis=1).all()) and mean_shrink_factor(rows, 0, _MAX_NORM_RATIO**2) != 1
 
 
-def share_of_mean(rows: np.ndarray, axis: int, most: float) -> float:
+def mean_shrink_factor(rows: np.ndarray, axis: int, max_ratio: float) -> float:
     """Return the factor that makes the mean of a matrix along an axis as small as that of centered random numbers.
 
-    The factor is 1 unless the squared norm of the mean is more than `most` times that of such numbers.
+    The factor is 1 unless the squared norm of the mean is more than `max_ratio` times that of such numbers.
     """
     count = rows.shape[axis]
     mean = rows.mean(axis=axis, dtype=np.float64)
     squared_mean_norm = float(np.sum(mean**2))
     squared_norm = float(np.einsum("i,i->", rows.ravel(), rows.ravel(), dtype=np.float64))
     # The mean of centered random numbers has the squared norm `squared_norm / count**2`.
-    if count**2 * squared_mean_norm <= most * squared_norm:
+    if count**2 * squared_mean_norm <= max_ratio * squared_norm:
         return 1.0
     centered_norm = float(np.linalg.norm(rows - np.expand_dims(mean, axis)))
     factor = centered_norm / math.sqrt(squared_mean_norm) / count
     return factor or 1.0  # a matrix that consists of its mean alone keeps it
 
 
-def with_share_of_mean(rows: np.ndarray, axis: int, share: float) -> np.ndarray:
-    """Return the array with its mean along an axis multiplied by `share`."""
-    return (rows - (1 - share) * rows.mean(axis=axis, dtype=np.float64, keepdims=True)).astype(rows.dtype)
+def scale_mean(rows: np.ndarray, axis: int, factor: float) -> np.ndarray:
+    """Return the array with its mean along an axis multiplied by `factor`."""
+    return (rows - (1 - factor) * rows.mean(axis=axis, dtype=np.float64, keepdims=True)).astype(rows.dtype)
 
 
-def with_even_sides(op: Operator, solve: Callable[[Operator], Recovered], options: Mapping[str, Any]) -> Recovered:
+def solve_with_equilibrated_sides(
+    op: Operator, solve: Callable[[Operator], Recovered], options: Mapping[str, Any]
+) -> Recovered:
     """Call `solve(op)` for a matrix L Rᵀ, after scaling its rows and columns so that all are measured equally strongly.
 
     The scaling keeps the rank, and the factors in the result are scaled back. `options` are those of `minimize`: a run
@@ -157,7 +162,7 @@ def with_even_sides(op: Operator, solve: Callable[[Operator], Recovered], option
         return solve(op)
 
     # The new operator measures diag(row_scales) X diag(column_scales). The scales are None if none are needed.
-    even_op, scales = _even_sides(op)
+    even_op, scales = _find_equilibrating_scales(op)
     if scales is None:
         return solve(op)
     row_scales, column_scales = scales
@@ -171,10 +176,10 @@ def with_even_sides(op: Operator, solve: Callable[[Operator], Recovered], option
     result = _solve_and_restore(solve, even_op, restore)
 
     # Warn if the original operator measures some entries far less than others.
-    return dataclasses.replace(result, warnings=(*result.warnings, *warn_if_uneven(op)))
+    return dataclasses.replace(result, warnings=(*result.warnings, *warn_if_columns_uneven(op)))
 
 
-def with_even_factor(op: Operator, solve: Callable[[Operator], Recovered]) -> Recovered:
+def solve_with_equilibrated_factor(op: Operator, solve: Callable[[Operator], Recovered]) -> Recovered:
     """Call `solve(op)` for a matrix X Xᵀ, after scaling the rows of X so that all entries are measured alike.
 
     Nothing is scaled if the measurements are even already, or if one scale for each row cannot make them so. The factor
@@ -208,7 +213,7 @@ def _sum_column_squares(rows: np.ndarray) -> np.ndarray:
     return np.einsum("mn,mn->n", rows, rows, dtype=np.float64)
 
 
-def _even_sides(op: Operator) -> tuple[Operator, tuple[np.ndarray, np.ndarray] | None]:
+def _find_equilibrating_scales(op: Operator) -> tuple[Operator, tuple[np.ndarray, np.ndarray] | None]:
     """Find scales a and b such that all rows and columns of diag(a) X diag(b) are measured equally strongly.
 
     **Returns:** the operator on that matrix and (a, b); or `op` and None, if it measures X evenly enough.
@@ -225,7 +230,7 @@ def _even_sides(op: Operator) -> tuple[Operator, tuple[np.ndarray, np.ndarray] |
     return Dense((rows / np.outer(a, b).ravel()).astype(rows.dtype), op.signal), (a, b)
 
 
-def warn_if_uneven(op: Operator) -> tuple[str, ...]:
+def warn_if_columns_uneven(op: Operator) -> tuple[str, ...]:
     """Warn if a real matrix measures some coordinates of a signal far less than others, and return the warnings."""
     if not isinstance(op, Dense) or op.is_complex or is_traced(op):
         return ()

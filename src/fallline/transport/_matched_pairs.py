@@ -18,7 +18,7 @@ from scipy.spatial.distance import cdist
 from ..parts.nets import Perceptron
 from .map_fitting import MapFitting
 
-__all__ = ["PairFitting", "are_dense", "match_points"]
+__all__ = ["PairFitting", "has_dense_clouds", "match_points"]
 
 Points = Float[np.ndarray, "n d"]
 
@@ -28,12 +28,12 @@ _PASSES = 12  # over all pairs
 _MIN_DENSITY = 20  # of n^(2/d), whose inverse is about the fraction of the variance that the fit loses
 
 
-def are_dense(x: Points, y: Points) -> bool:
+def has_dense_clouds(x: Points, y: Points) -> bool:
     """Return whether the clouds have so many points for their dimension that an assignment is near the true map."""
     return min(len(x), len(y), _MAX_PAIRS) ** (2 / x.shape[1]) >= _MIN_DENSITY
 
 
-def match_points(x: Points, y: Points, random: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
+def match_points(x: Points, y: Points, rng: np.random.Generator) -> tuple[np.ndarray, np.ndarray]:
     """Find a nearly optimal assignment between two shuffled clouds, for the squared distance.
 
     Return two arrays of indices: pair i joins `x[sources[i]]` to `y[targets[i]]`. The points of the smaller cloud are
@@ -50,9 +50,9 @@ def match_points(x: Points, y: Points, random: np.random.Generator) -> tuple[np.
         # Every third pass takes random blocks, which correct the coarse structure. The others take slabs of x along a
         # random direction, which correct the details.
         if pass_number % 3 == 0:
-            order = random.permutation(pair_count)
+            order = rng.permutation(pair_count)
         else:
-            order = np.argsort(x[sources] @ random.standard_normal(x.shape[1]))
+            order = np.argsort(x[sources] @ rng.standard_normal(x.shape[1]))
 
         for block in np.array_split(order, math.ceil(pair_count / _BLOCK_SIZE)):
             costs = cdist(_normalize(x[sources[block]]), _normalize(y[targets[block]]), "sqeuclidean")

@@ -10,16 +10,18 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-__all__ = ["ONE_BLOCK", "by_blocks", "dot", "row_sums", "top"]
+from .._deprecated import serve_old_names
 
-ONE_BLOCK = 2**20  # a matrix with up to so many entries is not split
+__all__ = ["MAX_SINGLE_BLOCK_ENTRIES", "dot", "map_score_blocks", "row_sums", "top_k_by_row"]
+
+MAX_SINGLE_BLOCK_ENTRIES = 2**20  # a matrix with up to so many entries is not split
 _BLOCK_SIZE_BY_BACKEND = {"cpu": 2**19}  # on a CPU, a block with so many entries stays in the cache
 _ACCELERATOR_BLOCK_SIZE = 2**26  # so many entries keep any other device busy
 _SPARE_CANDIDATES = 8  # beyond k, so that a selection in float32 contains the k largest in float64
 
 
 class _Scores(Protocol):
-    """What `by_blocks` reads of a `Cost`."""
+    """What `map_score_blocks` reads of a `Cost`."""
 
     @property
     def shape(self) -> tuple[int, int]: ...
@@ -28,23 +30,29 @@ class _Scores(Protocol):
     def scores(self, v: Array, start: int | Array, size: int) -> Array: ...
 
 
-def by_blocks(cost: _Scores, v: Array, of: Callable[..., tuple[PyTree, PyTree]], *rows: Array) -> tuple[PyTree, PyTree]:
+def map_score_blocks(
+    cost: _Scores, v: Array, block_function: Callable[..., tuple[PyTree, PyTree]], *rows: Array
+) -> tuple[PyTree, PyTree]:
     """Apply a function to the matrix of scores v_j − C_ij in blocks of rows, so that it is never stored whole.
 
-    `of(scores, is_new, *row_slices)` gets a block of scores and the matching slices of the arrays `rows`. It returns a
-    pair: a pytree with an entry for each row, and a pytree to be summed. The result is that pair for the whole matrix:
-    the first parts concatenated, and the second parts summed.
+    `block_function(scores, is_new, *row_slices)` gets a block of scores and the matching slices of the arrays `rows`.
+    It returns a pair: a pytree with an entry for each row, and a pytree to be summed. The result is that pair for the
+    whole matrix: the first parts concatenated, and the second parts summed.
 
     All blocks have the same size, so the last one overlaps the one before. `is_new` is 0 for its repeated rows and
-    otherwise 1; `of` must leave the repeated rows out of its sums.
+    otherwise 1; `block_function` must leave the repeated rows out of its sums.
     """
     n, m = cost.shape
 
     # `cost.fits` says that the matrix is small enough for one block. `size` is the number of rows in a block.
-    max_entries = ONE_BLOCK if cost.fits else _BLOCK_SIZE_BY_BACKEND.get(jax.default_backend(), _ACCELERATOR_BLOCK_SIZE)
+    max_entries = (
+        MAX_SINGLE_BLOCK_ENTRIES
+        if cost.fits
+        else _BLOCK_SIZE_BY_BACKEND.get(jax.default_backend(), _ACCELERATOR_BLOCK_SIZE)
+    )
     size = min(n, max(1, max_entries // m))
     if size == n:
-        return of(cost.scores(v, 0, n), jnp.ones(n, v.dtype), *rows)
+        return block_function(cost.scores(v, 0, n), jnp.ones(n, v.dtype), *rows)
     block_count = math.ceil(n / size)
 
     @jax.checkpoint  # a derivative computes each block again
@@ -52,7 +60,7 @@ def by_blocks(cost: _Scores, v: Array, of: Callable[..., tuple[PyTree, PyTree]],
         start = jnp.minimum(index * size, n - size)
         is_new = (start + jnp.arange(size) >= index * size).astype(v.dtype)
         scores = cost.scores(v, start, size)
-        return of(scores, is_new, *(jax.lax.dynamic_slice_in_dim(array, start, size) for array in rows))
+        return block_function(scores, is_new, *(jax.lax.dynamic_slice_in_dim(array, start, size) for array in rows))
 
     def accumulate(total: PyTree, index: Array) -> tuple[PyTree, PyTree]:
         per_row, summand = process_block(index)
@@ -80,7 +88,7 @@ def row_sums(a: Float[Array, "n m"]) -> Float[Array, " n"]:
     return dot(a, jnp.ones(a.shape[1], a.dtype))
 
 
-def top(scores: Float[Array, "n m"], k: int) -> tuple[Float[Array, "n k"], Int[Array, "n k"]]:
+def top_k_by_row(scores: Float[Array, "n m"], k: int) -> tuple[Float[Array, "n k"], Int[Array, "n k"]]:
     """Find the k largest scores of each row, in descending order, and their columns."""
     if scores.dtype != jnp.float64:
         return _select_by_groups(scores, k)
@@ -110,3 +118,6 @@ def _select_among(scores: Array, candidates: Array, k: int) -> tuple[Array, Arra
     """Find each row's k largest scores among its candidate columns, and return them with their columns."""
     values, order = jax.lax.top_k(jnp.take_along_axis(scores, candidates, axis=1), k)
     return values, jnp.take_along_axis(candidates, order, axis=1)
+
+
+serve_old_names(__name__)

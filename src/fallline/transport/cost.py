@@ -23,7 +23,7 @@ from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import InputError, call_or_raise_input_error
 from ..parts._ignored import warn_of_ignored_options
-from .blocks import ONE_BLOCK, by_blocks, dot, row_sums, top
+from .blocks import MAX_SINGLE_BLOCK_ENTRIES, dot, map_score_blocks, row_sums, top_k_by_row
 
 __all__ = ["Cost", "Distances", "Matrix", "PointCosts", "SquaredDistances", "costs"]
 
@@ -64,7 +64,7 @@ class Cost(eqx.Module):
     @property
     def fits(self) -> bool:
         """Whether a matrix of this shape is small enough to be stored."""
-        return self.shape[0] * self.shape[1] <= ONE_BLOCK
+        return self.shape[0] * self.shape[1] <= MAX_SINGLE_BLOCK_ENTRIES
 
     def times(self, factor: float | Array) -> Cost:
         """Return the costs multiplied by a number."""
@@ -86,13 +86,13 @@ class Cost(eqx.Module):
             return (jnp.min(scores, 1), jnp.max(scores, 1)), None
 
         zeros = jnp.zeros(self.shape[1], self.scale.dtype)
-        (row_minima, row_maxima), _ = by_blocks(self, zeros, find_row_extremes)
+        (row_minima, row_maxima), _ = map_score_blocks(self, zeros, find_row_extremes)
         return jnp.max(row_maxima) - jnp.min(row_minima)
 
     @jax.jit
     def log_sums(self, v: Float[Array, " m"]) -> Float[Array, " n"]:
         """Compute log Σ_j exp(v_j − C_ij) for each row."""
-        return by_blocks(self, v, lambda scores, _: (jax.nn.logsumexp(scores, axis=1), None))[0]
+        return map_score_blocks(self, v, lambda scores, _: (jax.nn.logsumexp(scores, axis=1), None))[0]
 
     @jax.jit
     def balanced(
@@ -123,7 +123,7 @@ class Cost(eqx.Module):
             are_in_range = jnp.all((sums > limits.tiny / limits.eps) & (sums < limits.max))
             return jax.lax.cond(are_in_range, rescale_guess, recompute_stably)
 
-        return by_blocks(self, v, balance_block, a, near)
+        return map_score_blocks(self, v, balance_block, a, near)
 
     @jit_run_once
     def sums(self, u: Float[Array, " n"], v: Float[Array, " m"]) -> tuple[Float[Array, " n"], Float[Array, " m"]]:
@@ -133,7 +133,7 @@ class Cost(eqx.Module):
             plan = jnp.exp(scores + u[:, None])
             return row_sums(plan), dot(is_new, plan)
 
-        return by_blocks(self, v, sum_block, u)
+        return map_score_blocks(self, v, sum_block, u)
 
     @jax.jit
     def product(self, u: Float[Array, " n"], v: Float[Array, " m"], w: Float[Array, "m ..."]) -> Float[Array, "n ..."]:
@@ -142,7 +142,7 @@ class Cost(eqx.Module):
         def multiply_block(scores: Array, _: Array, u: Array) -> tuple[Array, None]:
             return dot(jnp.exp(scores + u[:, None]), w), None
 
-        return by_blocks(self, v, multiply_block, u)[0]
+        return map_score_blocks(self, v, multiply_block, u)[0]
 
     @jit_run_once
     def total(self, u: Float[Array, " n"], v: Float[Array, " m"]) -> tuple[Float[Array, ""], Float[Array, ""]]:
@@ -152,12 +152,12 @@ class Cost(eqx.Module):
             plan = is_new[:, None] * jnp.exp(scores + u[:, None])
             return None, (jnp.sum(plan * (v - scores)), jnp.sum(plan))
 
-        return by_blocks(self, v, sum_block, u)[1]
+        return map_score_blocks(self, v, sum_block, u)[1]
 
     @functools.partial(jax.jit, static_argnames="k")
     def largest(self, v: Float[Array, " m"], k: int) -> tuple[Float[Array, "n k"], Int[Array, "n k"]]:
         """Find each row's k largest v_j − C_ij, in descending order, and their columns: the largest entries of P."""
-        return by_blocks(self, v, lambda scores, _: (top(scores, k), None))[0]
+        return map_score_blocks(self, v, lambda scores, _: (top_k_by_row(scores, k), None))[0]
 
 
 class Distances(Cost):
@@ -174,12 +174,12 @@ class Distances(Cost):
     def at(self, rows: Int[Array, " p"]) -> Cost:
         return eqx.tree_at(lambda cost: cost.x, self, self.x[rows])
 
-    def moved_to(self, x: ArrayLike) -> Distances:
+    def with_sources(self, x: ArrayLike) -> Distances:
         """Return the costs from other points `x` to the same targets."""
         expected = f"points of shape (n, {self.x.shape[1]})"
         points = as_floats("x", reorder_columns("x", x, self.names), expected, ndim=2)
         if points.shape[1] != self.x.shape[1]:
-            raise InputError("x", trees.describe_array(points), expected)
+            raise InputError("x", got=trees.describe_array(points), expected=expected)
         return eqx.tree_at(lambda cost: cost.x, self, jnp.asarray(points, self.x.dtype))
 
 
@@ -279,7 +279,9 @@ def costs(x: ArrayLike, y: ArrayLike | None = None, function: Pair | None = None
     sources = as_floats("x", x, "points of shape (n, d)", ndim=2)
     targets = as_floats("y", y, "points of shape (n, d)", ndim=2)
     if sources.shape[1] != targets.shape[1]:
-        raise InputError("y", trees.describe_array(targets), f"points of {sources.shape[1]} coordinates, as x has")
+        raise InputError(
+            "y", got=trees.describe_array(targets), expected=f"points of {sources.shape[1]} coordinates, as x has"
+        )
 
     dtype = jnp.result_type(sources, targets, jnp.float32)
     sources = jnp.asarray(sources, dtype)
@@ -296,7 +298,9 @@ def costs(x: ArrayLike, y: ArrayLike | None = None, function: Pair | None = None
 def _check_cost_function(function: object, source: Array, target: Array) -> None:
     """Refuse anything but a function that returns one real number for these two points."""
     if not callable(function):
-        raise InputError("cost", repr(function), "a function of two points, or a matrix")
+        raise InputError("cost", got=repr(function), expected="a function of two points, or a matrix")
     output = call_or_raise_input_error("cost", "a function", lambda: jax.eval_shape(function, source, target))
     if getattr(output, "shape", None) != () or not jnp.issubdtype(output.dtype, jnp.floating):
-        raise InputError("cost", trees.describe_array(output), "a function that returns a real number for two points")
+        raise InputError(
+            "cost", got=trees.describe_array(output), expected="a function that returns a real number for two points"
+        )

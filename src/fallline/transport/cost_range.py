@@ -11,15 +11,24 @@ import numpy as np
 from jaxtyping import Array, Float
 from scipy.spatial.distance import cdist
 
+from .._deprecated import serve_old_names
 from ..core.compilation.compiling import jit_run_once
 from ..core.errors import is_traced
-from .blocks import by_blocks, row_sums
+from .blocks import map_score_blocks, row_sums
 from .cost import Cost, Matrix, SquaredDistances
 
-__all__ = ["BLURRED", "EXTREME", "independent_cost", "is_concrete", "needed_cost", "usual_range", "without_offset"]
+__all__ = [
+    "BLURRED_PLAN_WARNING",
+    "EXTREME_RANGE_RATIO",
+    "compute_unavoidable_cost",
+    "estimate_typical_range",
+    "independent_plan_cost",
+    "is_concrete",
+    "subtract_cost_offset",
+]
 
-EXTREME = 8.0  # a range of all costs that is so many times their usual range is set by extreme costs
-BLURRED = (
+EXTREME_RANGE_RATIO = 8.0  # a range of all costs that is so many times their usual range is set by extreme costs
+BLURRED_PLAN_WARNING = (
     "{0}: a few extreme costs or far points set its scale, and the plan is blurred among the others; "
     "leave them out, cap the costs, or use float64"
 )
@@ -39,18 +48,18 @@ def is_concrete(cost: Cost) -> bool:
     return not is_traced(cost) and not np.ndim(cost.scale)
 
 
-def without_offset(cost: Cost) -> tuple[Cost, float]:
+def subtract_cost_offset(cost: Cost) -> tuple[Cost, float]:
     """Subtract a matrix's smallest entry if it is so large that it would swamp the range. Return the costs and it."""
     if not isinstance(cost, Matrix) or not is_concrete(cost):
         return cost, 0.0
     entries = np.asarray(cost.entries)
     minimum = entries.min()
-    if abs(minimum) <= EXTREME * (entries.max() - minimum):
+    if abs(minimum) <= EXTREME_RANGE_RATIO * (entries.max() - minimum):
         return cost, 0.0
     return Matrix(cost.scale, jnp.asarray(entries - minimum), cost.turned), float(cost.scale * minimum)
 
 
-def usual_range(cost: Cost) -> float:
+def estimate_typical_range(cost: Cost) -> float:
     """Estimate the range of the costs that decide a plan, leaving out extreme ones such as forbidden pairs.
 
     The estimate is the largest ordinary cost in a sample, after the minimum of each row and column is subtracted. It is
@@ -114,7 +123,7 @@ def _compute_submatrix(
 
 
 @jit_run_once
-def needed_cost(cost: Cost) -> Float[Array, ""]:
+def compute_unavoidable_cost(cost: Cost) -> Float[Array, ""]:
     """Compute the largest magnitude among the minima of all rows and columns: no plan can avoid costs of this size."""
 
     def find_largest_minimum(side: Cost) -> Array:
@@ -125,7 +134,10 @@ def needed_cost(cost: Cost) -> Float[Array, ""]:
 
 
 @jit_run_once
-def independent_cost(cost: Cost, a: Float[Array, " n"], b: Float[Array, " m"]) -> Float[Array, ""]:
+def independent_plan_cost(cost: Cost, a: Float[Array, " n"], b: Float[Array, " m"]) -> Float[Array, ""]:
     """Compute the cost of the independent plan, which spreads every source over the targets in proportion to `b`."""
-    row_costs, _ = by_blocks(cost, jnp.zeros_like(b), lambda scores, _: (-row_sums(scores * b), None))
+    row_costs, _ = map_score_blocks(cost, jnp.zeros_like(b), lambda scores, _: (-row_sums(scores * b), None))
     return jnp.vdot(a, row_costs) / jnp.sum(b)
+
+
+serve_old_names(__name__)

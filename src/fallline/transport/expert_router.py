@@ -15,9 +15,9 @@ from ..core.errors import InputError, check_count, check_positive, is_traced
 from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
 from .cost import costs
-from .inputs import count, real
+from .inputs import to_real_like, to_step_count
 from .sparse_dual import Dual
-from .sparse_plan import SparsePlan, prices, shares
+from .sparse_plan import SparsePlan, distribute_masses, gather_costs
 from .sparsity_constrained_ot import find_sparse_plan
 
 __all__ = ["expert_router"]
@@ -56,7 +56,9 @@ def expert_router(
     check_count("steps", steps, 1)
     if is_traced(k) or k * experts < tokens:
         raise InputError(
-            "k", trees.describe_array(k) if is_traced(k) else k, f"a number of at least {tokens / experts:g}"
+            "k",
+            got=trees.describe_array(k) if is_traced(k) else k,
+            expected=f"a number of at least {tokens / experts:g}",
         )
     k = min(int(k), tokens)
 
@@ -68,16 +70,16 @@ def expert_router(
 
     # The settings are γ, no price for unbalanced marginals, the tolerance, and the step limit. The solver sees only
     # constants, and `span` 0 makes it measure costs in units of their range.
-    settings = (real(gamma * tokens, scores), None, real(_TOLERANCE, scores), count(steps))
+    settings = (to_real_like(gamma * tokens, scores), None, to_real_like(_TOLERANCE, scores), to_step_count(steps))
     constants = jax.lax.stop_gradient((expert_costs, masses, token_masses, *settings))
-    problem = Dual(*constants, key=None, span=real(0.0, scores), k=k, dual=False, batch_size=None)
+    problem = Dual(*constants, key=None, span=to_real_like(0.0, scores), k=k, dual=False, batch_size=None)
     solution = find_sparse_plan(problem, problem.run_on_host(), sweeps=_SWEEPS)
 
-    # Attach derivatives to the weights. `shares` divides an expert's mass among its tokens by their scores, and the
-    # scores γ · weight reproduce the weights. Subtracting a zero with the derivative of the costs gives these scores
-    # the derivative of the real ones. Unused slots get the score −1, and so keep the weight 0.
-    chosen_costs = prices(expert_costs, solution.places)
+    # Attach derivatives to the weights. `distribute_masses` divides an expert's mass among its tokens by their scores,
+    # and the scores γ · weight reproduce the weights. Subtracting a zero with the derivative of the costs gives these
+    # scores the derivative of the real ones. Unused slots get the score −1, and so keep the weight 0.
+    chosen_costs = gather_costs(expert_costs, solution.places)
     zero_with_derivative = chosen_costs - jax.lax.stop_gradient(chosen_costs)
     equivalent_scores = jnp.where(solution.entries > 0, solution.gamma * solution.entries - zero_with_derivative, -1)
-    solution = solution._replace(entries=shares(equivalent_scores, masses, solution.gamma))
+    solution = solution._replace(entries=distribute_masses(equivalent_scores, masses, solution.gamma))
     return SparsePlan(lines=expert_costs, prices=chosen_costs, by_rows=False, **solution._asdict(), **stop_flags())

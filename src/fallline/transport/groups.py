@@ -23,21 +23,29 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
-from .blocks import by_blocks, dot
+from .._deprecated import serve_old_names
+from .blocks import dot, map_score_blocks
 from .cost import Cost
-from .newton import Iterate, climb, factored
+from .newton import Iterate, factor_newton_matrix, search_ascent_step
 from .quasi_newton import Memory
 
-__all__ = ["SAME", "Refining", "alike", "continued", "few", "refined"]
+__all__ = [
+    "STEPS_PER_PRECONDITIONER",
+    "Refining",
+    "extend_coarse_potentials",
+    "make_coarse_problem",
+    "order_similar_columns",
+    "refine_potentials",
+]
 
-_GROUPS = 1024  # of rows and of columns, at most, so that the matrix between them can be stored
+_MAX_GROUPS = 1024  # of rows and of columns, at most, so that the matrix between them can be stored
 _PROBE_ROWS = 8  # by whose costs the columns are compared
-SAME = 8  # steps with the same preconditioner
+STEPS_PER_PRECONDITIONER = 8  # steps with the same preconditioner
 _DAMPING = 0.3  # the fraction of the error of each column that is added to the diagonal
 
 
 def _get_group_size(count: int) -> int:
-    return math.ceil(count / _GROUPS)
+    return math.ceil(count / _MAX_GROUPS)
 
 
 def _list_representatives(count: int) -> Int[Array, " groups"]:
@@ -52,7 +60,7 @@ def _sum_groups(array: Float[Array, "... m"], size: int) -> Float[Array, "... gr
     return jnp.sum(padded.reshape(*array.shape[:-1], -1, size), axis=-1)
 
 
-def alike(cost: Cost) -> Int[Array, " m"]:
+def order_similar_columns(cost: Cost) -> Int[Array, " m"]:
     """Return a permutation of the columns in which neighbors have similar costs, up to a constant for each column.
 
     A column's features are its costs in a few evenly spaced rows, minus their mean. As in a k-d tree, the columns are
@@ -81,14 +89,14 @@ def alike(cost: Cost) -> Int[Array, " m"]:
     return jax.lax.fori_loop(0, math.ceil(math.log2(group_count)), sort_each_part, jnp.arange(m))
 
 
-def few(cost: Cost, a: Array, b: Array) -> tuple[Cost, Array, Array]:
+def make_coarse_problem(cost: Cost, a: Array, b: Array) -> tuple[Cost, Array, Array]:
     """Make the coarse problem: one row and one column for each group, with the weight of the whole group."""
     n, m = cost.shape
     coarse_cost = cost.at(_list_representatives(n)).T.at(_list_representatives(m)).T
     return coarse_cost, _sum_groups(a, _get_group_size(n)), _sum_groups(b, _get_group_size(m))
 
 
-def continued(kernel: Cost, a: Array, v: Float[Array, " groups"]) -> Float[Array, " n"]:
+def extend_coarse_potentials(kernel: Cost, a: Array, v: Float[Array, " groups"]) -> Float[Array, " n"]:
     """Compute the potentials u of all rows from the potentials `v` of the coarse problem's columns."""
     return jnp.log(a) - kernel.T.at(_list_representatives(kernel.shape[1])).T.log_sums(v)
 
@@ -103,33 +111,36 @@ class Refining(NamedTuple):
 
 
 @jax.jit
-def refined(cost: Cost, a: Array, b: Array, eta: Array, start: Refining, tolerance: Array, steps: Array) -> Refining:
+def refine_potentials(
+    cost: Cost, a: Array, b: Array, eta: Array, start: Refining, tolerance: Array, steps: Array
+) -> Refining:
     """Maximize the dual value by L-BFGS, until the marginal error is within `tolerance` or the step `steps` is done.
 
     The variable is the column potential v, and the gradient is `b` minus the plan's column sums. `state.here` holds the
     potentials and these sums, `columns`. The initial inverse Hessian of L-BFGS is a preconditioner from groups of
-    columns, which is rebuilt every `SAME` steps. `trace` records the error and the value after each step.
+    columns, which is rebuilt every `STEPS_PER_PRECONDITIONER` steps. `trace` records the error and the value after each
+    step.
     """
     kernel = cost.times(eta)
 
     def is_unfinished(state: Refining) -> Array:
-        return (state.here.error(b) > tolerance) & (state.steps < steps)
+        return (state.here.marginal_error(b) > tolerance) & (state.steps < steps)
 
     def run_with_one_preconditioner(state: Refining) -> Refining:
         preconditioner = _build_preconditioner(kernel, a, b, state.here)
-        last_step = state.steps + SAME
+        last_step = state.steps + STEPS_PER_PRECONDITIONER
 
         def take_step(state: Refining) -> Refining:
             """Search along the L-BFGS direction, and add the changes of v and of the column sums to the memory."""
             current = state.here
             gradient = b - current.columns
             direction = state.memory.apply_inverse_hessian(gradient, preconditioner)
-            new = climb(kernel, a, b, current, direction)
+            new = search_ascent_step(kernel, a, b, current, direction)
             return Refining(
                 here=new,
                 memory=state.memory.add_pair(new.v - current.v, new.columns - current.columns),
                 steps=state.steps + 1,
-                trace=state.trace.at[:, state.steps + 1].set(new.measures(a, b)),
+                trace=state.trace.at[:, state.steps + 1].set(new.error_and_value(a, b)),
             )
 
         return jax.lax.while_loop(lambda state: is_unfinished(state) & (state.steps < last_step), take_step, state)
@@ -165,8 +176,8 @@ def _build_preconditioner(kernel: Cost, a: Array, b: Array, iterate: Iterate) ->
         return None, dot(scaled.T, scaled)
 
     # One pass over the costs, in float32 for speed, gives the matrix whose Cholesky factor solves with Z H Zᵀ.
-    _, gram = by_blocks(kernel32, v32, compute_block_gram, u32, a32)
-    solve_between_groups = factored(gram, root_diagonal)
+    _, gram = map_score_blocks(kernel32, v32, compute_block_gram, u32, a32)
+    solve_between_groups = factor_newton_matrix(gram, root_diagonal)
 
     def precondition(residual: Array) -> Array:
         group_residual = _sum_groups(residual, size)
@@ -174,3 +185,6 @@ def _build_preconditioner(kernel: Cost, a: Array, b: Array, iterate: Iterate) ->
         return residual / diagonal + jnp.repeat(correction, size)[: len(residual)]
 
     return precondition
+
+
+serve_old_names(__name__)

@@ -9,6 +9,7 @@ import numpy as np
 from jaxtyping import Array, ArrayLike, Float, Int
 from numpy import typing as npt
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.compilation.compiling import jit_run_once
@@ -16,13 +17,13 @@ from ..core.errors import InputError, check_flag, is_traced
 from ..parts.scaling import column_scales, warn_if_unscaled
 from .cost import Cost, CostArgument, SquaredDistances, costs
 
-__all__ = ["costs_of", "count", "in_units", "real", "weights"]
+__all__ = ["check_marginals", "make_costs", "standardize_costs", "to_real_like", "to_step_count"]
 
 _EMPTY_BIN_WEIGHT = 1e-20  # as a fraction of the mean weight; its square root is still a normal float32
 _TOTALS_TOLERANCE = 1e-5  # relative; sums in float32 may differ by so much
 
 
-def costs_of(x: npt.ArrayLike | None, y: npt.ArrayLike | None, cost: CostArgument) -> Cost:
+def make_costs(x: npt.ArrayLike | None, y: npt.ArrayLike | None, cost: CostArgument) -> Cost:
     """Make the costs between the points `x` and `y`, by the function `cost` if given, or from a matrix `cost` alone.
 
     **Raises:** `InputError` for anything else.
@@ -31,14 +32,16 @@ def costs_of(x: npt.ArrayLike | None, y: npt.ArrayLike | None, cost: CostArgumen
         return costs(cost)
     if x is None or y is None:
         names = ", ".join(name for name, value in {"x": x, "y": y, "cost": cost}.items() if value is not None)
-        raise InputError("x", f"only {names}" if names else None, "two arrays of points, or a matrix as `cost` alone")
+        raise InputError(
+            "x", got=f"only {names}" if names else None, expected="two arrays of points, or a matrix as `cost` alone"
+        )
     if cost is not None and not callable(cost):
         got = repr(cost) if isinstance(cost, str | int | float) else trees.describe_array(cost)
-        raise InputError("cost", got, "a function of two points, or a matrix without `x` and `y`")
+        raise InputError("cost", got, expected="a function of two points, or a matrix without `x` and `y`")
     return costs(x, y, cost)
 
 
-def in_units(cost: Cost, x: npt.ArrayLike | None, standardize: bool) -> tuple[Cost, tuple[str, ...]]:
+def standardize_costs(cost: Cost, x: npt.ArrayLike | None, standardize: bool) -> tuple[Cost, tuple[str, ...]]:
     """Return the costs, with standardized coordinates if `standardize` is set, and a tuple of warnings.
 
     Only squared distances between concrete points can be standardized: each coordinate is divided by its scale in both
@@ -49,7 +52,7 @@ def in_units(cost: Cost, x: npt.ArrayLike | None, standardize: bool) -> tuple[Co
     check_flag("standardize", standardize)
     if not isinstance(cost, SquaredDistances) or is_traced((cost.x, cost.y)):
         if standardize:
-            raise InputError("standardize", True, "False with a `cost`, and inside jit")
+            raise InputError("standardize", got=True, expected="False with a `cost`, and inside jit")
         return cost, ()
 
     if not standardize:
@@ -62,7 +65,7 @@ def in_units(cost: Cost, x: npt.ArrayLike | None, standardize: bool) -> tuple[Co
     return dataclasses.replace(cost, units=units), ()
 
 
-def weights(
+def check_marginals(
     cost: Cost, a: npt.ArrayLike | None, b: npt.ArrayLike | None, *, balanced: bool = True
 ) -> tuple[Float[Array, " n"], Float[Array, " m"]]:
     """Check the marginals `a` and `b` of rows and columns. A missing one is uniform, with the other's total or 1.
@@ -77,7 +80,7 @@ def weights(
     if balanced and a is not None and b is not None and not is_traced(totals):
         total_a, total_b = map(float, totals)
         if not abs(total_a - total_b) <= _TOTALS_TOLERANCE * total_a:
-            raise InputError("b", f"a total of {total_b:g}", f"that of a, {total_a:g}")
+            raise InputError("b", got=f"a total of {total_b:g}", expected=f"that of a, {total_a:g}")
     return row_weights, column_weights
 
 
@@ -108,9 +111,9 @@ def _check_weights(argument: str, value: npt.ArrayLike | None, size: int, dtype:
     expected = f"numbers of at least 0, not all 0, of shape ({size},)"
     array = as_floats(argument, value, expected, ndim=1)
     if array.shape != (size,):
-        raise InputError(argument, trees.describe_array(array), expected)
+        raise InputError(argument, got=trees.describe_array(array), expected=expected)
     if not is_traced(array) and (np.min(array) < 0 or not np.any(array)):
-        raise InputError(argument, f"an entry {np.min(array):g}", expected)
+        raise InputError(argument, got=f"an entry {np.min(array):g}", expected=expected)
 
     # An empty bin gets a weight far below the rounding error of the others, so that its potential is finite.
     array = jnp.asarray(array, dtype)
@@ -118,11 +121,14 @@ def _check_weights(argument: str, value: npt.ArrayLike | None, size: int, dtype:
     return array + jnp.where(array == 0, tiny_fraction * jnp.mean(array), 0)
 
 
-def real(value: ArrayLike, like: Array) -> Float[Array, ""]:
-    """Convert a number to the precision of `like`, so that 1, 1.0 and `np.float64(1)` run the same program."""
-    return jnp.asarray(value, like.dtype)
+def to_real_like(value: ArrayLike, template: Array) -> Float[Array, ""]:
+    """Convert a number to the precision of `template`, so that 1, 1.0 and `np.float64(1)` run the same program."""
+    return jnp.asarray(value, template.dtype)
 
 
-def count(value: int | Array) -> Int[Array, ""]:
+def to_step_count(value: int | Array) -> Int[Array, ""]:
     """Convert a number of steps to int32. A larger one is as good as unlimited, and is capped."""
     return jnp.asarray(value if is_traced(value) else min(int(value), 2**31 - 1), jnp.int32)
+
+
+serve_old_names(__name__)

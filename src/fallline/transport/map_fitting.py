@@ -15,44 +15,44 @@ from .._deprecated import serve_old_names
 from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..parts.nets import Perceptron
-from .blocks import by_blocks, row_sums
+from .blocks import map_score_blocks, row_sums
 from .cost import Cost, Pair, costs
-from .monge_map import Frame, between
+from .monge_map import Frame, make_cost_function
 from .sinkhorn import sinkhorn
 
-__all__ = ["FITS", "MapFitting", "entropic_gap"]
+__all__ = ["FIT_KINDS", "MapFitting", "entropic_gap"]
 
-FITS = ("energy", "mmd", "sinkhorn")
+FIT_KINDS = ("energy", "mmd", "sinkhorn")
 _DIVERGENCE_EPSILON = 0.05  # ε of the Sinkhorn divergence, as a fraction of the mean cost
 _SQUARED_BANDWIDTHS = (0.1, 1.0, 10.0)  # of the Gaussian kernels of "mmd", for standardized points
 
 
 def entropic_gap(
-    x: Float[Array, "n d"], moved: Float[Array, "n d"], function: Pair, epsilon: float
+    x: Float[Array, "n d"], mapped_points: Float[Array, "n d"], function: Pair, epsilon: float
 ) -> Float[Array, ""]:
-    """Compute the Monge gap of moving x to `moved`, with ε given as a fraction of the mean cost between all points."""
-    map_cost, all_costs = _compute_costs(x, moved, function)
+    """Compute the Monge gap of moving x to `mapped_points`, with ε given as a fraction of the mean cost between all points."""
+    map_cost, all_costs = _compute_costs(x, mapped_points, function)
     n, m = all_costs.shape
 
     def sum_block(scores: Array, is_new: Array) -> tuple[None, Array]:
         return None, -jnp.vdot(is_new, row_sums(scores))
 
-    _, total_cost = by_blocks(jax.lax.stop_gradient(all_costs), jnp.zeros(m, x.dtype), sum_block)
+    _, total_cost = map_score_blocks(jax.lax.stop_gradient(all_costs), jnp.zeros(m, x.dtype), sum_block)
     absolute_epsilon = epsilon * _keep_positive(total_cost / (n * m))
     return map_cost - _compute_entropic_cost(all_costs, absolute_epsilon, tolerance=1e-3, steps=2000)
 
 
-def _compute_costs(x: Array, moved: Array, function: Pair) -> tuple[Float[Array, ""], Cost]:
+def _compute_costs(x: Array, mapped_points: Array, function: Pair) -> tuple[Float[Array, ""], Cost]:
     """Return the mean cost from each point to its image, and the costs from all points to all images."""
-    is_squared_distance = function is between(2)
+    is_squared_distance = function is make_cost_function(2)
     if not is_squared_distance:
-        all_costs = costs(x, moved, function)  # this refuses a function that is no cost
-        return jnp.mean(jax.vmap(function)(x, moved)), all_costs
+        all_costs = costs(x, mapped_points, function)  # this refuses a function that is no cost
+        return jnp.mean(jax.vmap(function)(x, mapped_points)), all_costs
 
     # The gap does not change when a cloud moves as a whole, but the mean cost does.
     x = x - jnp.mean(x, axis=0)
-    moved = moved - jnp.mean(moved, axis=0)
-    return jnp.mean(jnp.sum((x - moved) ** 2, axis=1)), costs(x, moved)
+    mapped_points = mapped_points - jnp.mean(mapped_points, axis=0)
+    return jnp.mean(jnp.sum((x - mapped_points) ** 2, axis=1)), costs(x, mapped_points)
 
 
 def _compute_entropic_cost(cost: Cost, epsilon: Array, tolerance: float, steps: int) -> Float[Array, ""]:

@@ -68,10 +68,10 @@ from ..parts._ignored import differs_from_default, warn_of_ignored_options
 from ..parts.adam import decaying_adam
 from ..parts.nets import Perceptron
 from ..parts.scaling import column_scales, unscaled, warn_if_unscaled
-from ._matched_pairs import PairFitting, are_dense, match_points
+from ._matched_pairs import PairFitting, has_dense_clouds, match_points
 from .cost import Cost, Pair, costs
-from .map_fitting import FITS, MapFitting, entropic_gap
-from .monge_map import Frame, MongeMap, between, check_points, power_of
+from .map_fitting import FIT_KINDS, MapFitting, entropic_gap
+from .monge_map import Frame, MongeMap, check_points, make_cost_function, read_cost_power
 
 __all__ = ["gap", "monge_gap"]
 
@@ -105,14 +105,14 @@ def gap(
 
     **Raises:** `InputError` for points and numbers that cannot be used.
     """
-    cost_function = between(cost)
+    cost_function = make_cost_function(cost)
     moved = reorder_columns("moved", moved, column_names(x))
     sources = check_points("x", x, cost)
     images = check_points("moved", moved, cost, sources.shape[1])
     _check_epsilon(epsilon, sources.dtype)
     check_flag("exact", exact)
     if len(images) != len(sources):
-        raise InputError("moved", trees.describe_array(images), f"as many points as x has, {len(sources)}")
+        raise InputError("moved", got=trees.describe_array(images), expected=f"as many points as x has, {len(sources)}")
 
     if not exact:
         return entropic_gap(jnp.asarray(sources), jnp.asarray(images), cost_function, epsilon)
@@ -120,7 +120,7 @@ def gap(
     # The exact gap solves an assignment problem in SciPy, which needs concrete points.
     warn_of_ignored_options("with exact=True", epsilon=differs_from_default(epsilon, _DEFAULT_EPSILON))
     if is_traced((sources, images)):
-        raise InputError("exact", True, "False inside jit")
+        raise InputError("exact", got=True, expected="False inside jit")
     _, exact_gap = _compute_exact_gap(jnp.asarray(sources), jnp.asarray(images), cost_function)
     return jnp.asarray(exact_gap)
 
@@ -130,10 +130,10 @@ def _check_epsilon(epsilon: float, dtype: np.dtype) -> None:
     check_positive("epsilon", epsilon)
     min_epsilon = 100 * float(jnp.finfo(dtype).eps)
     if not is_traced(epsilon) and epsilon < min_epsilon:
-        raise InputError("epsilon", epsilon, f"at least {min_epsilon:.2g} in {8 * dtype.itemsize} bits")
+        raise InputError("epsilon", got=epsilon, expected=f"at least {min_epsilon:.2g} in {8 * dtype.itemsize} bits")
 
 
-_move_once = jit_run_once(Frame.moved)
+_apply_map_once = jit_run_once(Frame.apply_map)
 
 
 @jit_run_once
@@ -207,21 +207,21 @@ def monge_gap(
     ```
     """
     check_options(options, WatchOptions)
-    function = between(cost)
+    function = make_cost_function(cost)
     sources, targets = _check_clouds(x, y, cost)
     _check_epsilon(epsilon, sources.dtype)
     if learning_rate is not None:
         check_positive("learning_rate", learning_rate)
     check_nonnegative("strength", strength)
-    check_choice("fit", fit, ("auto", *FITS))
+    check_choice("fit", fit, ("auto", *FIT_KINDS))
     for name, count in {"width": width, "hidden": hidden, "batch_size": batch_size, "steps": steps}.items():
         check_count(name, count, 1)
 
     power = (
-        0.0 if callable(cost) or isinstance(cost, str) else power_of(cost)
+        0.0 if callable(cost) or isinstance(cost, str) else read_cost_power(cost)
     )  # 0 unless the cost is a distance's power
     has_defaults = fit == "auto" and form is None and power == 2 and strength == 1 and epsilon == _DEFAULT_EPSILON
-    fits_pairs = has_defaults and are_dense(sources, targets)
+    fits_pairs = has_defaults and has_dense_clouds(sources, targets)
     fit = "sinkhorn" if fit == "auto" else fit
     learning_rate = learning_rate or (1e-2 if fits_pairs else 1e-3)
     form = _choose_form(form, power)
@@ -233,7 +233,7 @@ def monge_gap(
     warnings = warn_if_unscaled("x", x) if power and not standardize else ()
     if standardize:
         if not power:
-            raise InputError("standardize", True, "False, unless `cost` is a number")
+            raise InputError("standardize", got=True, expected="False, unless `cost` is a number")
         centered = np.concatenate([points - np.median(points, axis=0) for points in (sources, targets)])
         units = column_scales(centered).scale.astype(sources.dtype)
         sources = sources / units
@@ -266,7 +266,7 @@ def monge_gap(
     if status.ending not in (Ending.STEP_LIMIT, Ending.BUDGET):
         warn_user(f"steps: the training ended after {int(status.step)} of {steps}: {status.name}. {status.advice}")
 
-    moved = _move_once(frame, run.x, jnp.asarray(test_x))
+    moved = _apply_map_once(frame, run.x, jnp.asarray(test_x))
     map_cost, exact_gap = _compute_exact_gap(jnp.asarray(test_x), moved, function)
     return MongeMap(
         network=run.x,
@@ -289,10 +289,10 @@ def _check_clouds(x: ArrayLike, y: ArrayLike, cost: float | str | Pair) -> tuple
     sources = check_points("x", x, cost)
     targets = check_points("y", reorder_columns("y", y, column_names(x)), cost, sources.shape[1])
     if is_traced((sources, targets)):
-        raise InputError("x", "a traced array", "points outside jit; inside there is `gap`, for any loss")
+        raise InputError("x", got="a traced array", expected="points outside jit; inside there is `gap`, for any loss")
     for name, points in {"x": sources, "y": targets}.items():
         if len(points) < 2:
-            raise InputError(name, trees.describe_array(points), "at least 2 points")
+            raise InputError(name, got=trees.describe_array(points), expected="at least 2 points")
     return sources, targets
 
 
@@ -302,7 +302,7 @@ def _choose_form(form: str | None, power: float) -> str:
         return "structured" if power > 1 else "residual"
     check_choice("form", form, ("free", "residual", "structured"))
     if form == "structured" and not power > 1:
-        raise InputError("form", repr(form), "'free' or 'residual', unless `cost` is a number above 1")
+        raise InputError("form", got=repr(form), expected="'free' or 'residual', unless `cost` is a number above 1")
     return form
 
 
@@ -343,7 +343,9 @@ def _make_frame(x: np.ndarray, y: np.ndarray, power: float, form: str, on_sphere
 
     # Refuse sources whose spread is no more than a few rounding errors of float32.
     if not source_deviation > 1e-6 * np.max(np.abs(source_mean)):
-        raise InputError("x", f"{len(x)} times nearly the same point", "points that vary, at the precision of the run")
+        raise InputError(
+            "x", got=f"{len(x)} times nearly the same point", expected="points that vary, at the precision of the run"
+        )
 
     # Points on the sphere already have the length 1, and are neither centered nor scaled.
     if on_sphere:
@@ -373,7 +375,7 @@ def _measure_cost_unit(x: np.ndarray, y: np.ndarray, frame: Frame, function: Pai
         count = min(len(x), len(y), _MAX_TEST_POINTS)
         unit = np.mean(jax.vmap(function)(jnp.asarray(x[:count]), jnp.asarray(y[:count])))
     if not (unit > 0 and np.isfinite(unit)):
-        raise InputError("cost", f"a function whose mean is {unit:g}", "one whose mean is above 0")
+        raise InputError("cost", got=f"a function whose mean is {unit:g}", expected="one whose mean is above 0")
     return float(unit)
 
 

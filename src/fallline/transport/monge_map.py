@@ -12,6 +12,7 @@ import numpy as np
 from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays._columns import ColumnNames, reorder_columns
 from ..core.arrays.inputs import as_floats
@@ -23,7 +24,7 @@ from ..parts.endings import ended
 from ..parts.nets import Perceptron
 from .cost import Pair
 
-__all__ = ["Frame", "MongeMap", "between", "check_points", "power_of"]
+__all__ = ["Frame", "MongeMap", "check_points", "make_cost_function", "read_cost_power"]
 
 _MAX_POWER = 10  # higher powers of ordinary distances overflow in float32
 _SPHERE_TOLERANCE = 1e-3  # how far from 1 the length of a point on the sphere may be
@@ -48,7 +49,7 @@ def _angle(x: Array, y: Array) -> Array:
     return jnp.arctan2(sine, jnp.vdot(x, y))
 
 
-def between(cost: float | str | Pair) -> Pair:
+def make_cost_function(cost: float | str | Pair) -> Pair:
     """Return the cost as a function of two points. The same cost gives the same object, which compiles only once.
 
     **Raises:** `InputError` for anything but a number of at least 1, "sphere", and a function.
@@ -57,16 +58,18 @@ def between(cost: float | str | Pair) -> Pair:
         return cost
     if isinstance(cost, str) and cost == "sphere":
         return _angle
-    return _distance_power(power_of(cost))
+    return _distance_power(read_cost_power(cost))
 
 
-def power_of(cost: float | str) -> float:
+def read_cost_power(cost: float | str) -> float:
     """Check and return the power p of the cost ‖x − y‖^p."""
     if isinstance(cost, str) or is_traced(cost):
-        raise InputError("cost", repr(cost), "a number of at least 1, 'sphere', or a function of two points")
+        raise InputError(
+            "cost", got=repr(cost), expected="a number of at least 1, 'sphere', or a function of two points"
+        )
     check_finite_number("cost", cost)
     if not 1 <= cost <= _MAX_POWER:
-        raise InputError("cost", cost, f"a power of the distance, from 1 to {_MAX_POWER}")
+        raise InputError("cost", got=cost, expected=f"a power of the distance, from 1 to {_MAX_POWER}")
     return float(cost)
 
 
@@ -75,11 +78,13 @@ def check_points(argument: str, x: ArrayLike, cost: object, columns: int | None 
     expected = f"points of shape (n, {'d' if columns is None else columns})"
     points = as_floats(argument, x, expected, ndim=2)
     if columns not in (None, points.shape[1]):
-        raise InputError(argument, trees.describe_array(points), expected)
+        raise InputError(argument, got=trees.describe_array(points), expected=expected)
     if isinstance(cost, str) and not is_traced(points):
         lengths = np.linalg.norm(np.asarray(points), axis=1)
         if np.max(np.abs(lengths - 1)) > _SPHERE_TOLERANCE:
-            raise InputError(argument, f"lengths from {lengths.min():.3g} to {lengths.max():.3g}", "points of length 1")
+            raise InputError(
+                argument, got=f"lengths from {lengths.min():.3g} to {lengths.max():.3g}", expected="points of length 1"
+            )
     return points
 
 
@@ -104,7 +109,7 @@ class Frame(eqx.Module):
     form: str = eqx.field(static=True)
     on_sphere: bool = eqx.field(static=True)
 
-    def moved(self, network: Perceptron, x: Float[Array, "n d"]) -> Float[Array, "n d"]:
+    def apply_map(self, network: Perceptron, x: Float[Array, "n d"]) -> Float[Array, "n d"]:
         """Apply the map T that the network F defines to the points x.
 
         F gets the points standardized by the sources' mean, `self.source`, and deviation; `self.target` is the targets'
@@ -210,4 +215,7 @@ class MongeMap(eqx.Module, Result):
 
 @jit_adaptive_effort
 def _move_in_units(frame: Frame, network: Perceptron, x: Array, units: Array) -> Array:
-    return units * frame.moved(network, x / units)
+    return units * frame.apply_map(network, x / units)
+
+
+serve_old_names(__name__)

@@ -13,12 +13,13 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int
 
+from .._deprecated import serve_old_names
 from ..parts.selection import threshold_of_largest
 from .blocks import dot
 from .cost import Cost
-from .plan import solve_for_sums
+from .plan import solve_marginal_system
 
-__all__ = ["Iterate", "Kept", "climb", "factored", "newton_step"]
+__all__ = ["Iterate", "Kept", "factor_newton_matrix", "newton_step", "search_ascent_step"]
 
 _MAX_ENTRIES_PER_ROW = 64  # that are kept where the plan is not stored, to bound the memory
 _RIDGE = 3e-5  # added to the unit diagonal of the system, so that its Cholesky factor exists in float32
@@ -49,48 +50,48 @@ class Iterate(NamedTuple):
     more: Float[Array, ""]
     products: Int[Array, ""]
 
-    def error(self, b: Array) -> Float[Array, ""]:
+    def marginal_error(self, b: Array) -> Float[Array, ""]:
         """Compute the marginal error, as a fraction of the total mass."""
         return jnp.sum(jnp.abs(self.columns - b)) / jnp.sum(b)
 
-    def value(self, a: Array, b: Array) -> Float[Array, ""]:
+    def dual_value(self, a: Array, b: Array) -> Float[Array, ""]:
         """Compute the dual value, times η and up to a constant."""
         return jnp.vdot(a, self.u) + jnp.vdot(b, self.v)
 
-    def measures(self, a: Array, b: Array) -> Float[Array, 2]:
+    def error_and_value(self, a: Array, b: Array) -> Float[Array, 2]:
         """Return the marginal error and the dual value as one vector."""
-        return jnp.stack([self.error(b), self.value(a, b)])
+        return jnp.stack([self.marginal_error(b), self.dual_value(a, b)])
 
 
-def newton_step(kernel: Cost, a: Array, b: Array, now: Iterate, kept: Kept) -> Iterate:
-    """Take a Newton step from the iterate `now`. If it is slow and `kept.growing`, the next keeps twice the entries."""
-    error = now.error(b)
-    gradient = b - now.columns
+def newton_step(kernel: Cost, a: Array, b: Array, current: Iterate, sparsity_rule: Kept) -> Iterate:
+    """Take a Newton step from the iterate `current`. If it is slow and `sparsity_rule.growing`, the next keeps twice the entries."""
+    error = current.marginal_error(b)
+    gradient = b - current.columns
     cg_tolerance = jnp.minimum(0.1, jnp.sqrt(error))  # the usual forcing term for superlinear convergence
-    direction, cg_steps = _solve_newton_system(kernel, a, now, gradient, kept, cg_tolerance)
-    new = climb(kernel, a, b, now._replace(products=now.products + cg_steps), direction)
+    direction, cg_steps = _solve_newton_system(kernel, a, current, gradient, sparsity_rule, cg_tolerance)
+    new = search_ascent_step(kernel, a, b, current._replace(products=current.products + cg_steps), direction)
 
-    must_grow = kept.growing & (new.error(b) > error / 2)
-    return new._replace(more=jnp.where(must_grow, 2 * now.more, now.more))
+    must_grow = sparsity_rule.growing & (new.marginal_error(b) > error / 2)
+    return new._replace(more=jnp.where(must_grow, 2 * current.more, current.more))
 
 
-def climb(kernel: Cost, a: Array, b: Array, now: Iterate, change: Float[Array, " m"]) -> Iterate:
+def search_ascent_step(kernel: Cost, a: Array, b: Array, current: Iterate, change: Float[Array, " m"]) -> Iterate:
     """Search along a `change` of v for the longest step of 1, ¼, 1/16, … that raises the dual value enough.
 
-    The plan is P_ij = exp(u_i + v_j − C_ij), for the costs in `kernel`. `now` has the potentials u and v and the column
-    sums, `columns`; the gradient in v is `b` minus these sums. If no length passes Armijo's test, one of Sinkhorn's
-    updates is taken instead. In the returned iterate, u is set so that the rows sum to `a`.
+    The plan is P_ij = exp(u_i + v_j − C_ij), for the costs in `kernel`. `current` has the potentials u and v and the
+    column sums, `columns`; the gradient in v is `b` minus these sums. If no length passes Armijo's test, one of
+    Sinkhorn's updates is taken instead. In the returned iterate, u is set so that the rows sum to `a`.
     """
     direction = change - jnp.mean(change)  # a shift of all of v changes no plan
 
     # Limit the step. Parts of the plan that hardly touch ask for steps that are orders of magnitude too long.
     direction = direction * jnp.minimum(1, _MAX_STEP / jnp.max(jnp.abs(direction)))
-    value = now.value(a, b)
-    slope = jnp.vdot(b - now.columns, direction)
+    value = current.dual_value(a, b)
+    slope = jnp.vdot(b - current.columns, direction)
     limits = jnp.finfo(a.dtype)
 
     # `rounding` estimates the rounding error of the dual value.
-    rounding = 10 * limits.eps * (jnp.vdot(a, jnp.abs(now.u)) + jnp.vdot(b, jnp.abs(now.v)))
+    rounding = 10 * limits.eps * (jnp.vdot(a, jnp.abs(current.u)) + jnp.vdot(b, jnp.abs(current.v)))
 
     def try_next_length(search: tuple[Iterate, Array, Array]) -> tuple[Iterate, Array, Array]:
         """Try the next length, and return the new iterate, the number of this trial, and whether it is accepted."""
@@ -99,12 +100,12 @@ def climb(kernel: Cost, a: Array, b: Array, now: Iterate, change: Float[Array, "
         length = jnp.asarray(0.25**trial, a.dtype)
 
         # The last trial, which ends the search in any case, is Sinkhorn's update of v.
-        v = now.v + jnp.where(trial < _MAX_TRIALS, length * direction, jnp.log(b / now.columns))
-        u, columns = kernel.balanced(v, a, now.u)
-        candidate = now._replace(u=u, v=v, columns=jnp.maximum(columns, limits.tiny))
+        v = current.v + jnp.where(trial < _MAX_TRIALS, length * direction, jnp.log(b / current.columns))
+        u, columns = kernel.balanced(v, a, current.u)
+        candidate = current._replace(u=u, v=v, columns=jnp.maximum(columns, limits.tiny))
 
         # Where rounding hides the gain, the slopes at both ends of the step still tell it, by the trapezoid rule.
-        gain = candidate.value(a, b) - value
+        gain = candidate.dual_value(a, b) - value
         new_slope = jnp.vdot(b - columns, direction)
         gain = jnp.where(jnp.abs(gain) <= rounding, length * (slope + new_slope) / 2, gain)
 
@@ -115,26 +116,28 @@ def climb(kernel: Cost, a: Array, b: Array, now: Iterate, change: Float[Array, "
         _, trial, is_accepted = search
         return ~is_accepted & (trial < _MAX_TRIALS)
 
-    result, _, _ = jax.lax.while_loop(is_unfinished, try_next_length, (now, jnp.int32(-1), jnp.bool_(False)))
+    result, _, _ = jax.lax.while_loop(is_unfinished, try_next_length, (current, jnp.int32(-1), jnp.bool_(False)))
     return result
 
 
 def _solve_newton_system(
-    kernel: Cost, a: Array, iterate: Iterate, gradient: Array, kept: Kept, tolerance: Array
+    kernel: Cost, a: Array, iterate: Iterate, gradient: Array, sparsity_rule: Kept, tolerance: Array
 ) -> tuple[Float[Array, " m"], Int[Array, ""]]:
     """Solve for Newton's change of v by conjugate gradients. Return it and the number of their steps.
 
     The system is (diag(Pᵀ1) − Pᵀ diag(a)⁻¹ P) change = `gradient`, for the plan P at `iterate`, whose column sums Pᵀ1
-    are `iterate.columns`. The products with P use only its large entries: `kept` has the threshold or density that
-    selects them, which the factor `iterate.more` relaxes.
+    are `iterate.columns`. The products with P use only its large entries: `sparsity_rule` has the threshold or density
+    that selects them, which the factor `iterate.more` relaxes.
     """
     n, m = kernel.shape
     if kernel.fits:
         # The whole plan can be stored, and a Cholesky factor of the system in float32 is the preconditioner.
-        entries = _sparsify(jnp.exp(kernel.scores(iterate.v, 0, n) + iterate.u[:, None]), a, n * m, iterate.more, kept)
+        entries = _sparsify(
+            jnp.exp(kernel.scores(iterate.v, 0, n) + iterate.u[:, None]), a, n * m, iterate.more, sparsity_rule
+        )
         root_columns = jnp.sqrt(iterate.columns)
         normalized_entries = (entries / jnp.sqrt(a)[:, None] / root_columns).astype(jnp.float32)
-        preconditioner = factored(dot(normalized_entries.T, normalized_entries), root_columns)
+        preconditioner = factor_newton_matrix(dot(normalized_entries.T, normalized_entries), root_columns)
 
         def times_plan(w: Array) -> Array:
             return entries @ w
@@ -144,7 +147,7 @@ def _solve_newton_system(
 
     else:  # only the largest entries of each row are stored
         scores, indices = kernel.largest(iterate.v, min(_MAX_ENTRIES_PER_ROW, m))
-        entries = _sparsify(jnp.exp(scores + iterate.u[:, None]), a, n * m, iterate.more, kept)
+        entries = _sparsify(jnp.exp(scores + iterate.u[:, None]), a, n * m, iterate.more, sparsity_rule)
         preconditioner = None
 
         def times_plan(w: Array) -> Array:
@@ -154,7 +157,7 @@ def _solve_newton_system(
             return jnp.zeros(m, w.dtype).at[indices].add(entries * w[:, None])
 
     row_gradient = jnp.zeros_like(a)  # the row sums are already right
-    _, direction, cg_steps = solve_for_sums(
+    _, direction, cg_steps = solve_marginal_system(
         times_plan,
         times_transpose,
         a,
@@ -172,18 +175,20 @@ def _solve_newton_system(
     return jnp.where(jnp.any(direction != 0), direction, first_direction), cg_steps
 
 
-def _sparsify(entries: Float[Array, "n k"], a: Array, plan_size: int, growth: Array, kept: Kept) -> Float[Array, "n k"]:
+def _sparsify(
+    entries: Float[Array, "n k"], a: Array, plan_size: int, growth: Array, sparsity_rule: Kept
+) -> Float[Array, "n k"]:
     """Set the small entries of a plan to 0, by a threshold or a density that is relaxed by the factor `growth`."""
-    if kept.threshold is not None:
-        return jnp.where(entries >= kept.threshold / growth * a[:, None], entries, 0)
-    if kept.density is None:
+    if sparsity_rule.threshold is not None:
+        return jnp.where(entries >= sparsity_rule.threshold / growth * a[:, None], entries, 0)
+    if sparsity_rule.density is None:
         return entries
-    count = jnp.clip(jnp.ceil(kept.density * growth * plan_size), 1, entries.size)
+    count = jnp.clip(jnp.ceil(sparsity_rule.density * growth * plan_size), 1, entries.size)
     entries32 = entries.astype(jnp.float32)
     return jnp.where(entries32 >= threshold_of_largest(entries32.ravel(), count, 0), entries, 0)
 
 
-def factored(gram: Float[Array, "m m"], root: Float[Array, " m"]) -> Callable[[Array], Array]:
+def factor_newton_matrix(gram: Float[Array, "m m"], root: Float[Array, " m"]) -> Callable[[Array], Array]:
     """Factor Newton's matrix diag(Pᵀ1) − Pᵀ diag(a)⁻¹ P in float32, and return the function that solves with it.
 
     `root` has the square roots of the column sums Pᵀ1, and `gram` is Pᵀ diag(a)⁻¹ P divided by them on both sides. If
@@ -200,3 +205,6 @@ def factored(gram: Float[Array, "m m"], root: Float[Array, " m"]) -> Callable[[A
         return jnp.where(has_succeeded, solution.astype(residual.dtype), residual / root) / root
 
     return solve
+
+
+serve_old_names(__name__)

@@ -21,6 +21,7 @@ import numpy as np
 from jaxtyping import Array, Float
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_floats
 from ..core.arrays.memory import check_fits_in_memory
@@ -31,12 +32,12 @@ from ..core.running._job import termination_from_flags
 from ..parts.endings import converged_if, flag
 from ..parts.linalg import conjugate_gradient
 from .cost import Cost, Distances
-from .cost_range import independent_cost, is_concrete
+from .cost_range import independent_plan_cost, is_concrete
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array
 
-__all__ = ["Plan", "follow", "solve_for_sums"]
+__all__ = ["Plan", "attach_implicit_derivatives", "solve_marginal_system"]
 
 _HOST_BLOCK_SIZE = 2**22  # entries that are searched at once for the largest, to bound the memory
 _USABLE_ERROR = 1e-3  # a marginal error with which a plan is a success, whatever the tolerance
@@ -93,7 +94,7 @@ class Plan(eqx.Module, Result):
     def quality(self) -> Quality | None:
         if not is_concrete(self.kernel):
             return None
-        baseline = independent_cost(self.kernel, self.a, self.b) / self.eta + self._fixed_cost
+        baseline = independent_plan_cost(self.kernel, self.a, self.b) / self.eta + self._fixed_cost
         return Quality("cost", float(self.cost), float(baseline), "the independent plan")
 
     @property
@@ -162,15 +163,15 @@ class Plan(eqx.Module, Result):
         kernel = self.kernel
         if isinstance(kernel, Distances):
             if x is not None:
-                kernel = kernel.moved_to(x)
+                kernel = kernel.with_sources(x)
             if targets is None:
                 targets = kernel.y
         elif x is not None or targets is None:
             expected = "`targets` alone, of shape (m, ...), for a plan of a matrix of costs"
             raise (
-                InputError("targets", None, expected)
+                InputError("targets", got=None, expected=expected)
                 if x is None
-                else InputError("x", trees.describe_array(x), expected)
+                else InputError("x", got=trees.describe_array(x), expected=expected)
             )
 
         values = check_per_target("targets", targets, self.shape[1], self.v.dtype)
@@ -183,7 +184,9 @@ class Plan(eqx.Module, Result):
 
         check_count("k", k, 1)
         if is_traced(self):
-            raise InputError("k", k, "a plan outside jit; inside there is `plan.kernel.largest(plan.v, k)`")
+            raise InputError(
+                "k", got=k, expected="a plan outside jit; inside there is `plan.kernel.largest(plan.v, k)`"
+            )
         k = int(k)
 
         # Keep the k largest entries so far, with their rows and columns. From each block of rows, only entries above
@@ -238,7 +241,7 @@ def check_per_target(argument: str, value: ArrayLike | None, target_count: int, 
     expected = f"a real array of shape ({target_count}, ...)"
     array = as_floats(argument, value, expected)
     if np.ndim(array) == 0 or len(array) != target_count:
-        raise InputError(argument, trees.describe_array(array), expected)
+        raise InputError(argument, got=trees.describe_array(array), expected=expected)
     return jnp.asarray(array, dtype)
 
 
@@ -265,12 +268,14 @@ def _differentiate_dual_value(primals: tuple, tangents: tuple) -> tuple[Array, A
 
 
 @jax.custom_jvp
-def follow(kernel: Cost, a: Array, b: Array, u: Array, v: Array) -> tuple[Float[Array, " n"], Float[Array, " m"]]:
+def attach_implicit_derivatives(
+    kernel: Cost, a: Array, b: Array, u: Array, v: Array
+) -> tuple[Float[Array, " n"], Float[Array, " m"]]:
     """Return the optimal potentials `u` and `v` as they are, but with their derivatives by the costs and marginals."""
     return u, v
 
 
-@follow.defjvp
+@attach_implicit_derivatives.defjvp
 def _differentiate_potentials(primals: tuple, tangents: tuple) -> tuple[tuple[Array, Array], tuple[Array, Array]]:
     """Return the optimal potentials (u, v) and their tangents, by the implicit function theorem.
 
@@ -281,8 +286,9 @@ def _differentiate_potentials(primals: tuple, tangents: tuple) -> tuple[tuple[Ar
     kernel, a, b, u, v = primals
     kernel_tangent, a_tangent, b_tangent, _, _ = tangents
 
-    # Going through `follow` again gives u and v their derivatives, for derivatives of higher order.
-    u, v = follow(kernel, a, b, u, v)
+    # Going through `attach_implicit_derivatives` again gives u and v their derivatives, for derivatives of higher
+    # order.
+    u, v = attach_implicit_derivatives(kernel, a, b, u, v)
     n = len(a)
 
     # At fixed potentials, a change of the costs makes the marginals drift.
@@ -304,7 +310,7 @@ def _differentiate_potentials(primals: tuple, tangents: tuple) -> tuple[tuple[Ar
 
     def solve(_: object, right: Array) -> Array:
         tolerance = 10 * jnp.finfo(u.dtype).eps
-        u_change, v_change, _ = solve_for_sums(
+        u_change, v_change, _ = solve_marginal_system(
             times_plan, times_transpose, row_sums, column_sums, right[:n], right[n:], tolerance, _MAX_DERIVATIVE_STEPS
         )
         return jnp.concatenate([u_change, v_change])
@@ -316,30 +322,36 @@ def _differentiate_potentials(primals: tuple, tangents: tuple) -> tuple[tuple[Ar
     return (u, v), (change[:n], change[n:])
 
 
-def solve_for_sums(
-    times: Callable[[Array], Array],
-    back: Callable[[Array], Array],
-    rows: Float[Array, " n"],
-    columns: Float[Array, " m"],
+def solve_marginal_system(
+    multiply: Callable[[Array], Array],
+    multiply_transposed: Callable[[Array], Array],
+    row_sums: Float[Array, " n"],
+    column_sums: Float[Array, " m"],
     g: Float[Array, " n"],
     h: Float[Array, " m"],
     tolerance: float | np.floating | Array,
-    most: int,
+    max_steps: int,
     precondition: Callable[[Array], Array] | None = None,
 ) -> tuple[Float[Array, " n"], Float[Array, " m"], Array]:
     """Find the changes p and q of a plan's potentials that change its row sums by g and its column sums by h.
 
-    They solve rows·p + P q = g and Pᵀp + columns·q = h, where `rows` and `columns` are the present sums, and `times`
-    and `back` multiply by P and Pᵀ. Eliminating p halves the number of steps: conjugate gradients solve
-    (columns − Pᵀ rows⁻¹ P) q = h − Pᵀ rows⁻¹ g in at `most` so many, which are counted in the third result. By default
-    the preconditioner divides by `columns`.
+    They solve rows·p + P q = g and Pᵀp + columns·q = h, where `row_sums` and `column_sums` are the present sums, and
+    `multiply` and `multiply_transposed` multiply by P and Pᵀ. Eliminating p halves the number of steps: conjugate
+    gradients solve
+    (columns − Pᵀ rows⁻¹ P) q = h − Pᵀ rows⁻¹ g in at `max_steps` so many, which are counted in the third result. By
+    default the preconditioner divides by `column_sums`.
     """
-    right = h - back(g / rows)
-    right = right - columns * (jnp.sum(right) / jnp.sum(columns))  # shifting all of q changes nothing
+    right = h - multiply_transposed(g / row_sums)
+    right = right - column_sums * (jnp.sum(right) / jnp.sum(column_sums))  # shifting all of q changes nothing
 
     def apply_schur_complement(q: Array) -> Array:
-        return columns * q - back(times(q) / rows)
+        return column_sums * q - multiply_transposed(multiply(q) / row_sums)
 
-    preconditioner = precondition or (lambda residual: residual / columns)
-    q, steps = conjugate_gradient(apply_schur_complement, jnp.zeros_like(h), right, tolerance, most, preconditioner)
-    return (g - times(q)) / rows, q, steps
+    preconditioner = precondition or (lambda residual: residual / column_sums)
+    q, steps = conjugate_gradient(
+        apply_schur_complement, jnp.zeros_like(h), right, tolerance, max_steps, preconditioner
+    )
+    return (g - multiply(q)) / row_sums, q, steps
+
+
+serve_old_names(__name__)

@@ -14,10 +14,11 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, Int
 
+from .._deprecated import serve_old_names
 from ..parts._lbfgs import Memory
 from ..parts._wolfe import Scalar, Search, init_wolfe_search, try_step_length
 
-__all__ = ["Memory", "Run", "begun", "descended", "lowest"]
+__all__ = ["Memory", "Run", "continue_lbfgs", "init_lbfgs", "minimize_by_lbfgs"]
 
 _MAX_TRIALS = 30  # per line search: after so many halvings a step is lost in float32
 
@@ -44,7 +45,7 @@ class Run(NamedTuple):
     is_stuck: Bool[Array, ""]
 
 
-def lowest(
+def minimize_by_lbfgs(
     fn: Callable[[Array], tuple[Array, Array]], x: Float[Array, " n"], tolerance: float | Array, steps: int | Array
 ) -> tuple[Float[Array, " n"], Float[Array, ""], Int[Array, ""]]:
     """Minimize `fn`, which returns a value and a gradient. Return the last point, its value, and the number of steps.
@@ -52,11 +53,11 @@ def lowest(
     It ends when the magnitudes of the gradient's entries add up to at most `tolerance`, or where the value hardly falls
     because of a kink. Values are taken to be of the order of 1: a rise by a few units of rounding does not count.
     """
-    run = descended(fn, begun(x), tolerance, steps)
+    run = continue_lbfgs(fn, init_lbfgs(x), tolerance, steps)
     return run.x, run.value, run.steps - 1
 
 
-def begun(x: Float[Array, " n"]) -> Run:
+def init_lbfgs(x: Float[Array, " n"]) -> Run:
     """Make the initial state of L-BFGS at x, without evaluating the function.
 
     The direction is 0 and the value infinite, so the first step stays at x, is accepted, and fills in the value and the
@@ -76,7 +77,7 @@ def begun(x: Float[Array, " n"]) -> Run:
     )
 
 
-def descended(
+def continue_lbfgs(
     fn: Callable[[Array], tuple[Array, Array]], start: Run, tolerance: float | Array, steps: int | Array
 ) -> Run:
     """Continue L-BFGS from the state `start`, for a function `fn` that returns a value and a gradient.
@@ -148,3 +149,6 @@ def _accept_step(run: Run, x: Array, value: Array, gradient: Array) -> Run:
         mark=jnp.where(ends_window, value, run.mark),
         is_stuck=ends_window & has_hardly_fallen & is_steep,
     )
+
+
+serve_old_names(__name__)

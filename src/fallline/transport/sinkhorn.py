@@ -24,14 +24,14 @@ from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
 from .cost import Cost
-from .inputs import count, real, weights
-from .plan import Plan, follow
+from .inputs import check_marginals, to_real_like, to_step_count
+from .plan import Plan, attach_implicit_derivatives
 
 __all__ = ["sinkhorn"]
 
 _CHUNK_ENTRIES = 2**31  # of the plan that are updated between two checks for Ctrl-C
 _UPDATES_PER_MATRIX = 20  # that share one matrix of exponentials, which costs more than a product
-_UNSTORED_CHUNK = 5  # updates between two checks for Ctrl-C, if the costs are too many to store
+_UNSTORED_CHUNK_UPDATES = 5  # updates between two checks for Ctrl-C, if the costs are too many to store
 
 
 @renamed_keywords(start="x0")
@@ -65,29 +65,33 @@ def sinkhorn(
     """
     check_options(options, WatchOptions)
     if not isinstance(costs, Cost):
-        raise InputError("costs", trees.describe_array(costs), "what `transport.costs` returns")
+        raise InputError("costs", got=trees.describe_array(costs), expected="what `transport.costs` returns")
     if x0 is not None and not (isinstance(x0, Plan) and x0.shape == costs.shape):
         got = f"a plan of {x0.shape}" if isinstance(x0, Plan) else type(x0).__name__
-        raise InputError("x0", got, f"a plan of {costs.shape}")
+        raise InputError("x0", got, expected=f"a plan of {costs.shape}")
     check_positive("eta", eta)
     check_positive("tolerance", tolerance)
     check_count("steps", steps, 1)
 
-    # `real` and `count` convert numbers to arrays of fixed types. The solver works with `kernel`, the costs times η.
-    a, b = weights(costs, a, b)
-    eta = real(eta, a)
+    # `to_real_like` and `to_step_count` convert numbers to arrays of fixed types. The solver works with `kernel`, the
+    # costs times η.
+    a, b = check_marginals(costs, a, b)
+    eta = to_real_like(eta, a)
     kernel = costs.times(eta)
     initial_potentials = (jnp.zeros_like(a), jnp.zeros_like(b)) if x0 is None else (x0.u, x0.v)
-    max_error = real(tolerance, a)
+    max_error = to_real_like(tolerance, a)
 
     # Inside `jit`, `vmap` or a derivative, all updates are one compiled loop, which is not differentiated.
     if is_inside_jax_transform():
-        state = _run_updates(*jax.lax.stop_gradient((kernel, a, b, initial_potentials, max_error, count(steps))))
+        state = _run_updates(
+            *jax.lax.stop_gradient((kernel, a, b, initial_potentials, max_error, to_step_count(steps)))
+        )
     else:
         state = _run_in_host_loop(kernel, a, b, initial_potentials, max_error, int(steps))
 
-    # `follow` leaves the potentials as they are, and attaches their derivatives by the implicit function theorem.
-    u, v = follow(kernel, a, b, state.u, state.v)
+    # `attach_implicit_derivatives` leaves the potentials as they are, and attaches their derivatives by the implicit
+    # function theorem.
+    u, v = attach_implicit_derivatives(kernel, a, b, state.u, state.v)
     return Plan(kernel, u, v, a, b, eta, tolerance=max_error, steps=state.steps, **stop_flags())
 
 
@@ -113,16 +117,16 @@ def _run_in_host_loop(
         matrices_per_chunk = max(_CHUNK_ENTRIES // _UPDATES_PER_MATRIX // math.prod(kernel.shape), 1)
         updates_per_chunk = _UPDATES_PER_MATRIX * matrices_per_chunk
     else:
-        updates_per_chunk = _UNSTORED_CHUNK
+        updates_per_chunk = _UNSTORED_CHUNK_UPDATES
 
     def advance(state: _Scaled, until: int) -> _Scaled:
         """Continue up to the update number `until`, or to convergence, and add the new updates to the count."""
-        new_state = _run_updates(kernel, a, b, (state.u, state.v), tolerance, count(until - int(state.steps)))
-        return new_state._replace(steps=count(int(state.steps) + int(new_state.steps)))
+        new_state = _run_updates(kernel, a, b, (state.u, state.v), tolerance, to_step_count(until - int(state.steps)))
+        return new_state._replace(steps=to_step_count(int(state.steps) + int(new_state.steps)))
 
     return run_host_loop(
         "sinkhorn",
-        _Scaled(*start, steps=count(0), error=real(math.nan, a)),
+        _Scaled(*start, steps=to_step_count(0), error=to_real_like(math.nan, a)),
         advance,
         steps,
         chunk=updates_per_chunk,

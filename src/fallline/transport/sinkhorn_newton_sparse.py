@@ -63,11 +63,25 @@ from ..core.running.options import WatchOptions, check_options
 from ..parts._ignored import warn_of_ignored_options
 from ._stored_scaling import solve_on_host
 from .cost import Cost, CostArgument
-from .cost_range import BLURRED, EXTREME, is_concrete, needed_cost, usual_range, without_offset
-from .groups import SAME, Refining, alike, continued, few, refined
-from .inputs import costs_of, count, in_units, real, weights
+from .cost_range import (
+    BLURRED_PLAN_WARNING,
+    EXTREME_RANGE_RATIO,
+    compute_unavoidable_cost,
+    estimate_typical_range,
+    is_concrete,
+    subtract_cost_offset,
+)
+from .groups import (
+    STEPS_PER_PRECONDITIONER,
+    Refining,
+    extend_coarse_potentials,
+    make_coarse_problem,
+    order_similar_columns,
+    refine_potentials,
+)
+from .inputs import check_marginals, make_costs, standardize_costs, to_real_like, to_step_count
 from .newton import Iterate, Kept, newton_step
-from .plan import Plan, follow
+from .plan import Plan, attach_implicit_derivatives
 from .quasi_newton import Memory
 
 __all__ = ["NewtonPlan", "sinkhorn_newton_sparse"]
@@ -86,7 +100,7 @@ _LEVEL_TOLERANCE = 0.01
 _MAX_LEVEL_STEPS = 20
 _UPDATES_PER_LEVEL = 2  # of Sinkhorn's
 
-_UNLIMITED = 2**31 - 1  # steps
+_UNLIMITED_STEPS = 2**31 - 1  # steps
 _RECORDED_STEPS = 1000  # whose errors are kept
 _CHUNK_ENTRIES = 2**23  # entries times steps between two checks of the progress and of Ctrl-C
 
@@ -112,14 +126,14 @@ class NewtonPlan(Plan):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        return (*self.unscaled, BLURRED.format("eta")) if self._is_blurred else self.unscaled
+        return (*self.unscaled, BLURRED_PLAN_WARNING.format("eta")) if self._is_blurred else self.unscaled
 
     @property
     def _is_blurred(self) -> bool:
         """Whether extreme costs have left the default η far too small for the usual costs."""
         if not self.has_default_eta or not is_concrete(self.kernel):
             return False
-        return 0 < usual_range(self.kernel) < 0.9 * _DEFAULT_ETA / EXTREME
+        return 0 < estimate_typical_range(self.kernel) < 0.9 * _DEFAULT_ETA / EXTREME_RANGE_RATIO
 
     def _headline(self) -> str:
         return f"{super()._headline()} after {int(self.newton_steps)} Newton steps"
@@ -180,8 +194,8 @@ def sinkhorn_newton_sparse(
     ```
     """
     check_options(options, WatchOptions)
-    costs, scale_warnings = in_units(costs_of(x, y, cost), x, standardize)
-    costs, offset = without_offset(costs)
+    costs, scale_warnings = standardize_costs(make_costs(x, y, cost), x, standardize)
+    costs, offset = subtract_cost_offset(costs)
     has_default_eta = eta is None
     eta = _DEFAULT_ETA if eta is None else eta
     _check_eta(eta, costs.scale.dtype)
@@ -191,7 +205,7 @@ def sinkhorn_newton_sparse(
     if warm_up is not None:
         check_count("warm_up", warm_up, 1)
     _check_sparsity(density, threshold, growing)
-    a, b = weights(costs, a, b)
+    a, b = check_marginals(costs, a, b)
 
     # The solver sees constants, and its system is that of the smaller side. Derivatives are attached to its result.
     is_transposed = costs.shape[0] < costs.shape[1]
@@ -199,21 +213,21 @@ def sinkhorn_newton_sparse(
     if is_transposed:
         solver_costs, solver_a, solver_b = solver_costs.T, solver_b, solver_a
     kept = Kept(
-        density=None if density is None else real(density, a),
-        threshold=None if threshold is None else real(threshold, a),
+        density=None if density is None else to_real_like(density, a),
+        threshold=None if threshold is None else to_real_like(threshold, a),
         growing=jnp.asarray(growing),
     )
-    warm_up_updates = None if warm_up is None else count(warm_up)
+    warm_up_updates = None if warm_up is None else to_step_count(warm_up)
     uses_groups = not costs.fits and warm_up is None and density is None and threshold is None
 
     def solve(cost_unit: float | Array, eta: float, min_tolerance: float = 0.0) -> NewtonPlan:
         """Compute the plan at this η for the costs divided by `cost_unit`."""
-        final_eta = real(eta, a)
+        final_eta = to_real_like(eta, a)
         rounding = final_eta * jnp.finfo(a.dtype).eps
-        max_error = jnp.maximum(jnp.maximum(real(tolerance, a), min_tolerance), rounding)
-        inverse_unit = real(1 / cost_unit, a)
+        max_error = jnp.maximum(jnp.maximum(to_real_like(tolerance, a), min_tolerance), rounding)
+        inverse_unit = to_real_like(1 / cost_unit, a)
         problem = _Problem(
-            solver_costs.times(inverse_unit), solver_a, solver_b, final_eta, max_error, kept, count(steps)
+            solver_costs.times(inverse_unit), solver_a, solver_b, final_eta, max_error, kept, to_step_count(steps)
         )
         result = _solve_by_groups(problem) if uses_groups else _solve_by_newton(problem, warm_up_updates)
         result = _trim_records(result)
@@ -221,7 +235,7 @@ def sinkhorn_newton_sparse(
         u, v = (result.v, result.u) if is_transposed else (result.u, result.v)
         eta_for_costs = final_eta * inverse_unit
         kernel = costs.times(eta_for_costs)
-        u, v = follow(kernel, a, b, u, v)
+        u, v = attach_implicit_derivatives(kernel, a, b, u, v)
         return NewtonPlan(
             kernel=kernel,
             u=u,
@@ -244,8 +258,8 @@ def sinkhorn_newton_sparse(
     full_range = solver_costs.spread()
     full_range = jnp.where(full_range > 0, full_range, 1)
     if has_default_eta and not is_traced((costs, a, b, tolerance, steps, full_range)):
-        usual = usual_range(solver_costs)
-        if 0 < EXTREME * usual < full_range:
+        usual = estimate_typical_range(solver_costs)
+        if 0 < EXTREME_RANGE_RATIO * usual < full_range:
             plan = _solve_despite_extremes(solve, solver_costs, float(full_range), usual)
             for message in plan.warnings[len(scale_warnings) :]:
                 warn_user(message)
@@ -258,27 +272,27 @@ def _check_eta(eta: float, dtype: np.dtype) -> None:
     check_positive("eta", eta)
     max_eta = _MAX_ROUNDING / jnp.finfo(dtype).eps
     if not is_traced(eta) and eta > max_eta:
-        raise InputError("eta", eta, f"at most {max_eta:.2g} in {8 * dtype.itemsize} bits")
+        raise InputError("eta", got=eta, expected=f"at most {max_eta:.2g} in {8 * dtype.itemsize} bits")
 
 
 def _check_sparsity(density: float | None, threshold: float | None, growing: bool) -> None:
     """Check the arguments that say which entries Newton's system keeps."""
     if density is not None and threshold is not None:
-        raise InputError("threshold", threshold, "None, where `density` is given")
+        raise InputError("threshold", got=threshold, expected="None, where `density` is given")
     for name, fraction in {"density": density, "threshold": threshold}.items():
         if fraction is not None:
             check_positive(name, fraction)
             if not is_traced(fraction) and fraction > 1:
-                raise InputError(name, fraction, "at most 1")
+                raise InputError(name, got=fraction, expected="at most 1")
     warn_of_ignored_options(
         "without `density` or `threshold`", growing=growing and density is None and threshold is None
     )
 
 
 def _solve_despite_extremes(
-    solve: Callable[..., NewtonPlan], costs: Cost, full_range: float, usual: float
+    solve: Callable[..., NewtonPlan], costs: Cost, full_range: float, typical_range: float
 ) -> NewtonPlan:
-    """Compute a plan at the default η for the `usual` range of costs, of which a few are far larger.
+    """Compute a plan at the default η for the `typical_range` range of costs, of which a few are far larger.
 
     `solve(cost_unit, eta, min_tolerance)` computes the plan for the costs divided by `cost_unit`, raising η in levels
     up to `eta`. The first attempt measures the costs in their usual range, which works if the plan can avoid the
@@ -289,11 +303,11 @@ def _solve_despite_extremes(
     # costs as large as the largest minimum of a row or column.
     eps = float(jnp.finfo(costs.scale.dtype).eps)
     max_eta = min(_MAX_ROUNDING_WITH_EXTREMES / eps, _MAX_ETA_WITH_EXTREMES)
-    unavoidable_cost = float(needed_cost(costs))
-    usual_eta = min(_DEFAULT_ETA, max_eta * usual / unavoidable_cost) if unavoidable_cost else _DEFAULT_ETA
+    unavoidable_cost = float(compute_unavoidable_cost(costs))
+    usual_eta = min(_DEFAULT_ETA, max_eta * typical_range / unavoidable_cost) if unavoidable_cost else _DEFAULT_ETA
     attempts = [
-        (usual, usual_eta, usual_eta * unavoidable_cost / usual * eps),
-        (full_range, min(_DEFAULT_ETA * full_range / usual, max_eta), 0.0),
+        (typical_range, usual_eta, usual_eta * unavoidable_cost / typical_range * eps),
+        (full_range, min(_DEFAULT_ETA * full_range / typical_range, max_eta), 0.0),
     ]
 
     for cost_unit, eta, min_tolerance in attempts:
@@ -353,13 +367,13 @@ def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
     """
     run = _start_run(problem.a, problem.b, problem.eta, warm_up)
     if is_inside_jax_transform():
-        run, _ = _advance_run(problem, warm_up, run, count(_UNLIMITED))
+        run, _ = _advance_run(problem, warm_up, run, to_step_count(_UNLIMITED_STEPS))
         return _collect_result(run)
 
     # The state of the host loop is the run with its total number of iterations.
     def advance(state: tuple[Run, int], until: int) -> tuple[Run, int]:
         run, iterations = state
-        run, new_iterations = _advance_run(problem, warm_up, run, count(until - iterations))
+        run, new_iterations = _advance_run(problem, warm_up, run, to_step_count(until - iterations))
         return run, iterations + int(new_iterations)
 
     chunk = max(_CHUNK_ENTRIES // math.prod(problem.cost.shape), 1)
@@ -380,8 +394,10 @@ def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
     # it takes Sinkhorn's updates, but no Newton step.
     if run.level < problem.eta:
         rescaled = run.here._replace(u=run.here.u * (problem.eta / 2 / run.level))
-        finished_level = run._replace(level=problem.eta / 2, here=rescaled, steps=count(_MAX_LEVEL_STEPS))
-        run, _ = _advance_run(problem._replace(max_steps=count(0)), warm_up, finished_level, count(chunk))
+        finished_level = run._replace(level=problem.eta / 2, here=rescaled, steps=to_step_count(_MAX_LEVEL_STEPS))
+        run, _ = _advance_run(
+            problem._replace(max_steps=to_step_count(0)), warm_up, finished_level, to_step_count(chunk)
+        )
     return _collect_result(run)
 
 
@@ -417,22 +433,30 @@ def _solve_by_groups(problem: _Problem) -> _Result:
     eta = problem.eta
     orders, (cost, a, b), (coarse_cost, coarse_a, coarse_b) = _form_groups(problem.cost, problem.a, problem.b)
     coarse = _Problem(
-        coarse_cost, coarse_a, coarse_b, eta, real(_LEVEL_TOLERANCE, a), problem.kept, count(_MAX_LEVEL_STEPS)
+        coarse_cost,
+        coarse_a,
+        coarse_b,
+        eta,
+        to_real_like(_LEVEL_TOLERANCE, a),
+        problem.kept,
+        to_step_count(_MAX_LEVEL_STEPS),
     )
-    coarse_run, _ = _advance_run(coarse, None, _start_run(coarse_a, coarse_b, eta, None), count(_UNLIMITED))
+    coarse_run, _ = _advance_run(
+        coarse, None, _start_run(coarse_a, coarse_b, eta, None), to_step_count(_UNLIMITED_STEPS)
+    )
 
     # Refine the coarse solution on the sorted problem: in one compiled loop under a JAX transformation, and otherwise
     # in chunks with progress and checkpoints.
     start = _start_from_groups(cost, a, b, coarse_run, eta)
     if is_inside_jax_transform():
-        return _collect_result(refined(cost, a, b, eta, start, problem.tolerance, problem.max_steps), orders)
+        return _collect_result(refine_potentials(cost, a, b, eta, start, problem.tolerance, problem.max_steps), orders)
 
     loop = run_host_loop(
         "sinkhorn_newton_sparse",
         start,
-        lambda state, until: refined(cost, a, b, eta, state, problem.tolerance, count(until)),
+        lambda state, until: refine_potentials(cost, a, b, eta, state, problem.tolerance, to_step_count(until)),
         int(problem.max_steps),
-        chunk=SAME,  # the steps that share a preconditioner
+        chunk=STEPS_PER_PRECONDITIONER,  # the steps that share a preconditioner
         count=lambda state: int(state.steps),
         compute_metrics=lambda state: {"marginal_error": _get_last_error(state)},
         get_point=lambda state: _collect_result(state, orders)[:2],
@@ -475,19 +499,21 @@ def _form_groups(
     cost: Cost, a: Array, b: Array
 ) -> tuple[tuple[Array, Array], tuple[Cost, Array, Array], tuple[Cost, Array, Array]]:
     """Sort similar rows and columns together. Return both orders, the sorted problem, and that between its groups."""
-    row_order = alike(cost.T)
-    column_order = alike(cost)
+    row_order = order_similar_columns(cost.T)
+    column_order = order_similar_columns(cost)
     sorted_problem = (cost.at(row_order).T.at(column_order).T, a[row_order], b[column_order])
-    return (row_order, column_order), sorted_problem, few(*sorted_problem)
+    return (row_order, column_order), sorted_problem, make_coarse_problem(*sorted_problem)
 
 
 @jit_run_once
 def _start_from_groups(cost: Cost, a: Array, b: Array, coarse_run: Run, eta: Array) -> Refining:
     """Extend the solution between groups to all rows and columns, as the start of L-BFGS."""
     kernel = cost.times(eta)
-    u, v, column_sums = _run_sinkhorn(kernel, a, b, continued(kernel, a, coarse_run.here.v), _UPDATES_PER_LEVEL)
+    u, v, column_sums = _run_sinkhorn(
+        kernel, a, b, extend_coarse_potentials(kernel, a, coarse_run.here.v), _UPDATES_PER_LEVEL
+    )
     start = coarse_run.here._replace(u=u, v=v, columns=column_sums)
-    trace = jnp.full_like(coarse_run.trace, jnp.nan).at[:, 0].set(start.measures(a, b))
+    trace = jnp.full_like(coarse_run.trace, jnp.nan).at[:, 0].set(start.error_and_value(a, b))
     return Refining(start, Memory.empty(b), jnp.int32(0), trace)
 
 
@@ -529,18 +555,18 @@ def _advance_run(problem: _Problem, warm_up: Array | None, run: Run, max_iterati
         updates = _UPDATES_PER_LEVEL if warm_up is None else warm_up
         u, v, column_sums = _run_sinkhorn(cost.times(eta), a, b, run.here.u * (eta / run.level), updates)
         start = run.here._replace(u=u, v=v, columns=column_sums)
-        trace = jnp.full_like(run.trace, jnp.nan).at[:, 0].set(start.measures(a, b))
+        trace = jnp.full_like(run.trace, jnp.nan).at[:, 0].set(start.error_and_value(a, b))
         return Run(eta, start, jnp.int32(0), trace)
 
     def take_newton_step(run: Run) -> Run:
         new = newton_step(cost.times(run.level), a, b, run.here, kept)
         step = run.steps + 1
-        return Run(run.level, new, step, run.trace.at[:, step].set(new.measures(a, b)))
+        return Run(run.level, new, step, run.trace.at[:, step].set(new.error_and_value(a, b)))
 
     def is_level_done(run: Run) -> Array:
         """Return whether the level has converged or used up its steps. Only the last has the user's limits."""
         is_last = run.level >= final_eta
-        has_converged = run.here.error(b) <= jnp.where(is_last, tolerance, _LEVEL_TOLERANCE)
+        has_converged = run.here.marginal_error(b) <= jnp.where(is_last, tolerance, _LEVEL_TOLERANCE)
         return has_converged | (run.steps >= jnp.where(is_last, max_steps, _MAX_LEVEL_STEPS))
 
     def is_unfinished(state: tuple[Run, Array]) -> Array:

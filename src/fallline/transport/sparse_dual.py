@@ -16,15 +16,16 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float
 
+from .._deprecated import serve_old_names
 from ..core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ..core.errors import is_inside_jax_transform
 from ..core.running._host_loop import run_host_loop
 from .cost import Cost
-from .inputs import count
-from .quasi_newton import Run, begun, descended
-from .sparse_refit import across, semi_dual
+from .inputs import to_step_count
+from .quasi_newton import Run, continue_lbfgs, init_lbfgs
+from .sparse_refit import evaluate_semi_dual, sum_across_lines
 
-__all__ = ["Dual", "reward"]
+__all__ = ["Dual", "marginal_dual_term"]
 
 _MAX_ROUNDING_ERROR = 1e-3  # the largest marginal error that rounding excuses
 _LEARNING_RATE = 0.03  # of Adam at its start, for costs whose range is 1
@@ -40,7 +41,7 @@ class _Sampled(NamedTuple):
 
 
 class Dual(eqx.Module):
-    """A dual problem with its solver's settings. Solve it `normalized`, by `end(until(start(), n))`."""
+    """A dual problem with its solver's settings. Solve it `normalized`, by `extract_solution(run_until(initial_state(), n))`."""
 
     lines: Cost  # a row of costs for each line
     masses: Array  # the marginal of the lines
@@ -79,23 +80,23 @@ class Dual(eqx.Module):
         gradient_is_marginal_error = not self.dual and self.price is None
         return isinstance(state, Run) and gradient_is_marginal_error and bool(_has_converged(self, state))
 
-    def start(self) -> Run | _Sampled:
+    def initial_state(self) -> Run | _Sampled:
         """Make the solver's state before its first step."""
         variable_count = len(self.sums) + (len(self.masses) if self.dual else 0)
         zeros = jnp.zeros(variable_count, self.sums.dtype)
         if self.batch_size is None:
-            return begun(zeros)
+            return init_lbfgs(zeros)
         return _Sampled(zeros, optax.scale_by_adam().init(zeros), jnp.int32(0))
 
-    def until(self, state: Run | _Sampled, limit: Array) -> Run | _Sampled:
+    def run_until(self, state: Run | _Sampled, limit: Array) -> Run | _Sampled:
         """Run the solver until it ends, or has taken `limit` steps in all."""
         if isinstance(state, Run):
             objective = self._evaluate_dual if self.dual else self._evaluate_semi_dual
-            return descended(objective, state, self.tolerance, limit)
+            return continue_lbfgs(objective, state, self.tolerance, limit)
         take_step = functools.partial(Dual._take_adam_step, self)
         return jax.lax.while_loop(lambda state: state.steps < limit, take_step, state)
 
-    def end(self, state: Run | _Sampled) -> tuple[Array, Array, Array]:
+    def extract_solution(self, state: Run | _Sampled) -> tuple[Array, Array, Array]:
         """Return the potentials, minus the dual value, and the number of steps."""
         if isinstance(state, Run):
             return state.x, state.value, state.steps - 1  # its first step only evaluates the start
@@ -116,8 +117,8 @@ class Dual(eqx.Module):
         entries_per_step = (self.batch_size or len(self.masses)) * len(self.sums)
         return run_host_loop(
             "sparsity_constrained_ot",
-            _start(self),
-            lambda state, until: _advance(self, state, count(until)),
+            _initial_state(self),
+            lambda state, until: _advance(self, state, to_step_count(until)),
             int(self.steps),
             chunk=max(_CHUNK_ENTRIES // entries_per_step, 1),
             count=lambda state: max(int(state.steps) - 1, 0) if isinstance(state, Run) else int(state.steps),
@@ -128,8 +129,8 @@ class Dual(eqx.Module):
     def _evaluate_semi_dual(self, alpha: Array) -> tuple[Array, Array]:
         """Compute the negated semi-dual objective and its gradient, which is the error of the marginal across."""
         scores, indices = self.lines.largest(alpha, self.k)
-        conjugate, marginal, _ = semi_dual(scores, indices, self.masses, self.gamma, self.sums)
-        linear_term, target_marginal = reward(alpha, self.sums, self.price)
+        conjugate, marginal, _ = evaluate_semi_dual(scores, indices, self.masses, self.gamma, self.sums)
+        linear_term, target_marginal = marginal_dual_term(alpha, self.sums, self.price)
         return conjugate - linear_term, marginal - target_marginal
 
     def _evaluate_dual(self, potentials: Array) -> tuple[Array, Array]:
@@ -138,10 +139,10 @@ class Dual(eqx.Module):
         beta = potentials[len(self.sums) :]
         scores, indices = self.lines.largest(alpha, self.k)
         entries = jnp.maximum(scores + beta[:, None], 0) / self.gamma
-        alpha_term, target_sums = reward(alpha, self.sums, self.price)
-        beta_term, target_masses = reward(beta, self.masses, self.price)
+        alpha_term, target_sums = marginal_dual_term(alpha, self.sums, self.price)
+        beta_term, target_masses = marginal_dual_term(beta, self.masses, self.price)
 
-        alpha_gradient = across(entries, indices, self.sums) - target_sums
+        alpha_gradient = sum_across_lines(entries, indices, self.sums) - target_sums
         beta_gradient = jnp.sum(entries, axis=1) - target_masses
         value = self.gamma / 2 * jnp.sum(entries**2) - alpha_term - beta_term
         return value, jnp.concatenate((alpha_gradient, beta_gradient))
@@ -159,10 +160,10 @@ class Dual(eqx.Module):
         batch = jax.random.randint(jax.random.fold_in(self.key, state.steps), (self.batch_size,), 0, line_count)
 
         # Each line of the batch divides its mass among its k best scores α − cost. Their marginal is scaled up to all
-        # lines. The target is `sums`, which `reward` adjusts in an unbalanced problem.
+        # lines. The target is `sums`, which `marginal_dual_term` adjusts in an unbalanced problem.
         scores, indices = self.lines.at(batch).largest(alpha, self.k)
-        _, batch_marginal, _ = semi_dual(scores, indices, self.masses[batch], self.gamma, self.sums)
-        _, target_marginal = reward(alpha, self.sums, self.price)
+        _, batch_marginal, _ = evaluate_semi_dual(scores, indices, self.masses[batch], self.gamma, self.sums)
+        _, target_marginal = marginal_dual_term(alpha, self.sums, self.price)
         gradient = batch_marginal * (line_count / self.batch_size) - target_marginal
 
         update, adam_state = optax.scale_by_adam().update(gradient, state.adam)
@@ -170,7 +171,7 @@ class Dual(eqx.Module):
         return _Sampled(alpha - rate * jnp.asarray(update), adam_state, state.steps + 1)
 
 
-_start = jit_run_once(Dual.start)
+_initial_state = jit_run_once(Dual.initial_state)
 
 
 @jit_run_once
@@ -181,12 +182,15 @@ def _has_converged(problem: Dual, state: Run) -> Array:
 @jit_adaptive_effort
 def _advance(problem: Dual, state: Run | _Sampled, limit: Array) -> Run | _Sampled:
     normalized, _, _ = problem.normalized()
-    return normalized.until(state, limit)
+    return normalized.run_until(state, limit)
 
 
-def reward(alpha: Array, weights: Array, price: Array | None) -> tuple[Float[Array, ""], Array]:
+def marginal_dual_term(alpha: Array, weights: Array, kl_weight: Array | None) -> tuple[Float[Array, ""], Array]:
     """Compute the term min_r r·α + price · KL(r | weights), and the best marginal r. Without a price r is fixed."""
-    if price is None:
+    if kl_weight is None:
         return jnp.vdot(weights, alpha), weights
-    marginal = weights * jnp.exp(-alpha / price)
-    return price * jnp.sum(weights - marginal), marginal
+    marginal = weights * jnp.exp(-alpha / kl_weight)
+    return kl_weight * jnp.sum(weights - marginal), marginal
+
+
+serve_old_names(__name__)

@@ -12,6 +12,7 @@ import numpy as np
 from jaxtyping import Array, Float, Int
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.compilation.compiling import jit_run_once
@@ -20,21 +21,29 @@ from ..core.results.result import Quality, Result
 from ..core.results.status import Ending, Status
 from ..core.running._job import termination_from_flags
 from ..parts.endings import converged_if, flag
-from .blocks import by_blocks
+from .blocks import map_score_blocks
 from .cost import Cost, Distances
-from .cost_range import BLURRED, EXTREME, independent_cost, is_concrete, usual_range
+from .cost_range import (
+    BLURRED_PLAN_WARNING,
+    EXTREME_RANGE_RATIO,
+    estimate_typical_range,
+    independent_plan_cost,
+    is_concrete,
+)
 from .plan import check_per_target
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array
 
-__all__ = ["SparsePlan", "prices", "shares"]
+__all__ = ["SparsePlan", "distribute_masses", "gather_costs"]
 
 _TOLERANCE = 1e-2  # up to this relative error a plan meets its marginals, and its value meets its bound
 _MAX_RELATIVE_GAP = 0.05  # of a success, as a fraction of what the plan saves on the independent plan
 
 
-def shares(scores: Float[Array, "p k"], masses: Float[Array, " p"], gamma: float | Array) -> Float[Array, "p k"]:
+def distribute_masses(
+    scores: Float[Array, "p k"], masses: Float[Array, " p"], gamma: float | Array
+) -> Float[Array, "p k"]:
     """Divide each mass by its row of descending scores s: maximize s·t − (γ/2)‖t‖² over t ≥ 0 that add up to it.
 
     t = max(s − τ, 0)/γ, and τ is the largest of the thresholds that the first 1, 2, … scores alone would have.
@@ -46,20 +55,21 @@ def shares(scores: Float[Array, "p k"], masses: Float[Array, " p"], gamma: float
 
 
 @jit_run_once
-def prices(lines: Cost, places: Int[Array, "p k"]) -> Float[Array, "p k"]:
+def gather_costs(lines: Cost, entry_indices: Int[Array, "p k"]) -> Float[Array, "p k"]:
     """Look up the costs at some indices in each line."""
 
     def look_up(scores: Array, _: Array, indices: Array) -> tuple[Array, None]:
         return -jnp.take_along_axis(scores, indices, axis=1), None
 
-    return by_blocks(lines, jnp.zeros(lines.shape[1], lines.scale.dtype), look_up, places)[0]
+    return map_score_blocks(lines, jnp.zeros(lines.shape[1], lines.scale.dtype), look_up, entry_indices)[0]
 
 
 class SparsePlan(eqx.Module, Result):
     """A matrix of shape (n, m) with at most k entries in each line; the lines are its columns, or its rows.
 
     **Fields:**
-    - `entries`, `places`: the entries of each line and their indices in it, of shape (lines, k); `prices`, their costs.
+    - `entries`, `places`: the entries of each line and their indices in it, of shape (lines, k); `gather_costs`, their
+      costs.
     - `masses`, `sums`: what each line, and each row or column across, should add up to. In an unbalanced problem they
       are what its solution has, and `penalty` is what it pays for the difference.
     - `potentials`: α, one for each place in a line; `gamma`, in units of the costs.
@@ -107,20 +117,20 @@ class SparsePlan(eqx.Module, Result):
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        return (*self.unscaled, BLURRED.format("gamma")) if self._is_blurred else self.unscaled
+        return (*self.unscaled, BLURRED_PLAN_WARNING.format("gamma")) if self._is_blurred else self.unscaled
 
     @property
     def quality(self) -> Quality | None:
         if not is_concrete(self.lines):
             return None
-        baseline = independent_cost(self.lines, self.masses, self.sums)
+        baseline = independent_plan_cost(self.lines, self.masses, self.sums)
         return Quality("cost", float(self.cost), float(baseline), "the independent plan")
 
     def _assess(self) -> tuple[Array, Array, Array]:
         """Return whether the marginals are met, the value is at its bound, and it is near it; also for a batch."""
         if np.ndim(self.gamma):
             return jax.vmap(lambda plan: plan._assess())(self)
-        saving = independent_cost(self.lines, self.masses, self.sums) - self.cost
+        saving = independent_plan_cost(self.lines, self.masses, self.sums) - self.cost
         is_feasible = self.marginal_error <= _TOLERANCE
         is_optimal = self.gap <= _TOLERANCE * jnp.abs(self.value)
         return is_feasible, is_optimal, self.gap <= _MAX_RELATIVE_GAP * saving
@@ -130,7 +140,11 @@ class SparsePlan(eqx.Module, Result):
         """Whether extreme costs have left the default γ far too large for the usual costs."""
         if not (self.has_default_gamma and is_concrete(self.lines)):
             return False
-        return 0 < 1.1 * EXTREME * usual_range(self.lines) < float(self.gamma * jnp.sum(self.masses))
+        return (
+            0
+            < 1.1 * EXTREME_RANGE_RATIO * estimate_typical_range(self.lines)
+            < float(self.gamma * jnp.sum(self.masses))
+        )
 
     @property
     def shape(self) -> tuple[int, int]:
@@ -183,7 +197,9 @@ class SparsePlan(eqx.Module, Result):
         costs = self.lines if self.by_rows else self.lines.T  # with a row for each source
         if targets is None:
             if not isinstance(costs, Distances):
-                raise InputError("targets", None, "an array of shape (m, ...), for a plan of a matrix of costs")
+                raise InputError(
+                    "targets", got=None, expected="an array of shape (m, ...), for a plan of a matrix of costs"
+                )
             targets = costs.y
         values = check_per_target("targets", targets, self.shape[1], self.entries.dtype)
 
@@ -192,12 +208,14 @@ class SparsePlan(eqx.Module, Result):
             return self._average_over_rows(costs, values)
 
         if not (self.by_rows and isinstance(costs, Distances)):
-            raise InputError("x", trees.describe_array(x), "None, unless the plan is between points, with sparse rows")
+            raise InputError(
+                "x", got=trees.describe_array(x), expected="None, unless the plan is between points, with sparse rows"
+            )
 
         # A new point gets a row like those of the plan: it divides the mass 1 among its k best targets, by the scores
         # potential − cost. γ is scaled to match, since the plan's rows have other masses.
-        scores, indices = costs.moved_to(x).largest(self.potentials, self.entries.shape[1])
-        weights = shares(scores, jnp.ones(len(scores), scores.dtype), self.gamma * jnp.mean(self.masses))
+        scores, indices = costs.with_sources(x).largest(self.potentials, self.entries.shape[1])
+        weights = distribute_masses(scores, jnp.ones(len(scores), scores.dtype), self.gamma * jnp.mean(self.masses))
         return jnp.einsum("pk,pk...->p...", weights, values[indices])
 
     def _average_over_rows(self, costs: Cost, values: Array) -> Array:
@@ -227,7 +245,9 @@ class SparsePlan(eqx.Module, Result):
         import scipy.sparse  # here, because the import takes a quarter of a second
 
         if is_traced(self):
-            raise InputError("plan", "one inside jit", "one outside; inside there are `entries` and `places`")
+            raise InputError(
+                "plan", got="one inside jit", expected="one outside; inside there are `entries` and `places`"
+            )
         entries = np.asarray(self.entries)
         lines, slots = np.nonzero(entries)
         indices = np.asarray(self.places)[lines, slots]
@@ -268,3 +288,6 @@ class SparsePlan(eqx.Module, Result):
 def _to_dense(entries: Array, indices: Array, shape: tuple[int, int], by_rows: bool) -> Float[Array, "n m"]:
     lines = jnp.zeros(shape, entries.dtype).at[jnp.arange(shape[0])[:, None], indices].add(entries)
     return lines if by_rows else lines.T
+
+
+serve_old_names(__name__)

@@ -18,45 +18,46 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int
 
+from .._deprecated import serve_old_names
 from .cost import Cost
-from .quasi_newton import lowest
-from .sparse_plan import shares
+from .quasi_newton import minimize_by_lbfgs
+from .sparse_plan import distribute_masses
 
-__all__ = ["SWEEPS", "Chosen", "across", "refitted", "semi_dual"]
+__all__ = ["NUM_PENALTY_SWEEPS", "SparseSupport", "evaluate_semi_dual", "refit_sparse_plan", "sum_across_lines"]
 
-SWEEPS = 50  # over which the penalty ρ grows by a factor of about 10⁴
+NUM_PENALTY_SWEEPS = 50  # over which the penalty ρ grows by a factor of about 10⁴
 _FIRST_PENALTY = 0.3  # ρ/γ in the first sweep
 _PENALTY_GROWTH = 1.2
 _MIN_GAMMA = 0.1  # ρ begins as if γ were at least this, or it would stay too small to matter
 _MIN_CANDIDATES = 64  # the best indices, or else 4k, among which a line chooses
 
 
-class Chosen(NamedTuple):
-    """The entries of each line, their indices in it (`places`), and their costs (`prices`)."""
+class SparseSupport(NamedTuple):
+    """The entries of each line, their indices in it (`indices`), and their costs (`costs`)."""
 
     entries: Float[Array, "lines k"]
-    places: Int[Array, "lines k"]
-    prices: Float[Array, "lines k"]
+    indices: Int[Array, "lines k"]
+    costs: Float[Array, "lines k"]
 
-    def error(self, sums: Float[Array, " others"]) -> Float[Array, ""]:
+    def marginal_error(self, sums: Float[Array, " others"]) -> Float[Array, ""]:
         """Compute the 1-norm of the error of the marginal across the lines."""
-        return jnp.sum(jnp.abs(across(self.entries, self.places, sums) - sums))
+        return jnp.sum(jnp.abs(sum_across_lines(self.entries, self.indices, sums) - sums))
 
 
-def across(entries: Array, places: Array, like: Float[Array, " others"]) -> Float[Array, " others"]:
-    """Sum the entries of all lines by their indices `places`, into a vector of the shape of `like`."""
-    return jnp.zeros_like(like).at[places].add(entries)
+def sum_across_lines(entries: Array, indices: Array, template: Float[Array, " others"]) -> Float[Array, " others"]:
+    """Sum the entries of all lines by their indices `indices`, into a vector of the shape of `template`."""
+    return jnp.zeros_like(template).at[indices].add(entries)
 
 
-def semi_dual(
-    scores: Float[Array, "lines k"], places: Array, masses: Array, gamma: float | Array, sums: Array
+def evaluate_semi_dual(
+    scores: Float[Array, "lines k"], indices: Array, masses: Array, gamma: float | Array, sums: Array
 ) -> tuple[Float[Array, ""], Float[Array, " others"], Float[Array, "lines k"]]:
     """Compute Σ_j max_t s_j·t − (γ/2)‖t‖² for each line's scores s_j = α − c_j, its gradient by α, and the best t."""
-    entries = shares(scores, masses, gamma)
-    return jnp.sum(entries * (scores - gamma / 2 * entries)), across(entries, places, sums), entries
+    entries = distribute_masses(scores, masses, gamma)
+    return jnp.sum(entries * (scores - gamma / 2 * entries)), sum_across_lines(entries, indices, sums), entries
 
 
-def refitted(
+def refit_sparse_plan(
     lines: Cost,
     alpha: Array,
     masses: Array,
@@ -66,38 +67,38 @@ def refitted(
     tolerance: Array,
     steps: Array,
     sweeps: int | Array,
-) -> Chosen:
+) -> SparseSupport:
     """Find a plan with at most k entries in each line and both its marginals, from nearly optimal potentials `alpha`.
 
     With 0 `sweeps` and 0 `steps` the result is worthless, but costs nothing under `vmap`.
     """
     scores, indices = lines.largest(alpha, min(max(4 * k, _MIN_CANDIDATES), len(sums)))
-    candidates = Chosen(jnp.zeros_like(scores), indices.astype(jnp.int32), prices=alpha[indices] - scores)
+    candidates = SparseSupport(jnp.zeros_like(scores), indices.astype(jnp.int32), costs=alpha[indices] - scores)
     alpha, swept = _run_sweeps(candidates, alpha, masses, sums, gamma, k, sweeps)
     exact = _solve_on_support(swept, alpha, masses, sums, gamma, tolerance, steps)
 
     # If no feasible plan has this support, its dual has no maximum, and the sweeps have come nearer.
-    is_better = exact.error(sums) <= jnp.maximum(swept.error(sums), tolerance)
+    is_better = exact.marginal_error(sums) <= jnp.maximum(swept.marginal_error(sums), tolerance)
     return jax.tree.map(lambda a, b: jnp.where(is_better, a, b), exact, swept)
 
 
-def _reorder(chosen: Chosen, positions: Array) -> Chosen:
+def _reorder(chosen: SparseSupport, positions: Array) -> SparseSupport:
     """Take the entries, indices and costs at these positions in each line."""
-    return Chosen(*(jnp.take_along_axis(field, positions, axis=1) for field in chosen))
+    return SparseSupport(*(jnp.take_along_axis(field, positions, axis=1) for field in chosen))
 
 
 def _run_sweeps(
-    candidates: Chosen, alpha: Array, masses: Array, sums: Array, gamma: Array, k: int, sweeps: int | Array
-) -> tuple[Array, Chosen]:
+    candidates: SparseSupport, alpha: Array, masses: Array, sums: Array, gamma: Array, k: int, sweeps: int | Array
+) -> tuple[Array, SparseSupport]:
     """Let each line in turn choose k of its candidate entries, in repeated sweeps of the method of multipliers.
 
     A line is a row or column of the plan, with its total in `masses`. `candidates` has its possible entries, with their
-    indices (`places`) and costs (`prices`). The constraint is that all lines together give each index its part of
+    indices (`indices`) and costs (`costs`). The constraint is that all lines together give each index its part of
     `sums`: α are the multipliers, and the penalty ρ on its error grows with each sweep.
 
     Return the final α, and the k largest entries of each line.
     """
-    indices = candidates.places
+    indices = candidates.indices
 
     def sweep(number: Array, state: tuple[Array, Array]) -> tuple[Array, Array]:
         """Update all lines in order, and then move α by ρ times the remaining error of the marginal."""
@@ -109,14 +110,14 @@ def _run_sweeps(
             old_entries, line_indices, line_scores, mass = line
             from_other_lines = marginal.at[line_indices].add(-old_entries)
             best_scores, positions = jax.lax.top_k(line_scores - rho * from_other_lines[line_indices], k)
-            best_entries = shares(best_scores[None], mass[None], gamma + rho)[0]
+            best_entries = distribute_masses(best_scores[None], mass[None], gamma + rho)[0]
             new_entries = jnp.zeros_like(old_entries).at[positions].set(best_entries)
             return from_other_lines.at[line_indices].add(new_entries), new_entries
 
         # These scores lack only the term −ρ · (what the other lines give), which changes during the sweep.
-        scores = (alpha + rho * sums)[indices] - candidates.prices
+        scores = (alpha + rho * sums)[indices] - candidates.costs
         marginal, entries = jax.lax.scan(
-            update_line, across(entries, indices, sums), (entries, indices, scores, masses)
+            update_line, sum_across_lines(entries, indices, sums), (entries, indices, scores, masses)
         )
         return alpha + rho * (sums - marginal), entries
 
@@ -126,8 +127,8 @@ def _run_sweeps(
 
 
 def _solve_on_support(
-    support: Chosen, alpha: Array, masses: Array, sums: Array, gamma: Array, tolerance: Array, steps: Array
-) -> Chosen:
+    support: SparseSupport, alpha: Array, masses: Array, sums: Array, gamma: Array, tolerance: Array, steps: Array
+) -> SparseSupport:
     """Return `support` with the best entries for its indices, which stay fixed in each line of the plan.
 
     Without the choice of indices the problem is convex. L-BFGS maximizes its semi-dual over the potentials α, from
@@ -135,17 +136,20 @@ def _solve_on_support(
     scores α − cost.
     """
 
-    def sort_by_score(alpha: Array) -> tuple[Array, Chosen]:
-        """Return each line's scores in descending order, as `shares` needs them, and the support in that order."""
-        scores, positions = jax.lax.top_k(alpha[support.places] - support.prices, support.places.shape[1])
+    def sort_by_score(alpha: Array) -> tuple[Array, SparseSupport]:
+        """Return each line's scores in descending order, as `distribute_masses` needs them, and the support in that order."""
+        scores, positions = jax.lax.top_k(alpha[support.indices] - support.costs, support.indices.shape[1])
         return scores, _reorder(support, positions)
 
     def evaluate_negated_dual(alpha: Array) -> tuple[Array, Array]:
         """Return minus the semi-dual value, and its gradient: the error of the marginal."""
         scores, sorted_support = sort_by_score(alpha)
-        value, marginal, _ = semi_dual(scores, sorted_support.places, masses, gamma, sums)
+        value, marginal, _ = evaluate_semi_dual(scores, sorted_support.indices, masses, gamma, sums)
         return value - jnp.vdot(sums, alpha), marginal - sums
 
-    alpha, _, _ = lowest(evaluate_negated_dual, alpha, tolerance, steps)
+    alpha, _, _ = minimize_by_lbfgs(evaluate_negated_dual, alpha, tolerance, steps)
     scores, sorted_support = sort_by_score(alpha)
-    return sorted_support._replace(entries=shares(scores, masses, gamma))
+    return sorted_support._replace(entries=distribute_masses(scores, masses, gamma))
+
+
+serve_old_names(__name__)

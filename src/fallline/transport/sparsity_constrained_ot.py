@@ -55,11 +55,11 @@ from ..core.running._job import accepts_run_options, stop_flags
 from ..core.running.options import WatchOptions, check_options
 from ..core.running.setup import as_random_key
 from .cost import CostArgument
-from .cost_range import EXTREME, usual_range
-from .inputs import costs_of, count, in_units, real, weights
-from .sparse_dual import Dual, reward
-from .sparse_plan import SparsePlan, prices, shares
-from .sparse_refit import SWEEPS, Chosen, refitted
+from .cost_range import EXTREME_RANGE_RATIO, estimate_typical_range
+from .inputs import check_marginals, make_costs, standardize_costs, to_real_like, to_step_count
+from .sparse_dual import Dual, marginal_dual_term
+from .sparse_plan import SparsePlan, distribute_masses, gather_costs
+from .sparse_refit import NUM_PENALTY_SWEEPS, SparseSupport, refit_sparse_plan
 
 __all__ = ["sparsity_constrained_ot"]
 
@@ -126,7 +126,7 @@ def sparsity_constrained_ot(
     ```
     """
     check_options(options, WatchOptions)
-    costs, scale_warnings = in_units(costs_of(x, y, cost), x, standardize)
+    costs, scale_warnings = standardize_costs(make_costs(x, y, cost), x, standardize)
     has_default_gamma = gamma is None and unbalanced is None
     gamma = 1.0 if gamma is None else gamma
     check_choice("sparse", sparse, ("columns", "rows"))
@@ -139,8 +139,10 @@ def sparsity_constrained_ot(
     if batch_size is not None:
         check_count("batch_size", batch_size, 1)
         if dual:
-            raise InputError("batch_size", batch_size, "None with dual=True, whose variables belong to all lines")
-    a, b = weights(costs, a, b, balanced=unbalanced is None)
+            raise InputError(
+                "batch_size", got=batch_size, expected="None with dual=True, whose variables belong to all lines"
+            )
+    a, b = check_marginals(costs, a, b, balanced=unbalanced is None)
 
     # From here on the sparse lines are the rows of `lines`. They have the marginal `masses`, and `sums` is the other.
     by_rows = sparse == "rows"
@@ -149,19 +151,21 @@ def sparsity_constrained_ot(
     if batch_size is not None:
         batch_size = min(int(batch_size), len(masses))
     sampling_key = as_random_key(key, "the samples")
-    price = None if unbalanced is None else real(unbalanced, a)
-    constants = jax.lax.stop_gradient((lines, masses, sums, real(gamma, a), price, real(tolerance, a), count(steps)))
+    price = None if unbalanced is None else to_real_like(unbalanced, a)
+    constants = jax.lax.stop_gradient(
+        (lines, masses, sums, to_real_like(gamma, a), price, to_real_like(tolerance, a), to_step_count(steps))
+    )
 
     def solve(cost_unit: float) -> SparsePlan:
         """Compute the plan for γ in this unit of the costs; for 0, in units of their range."""
         problem = Dual(
-            *constants, key=sampling_key, span=real(cost_unit, a), k=k, dual=bool(dual), batch_size=batch_size
+            *constants, key=sampling_key, span=to_real_like(cost_unit, a), k=k, dual=bool(dual), batch_size=batch_size
         )
         state = problem.run_on_host()
         solution = find_sparse_plan(problem, state, is_feasible=problem.has_met_marginals(state))
         return SparsePlan(
             lines=lines,
-            prices=prices(lines, solution.places),
+            prices=gather_costs(lines, solution.places),
             by_rows=by_rows,
             has_default_gamma=has_default_gamma,
             unscaled=scale_warnings,
@@ -174,8 +178,8 @@ def sparsity_constrained_ot(
         return solve(0.0)
 
     # With extreme costs, the default γ is first tried in units of the usual ones.
-    usual = usual_range(lines)
-    if 0 < EXTREME * usual < lines.spread():
+    usual = estimate_typical_range(lines)
+    if 0 < EXTREME_RANGE_RATIO * usual < lines.spread():
         plan = solve(usual)
         if plan.success or plan.interrupted:
             return plan
@@ -192,7 +196,7 @@ def _choose_k(k: int | None, line_count: int, line_length: int, is_balanced: boo
         k = max(_DEFAULT_K, 2 * min_k)
     check_count("k", k, 1)
     if is_traced(k):
-        raise InputError("k", "a traced number", "a Python number, which decides shapes")
+        raise InputError("k", got="a traced number", expected="a Python number, which decides shapes")
     if is_balanced and k < min_k:
         reach = f"{line_count} lines with at most {k} entries cannot reach all {line_length} others"
         warn_user(f"k: {reach}; a plan needs k = {min_k}")
@@ -215,18 +219,20 @@ class _Solution(NamedTuple):
 
 
 @functools.partial(AdaptiveEffortJit, static=("is_feasible",))
-def find_sparse_plan(problem: Dual, state: PyTree, *, sweeps: int = SWEEPS, is_feasible: bool = False) -> _Solution:
+def find_sparse_plan(
+    problem: Dual, state: PyTree, *, sweeps: int = NUM_PENALTY_SWEEPS, is_feasible: bool = False
+) -> _Solution:
     """Turn the solution of the dual problem into a sparse plan that meets its marginals, in the user's units.
 
     `state` is the dual solver's final state, or None to run the solver here. A plan that misses its marginal is
-    repaired by `refitted`, in `sweeps` passes over its sparse rows or columns, the lines. `is_feasible` says that no
-    repair is needed, so that none is compiled. The dual value is returned as a lower `bound` on the optimum.
+    repaired by `refit_sparse_plan`, in `sweeps` passes over its sparse rows or columns, the lines. `is_feasible` says
+    that no repair is needed, so that none is compiled. The dual value is returned as a lower `bound` on the optimum.
     """
     # Work with costs in their unit and a total mass of 1.
     problem, cost_unit, total_mass = problem.normalized()
     if state is None:
-        state = problem.until(problem.start(), problem.steps)
-    potentials, negated_bound, steps = problem.end(state)
+        state = problem.run_until(problem.initial_state(), problem.steps)
+    potentials, negated_bound, steps = problem.extract_solution(state)
 
     # α are the potentials across the lines. An unbalanced problem changes both marginals, and pays a penalty for it.
     alpha = potentials[: len(problem.sums)]
@@ -234,15 +240,17 @@ def find_sparse_plan(problem: Dual, state: PyTree, *, sweeps: int = SWEEPS, is_f
 
     # Each line divides its mass among its k best scores α − cost.
     scores, indices = problem.lines.largest(alpha, problem.k)
-    plan = Chosen(shares(scores, masses, problem.gamma), indices.astype(jnp.int32), prices=alpha[indices] - scores)
-    marginal_error = plan.error(sums)
+    plan = SparseSupport(
+        distribute_masses(scores, masses, problem.gamma), indices.astype(jnp.int32), costs=alpha[indices] - scores
+    )
+    marginal_error = plan.marginal_error(sums)
     meets_marginal = marginal_error <= problem.tolerance
 
-    def refit() -> Chosen:
+    def refit() -> SparseSupport:
         # Under `vmap` both branches of the condition run, so a plan that needs no refit gets no iterations.
         refit_steps = jnp.where(meets_marginal, 0, problem.steps)
         refit_sweeps = jnp.where(meets_marginal, 0, sweeps)
-        return refitted(
+        return refit_sparse_plan(
             problem.lines, alpha, masses, sums, problem.gamma, problem.k, problem.tolerance, refit_steps, refit_sweeps
         )
 
@@ -253,7 +261,7 @@ def find_sparse_plan(problem: Dual, state: PyTree, *, sweeps: int = SWEEPS, is_f
     value_unit = cost_unit * total_mass
     return _Solution(
         entries=plan.entries * total_mass,
-        places=plan.places,
+        places=plan.indices,
         masses=masses * total_mass,
         sums=sums * total_mass,
         potentials=alpha * cost_unit,
@@ -274,8 +282,8 @@ def _relax_marginals(problem: Dual, potentials: Array) -> tuple[Array, Array, Ar
     sums = problem.sums
     if problem.price is not None:
         if problem.dual:
-            _, masses = reward(potentials[len(sums) :], masses, problem.price)
-        _, sums = reward(potentials[: len(sums)], sums, problem.price)
+            _, masses = marginal_dual_term(potentials[len(sums) :], masses, problem.price)
+        _, sums = marginal_dual_term(potentials[: len(sums)], sums, problem.price)
         sums = sums * (jnp.sum(masses) / jnp.sum(sums))
 
     price = 0 if problem.price is None else problem.price

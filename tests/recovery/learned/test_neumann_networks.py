@@ -22,7 +22,7 @@ NORM2 = np.linalg.norm(X, 2) ** 2
 def answer(form, network, rate, blocks, matrix=X, y=Y):
     op = Dense(matrix)
     gram = Gram(op)
-    return Unrolled(network, jnp.log(rate), form, blocks)(gram, gram.pull(op, jnp.asarray(y)))
+    return Unrolled(network, jnp.log(rate), form, blocks)(gram, gram.back_project(op, jnp.asarray(y)))
 
 
 @pytest.mark.parametrize("form", ["neumann", "preconditioned", "gradient descent", "modl"])
@@ -70,7 +70,7 @@ def test_large_signals_have_the_same_products_and_derivatives(x64, monkeypatch):
 
     pulled = jnp.asarray(RNG.standard_normal(7))
     exact = slope(Dense(X))
-    monkeypatch.setattr(gram_module, "_EXACT", 0)
+    monkeypatch.setattr(gram_module, "_MAX_EXACT_SIZE", 0)
     by_steps = slope(FromFunctions(lambda x: np.convolve(x, [1.0]) @ X.T, lambda v: np.convolve(v, [1.0]) @ X, 7))
     for a, b in zip(jax.tree.leaves(exact), jax.tree.leaves(by_steps), strict=True):
         np.testing.assert_allclose(a, b, rtol=1e-6)

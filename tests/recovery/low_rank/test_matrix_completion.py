@@ -14,10 +14,10 @@ from fallline.recovery import Entries, Factors, Recovery, TwoFactors
 from fallline.recovery.low_rank.completion_least_squares import completion_least_squares
 from fallline.recovery.low_rank.matrix_completion import (
     METHODS,
-    completion_problem,
+    make_completion_problem,
     matrix_completion,
     observed,
-    trimmed_spectral,
+    trimmed_spectral_start,
 )
 
 RNG = np.random.default_rng(0)
@@ -61,8 +61,8 @@ def error(x, truth):
 
 def test_the_start_is_the_truncated_svd_of_the_dense_masked_matrix(x64):
     sigma, left, right = top(MASK * TRUTH / SHARE)
-    problem = completion_problem(*DATA)
-    start = trimmed_spectral(problem, jax.random.key(0))
+    problem = make_completion_problem(*DATA)
+    start = trimmed_spectral_start(problem, jax.random.key(0))
     np.testing.assert_allclose(start.left @ start.right.T, left @ right.T, atol=1e-6 * sigma)
     np.testing.assert_allclose(problem.unit, sigma, rtol=1e-8)
 
@@ -97,7 +97,7 @@ def test_symmetric_gradient_descent_mirrors_and_counts_once(x64):
     i, j = np.nonzero(BOTH)
     a, b = np.nonzero(UPPER)
     for rows, columns in ((i, j), (a, b), (b, a)):  # both triangles, the upper one, the lower one
-        problem = completion_problem(rows, columns, SQUARE[rows, columns], (N1, N1), R, psd=True)
+        problem = make_completion_problem(rows, columns, SQUARE[rows, columns], (N1, N1), R, psd=True)
         np.testing.assert_allclose(problem.gain, share, rtol=1e-12)
         found = matrix_completion(
             rows, columns, SQUARE[rows, columns], (N1, N1), R, psd=True, x0=jnp.asarray(start), steps=5, stop=None
@@ -199,9 +199,9 @@ def test_a_heavy_row_is_left_out_of_the_start_and_found_all_the_same(x64):
     assert mask[7].sum() == N2 > 2 * len(i) / N1
     trimmed = mask.copy()
     trimmed[7] = False
-    problem = completion_problem(i, j, big[i, j], (N1, N2), R)
+    problem = make_completion_problem(i, j, big[i, j], (N1, N2), R)
     sigma, left, right = top(trimmed * big / mask.mean())
-    start = trimmed_spectral(problem, jax.random.key(0))
+    start = trimmed_spectral_start(problem, jax.random.key(0))
     np.testing.assert_allclose(start.left @ start.right.T, left @ right.T, atol=1e-5 * sigma)
     np.testing.assert_allclose(start.left[7], 0, atol=1e-10)
     found = matrix_completion(i, j, big[i, j], (N1, N2), R, method="alternating_least_squares")
@@ -263,7 +263,7 @@ def test_symmetric_entries_that_differ_are_refused(x64):
 def test_an_empty_row_and_too_few_entries_warn_and_a_thin_row_wants_a_ridge(x64):
     i, j = np.nonzero(sample(never=[11]))
     with pytest.warns(UserWarning, match=r"1 rows without an entry \(the first is 11\)"):
-        completion_problem(i, j, TRUTH[i, j], (N1, N2), R)
+        make_completion_problem(i, j, TRUTH[i, j], (N1, N2), R)
     with (
         pytest.warns(UserWarning, match="without an entry"),
         pytest.raises(fl.InputError, match="ridge: got 0 with 0 entries"),
@@ -275,7 +275,7 @@ def test_an_empty_row_and_too_few_entries_warn_and_a_thin_row_wants_a_ridge(x64)
         )
     np.testing.assert_array_equal(found.x.left[11], 0)
     with pytest.warns(UserWarning, match="1200 entries are 1.1 times the 1116 degrees of freedom"):
-        completion_problem(ROWS, COLUMNS, DATA[2], (N1, N2), 12)
+        make_completion_problem(ROWS, COLUMNS, DATA[2], (N1, N2), 12)
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ import optax
 import pytest
 
 import fallline as fl
-from fallline.recovery.low_rank.overparam_matrix_sensing import orthogonalized, overparam_matrix_sensing
+from fallline.recovery.low_rank.overparam_matrix_sensing import orthogonalize_left_factor, overparam_matrix_sensing
 from fallline.recovery.operators import Dense
 from fallline.recovery.problem import Recovery
 from fallline.recovery.starts import random
@@ -69,7 +69,7 @@ def test_the_change_keeps_the_product_and_makes_the_left_factor_orthogonal(rank)
     """Where the left factor lacks full rank, too: there D of the paper is infinite."""
     left = RNG.standard_normal((N, rank)) @ RNG.standard_normal((rank, K))
     x = Factors(jnp.asarray(left), jnp.asarray(RNG.standard_normal((N, K))))
-    changed = orthogonalized(x, 0.7)
+    changed = orthogonalize_left_factor(x, 0.7)
     np.testing.assert_allclose(changed.left @ changed.right.T, x.left @ x.right.T, atol=1e-13)
     np.testing.assert_allclose(changed.left.T @ changed.left, 0.49 * np.eye(K), atol=1e-13)
 
@@ -77,7 +77,7 @@ def test_the_change_keeps_the_product_and_makes_the_left_factor_orthogonal(rank)
 def test_the_change_is_the_papers_where_the_left_factor_has_full_rank():
     x = start()
     _, sizes, bt = np.linalg.svd(x.left, full_matrices=False)
-    changed = orthogonalized(x, 0.7)
+    changed = orthogonalize_left_factor(x, 0.7)
     np.testing.assert_allclose(changed.left, x.left @ bt.T * (0.7 / sizes), rtol=1e-9)
     np.testing.assert_allclose(changed.right, x.right @ bt.T * (sizes / 0.7), rtol=1e-9)
 

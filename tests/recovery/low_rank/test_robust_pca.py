@@ -12,10 +12,10 @@ import fallline as fl
 from fallline.recovery.low_rank.robust_pca import (
     RobustPCA,
     clip_rows,
+    mark_largest_entries,
     robust_pca,
     robust_pca_start,
-    row_bound,
-    trim,
+    row_norm_bound,
     trimmed_gradient,
 )
 from fallline.recovery.structures import Factors
@@ -104,26 +104,28 @@ def solve(y, alpha, steps=300, dtype=np.float64, **options):
 @pytest.mark.parametrize("alpha", [0.01, 0.1, 0.15, 0.3, 0.99])
 def test_trim_is_the_k_th_largest_of_row_and_column(x64, alpha):
     a = np.random.default_rng(0).standard_normal((30, 20))
-    np.testing.assert_array_equal(trim(jnp.asarray(a), alpha), kept_by_hand(a, alpha))
+    np.testing.assert_array_equal(mark_largest_entries(jnp.asarray(a), alpha), kept_by_hand(a, alpha))
 
 
 def test_trim_counts_as_written_whatever_the_rounding(x32):
     a = jnp.asarray(np.random.default_rng(0).standard_normal((1, 300)), jnp.float32)
     for alpha, count in ((0.1, 30), (1.5 * 0.1, 45), (0.101, 31), (1e-5, 1)):
-        per_row = trim(jnp.concatenate([a, a / 2]), jnp.float32(alpha))  # every column keeps the first row
+        per_row = mark_largest_entries(
+            jnp.concatenate([a, a / 2]), jnp.float32(alpha)
+        )  # every column keeps the first row
         assert int(per_row[0].sum()) == count
 
 
 @pytest.mark.slow
 def test_trim_keeps_some_ties_and_needs_both_tests(x64):
     tied = np.array([[2.0, -2.0, 2.0, 0.0], [1.0, 0.0, 0.0, 0.0], [0.0, 3.0, 0.0, 1.0], [0.0, 0.0, 0.0, 0.0]])
-    np.testing.assert_array_equal(trim(jnp.asarray(tied), 0.25), kept_by_hand(tied, 0.25))
-    assert not trim(jnp.asarray(tied), 0.25)[0].any()  # three entries are the largest
-    assert int(trim(jnp.asarray([[3.0, 1.0, -3.0, 0.5], [1.0, 0.1, 2.0, 0.1]]), 0.25)[0].sum()) == 2
-    assert not trim(jnp.ones((6, 5)), 0.3).any()  # a flat matrix has no errors
+    np.testing.assert_array_equal(mark_largest_entries(jnp.asarray(tied), 0.25), kept_by_hand(tied, 0.25))
+    assert not mark_largest_entries(jnp.asarray(tied), 0.25)[0].any()  # three entries are the largest
+    assert int(mark_largest_entries(jnp.asarray([[3.0, 1.0, -3.0, 0.5], [1.0, 0.1, 2.0, 0.1]]), 0.25)[0].sum()) == 2
+    assert not mark_largest_entries(jnp.ones((6, 5)), 0.3).any()  # a flat matrix has no errors
     column = np.zeros((20, 20))
     column[:, 4] = np.arange(1.0, 21.0)  # dense: every entry is the largest of its row
-    assert int(trim(jnp.asarray(column), 0.1)[:, 4].sum()) == 2
+    assert int(mark_largest_entries(jnp.asarray(column), 0.1)[:, 4].sum()) == 2
 
 
 # ---- the algorithm --------------------------------------------------------------------------------
@@ -154,7 +156,7 @@ def test_iterates_are_the_papers(x64, mu, partial):
     np.testing.assert_allclose(solution.history["value"], [found[3] for found in by_hand], rtol=1e-8)
     np.testing.assert_allclose(problem.parts(solution.x)[1], by_hand[-1][2], rtol=1e-8, atol=1e-10)
     if mu < 1:  # the bound is felt
-        assert np.any(np.linalg.norm(x0.left, axis=1) > 1.05 * row_bound(x0.left, mu))
+        assert np.any(np.linalg.norm(x0.left, axis=1) > 1.05 * row_norm_bound(x0.left, mu))
 
 
 def test_gradient_is_that_of_the_value_while_the_errors_stay(x64):

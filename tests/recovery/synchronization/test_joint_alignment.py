@@ -10,7 +10,7 @@ from conformance.checks import compilations
 from fallline.core.results.status import Ending
 from fallline.parts.prox import RowSimplex
 from fallline.recovery import joint_alignment, projected_power
-from fallline.recovery.synchronization.pair_scores import transformed
+from fallline.recovery.synchronization.pair_scores import make_score_operator
 
 LAW = np.array([0.6, 0.2, 0.05, 0.05, 0.1])
 
@@ -54,7 +54,7 @@ def test_products_and_steps_are_those_of_the_dense_matrix(x64, n, m, share):
     _, i, j, _ = drawn(n, m, 0.5, share=share)
     scores = rng.standard_normal((len(i), m))
     big = dense(i, j, scores, n)
-    matrix, size = transformed(i, j, scores, n)
+    matrix, size = make_score_operator(i, j, scores, n)
     assert (matrix.op is None) == (n == 9)
     z = rng.random((n, m))
     expected = np.einsum("iajb,jb->ia", big, z)

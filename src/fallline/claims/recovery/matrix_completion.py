@@ -18,7 +18,7 @@ from jaxtyping import Array, Float
 
 from ...core.algorithms.optimizer import optimizer
 from ...data.packaged import load_indian_pines_scene
-from ...recovery.low_rank.matrix_completion import completion_problem, matrix_completion
+from ...recovery.low_rank.matrix_completion import make_completion_problem, matrix_completion
 from ...recovery.structures import Factors, product_distance
 from ..claim import Built, Check, Checks, Claim, Measured, Scale, Track
 from ..drawing import curves
@@ -96,7 +96,7 @@ def _completed(track: Track, truths: Sequence[Any], share: float, divided: bool)
         n, r = u.shape
         values = np.sum(u[i] * u[j], axis=1)
         # η = 0.2 is that of the paper, for σ₁(M) = 1: `unit` is twice what the entries say of σ₁.
-        unit = float(completion_problem(i, j, values, (n, n), r, psd=True).unit)
+        unit = float(make_completion_problem(i, j, values, (n, n), r, psd=True).unit)
         rate = 0.2 if divided else 0.2 * share
         solver = Rows(optimizer(optax.sgd, learning_rate=rate * unit / 2), u)
         found = matrix_completion(

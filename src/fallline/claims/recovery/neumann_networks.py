@@ -48,7 +48,9 @@ def _off(track: Track, x: Any, u: Any, signals: Any, with_map: bool) -> Measured
     r = jnp.asarray(-scale * (np.eye(20) - x.T @ x) @ u @ np.linalg.pinv(x @ u) @ x)
     gram = Gram(Dense(x))
     model = Unrolled(lambda b: r @ b, np.log(ETA), "neumann", BLOCKS)
-    found = [model(gram, gram.pull(Dense(x), jnp.asarray(x @ beta))) - beta for beta in track(signals, "signals")]
+    found = [
+        model(gram, gram.back_project(Dense(x), jnp.asarray(x @ beta))) - beta for beta in track(signals, "signals")
+    ]
     return {"off": float(np.max(np.abs(np.stack(found) + left * signals @ x.T @ x)))}
 
 

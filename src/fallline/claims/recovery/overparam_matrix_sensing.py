@@ -22,7 +22,7 @@ from jaxtyping import Array, Float
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver
 from ...core.running import loop
-from ...recovery.low_rank.overparam_matrix_sensing import orthogonalized, overparam_matrix_sensing
+from ...recovery.low_rank.overparam_matrix_sensing import orthogonalize_left_factor, overparam_matrix_sensing
 from ...recovery.operators import Dense, Operator, gaussian_measurements
 from ...recovery.operators.entries import Entries
 from ...recovery.problem import Recovery
@@ -224,7 +224,7 @@ def _moved(problem: Sensing, k: int, betas: Sequence[float]) -> float:
     short = dataclasses.replace(problem, steps=60)
     solver = overparam_matrix_sensing(problem.step_size, threshold=NEVER)
     x = jax.tree.map(lambda a: a[0], _errors(short, k, False, LARGE, solver, 1)[1])
-    return max(float(product_distance(orthogonalized(x, beta), x)) for beta in betas)
+    return max(float(product_distance(orthogonalize_left_factor(x, beta), x)) for beta in betas)
 
 
 def _mean_rate(rates: Sequence[float]) -> float:

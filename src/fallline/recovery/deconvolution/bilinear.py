@@ -22,14 +22,24 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Float, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError, check_choice, check_count, check_flag, is_traced
-from ..losses import square
+from ..losses import squared_modulus
 from ..operators import Dense
 
-__all__ = ["Convolutions", "Pair", "as_pair", "by_source", "check_taps", "is_sequence", "pair_distance", "sizes"]
+__all__ = [
+    "Convolutions",
+    "Pair",
+    "as_pair",
+    "check_taps",
+    "is_sequence",
+    "pair_distance",
+    "scale_by_source",
+    "source_norms",
+]
 
 _MAX_POWER_ITERATIONS = 30  # for the spectral start, which need not be exact
 _MAX_CORRELATION = 0.9999  # codes of two sources with a larger correlation are equal up to rounding
@@ -44,12 +54,12 @@ class Pair(NamedTuple):
     signal: Array
 
 
-def sizes(a: Array) -> Float[Array, " s"]:
+def source_norms(a: Array) -> Float[Array, " s"]:
     """Compute the norm of each source's part, along the leading axis."""
-    return jnp.sqrt(jnp.sum(square(a).reshape(len(a), -1), axis=1))
+    return jnp.sqrt(jnp.sum(squared_modulus(a).reshape(len(a), -1), axis=1))
 
 
-def by_source(factors: Array, a: Array) -> Array:
+def scale_by_source(factors: Array, a: Array) -> Array:
     """Multiply each source's part, along the leading axis, by its factor."""
     return factors.reshape(-1, *[1] * (a.ndim - 1)) * a
 
@@ -63,13 +73,13 @@ def as_pair(
     """
     expected = f"Pair(filter, signal), two arrays {'with a leading axis of sources' if shapes is None else shapes}"
     if not isinstance(value, list | tuple) or len(value) != 2:
-        raise InputError(name, trees.describe_array(value), expected)
+        raise InputError(name, got=trees.describe_array(value), expected=expected)
     filters, signals = (as_floats(name, array, expected, allows_complex=True) for array in value)
 
     actual_shapes = (filters.shape, signals.shape)
     has_source_axis = filters.ndim >= 2 and signals.ndim >= 2 and len(filters) == len(signals)
     if not has_source_axis or (shapes is not None and actual_shapes != shapes):
-        raise InputError(name, f"arrays {actual_shapes}", expected)
+        raise InputError(name, got=f"arrays {actual_shapes}", expected=expected)
     return Pair(jnp.asarray(filters), jnp.asarray(signals))
 
 
@@ -85,10 +95,10 @@ def pair_distance(x: Pair, truth: Pair) -> Float[Array, ""]:
     truth = as_pair("truth", truth, tuple(map(np.shape, x)))
     filters, signals, true_filters, true_signals = (array.reshape(len(array), -1) for array in (*x, *truth))
 
-    c = jnp.sum(jnp.conj(true_filters) * filters, axis=1, keepdims=True) / (sizes(true_filters) ** 2)[:, None]
-    parallel_errors = sizes(true_filters) * sizes(c * signals - true_signals)
-    orthogonal_errors = sizes(filters - c * true_filters) * sizes(signals)
-    true_norm = jnp.linalg.norm(sizes(true_filters) * sizes(true_signals))
+    c = jnp.sum(jnp.conj(true_filters) * filters, axis=1, keepdims=True) / (source_norms(true_filters) ** 2)[:, None]
+    parallel_errors = source_norms(true_filters) * source_norms(c * signals - true_signals)
+    orthogonal_errors = source_norms(filters - c * true_filters) * source_norms(signals)
+    true_norm = jnp.linalg.norm(source_norms(true_filters) * source_norms(true_signals))
     return jnp.linalg.norm(jnp.concatenate([parallel_errors, orthogonal_errors])) / true_norm
 
 
@@ -167,9 +177,9 @@ class Convolutions(eqx.Module):
         code_array = as_floats("codes", codes, expected, allows_complex=True)
         has_valid_rank = code_array.ndim >= 3 if masked else code_array.ndim == 3
         if not has_valid_rank:
-            raise InputError("codes", trees.describe_array(code_array), expected)
+            raise InputError("codes", got=trees.describe_array(code_array), expected=expected)
         if is_real and jnp.iscomplexobj(code_array):
-            raise InputError("is_real", True, "False for complex codes")
+            raise InputError("is_real", got=True, expected="False for complex codes")
 
         self.signal = tuple(code_array.shape[2:])
         self.is_real = bool(is_real)
@@ -222,7 +232,7 @@ class Convolutions(eqx.Module):
         multiplicities = np.ones(v.shape[-1], trees.real_dtype(v))
         if self.is_real:  # an entry stands for two frequencies, except for the first and, on an even grid, the last
             multiplicities[1 : (self.grid[-1] + 1) // 2] = 2
-        return jnp.sum(multiplicities * square(v)) / math.prod(self.grid)
+        return jnp.sum(multiplicities * squared_modulus(v)) / math.prod(self.grid)
 
     def sweep(self, x: Pair, spectra: Array, compare: Compare) -> tuple[Array, Pair]:
         """Compute a loss, summed over the exposures, and its gradient with respect to the filters and signals `x`.
@@ -266,9 +276,9 @@ class Convolutions(eqx.Module):
 
     def pull(self, x: Pair, v: Array) -> Pair:
         """Compute the gradient of Re⟨v, mv(x)⟩ by x. Each half of it depends only on the other half of x."""
-        return self._pull_spectra(x, self.measured(v))
+        return self._apply_adjoint_to_spectra(x, self.measured(v))
 
-    def _pull_spectra(self, x: Pair, spectra: Array) -> Pair:
+    def _apply_adjoint_to_spectra(self, x: Pair, spectra: Array) -> Pair:
         _, gradient = self.sweep(x, spectra, lambda _, data: (jnp.zeros(()), data))
         return gradient
 
@@ -277,22 +287,22 @@ class Convolutions(eqx.Module):
 
         The adjoint of the operator maps `y` to one matrix per source, which for random codes is on average gainᵢ hᵢ
         xᵢᵀ. Its leading singular pair estimates the filter hᵢ and the signal xᵢ. The iteration ends early once the
-        filters, as unit vectors, change by at most `tolerance`. `sizes` gives the norm of each source's array, and
-        `by_source` scales each source's array by its own factor.
+        filters, as unit vectors, change by at most `tolerance`. `source_norms` gives the norm of each source's array,
+        and `scale_by_source` scales each source's array by its own factor.
         """
         dtype = jnp.result_type(y.dtype, jnp.float32 if self.is_real else jnp.complex64)
         source_count = len(self.gain)
         spectra = self.measured(y)
 
         def normalize(filters: Array) -> Array:
-            return by_source(1 / sizes(filters), filters)
+            return scale_by_source(1 / source_norms(filters), filters)
 
         def power_step(carry: tuple[Pair, Array, Array]) -> tuple[Pair, Array, Array]:
             """Multiply the filters by each source's matrix and by its adjoint. The carry is (pair, change, steps)."""
             pair, _, count = carry
-            signals = self._pull_spectra(pair, spectra).signal
-            filters = normalize(self._pull_spectra(Pair(pair.filter, signals), spectra).filter)
-            return Pair(filters, signals), jnp.max(sizes(filters - pair.filter)), count + 1
+            signals = self._apply_adjoint_to_spectra(pair, spectra).signal
+            filters = normalize(self._apply_adjoint_to_spectra(Pair(pair.filter, signals), spectra).filter)
+            return Pair(filters, signals), jnp.max(source_norms(filters - pair.filter)), count + 1
 
         def should_continue(carry: tuple[Pair, Array, Array]) -> Array:
             _, change, count = carry
@@ -307,14 +317,14 @@ class Convolutions(eqx.Module):
         )
 
         # The filters have norm 1, so the signals hold the singular values. Split these evenly between the two.
-        signals = by_source(1 / self.gain, signals)
-        root_norms = jnp.sqrt(sizes(signals))
-        return Pair(by_source(root_norms, filters), by_source(1 / root_norms, signals))
+        signals = scale_by_source(1 / self.gain, signals)
+        root_norms = jnp.sqrt(source_norms(signals))
+        return Pair(scale_by_source(root_norms, filters), scale_by_source(1 / root_norms, signals))
 
     def incoherence(self, h: Array) -> Float[Array, " s"]:
         """Compute μ² of each filter: 1 if all frequencies are alike, and its number of taps if one has all energy."""
-        peak_power = jnp.max(square(self.spectrum(h)).reshape(len(h), -1), axis=1)
-        return peak_power / sizes(h) ** 2
+        peak_power = jnp.max(squared_modulus(self.spectrum(h)).reshape(len(h), -1), axis=1)
+        return peak_power / source_norms(h) ** 2
 
 
 def _sum_exposures(evaluate: Callable[[PyTree], PyTree], exposures: PyTree, count: int) -> PyTree:
@@ -341,17 +351,17 @@ def check_taps(name: str, taps: int | Sequence[int], grid: tuple[int, ...]) -> t
     expected = f"the filter's shape, {len(grid)} whole numbers of at most {grid}"
     lengths = tuple(taps) if is_sequence(taps) else (cast(int, taps),) * len(grid)
     if len(lengths) != len(grid):
-        raise InputError(name, repr(taps), expected)
+        raise InputError(name, got=repr(taps), expected=expected)
     for length, side in zip(lengths, grid, strict=True):
         check_count(name, length, 1)
         if length > side:
-            raise InputError(name, taps, expected)
+            raise InputError(name, got=taps, expected=expected)
     return tuple(int(length) for length in lengths)
 
 
 @jit_run_once
 def _squared_norms(codes: Array) -> Float[Array, " s"]:
-    return sizes(codes) ** 2
+    return source_norms(codes) ** 2
 
 
 @jit_run_once
@@ -370,7 +380,7 @@ def _check_distinct_codes(codes: Array | np.ndarray) -> None:
     rows = np.asarray(codes).reshape(len(codes), -1)
     norms = np.linalg.norm(rows, axis=1)
     if not np.all(norms > 0):
-        raise InputError("codes", f"zeros for source {int(np.argmin(norms))}", "codes that send something")
+        raise InputError("codes", got=f"zeros for source {int(np.argmin(norms))}", expected="codes that send something")
     if len(rows) == 1:
         return
 
@@ -379,4 +389,7 @@ def _check_distinct_codes(codes: Array | np.ndarray) -> None:
     first, second = np.unravel_index(np.argmax(cross_correlations), cross_correlations.shape)
     if cross_correlations[first, second] > _MAX_CORRELATION:
         got = f"equal ones for the sources {first} and {second}"
-        raise InputError("codes", got, "others: nothing else tells the sources apart")
+        raise InputError("codes", got, expected="others: nothing else tells the sources apart")
+
+
+serve_old_names(__name__)

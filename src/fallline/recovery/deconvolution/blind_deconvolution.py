@@ -153,7 +153,7 @@ def _read_exposures(
         code_array = code_array[None]
         data_array = data_array[None]
     if code_array.ndim < 2:
-        raise InputError("codes", trees.describe_array(code_array), expected)
+        raise InputError("codes", got=trees.describe_array(code_array), expected=expected)
 
     # The blur must fit into the data of one exposure.
     has_masks = data_array.ndim > 1

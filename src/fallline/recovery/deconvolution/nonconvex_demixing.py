@@ -57,13 +57,13 @@ from ...core.running._job import accepts_run_options, using_point_transform
 from ...core.running.options import WatchOptions, check_options
 from ...core.running.setup import as_random_key
 from ...parts._number_types import Scalar
-from .._unmeasured import in_null_space
-from ..losses import modulus, times
+from .._unmeasured import find_null_space_support
+from ..losses import modulus, scale_by_real
 from ..problem import Recovery
-from ..recover import run
-from ..result import Recovered, with_undetermined
-from ..whitening import even_columns, share_of_mean, with_share_of_mean
-from .bilinear import Convolutions, Pair, as_pair, by_source, sizes
+from ..recover import run_recovery
+from ..result import Recovered, flag_undetermined
+from ..whitening import mean_shrink_factor, orthogonalize_columns, scale_mean
+from .bilinear import Convolutions, Pair, as_pair, scale_by_source, source_norms
 from .pair_descent import PairDescent, PairFit, PairMomentum, PairSubgradient
 
 __all__ = ["Deconvolved", "nonconvex_demixing"]
@@ -239,7 +239,9 @@ def nonconvex_demixing(
     exposures = jnp.asarray(system.data if system.has_masks else system.data[None])
     start = _check_start(op, x0)
     start_key = as_random_key(key, "the initial point")
-    problem, start, data_norm = _set_up(op, exposures, incoherence, start, start_key, is_robust, step_size is None)
+    problem, start, data_norm = _set_up_problem(
+        op, exposures, incoherence, start, start_key, is_robust, step_size is None
+    )
 
     def restore_units(point: Pair) -> Pair:
         """Normalize the filters, and map the signals back to the user's units and coordinates."""
@@ -247,7 +249,9 @@ def nonconvex_demixing(
         return system.restore_signals(normalized_pair)
 
     with using_point_transform(restore_units):
-        solution = run(cast(Recovery, problem), start, solver, noise=noise, stop="auto", steps=steps, **options)
+        solution = run_recovery(
+            cast(Recovery, problem), start, solver, noise=noise, stop="auto", steps=steps, **options
+        )
     x = restore_units(solution.x)
     _, incoherences = _normalize_filters(op, solution.x, data_norm)
 
@@ -282,15 +286,15 @@ def _read_measurements(codes: npt.ArrayLike, data: npt.ArrayLike) -> tuple[Array
 
     shape_per_source = code_array.shape[1:]
     if len(shape_per_source) < 2:
-        raise InputError("codes", trees.describe_array(code_array), expected)
+        raise InputError("codes", got=trees.describe_array(code_array), expected=expected)
     has_masks = data_array.shape == shape_per_source
     has_matrices = len(shape_per_source) == 2 and data_array.shape == shape_per_source[:1]
     if not (has_masks or has_matrices):
         expected = f"shape {shape_per_source} for masks, or {shape_per_source[:1]} for matrices"
-        raise InputError("data", trees.describe_array(data_array), expected)
+        raise InputError("data", got=trees.describe_array(data_array), expected=expected)
 
     if not is_traced(data_array) and not np.any(np.asarray(data_array)):
-        raise InputError("data", "all zeros", "data of a signal other than 0")
+        raise InputError("data", got="all zeros", expected="data of a signal other than 0")
     return code_array, data_array, has_masks
 
 
@@ -331,7 +335,7 @@ def _precondition(
     if not (has_real_matrices and has_named_start):
         return _System(codes, data, has_masks, unmixed_codes=codes, signal_maps=[])
 
-    matrices, signal_maps = zip(*map(even_columns, np.asarray(codes)), strict=True)
+    matrices, signal_maps = zip(*map(orthogonalize_columns, np.asarray(codes)), strict=True)
     return _System(cast(Array, np.stack(matrices)), data, has_masks, unmixed_codes=codes, signal_maps=list(signal_maps))
 
 
@@ -345,11 +349,11 @@ def _shrink_mean(codes: Array, data: Array, has_masks: bool) -> tuple[Array, Arr
 
     has_many_pixels = has_masks and math.prod(codes.shape[2:]) >= _MANY_PIXELS
     max_factor = _MEAN_FACTOR_WITH_MANY_PIXELS if has_many_pixels else _MEAN_FACTOR
-    kept_fraction = share_of_mean(np.asarray(codes), 1, max_factor)
+    kept_fraction = mean_shrink_factor(np.asarray(codes), 1, max_factor)
     if kept_fraction == 1:
         return codes, data
-    new_codes = with_share_of_mean(np.asarray(codes), 1, kept_fraction)
-    new_data = with_share_of_mean(np.asarray(data), 0, kept_fraction)
+    new_codes = scale_mean(np.asarray(codes), 1, kept_fraction)
+    new_data = scale_mean(np.asarray(data), 0, kept_fraction)
     return cast(Array, new_codes), cast(Array, new_data)
 
 
@@ -372,11 +376,11 @@ def _report_unmeasured_entries(solution: Recovered, system: _System) -> Recovere
         reason = "no mask lets them through"
     else:
         reason = "their columns of the codes are 0 or dependent"
-        is_unmeasured |= np.array([in_null_space(matrix) for matrix in np.asarray(system.unmixed_codes)])
+        is_unmeasured |= np.array([find_null_space_support(matrix) for matrix in np.asarray(system.unmixed_codes)])
 
     if len(system.codes) == 1:
         is_unmeasured = is_unmeasured[0]
-    return with_undetermined(solution, "signal entries", is_unmeasured, reason)
+    return flag_undetermined(solution, "signal entries", is_unmeasured, reason)
 
 
 def _check_start(op: Convolutions, x0: str | Pair) -> str | Pair:
@@ -395,12 +399,12 @@ def _check_start(op: Convolutions, x0: str | Pair) -> str | Pair:
             is_nonzero_per_source = np.asarray(factor).reshape(source_count, -1).any(axis=1)
             if not is_nonzero_per_source.all():
                 expected = "an initial point that can move: filters and signals other than 0"
-                raise InputError("x0", "zeros for a source", expected)
+                raise InputError("x0", got="zeros for a source", expected=expected)
     return start
 
 
 @jit_run_once
-def _set_up(
+def _set_up_problem(
     op: Convolutions,
     y: Array,
     incoherence: Scalar | None,
@@ -430,9 +434,9 @@ def _set_up(
         random_pair = trees.normal_like(key, jax.eval_shape(op.spectral, clipped))
 
         # Scale each random filter and signal so that the sources together have about the data's norm. `op.gain` is the
-        # mean squared column norm of each source's code, and `sizes` the norm of each source's array.
+        # mean squared column norm of each source's code, and `source_norms` the norm of each source's array.
         factor_norms = (len(op.gain) * op.gain) ** -0.25
-        start = jax.tree.map(lambda factor: by_source(factor_norms / sizes(factor), factor), random_pair)
+        start = jax.tree.map(lambda factor: scale_by_source(factor_norms / source_norms(factor), factor), random_pair)
     return problem, start, scaled_norm * peak
 
 
@@ -441,7 +445,7 @@ def _clip_outliers(y: Array) -> Array:
     moduli = modulus(y)
     limit = _CLIPPING_FACTOR * jnp.median(moduli)
     limit = jnp.where(limit > _MIN_CLIPPING_LEVEL, limit, _DARK_CLIPPING_LEVEL)
-    return times(jnp.where(moduli > limit, limit / jnp.where(moduli > 0, moduli, 1), 1), y)
+    return scale_by_real(jnp.where(moduli > limit, limit / jnp.where(moduli > 0, moduli, 1), 1), y)
 
 
 @jit_run_once
@@ -453,5 +457,7 @@ def _normalize_filters(op: Convolutions, x: Pair, data_norm: Array) -> tuple[Pai
     sums = jnp.sum(x.filter.reshape(len(x.filter), -1), axis=1)
     moduli = modulus(sums)
     phases = jnp.where(moduli > 0, sums / jnp.where(moduli > 0, moduli, 1), 1)
-    factors = phases * jnp.maximum(moduli, sizes(x.filter))
-    return Pair(by_source(1 / factors, x.filter), by_source(factors * data_norm, x.signal)), op.incoherence(x.filter)
+    factors = phases * jnp.maximum(moduli, source_norms(x.filter))
+    return Pair(scale_by_source(1 / factors, x.filter), scale_by_source(factors * data_norm, x.signal)), op.incoherence(
+        x.filter
+    )

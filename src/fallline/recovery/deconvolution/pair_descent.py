@@ -14,9 +14,9 @@ from ...core.arrays import trees
 from ...core.objectives.problem import Problem
 from ...core.running.stopping import StoppingRule
 from ...parts._number_types import Scalar
-from ..losses import modulus, square, times
-from ..trivial import BesideMean, beside_mean
-from .bilinear import Convolutions, Pair, by_source, sizes
+from ..losses import modulus, scale_by_real, squared_modulus
+from ..trivial import BesideMean, compare_with_data_mean
+from .bilinear import Convolutions, Pair, scale_by_source, source_norms
 
 __all__ = ["PairDescent", "PairFit", "PairMomentum", "PairSubgradient"]
 
@@ -44,14 +44,14 @@ class PairFit(Problem):
         return self.value_and_gradient(x)[0]
 
     def value_and_gradient(self, x: Pair) -> tuple[Float[Array, ""], Pair]:
-        value, gradient = self.op.sweep(x, self.spectra, self._compare)
+        value, gradient = self.op.sweep(x, self.spectra, self._loss_and_residual_spectrum)
         if self.incoherence is not None:
             penalty, penalty_gradient = jax.value_and_grad(self._regularizer)(x)
             value = value + penalty
             gradient = jax.tree.map(lambda g, extra: g + jnp.conj(extra), gradient, penalty_gradient)
         return value, gradient
 
-    def _compare(self, prediction: Array, data: Array) -> tuple[Array, Array]:
+    def _loss_and_residual_spectrum(self, prediction: Array, data: Array) -> tuple[Array, Array]:
         """From the spectra of one exposure, compute its loss and the spectrum of the derivative by the prediction."""
         residual_spectrum = prediction - data
         if not self.robust:
@@ -60,7 +60,7 @@ class PairFit(Problem):
         residuals = self.op.observed(residual_spectrum)
         moduli = modulus(residuals)
         count = residuals.size * len(self.spectra)
-        subgradient = times(1 / (count * jnp.where(moduli > 0, moduli, 1)), residuals)
+        subgradient = scale_by_real(1 / (count * jnp.where(moduli > 0, moduli, 1)), residuals)
         return jnp.sum(moduli) / count, self.op.measured(subgradient)
 
     def _regularizer(self, x: Pair) -> Float[Array, ""]:
@@ -70,13 +70,13 @@ class PairFit(Problem):
         """
         assert self.incoherence is not None
         d = 1 / jnp.sqrt(self.op.gain)
-        powers = square(self.op.spectrum(x.filter)).reshape(len(d), -1) / (8 * d[:, None] * self.incoherence)
+        powers = squared_modulus(self.op.spectrum(x.filter)).reshape(len(d), -1) / (8 * d[:, None] * self.incoherence)
         repetitions = len(self.spectra) * (2 if self.op.is_real else 1)  # real filters have half of the spectrum
 
         def excess(z: Array) -> Array:
             return jnp.sum(jnp.maximum(z - 1, 0) ** 2)
 
-        norm_terms = excess(sizes(x.filter) ** 2 / (2 * d)) + excess(sizes(x.signal) ** 2 / (2 * d))
+        norm_terms = excess(source_norms(x.filter) ** 2 / (2 * d)) + excess(source_norms(x.signal) ** 2 / (2 * d))
         return (jnp.zeros(()) + norm_terms + repetitions * excess(powers)) / 2
 
     def misfit(self, x: Pair) -> Float[Array, ""]:
@@ -88,7 +88,7 @@ class PairFit(Problem):
         """
         if not self.robust:
             # The data have norm 1, and the loss is half the squared norm of the residual.
-            value, _ = self.op.sweep(x, self.spectra, self._compare)
+            value, _ = self.op.sweep(x, self.spectra, self._loss_and_residual_spectrum)
             return jnp.sqrt(2 * value)
 
         # The problem stores only the Fourier transforms of the data.
@@ -111,9 +111,11 @@ class PairFit(Problem):
         if self.robust:
             residuals = modulus(self.op.mv(x) - y)
             is_inlier = residuals <= _OUTLIER_FACTOR * jnp.quantile(residuals, 0.75)
-            baseline = beside_mean(residuals, y, is_inlier).baseline
+            baseline = compare_with_data_mean(residuals, y, is_inlier).baseline
         else:
-            baseline = beside_mean(0 * modulus(y), y, True).baseline  # the baseline does not depend on the residuals
+            baseline = compare_with_data_mean(
+                0 * modulus(y), y, True
+            ).baseline  # the baseline does not depend on the residuals
         return BesideMean(baseline, self.misfit(x) / baseline)
 
 
@@ -125,18 +127,20 @@ def _scale_gradient(problem: Problem, x: Pair, gradient: Pair) -> tuple[Pair, Fl
     on the matrices h xᵀ does not depend on how their norm is split between filter h and signal x.
     """
     gain = cast(PairFit, problem).op.gain
-    filter_norms = sizes(x.filter)
-    signal_norms = sizes(x.signal)
+    filter_norms = source_norms(x.filter)
+    signal_norms = source_norms(x.signal)
 
     def divide_by_curvature(factor_gradient: Array, other_norms: Array) -> Array:
         curvature = gain * other_norms**2
-        return by_source(1 / jnp.where(curvature > 0, curvature, 1), factor_gradient).astype(factor_gradient.dtype)
+        return scale_by_source(1 / jnp.where(curvature > 0, curvature, 1), factor_gradient).astype(
+            factor_gradient.dtype
+        )
 
     step = Pair(divide_by_curvature(gradient.filter, signal_norms), divide_by_curvature(gradient.signal, filter_norms))
 
-    # The length is measured by the change of the matrices h xᵀ. `sizes` gives the norm of each source's array.
-    filter_change = jnp.linalg.norm(sizes(step.filter) * signal_norms)
-    signal_change = jnp.linalg.norm(sizes(step.signal) * filter_norms)
+    # The length is measured by the change of the matrices h xᵀ. `source_norms` gives the norm of each source's array.
+    filter_change = jnp.linalg.norm(source_norms(step.filter) * signal_norms)
+    signal_change = jnp.linalg.norm(source_norms(step.signal) * filter_norms)
     product_norm = jnp.linalg.norm(filter_norms * signal_norms)
     return step, jnp.hypot(filter_change, signal_change) / jnp.where(product_norm > 0, product_norm, 1)
 

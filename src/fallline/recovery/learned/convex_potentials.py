@@ -31,6 +31,7 @@ import optax
 import scipy.fft
 from jaxtyping import Array, Float, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.objectives.problem import Problem
 from ...core.running import loop
@@ -38,7 +39,7 @@ from ...core.running.stopping import gradient_norm
 from ...parts.adam import decaying_adam
 from ...parts.nets import convolve, halved
 
-__all__ = ["ConvexPotential", "Potential", "RidgePotential", "adam_within_convex", "conjugates"]
+__all__ = ["ConvexPotential", "Potential", "RidgePotential", "adam_within_convex", "compute_convex_conjugates"]
 
 
 class ConvexPotential(eqx.Module):
@@ -178,7 +179,7 @@ class Inversion(Problem):
         return jnp.sum(jax.vmap(self.potential)(x)) - jnp.vdot(self.points, x)
 
 
-def conjugates(potential: Potential, points: Float[Array, "k ..."]) -> tuple[Array, Array]:
+def compute_convex_conjugates(potential: Potential, points: Float[Array, "k ..."]) -> tuple[Array, Array]:
     """Compute the convex conjugate ψ*(x) = max_y ⟨x, y⟩ − ψ(y) of the potential ψ at each point x, by L-BFGS.
 
     The second result says how exact each maximum is: the root mean square of ∇ψ(y) − x.
@@ -197,3 +198,6 @@ def _evaluate_conjugates(potential: Potential, y: Array, x: Array) -> tuple[Arra
         return jnp.vdot(x, y) - value, jnp.sqrt(jnp.mean((gradient - x) ** 2))
 
     return jax.vmap(evaluate_pair)(y, x)
+
+
+serve_old_names(__name__)

@@ -12,19 +12,20 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.compilation.compiling import jit_adaptive_effort, jit_run_once
 from ...core.errors import InputError
 from ...parts._number_types import Scalar
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
 from ..operators import Operator
-from .images import is_image, tiles
-from .wiener import as_real
+from .images import cut_into_tiles, is_image
+from .wiener import to_real_rows
 
-__all__ = ["BATCH", "Gram", "measured"]
+__all__ = ["SIGNALS_PER_BATCH", "Gram", "measure_signals"]
 
 Signal = Float[Array, "..."]
-BATCH = 256  # so many signals are computed at once
-_EXACT = 1024  # for signals of up to so many coordinates, XᵀX is stored by its eigenvectors
+SIGNALS_PER_BATCH = 256  # so many signals are computed at once
+_MAX_EXACT_SIZE = 1024  # for signals of up to so many coordinates, XᵀX is stored by its eigenvectors
 _CG_STEPS = 10  # each block of a network solves a system, so only a few steps are affordable
 _CG_TOLERANCE = 1e-6
 _LANCZOS_STEPS = 30
@@ -54,10 +55,10 @@ class Gram(eqx.Module):
         """
         self.op = self.values = self.vectors = self.gains = None
         dtype = jax.dtypes.canonicalize_dtype(float)
-        if op.size <= _EXACT:
+        if op.size <= _MAX_EXACT_SIZE:
             # Measuring each unit vector gives the rows of Xᵀ.
             unit_signals = np.eye(op.size, dtype=dtype).reshape(op.size, *op.shape)
-            x_transposed = as_real(measured(op, unit_signals))
+            x_transposed = to_real_rows(measure_signals(op, unit_signals))
             values, vectors = np.linalg.eigh(x_transposed @ x_transposed.T)
 
             # The eigenvalues come in ascending order, and all but the last `rank` are 0.
@@ -69,29 +70,33 @@ class Gram(eqx.Module):
         else:
             self.op = op
 
-            # `product` divides by `squared_norm`, so that must be 1 while the norm is estimated.
+            # `multiply_by_operator` divides by `squared_norm`, so that must be 1 while the norm is estimated.
             self.squared_norm = np.ones((), dtype)
             start = np.random.default_rng(0).standard_normal(op.size).astype(dtype)
             squared_norm = float(_estimate_squared_norm(self, start / np.linalg.norm(start)))
 
         if not 0 < squared_norm < np.inf:
-            raise InputError("op", f"one with ‖X‖² = {squared_norm:g}", "an operator that measures something")
+            raise InputError(
+                "op", got=f"one with ‖X‖² = {squared_norm:g}", expected="an operator that measures something"
+            )
         self.squared_norm = np.asarray(squared_norm, dtype)
         if self.op is not None and is_image(op.shape):
             self.gains = _find_gains(self, dtype)
 
-    def on_tiles(self, pulled: np.ndarray, images: np.ndarray) -> tuple[Gram, tuple[np.ndarray, np.ndarray]] | None:
+    def transfer_to_tiles(
+        self, back_projections: np.ndarray, images: np.ndarray
+    ) -> tuple[Gram, tuple[np.ndarray, np.ndarray]] | None:
         """Transfer a circular blur and its noise from whole images to small tiles of them, for faster training.
 
-        `pulled` holds the back-projections Xᵀy / ‖X‖² of the noisy measurements y of each of the clean `images`.
-        `self.gains` is the spectrum of XᵀX / ‖X‖² if that is a circular convolution, and else None.
+        `back_projections` holds the back-projections Xᵀy / ‖X‖² of the noisy measurements y of each of the clean
+        `images`. `self.gains` is the spectrum of XᵀX / ‖X‖² if that is a circular convolution, and else None.
 
-        **Returns:** the `Gram` of the blur on tiles, and the tiles' counterparts of `pulled` and `images`. None if the
-        operator is no circular blur, or its kernel is wider than a tile.
+        **Returns:** the `Gram` of the blur on tiles, and the tiles' counterparts of `back_projections` and `images`.
+        None if the operator is no circular blur, or its kernel is wider than a tile.
         """
         if self.gains is None:
             return None
-        clean_tiles = tiles(images)
+        clean_tiles = cut_into_tiles(images)
         side = clean_tiles.shape[1]
 
         # Crop the convolution's kernel to the size of a tile, and give up if that loses too much of its norm.
@@ -108,12 +113,12 @@ class Gram(eqx.Module):
 
         # Whiten the noise before it is cut into tiles, and blur it again afterward. Otherwise the edges of the tiles
         # would add frequencies that the blur removes.
-        blurred_noise = pulled - _filter(images, self.gains)
-        white_noise = tiles(_filter(blurred_noise, np.maximum(self.gains, _ROUNDING_LEVEL) ** -0.5))
-        noisy_tiles = _filter(clean_tiles, tile_gains) + _filter(white_noise, np.sqrt(tile_gains))
+        blurred_noise = back_projections - _filter_images(images, self.gains)
+        white_noise = cut_into_tiles(_filter_images(blurred_noise, np.maximum(self.gains, _ROUNDING_LEVEL) ** -0.5))
+        noisy_tiles = _filter_images(clean_tiles, tile_gains) + _filter_images(white_noise, np.sqrt(tile_gains))
         return tile_gram, (noisy_tiles, clean_tiles)
 
-    def pull(self, op: Operator, y: Array) -> Signal:
+    def back_project(self, op: Operator, y: Array) -> Signal:
         """Return the back-projection Xᵀy / ‖X‖² of measurements `y` by the operator X."""
         return jnp.real(op.adjoint(y)) / self.squared_norm
 
@@ -125,7 +130,7 @@ class Gram(eqx.Module):
             return self._scale_eigencomponents(v, self.values)
         # Declared as the solution of a symmetric system, the product is its own derivative, and the operator needs
         # none.
-        return jax.lax.custom_linear_solve(lambda v: v, v, lambda _, v: self.product(v), symmetric=True)
+        return jax.lax.custom_linear_solve(lambda v: v, v, lambda _, v: self.multiply_by_operator(v), symmetric=True)
 
     def solve(self, v: Signal, shift: Scalar) -> Signal:
         """Return (XᵀX / ‖X‖² + shift I)⁻¹ v: exactly if the spectrum is known, else by conjugate gradients."""
@@ -146,16 +151,16 @@ class Gram(eqx.Module):
         # This wrapper differentiates implicitly, by another solve, and not through the iterations.
         return jax.lax.custom_linear_solve(lambda u: self(u) + shift * u, v, solve_iteratively, symmetric=True)
 
-    def product(self, v: Signal) -> Signal:
+    def multiply_by_operator(self, v: Signal) -> Signal:
         """Return XᵀX v / ‖X‖² by applying the operator and its adjoint, which need not be differentiable."""
-        return self.pull(self.op, self.op.mv(v)).astype(v.dtype)
+        return self.back_project(self.op, self.op.mv(v)).astype(v.dtype)
 
     def _scale_eigencomponents(self, v: Signal, factors: Array) -> Signal:
         """Multiply the component of `v` along each stored eigenvector by its factor, and drop the rest of `v`."""
         return (self.vectors @ (factors * (v.ravel() @ self.vectors))).reshape(v.shape)
 
 
-def _filter(images: np.ndarray, gains: np.ndarray) -> np.ndarray:
+def _filter_images(images: np.ndarray, gains: np.ndarray) -> np.ndarray:
     """Multiply each frequency of the images by its gain, which is a circular convolution."""
     return np.fft.irfft2(np.fft.rfft2(images) * gains, images.shape[-2:])
 
@@ -170,20 +175,25 @@ def _find_gains(gram: Gram, dtype: np.dtype) -> np.ndarray | None:
     pixel[0, 0] = 1
     gains = np.maximum(np.fft.rfft2(np.asarray(_product(gram, pixel))).real, 0)
     response = np.asarray(_product(gram, probe))
-    error = np.linalg.norm(_filter(probe, gains) - response)
+    error = np.linalg.norm(_filter_images(probe, gains) - response)
     return gains if error <= _ROUNDING_LEVEL * np.linalg.norm(response) else None
 
 
-_product = jit_run_once(Gram.product)
+_product = jit_run_once(Gram.multiply_by_operator)
 
 
 @jit_adaptive_effort
-def measured(op: Operator, signals: Array | np.ndarray) -> Array:
+def measure_signals(op: Operator, signals: Array | np.ndarray) -> Array:
     """Return the measurements of each signal in a stack."""
-    return jax.lax.map(op.mv, signals, batch_size=BATCH)
+    return jax.lax.map(op.mv, signals, batch_size=SIGNALS_PER_BATCH)
 
 
 @jit_run_once
 def _estimate_squared_norm(gram: Gram, start: PyTree) -> Array:
-    """Estimate the largest eigenvalue of `gram.product` by Lanczos' method, from the unit vector `start`."""
-    return leading_eigenvector(lambda v: gram.product(v.reshape(gram.op.shape)).ravel(), start, _LANCZOS_STEPS)[0]
+    """Estimate the largest eigenvalue of `gram.multiply_by_operator` by Lanczos' method, from the unit vector `start`."""
+    return leading_eigenvector(
+        lambda v: gram.multiply_by_operator(v.reshape(gram.op.shape)).ravel(), start, _LANCZOS_STEPS
+    )[0]
+
+
+serve_old_names(__name__)

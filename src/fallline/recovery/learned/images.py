@@ -5,7 +5,9 @@ from __future__ import annotations
 import numpy as np
 from jaxtyping import Float
 
-__all__ = ["is_image", "tiles"]
+from ..._deprecated import serve_old_names
+
+__all__ = ["cut_into_tiles", "is_image"]
 
 _TILE_SIDE = 32
 
@@ -15,7 +17,10 @@ def is_image(shape: tuple[int, ...]) -> bool:
     return len(shape) == 2 and min(shape) >= _TILE_SIDE
 
 
-def tiles(images: Float[np.ndarray, "n height width"]) -> Float[np.ndarray, "tiles 32 32"]:
+def cut_into_tiles(images: Float[np.ndarray, "n height width"]) -> Float[np.ndarray, "tiles 32 32"]:
     """Cut the images into squares that do not overlap, and drop what is left at the edges."""
     windows = np.lib.stride_tricks.sliding_window_view(images, (_TILE_SIDE, _TILE_SIDE), axis=(1, 2))
     return windows[:, ::_TILE_SIDE, ::_TILE_SIDE].reshape(-1, _TILE_SIDE, _TILE_SIDE)
+
+
+serve_old_names(__name__)

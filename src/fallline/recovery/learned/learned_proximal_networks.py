@@ -73,23 +73,23 @@ from ...parts._ignored import differs_from_default, warn_of_ignored_options
 from ...parts.balancing import balance
 from ...parts.endings import ended
 from ...parts.scaling import column_scales
-from .convex_potentials import ConvexPotential, Potential, RidgePotential, adam_within_convex, conjugates
-from .images import is_image, tiles
+from .convex_potentials import ConvexPotential, Potential, RidgePotential, adam_within_convex, compute_convex_conjugates
+from .images import cut_into_tiles, is_image
 
 __all__ = ["LearnedProximal", "learned_proximal_networks"]
 
 # the width of convolutions
-_KERNEL = 3
-_RIDGE_KERNEL = 5
+_KERNEL_WIDTH = 3
+_RIDGE_KERNEL_WIDTH = 5
 # samples of a step, or tiles
-_BATCH = 200
-_RIDGE_BATCH = 4
+_BATCH_SIZE = 200
+_RIDGE_BATCH_SIZE = 4
 _MAX_SPREAD_OF_MEANS = 3.0  # entries are centered one by one if all numbers spread this much more than one entry
 _MAX_SCALE_RATIO = 10.0  # entries whose scales differ by more than this are taken to have different units
 _MIN_SAMPLES = 10  # a tenth of the samples is held out
 # Adam's learning rate in the first stage, and in the first stage of matching. In later ones it falls with γ.
-_FIRST_RATE = 3e-3
-_MATCHING_RATE = 5e-4
+_FIRST_LEARNING_RATE = 3e-3
+_MATCHING_LEARNING_RATE = 5e-4
 _GAMMAS_FOR_NUMBERS = (0.5, 0.4, 0.3, 0.2, 0.1)
 _GAMMAS_FOR_SIGNALS = (6.4, 3.2, 1.6, 0.8)
 _INVERSION_TOLERANCE = 0.01  # a point counts as reached by f up to this share of the samples' spread
@@ -171,7 +171,7 @@ class LearnedProximal(eqx.Module, Result):
         **Raises:** `InputError` for arrays of another shape.
         """
         stack, is_single = self._standardize("y", y)
-        clean = self.center + self.spread * _gradients(self.potential, stack)
+        clean = self.center + self.spread * _denoise_stack(self.potential, stack)
         return (clean[0] if is_single else clean).astype(stack.dtype)
 
     def prior(self, x: npt.ArrayLike) -> Float[Array, ...]:
@@ -186,7 +186,7 @@ class LearnedProximal(eqx.Module, Result):
         # The potential ψ works on a stack of centered and scaled signals. Its convex conjugate ψ* is found by an
         # iterative inversion of the denoiser ∇ψ, whose remaining error is returned too.
         signals, is_single = self._standardize("x", x)
-        conjugate_values, inversion_errors = conjugates(self.potential, signals)
+        conjugate_values, inversion_errors = compute_convex_conjugates(self.potential, signals)
         if not is_traced(inversion_errors):
             # The negation counts an error of NaN as a miss.
             missed_count = int(np.sum(~(np.asarray(inversion_errors) <= _INVERSION_TOLERANCE)))
@@ -209,7 +209,7 @@ class LearnedProximal(eqx.Module, Result):
         # A convolutional network takes grids of any size.
         fits = np.shape(signals)[max(leading_axes, 0) :] == self.shape or not self.potential.is_dense
         if leading_axes not in (0, 1) or not fits:
-            raise InputError(name, trees.describe_array(signals), expected)
+            raise InputError(name, got=trees.describe_array(signals), expected=expected)
         is_single = leading_axes == 0
         standardized = (jnp.asarray(signals) - self.center) / self.spread
         stack = standardized[None] if is_single else standardized
@@ -227,7 +227,7 @@ class LearnedProximal(eqx.Module, Result):
 
 
 @jit_adaptive_effort
-def _gradients(potential: Potential, stack: Array) -> Array:
+def _denoise_stack(potential: Potential, stack: Array) -> Array:
     """Denoise each signal of a stack, by taking the gradient of the potential there."""
     return jax.vmap(jax.grad(potential))(stack)
 
@@ -287,25 +287,25 @@ def learned_proximal_networks(
     if steps is None:
         steps = 2000 if is_ridge else 6000
     if batch_size is None:
-        batch_size = _RIDGE_BATCH if is_ridge else _BATCH
+        batch_size = _RIDGE_BATCH_SIZE if is_ridge else _BATCH_SIZE
 
     units = _find_entry_units(data) if noise is None and kind == "dense" else 1.0
     data = data / units
-    center, spread, warnings = _find_center_and_spread(data, per_entry=kind == "dense")
+    center, spread, warnings = _find_center_and_deviation(data, per_entry=kind == "dense")
     if not spread > 1e-6 * np.max(np.abs(center)):
         got = f"{len(data)} times nearly the same, {np.mean(center):g}"
-        raise InputError("samples", got, "signals that vary, in the precision of the run")
+        raise InputError("samples", got, expected="signals that vary, in the precision of the run")
     if noise is None:
         noise = spread / 2
     check_positive("noise", noise)
     if not 1e-3 <= noise / spread <= 100:
         expected = f"a number in the units of the samples, whose standard deviation is {spread:.3g}"
-        raise InputError("noise", noise, expected)
+        raise InputError("noise", got=noise, expected=expected)
 
     shape = data.shape[1:]
-    kernel = 0 if kind == "dense" else _KERNEL
+    kernel = 0 if kind == "dense" else _KERNEL_WIDTH
     if kernel and not shape:
-        raise InputError("kind", repr(kind), "'dense' for samples that are single numbers")
+        raise InputError("kind", got=repr(kind), expected="'dense' for samples that are single numbers")
     if is_ridge:
         warn_of_ignored_options(
             'with kind="ridge"',
@@ -320,7 +320,9 @@ def learned_proximal_networks(
     check_positive("sharpness", sharpness)
     check_nonnegative("convexity", convexity)
     if convexity >= 0.5:
-        raise InputError("convexity", convexity, "a number below 1/2, above which the network only magnifies")
+        raise InputError(
+            "convexity", got=convexity, expected="a number below 1/2, above which the network only magnifies"
+        )
     if gammas is None:
         gammas = _GAMMAS_FOR_NUMBERS if math.prod(shape) == 1 else _GAMMAS_FOR_SIGNALS
     gammas = _convert_gammas(gammas)
@@ -334,14 +336,14 @@ def learned_proximal_networks(
     training_pairs = pairs[:, len(data) // 10 :]
 
     if is_ridge:
-        network = RidgePotential(len(shape), _RIDGE_KERNEL, sigma, convexity)
+        network = RidgePotential(len(shape), _RIDGE_KERNEL_WIDTH, sigma, convexity)
     else:
         network = ConvexPotential(rng, shape, int(hidden), int(layers), kernel, sharpness, convexity)
     network, ending, steps_taken = _train(
         network, training_pairs, sigma, gammas, int(steps), int(batch_size), rng, options
     )
 
-    test_errors = np.asarray(_gradients(network, test_noisy)) - test_clean
+    test_errors = np.asarray(_denoise_stack(network, test_noisy)) - test_clean
     error = spread * float(np.sqrt(np.mean(test_errors**2)))
     return LearnedProximal(
         potential=network,
@@ -365,11 +367,11 @@ def _convert_samples(samples: npt.ArrayLike, kind: str | None) -> tuple[np.ndarr
         kind = "ridge" if are_images else "dense"
     check_choice("kind", kind, ("convolutional", "dense", "ridge"))
 
-    signals = tiles(data) if kind == "ridge" and are_images else data
+    signals = cut_into_tiles(data) if kind == "ridge" and are_images else data
     if signals.ndim < 1 or len(signals) < _MIN_SAMPLES:
         if kind == "ridge":
             expected += ", or images of as many tiles"
-        raise InputError("samples", trees.describe_array(data), expected)
+        raise InputError("samples", got=trees.describe_array(data), expected=expected)
     return signals, kind
 
 
@@ -396,10 +398,10 @@ def _train(
 
     # Each stage is a triple (1/γ, learning rate, steps), where 1/γ = 0 selects the absolute error. In the matching
     # stages, the learning rate falls in proportion to γ.
-    stages = [(0.0, _FIRST_RATE, max(steps // 2, 1))]
+    stages = [(0.0, _FIRST_LEARNING_RATE, max(steps // 2, 1))]
     for gamma in gammas:
         inverse_gamma = 1 / (gamma * sigma * sqrt_entry_count)
-        stages.append((inverse_gamma, _MATCHING_RATE * gamma / gammas[0], max(steps // 2 // len(gammas), 1)))
+        stages.append((inverse_gamma, _MATCHING_LEARNING_RATE * gamma / gammas[0], max(steps // 2 // len(gammas), 1)))
 
     steps_taken = 0
     for inverse_gamma, learning_rate, stage_steps in stages:
@@ -425,7 +427,7 @@ def _find_entry_units(data: np.ndarray) -> np.ndarray | float:
     return (1 / stretch).reshape(data.shape[1:]).astype(data.dtype) if stretch.max() > _MAX_SCALE_RATIO else 1.0
 
 
-def _find_center_and_spread(data: np.ndarray, per_entry: bool) -> tuple[np.ndarray | float, float, tuple[str, ...]]:
+def _find_center_and_deviation(data: np.ndarray, per_entry: bool) -> tuple[np.ndarray | float, float, tuple[str, ...]]:
     """Return the center and the standard deviation of the samples in `data`, and a tuple with any warning issued.
 
     The center is the mean of all numbers. With `per_entry`, if the means of the entries lie far apart, it is an array
@@ -451,9 +453,9 @@ def _convert_gammas(gammas: Sequence[float] | np.ndarray) -> tuple[float, ...]:
     """Return the widths of proximal matching as a tuple, and check that they are positive and falling."""
     expected = "a sequence of falling numbers above 0"
     if not isinstance(gammas, Sequence | np.ndarray) or isinstance(gammas, str) or getattr(gammas, "ndim", 1) != 1:
-        raise InputError("gammas", repr(gammas), expected)
+        raise InputError("gammas", got=repr(gammas), expected=expected)
     for gamma in gammas:
         check_positive("gammas", gamma)
     if any(after >= before for before, after in zip(gammas, gammas[1:], strict=False)):
-        raise InputError("gammas", list(gammas), expected)
+        raise InputError("gammas", got=list(gammas), expected=expected)
     return tuple(map(float, gammas))

@@ -75,22 +75,22 @@ from ...core.running.setup import as_random_key
 from ...parts.adam import decaying_adam
 from ...parts.balancing import balance
 from ...parts.nets import ConvNet, Perceptron
-from .._unmeasured import unmeasured
+from .._unmeasured import find_unmeasured_coordinates
 from ..operators import Dense, Operator, as_operator
-from .gram import BATCH, Gram, measured
+from .gram import SIGNALS_PER_BATCH, Gram, measure_signals
 from .images import is_image
-from .wiener import StationaryWiener, Wiener, as_real
+from .wiener import StationaryWiener, Wiener, to_real_rows
 
 __all__ = ["Restorer", "Unrolled", "neumann_networks"]
 
 Signal = Float[Array, "..."]
-_WIDTH = 128  # of the two hidden layers of the default network
-_DECAY = 0.5  # of the network's weights a step, in units of the step size
+_HIDDEN_WIDTH = 128  # of the two hidden layers of the default network
+_WEIGHT_DECAY = 0.5  # of the network's weights a step, in units of the step size
 _INITIAL_RATES = {"neumann": 1.0, "gradient descent": 1.0, "preconditioned": 0.1, "modl": 0.1}  # η or λ at the start
 # the examples of a step; of images, as many as have so many pixels, and at least one
-_BATCH = 32
-_PIXELS = 8192
-_TILES = 4  # of 32 × 32 pixels in a step: from different images they tell about as much as one whole image
+_BATCH_SIZE = 32
+_PIXELS_PER_BATCH = 8192
+_TILES_PER_BATCH = 4  # of 32 × 32 pixels in a step: from different images they tell about as much as one whole image
 _MAX_MEAN_RATIO = 3.0  # a mean signal of so many times the variation around it is taken out
 _WIENER_MARGIN = 0.25  # the share of the mean's error by which a success may be worse than the Wiener filter
 _MAX_NOISE = 0.5  # noise above this share of the measurements is worth a warning
@@ -112,20 +112,20 @@ class Unrolled(eqx.Module):
         """The step size η, or in the forms "preconditioned" and "modl" the weight λ of the regularization."""
         return jnp.exp(self.log_rate)
 
-    def __call__(self, gram: Gram, pulled: Signal) -> Signal:
-        """Reconstruct a signal from the back-projection `pulled`, Xᵀy / ‖X‖², of its measurements y by the operator X.
+    def __call__(self, gram: Gram, back_projection: Signal) -> Signal:
+        """Reconstruct a signal from the back-projection `back_projection`, Xᵀy / ‖X‖², of its measurements y by the operator X.
 
         `gram` applies G = XᵀX / ‖X‖². With the network R, the rate η and the first term b₀, each block maps a term b to
         A b − R(b) in the two Neumann forms, to b₀ + A b − R(b) in "gradient descent", and to b₀ + A (b − R(b)) in
         "modl". The Neumann forms return the sum of all terms, and the other forms the last term.
         """
         check_choice("form", self.form, _INITIAL_RATES)
-        rate = self.rate.astype(pulled.dtype)
+        rate = self.rate.astype(back_projection.dtype)
         solves_systems = self.form in ("preconditioned", "modl")
         is_series = self.form in ("neumann", "preconditioned")
 
         # The first term is (G + η I)⁻¹ pulled in the forms that solve systems, and else η · pulled.
-        first = gram.solve(pulled, rate) if solves_systems else rate * pulled
+        first = gram.solve(back_projection, rate) if solves_systems else rate * back_projection
 
         def apply_linear_part(term: Signal) -> Signal:
             """Apply A, which is η (G + η I)⁻¹ in the forms that solve systems, and else I − η G."""
@@ -169,7 +169,7 @@ class RestorationLoss(EmpiricalRisk):
 
     def measure(self, x: PyTree) -> dict[str, Float[Array, ""]]:
         """Return the mean loss over the first few minibatches of the examples."""
-        count = BATCH * (self.batch_size or _BATCH) // _BATCH
+        count = SIGNALS_PER_BATCH * (self.batch_size or _BATCH_SIZE) // _BATCH_SIZE
         first_examples = jax.tree.map(lambda array: array[:count], self.data)
         return {"value": jnp.mean(self.losses(x, first_examples))}
 
@@ -236,7 +236,7 @@ class Restorer(Result):
     @property
     def undetermined(self) -> dict[str, np.ndarray]:
         """The indices of the "coordinates" that the measurements leave open, so that the examples alone decide them."""
-        is_open = unmeasured(self.op)
+        is_open = find_unmeasured_coordinates(self.op)
         indices = np.argwhere(is_open) if is_open.ndim > 1 else np.flatnonzero(is_open)
         return {"coordinates": indices} if len(indices) else {}
 
@@ -246,7 +246,7 @@ class Restorer(Result):
 
     def __call__(self, y: npt.ArrayLike) -> Signal:
         """Reconstruct a signal from its measurements, or one signal from each of a stack of measurements."""
-        stack, is_single = self.wiener.stacked(y)
+        stack, is_single = self.wiener.stack_measurements(y)
         signal_offset, measurement_offset = self.offset
         back_projections = _back_project(self.gram, self.op, stack - measurement_offset) / self.scale
         signals = signal_offset + self.scale * self.units * _apply_model(self.training.x, self.gram, back_projections)
@@ -270,13 +270,13 @@ class Restorer(Result):
 @jit_adaptive_effort
 def _back_project(gram: Gram, op: Operator, y: Array) -> Array:
     """Return Xᵀy / ‖X‖² for the operator X and each of a stack of measurements."""
-    return jax.lax.map(lambda y: gram.pull(op, y), y, batch_size=BATCH)
+    return jax.lax.map(lambda y: gram.back_project(op, y), y, batch_size=SIGNALS_PER_BATCH)
 
 
 @jit_adaptive_effort
-def _apply_model(model: Unrolled, gram: Gram, pulled: Array) -> Array:
+def _apply_model(model: Unrolled, gram: Gram, back_projection: Array) -> Array:
     """Reconstruct a signal from each of a stack of back-projected measurements."""
-    return jax.lax.map(lambda v: model(gram, v), pulled, batch_size=BATCH)
+    return jax.lax.map(lambda v: model(gram, v), back_projection, batch_size=SIGNALS_PER_BATCH)
 
 
 @accepts_run_options
@@ -344,9 +344,9 @@ def neumann_networks(
         network = _default_network(network_key, are_images, op.size)
     _check_network(network, op.shape, signals.dtype)
 
-    clean = np.asarray(measured(op, signals))
-    residuals = as_real(y) - as_real(clean)
-    noise = float(np.linalg.norm(residuals) / max(np.linalg.norm(as_real(y)), np.finfo(np.float64).tiny))
+    clean = np.asarray(measure_signals(op, signals))
+    residuals = to_real_rows(y) - to_real_rows(clean)
+    noise = float(np.linalg.norm(residuals) / max(np.linalg.norm(to_real_rows(y)), np.finfo(np.float64).tiny))
     warnings = []
     if noise > _MAX_NOISE:
         difference = f"the measurements differ from op(signals) by {noise:.2g} times their size"
@@ -358,7 +358,7 @@ def neumann_networks(
     offset = (0.0, 0.0)
     variation = np.linalg.norm(signals[train].std(axis=0, dtype=np.float64) / units)
     if np.linalg.norm(mean / units) > _MAX_MEAN_RATIO * variation > 0:
-        offset = mean.astype(signals.dtype), np.asarray(measured(op, mean.astype(signals.dtype)[None]))[0]
+        offset = mean.astype(signals.dtype), np.asarray(measure_signals(op, mean.astype(signals.dtype)[None]))[0]
     targets = (signals[train] - offset[0]) / units
     scale = float(np.sqrt(np.mean(np.square(targets, dtype=np.float64))))
     if isinstance(op, Dense) and np.ndim(units):
@@ -366,14 +366,14 @@ def neumann_networks(
     gram = Gram(op)
     pairs = _back_project(gram, op, jnp.asarray(y[train] - offset[1])) / scale, targets / scale
 
-    batch_size = max(_PIXELS // op.size, 1) if are_images else _BATCH
+    batch_size = max(_PIXELS_PER_BATCH // op.size, 1) if are_images else _BATCH_SIZE
     problem = RestorationLoss(gram, pairs, min(batch_size, len(train)))
-    tiled = gram.on_tiles(np.asarray(pairs[0]), pairs[1]) if is_convolutional else None
+    tiled = gram.transfer_to_tiles(np.asarray(pairs[0]), pairs[1]) if is_convolutional else None
     if tiled is not None:
         tile_gram, tile_pairs = tiled
-        problem = RestorationLoss(tile_gram, tile_pairs, min(_TILES, len(tile_pairs[0])))
+        problem = RestorationLoss(tile_gram, tile_pairs, min(_TILES_PER_BATCH, len(tile_pairs[0])))
     start = Unrolled(network, np.log(_INITIAL_RATES[form], dtype=signals.dtype), form, int(blocks))
-    solver = optimizer(_adam, learning_rate=learning_rate, steps=max(int(steps), 1), weight_decay=_DECAY)
+    solver = optimizer(_adam, learning_rate=learning_rate, steps=max(int(steps), 1), weight_decay=_WEIGHT_DECAY)
     training = loop.run(problem, start, solver, steps=steps, stop=None, key=run_key, **options)
 
     noise_variance = float(np.mean(residuals[train] ** 2))
@@ -403,13 +403,13 @@ def _split_examples(y: np.ndarray, signals: np.ndarray) -> tuple[np.ndarray, np.
     """Return the indices of a random fifth of the examples, for testing, and those of the rest, for training."""
     if len(y) != len(signals) or len(y) < 2:
         raise InputError(
-            "y", trees.describe_array(y), f"measurements of each of the {len(signals)} signals, at least 2"
+            "y", got=trees.describe_array(y), expected=f"measurements of each of the {len(signals)} signals, at least 2"
         )
     order = np.random.default_rng(0).permutation(len(y))
     test, train = np.split(order, [max(1, len(y) // 5)])
     for name, examples in {"signals": signals, "y": y}.items():
         if not np.any(examples[train]) or not np.any(examples[test]):
-            raise InputError(name, "only zeros", "examples that are not 0")
+            raise InputError(name, got="only zeros", expected="examples that are not 0")
     return test, train
 
 
@@ -422,7 +422,7 @@ def _add_test_errors(restorer: Restorer, y: np.ndarray, signals: np.ndarray) -> 
 
 @jit_run_once
 def _default_network(key: Array, are_images: bool, size: int) -> ConvNet | Perceptron:
-    return ConvNet(key) if are_images else Perceptron(key, size, _WIDTH)
+    return ConvNet(key) if are_images else Perceptron(key, size, _HIDDEN_WIDTH)
 
 
 def _find_entry_units(op: Operator, signals: np.ndarray) -> np.ndarray | float:
@@ -439,7 +439,7 @@ def _convert_examples(
     expected = f"a{'n' if is_complex else ' real'} array of shape (examples, {', '.join(map(str, shape))})"
     array = np.asarray(as_floats(name, value, expected, allows_complex=is_complex))
     if array.shape[1:] != tuple(shape):
-        raise InputError(name, trees.describe_array(value), expected)
+        raise InputError(name, got=trees.describe_array(value), expected=expected)
     return array.astype(np.result_type(array.dtype, np.complex64)) if is_complex else array
 
 
@@ -447,11 +447,11 @@ def _check_network(network: Callable[[Signal], Signal], shape: tuple[int, ...], 
     """Raise `InputError` unless the network maps a signal of this shape and dtype to an array of the same shape."""
     expected = f"a function from a signal to an array of its shape, {shape}"
     if not callable(network):
-        raise InputError("network", type(network).__name__, expected)
+        raise InputError("network", got=type(network).__name__, expected=expected)
     try:
         output = eqx.filter_eval_shape(network, jax.ShapeDtypeStruct(shape, dtype))
     except Exception as error:
         got = f"{type(network).__name__}, which fails with {summarize_error(error)}"
         raise InputError("network", got, expected) from error
     if getattr(output, "shape", None) != tuple(shape):
-        raise InputError("network", f"a function that returns {trees.describe_array(output)}", expected)
+        raise InputError("network", got=f"a function that returns {trees.describe_array(output)}", expected=expected)

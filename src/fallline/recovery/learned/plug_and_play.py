@@ -52,10 +52,10 @@ from ...core.tracing.program import Program, trace_to_program
 from ...parts._number_types import Scalar
 from ...parts.linalg import conjugate_gradient, leading_eigenvector
 from ...parts.scaling import unscaled
-from .._unmeasured import with_unmeasured
+from .._unmeasured import flag_unmeasured_unknowns
 from ..operators import Dense, Operator, as_operator, on_host
-from ..result import Recovered, judged
-from ..trivial import BesideMean, beside_mean
+from ..result import Recovered, judge_recovery
+from ..trivial import BesideMean, compare_with_data_mean
 from .learned_proximal_networks import LearnedProximal
 
 __all__ = ["plug_and_play"]
@@ -64,7 +64,7 @@ METHODS = ("admm", "pgd", "red")
 _DEFAULT_STRENGTH = 0.1  # an estimated strength is at least this too
 _NOISE_ESTIMATES = 2  # each estimate costs two runs
 _LANCZOS_STEPS = 30  # steps for the norm of A
-_SAFETY = 0.95  # of the largest step size, since that norm is found from below
+_STEP_SAFETY_FACTOR = 0.95  # of the largest step size, since that norm is found from below
 _DIVERGENCE_FACTOR = 1e4  # a run has diverged at this multiple of its first value, or of that at 0
 _MIN_STEP_IN_EPSILONS = 8  # a shorter step, relative to x, is a rounding error
 # by how much conjugate gradients lower the residual, in at most so many products
@@ -98,7 +98,7 @@ class Measured(Problem):
 
     def beside_mean(self, x: Array) -> BesideMean:
         """Compare the misfit of `x` with that of the mean of the data."""
-        return beside_mean(self.op.mv(x) - self.y, self.y)
+        return compare_with_data_mean(self.op.mv(x) - self.y, self.y)
 
 
 class PlugAndPlayState(State):
@@ -170,7 +170,7 @@ class PlugAndPlay(Solver):
         hvp_count = jnp.int32(0)
         primal_residual = jnp.zeros((), x.dtype)
         if self.method == "pgd":
-            next_x = self.denoiser(x - _SAFETY / state.largest * state.gradient)
+            next_x = self.denoiser(x - _STEP_SAFETY_FACTOR / state.largest * state.gradient)
         elif self.method == "red":
             next_x, hvp_count = self._fit_data(problem, state, self.denoiser(x))
         else:  # ADMM
@@ -253,9 +253,11 @@ def plug_and_play(
     op = as_operator(op)
     y = as_floats("y", y, f"an array of shape {op.out_shape}", allows_complex=True)
     if np.shape(y) != op.out_shape:
-        raise InputError("y", trees.describe_array(y), f"the shape of the operator's measurements, {op.out_shape}")
+        raise InputError(
+            "y", got=trees.describe_array(y), expected=f"the shape of the operator's measurements, {op.out_shape}"
+        )
     if not np.any(y):
-        raise InputError("y", "all zeros", "data of a signal other than 0")
+        raise InputError("y", got="all zeros", expected="data of a signal other than 0")
     check_choice("method", method, METHODS)
 
     # Only a learned denoiser knows the noise that it removes, which the estimate needs; "pgd" has no strength.
@@ -267,7 +269,7 @@ def plug_and_play(
     # The gain is the mean eigenvalue of AᴴA. Dividing by it removes the units of the operator A.
     gain = op.gain
     if not gain > 0:
-        raise InputError("op", f"a {type(op).__name__} of zeros", "an operator that measures something")
+        raise InputError("op", got=f"a {type(op).__name__} of zeros", expected="an operator that measures something")
 
     problem = Measured(op, jnp.asarray(y), gain)
     start = jnp.real(op.adjoint(problem.y)) / gain
@@ -276,8 +278,8 @@ def plug_and_play(
         with suppress_divergence_warnings():
             solver, start = _estimate_strength(problem, start, solver, steps, options)
 
-    result = judged(problem, loop.run(problem, start, solver, steps=steps, **options), noise)
-    result = with_unmeasured(result, op, has_prior=True)
+    result = judge_recovery(problem, loop.run(problem, start, solver, steps=steps, **options), noise)
+    result = flag_unmeasured_unknowns(result, op, has_prior=True)
     if is_traced(result.status) or result.success or not isinstance(op, Dense) or op.is_complex:
         return result
 
@@ -334,7 +336,7 @@ def _make_traceable(denoiser: Callable[[Any], Any], signal: Array) -> Callable[[
     """
     expected = f"a function from an array of shape {signal.shape} to one of that shape"
     if not callable(denoiser):
-        raise InputError("denoiser", repr(denoiser), expected)
+        raise InputError("denoiser", got=repr(denoiser), expected=expected)
 
     try:
         output = jax.eval_shape(denoiser, signal)
@@ -343,11 +345,13 @@ def _make_traceable(denoiser: Callable[[Any], Any], signal: Array) -> Callable[[
         try:
             output = np.asarray(denoiser(np.array(signal, np.float64)))
         except Exception as error:
-            raise InputError("denoiser", f"a function that fails with {summarize_error(error)}", expected) from error
+            raise InputError(
+                "denoiser", got=f"a function that fails with {summarize_error(error)}", expected=expected
+            ) from error
         traceable = OnHost(denoiser)
 
     if getattr(output, "shape", None) != signal.shape or not jnp.issubdtype(output.dtype, jnp.floating):
-        raise InputError("denoiser", f"a function that returns {trees.describe_array(output)}", expected)
+        raise InputError("denoiser", got=f"a function that returns {trees.describe_array(output)}", expected=expected)
     return traceable
 
 

@@ -25,7 +25,7 @@ from ..operators import Operator
 
 __all__ = ["StationaryWiener", "Wiener"]
 
-_ROUNDING = 1e-6  # singular values below this share of the largest are rounding errors of the data
+_RELATIVE_ROUNDING = 1e-6  # singular values below this share of the largest are rounding errors of the data
 # the limits of conjugate gradients
 _CG_TOLERANCE = 1e-5
 _CG_STEPS = 1000
@@ -46,12 +46,14 @@ class Wiener:
         self.shape = np.shape(signals)[1:]
         self.measured = clean[0]  # an example, for the shape and dtype of measurements
         signal_rows = np.reshape(np.asarray(signals, np.float64), (len(signals), -1))
-        measurement_rows = as_real(clean)
+        measurement_rows = to_real_rows(clean)
         self.mean = signal_rows.mean(axis=0)
         self.center = measurement_rows.mean(axis=0)
 
         left, singular_values, self.right = np.linalg.svd(measurement_rows - self.center, full_matrices=False)
-        ridge = max(len(signal_rows) * variance, (_ROUNDING * singular_values[0]) ** 2, np.finfo(np.float64).tiny)
+        ridge = max(
+            len(signal_rows) * variance, (_RELATIVE_ROUNDING * singular_values[0]) ** 2, np.finfo(np.float64).tiny
+        )
         gains = singular_values / (singular_values**2 + ridge)
         self.left = (left * gains).T @ (signal_rows - self.mean)
 
@@ -60,22 +62,22 @@ class Wiener:
 
         **Raises:** `InputError` for arrays of another shape.
         """
-        stack, is_single = self.stacked(y)
+        stack, is_single = self.stack_measurements(y)
         signals = self._restore(stack)
         return signals[0] if is_single else signals
 
     def _restore(self, y: PyTree) -> Float[np.ndarray, "n ..."]:
         """Apply the filter to a stack of measurements."""
-        return (self.mean + (as_real(y) - self.center) @ self.right.T @ self.left).reshape(-1, *self.shape)
+        return (self.mean + (to_real_rows(y) - self.center) @ self.right.T @ self.left).reshape(-1, *self.shape)
 
-    def stacked(self, y: Any) -> tuple[Inexact[Any, "n ..."], bool]:
+    def stack_measurements(self, y: Any) -> tuple[Inexact[Any, "n ..."], bool]:
         """Return the measurements of one or of many signals as a stack, and whether they were of one."""
         shape = self.measured.shape
         is_complex = jnp.iscomplexobj(self.measured)
         expected = f"{'' if is_complex else 'real '}measurements of shape {shape}, or (n, {', '.join(map(str, shape))})"
         y = as_floats("y", y, expected, allows_complex=is_complex)
         if np.shape(y)[-len(shape) :] != shape or np.ndim(y) > len(shape) + 1:
-            raise InputError("y", trees.describe_array(y), expected)
+            raise InputError("y", got=trees.describe_array(y), expected=expected)
         y = y.astype(jnp.result_type(y.dtype, jnp.complex64)) if is_complex else y
         return y.reshape(-1, *shape), np.ndim(y) == len(shape)
 
@@ -94,7 +96,7 @@ class StationaryWiener(Wiener):
         self.mean = np.mean(signals, dtype=np.float64)
         power = np.mean(np.abs(np.fft.fft2(signals - self.mean, norm="ortho")) ** 2, axis=0)
         self.root = np.sqrt(scipy.ndimage.uniform_filter(power, 3, mode="wrap").clip(0))
-        self.variance = max(variance, _ROUNDING * float(np.var(as_real(clean))))
+        self.variance = max(variance, _RELATIVE_ROUNDING * float(np.var(to_real_rows(clean))))
 
     def _restore(self, y: PyTree) -> Float[np.ndarray, "n ..."]:
         level = jnp.full(self.shape, self.mean, float)
@@ -129,7 +131,7 @@ def _posterior_means(op: Operator, mean: Array, root: Array, variance: Array, y:
     return jax.lax.map(restore_image, y)
 
 
-def as_real(y: Array | np.ndarray) -> Float[np.ndarray, "n m"]:
+def to_real_rows(y: Array | np.ndarray) -> Float[np.ndarray, "n m"]:
     """Return a stack of measurements as real rows. Complex ones give their real parts, then their imaginary parts."""
     rows: Any = np.reshape(np.asarray(y), (len(y), -1))
     return np.hstack([rows.real, rows.imag] if np.iscomplexobj(rows) else [rows]).astype(np.float64)

@@ -14,9 +14,9 @@ import math
 import numpy as np
 from jaxtyping import Bool, Float
 
-from ._regressions import weighted_rows
+from ._regressions import solve_weighted_rows
 
-__all__ = ["best_subset_rows", "is_narrow", "row_distances", "trimmed_subspace"]
+__all__ = ["find_trimmed_subspace", "is_narrow", "refit_rows_on_subsets", "row_distances"]
 
 Matrix = Float[np.ndarray, "n d"]
 Mask = Bool[np.ndarray, "n d"]
@@ -37,31 +37,31 @@ def is_narrow(shape: tuple[int, ...], rank: int) -> bool:
     return rank < columns <= _MAX_COLUMNS and rows >= _MIN_ROWS_PER_COLUMN * columns
 
 
-def row_distances(y: Matrix, seen: Mask, right: Basis) -> Float[np.ndarray, " n"]:
+def row_distances(y: Matrix, is_observed: Mask, right: Basis) -> Float[np.ndarray, " n"]:
     """Return each row's distance from the span of `right`, per degree of freedom, or NaN if it has none to spare."""
-    residuals = seen * (y - weighted_rows(seen.astype(float), seen * y, right) @ right.T)
-    freedom = seen.sum(axis=1) - right.shape[1]
+    residuals = is_observed * (y - solve_weighted_rows(is_observed.astype(float), is_observed * y, right) @ right.T)
+    freedom = is_observed.sum(axis=1) - right.shape[1]
     return np.sqrt(np.sum(residuals**2, axis=1) / np.where(freedom > 0, freedom, np.nan))
 
 
-def trimmed_subspace(y: Matrix, seen: Mask, right: Basis) -> Basis | None:
+def find_trimmed_subspace(y: Matrix, is_observed: Mask, right: Basis) -> Basis | None:
     """Look for a subspace that is far nearer to most rows of `y` than the span of `right`, by least trimmed squares.
 
-    `y` is scaled so that its typical entry is 1, and is 0 where it is not `seen`. `right` has one basis vector per
-    column. Each step refits the subspace to the rows that are nearest to it. The result is an orthonormal basis, or
+    `y` is scaled so that its typical entry is 1, and is 0 where it is not `is_observed`. `right` has one basis vector
+    per column. Each step refits the subspace to the rows that are nearest to it. The result is an orthonormal basis, or
     None if the table is not narrow or the median distance of the rows does not halve.
     """
     rank = right.shape[1]
 
     # A row of zeros, or one with no more entries than the rank, fits every subspace.
-    informative_rows = np.flatnonzero((seen.sum(axis=1) > rank) & y.any(axis=1))
+    informative_rows = np.flatnonzero((is_observed.sum(axis=1) > rank) & y.any(axis=1))
     if not is_narrow((len(informative_rows), y.shape[1]), rank):
         return None
 
     sample = np.random.default_rng(0).permutation(informative_rows)[:_MAX_ROWS]
     y = y[sample]
-    seen = seen[sample]
-    distance_to_beat = np.median(row_distances(y, seen, right))
+    is_observed = is_observed[sample]
+    distance_to_beat = np.median(row_distances(y, is_observed, right))
 
     # The given subspace already fits exactly.
     if distance_to_beat <= 1e-9:
@@ -73,10 +73,10 @@ def trimmed_subspace(y: Matrix, seen: Mask, right: Basis) -> Basis | None:
     right = np.linalg.svd(directions, full_matrices=False)[2][:rank].T
 
     # Call a row ordinary unless it is among the quarter with the largest deviations from the column medians.
-    largest_deviations = np.max(seen * np.abs(y - np.median(y, axis=0)), axis=1)
+    largest_deviations = np.max(is_observed * np.abs(y - np.median(y, axis=0)), axis=1)
     is_ordinary_row = largest_deviations <= np.quantile(largest_deviations, 0.75)
     for step in range(_TRIMMED_STEPS + _REFINING_STEPS):
-        distances = row_distances(y, seen, right)
+        distances = row_distances(y, is_observed, right)
         if step < _TRIMMED_STEPS:
             # A row with a gross error lies near any subspace that has turned toward it, so the first steps use only
             # ordinary rows. The last steps admit all rows that are near.
@@ -85,19 +85,21 @@ def trimmed_subspace(y: Matrix, seen: Mask, right: Basis) -> Basis | None:
             is_kept = distances <= _MAX_RELATIVE_DISTANCE * np.median(distances)
 
         # Do one sweep of alternating least squares on the kept rows.
-        weights = seen[is_kept].astype(float)
+        weights = is_observed[is_kept].astype(float)
         targets = weights * y[is_kept]
-        left = weighted_rows(weights, targets, right)
-        right = np.linalg.qr(weighted_rows(weights.T, targets.T, left))[0]
+        left = solve_weighted_rows(weights, targets, right)
+        right = np.linalg.qr(solve_weighted_rows(weights.T, targets.T, left))[0]
 
     # Trimming gains a little even on data without gross errors, so require a factor of 2.
-    return right if np.median(row_distances(y, seen, right)) < distance_to_beat / 2 else None
+    return right if np.median(row_distances(y, is_observed, right)) < distance_to_beat / 2 else None
 
 
-def best_subset_rows(y: Matrix, seen: Mask, right: Basis, left: np.ndarray, noise: np.ndarray) -> np.ndarray:
+def refit_rows_on_subsets(
+    y: Matrix, is_observed: Mask, right: Basis, left: np.ndarray, noise: np.ndarray
+) -> np.ndarray:
     """Improve the coefficients `left` in y ≈ left rightᵀ, by fitting each row exactly to each subset of r columns.
 
-    r is the rank, and `seen` marks the observed entries. A row gets the fit with the least capped loss. The
+    r is the rank, and `is_observed` marks the observed entries. A row gets the fit with the least capped loss. The
     coefficients are returned as a new array, or unchanged if there are too many subsets to try.
     """
     width, rank = right.shape
@@ -106,7 +108,7 @@ def best_subset_rows(y: Matrix, seen: Mask, right: Basis, left: np.ndarray, nois
 
     def capped_loss(row_indices: np.ndarray, coefficients: np.ndarray) -> np.ndarray:
         """Sum the squared residuals of each row in units of their column's `noise`, each counting at most 1."""
-        residuals = seen[row_indices] * (y[row_indices] - coefficients @ right.T) / noise
+        residuals = is_observed[row_indices] * (y[row_indices] - coefficients @ right.T) / noise
         return np.sum(np.minimum(residuals**2, 1), axis=1)
 
     # An unexplained entry adds 1 to the loss. Only rows with at least two such entries are worth refitting.
@@ -119,7 +121,7 @@ def best_subset_rows(y: Matrix, seen: Mask, right: Basis, left: np.ndarray, nois
     for subset in map(list, itertools.combinations(range(width), rank)):
         coefficients = y[row_indices][:, subset] @ np.linalg.pinv(right[subset]).T
         loss = capped_loss(row_indices, coefficients)
-        is_better = seen[row_indices][:, subset].all(axis=1) & (loss < losses_to_beat)
+        is_better = is_observed[row_indices][:, subset].all(axis=1) & (loss < losses_to_beat)
         left[row_indices[is_better]] = coefficients[is_better]
         losses_to_beat = np.where(is_better, loss, losses_to_beat)
     return left

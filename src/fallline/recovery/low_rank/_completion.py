@@ -20,31 +20,31 @@ from ...core.errors import check_count
 from ...core.results.status import Ending
 from ...core.running._job import using_point_transform
 from .._sweeps import Sweeps, resumes_state_without
-from ..result import Recovered, with_verdict
+from ..result import Recovered, make_recovered_result
 from ..structures import Factors
-from ..trivial import beside_mean
+from ..trivial import compare_with_data_mean
 from ._factor_model import (
     FactorModel,
-    Known,
-    balanced,
+    KnownEntries,
+    balance_factors,
     column_means,
-    exact_factors,
     fit_factors,
-    structure_left,
+    residual_structure_ratio,
+    try_exact_fit,
 )
-from ._held_out import NO_BETTER, HeldOut
+from ._held_out import NO_BETTER_THAN_MEANS, HeldOut
 from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise, suits_mean_field
-from ._normal_table import NormalModel, conditional_means, fit_normal, is_affordable
-from ._regressions import weighted_rows
+from ._normal_table import NormalModel, fill_conditional_means, fit_normal_model, is_em_affordable
+from ._regressions import solve_weighted_rows
 
-__all__ = ["best_normal_model", "column_scales", "complete", "held_out_mask", "rms"]
+__all__ = ["choose_column_scales", "complete_matrix", "draw_held_out_mask", "rms", "select_normal_model"]
 
 _MIN_ENTRIES = 200  # entries; a tenth of fewer says too little about a model
 _MAX_HELD_OUT = 5000  # entries, which measure an error to about 1%
 _MIN_COLUMN_ENTRIES = 10  # entries, from which on the deviation of a column is known to about a quarter
 _MAX_DEVIATION_RATIO = 3.0  # ratio of deviations that such sampling errors do not reach
 _SHRINKAGES = (1.0, 1e-1, 1e-2, 1e-3, 1e-5)
-_CLEAR_GAIN = 0.95  # an error must fall to this fraction to outweigh the sampling error of the held-out entries
+_CLEAR_ERROR_RATIO = 0.95  # an error must fall to this fraction to outweigh the sampling error of the held-out entries
 _MEAN_FIELD_SWEEPS = 60  # ratings settle in 10 to 20; beyond this many, full covariances are faster
 _RANK_SLACK = 1.25  # a fit is poor if its error is more than this factor above what the data allow
 
@@ -54,19 +54,19 @@ def rms(a: np.ndarray) -> float:
     return float(np.sqrt(np.mean(a**2)))
 
 
-def held_out_mask(known: Known, random: np.random.Generator) -> np.ndarray:
+def draw_held_out_mask(known: KnownEntries, rng: np.random.Generator) -> np.ndarray:
     """Choose a random tenth of the entries for testing, but none of a small matrix, and never a whole row or column."""
     count = len(known.values)
     is_held = np.zeros(count, bool)
     if count >= _MIN_ENTRIES:
-        is_held[random.choice(count, min(count // 10, _MAX_HELD_OUT), replace=False)] = True
+        is_held[rng.choice(count, min(count // 10, _MAX_HELD_OUT), replace=False)] = True
     for indices, size in zip((known.rows, known.columns), known.shape, strict=True):
         remaining_counts = np.bincount(indices[~is_held], minlength=size)
         is_held &= remaining_counts[indices] > 0
     return is_held
 
 
-def column_scales(known: Known, standardize: bool | None) -> tuple[Float[np.ndarray, " n2"], bool]:
+def choose_column_scales(known: KnownEntries, standardize: bool | None) -> tuple[Float[np.ndarray, " n2"], bool]:
     """Return the number by which to divide each column, and whether the columns are standardized.
 
     `known` holds the rows, columns and values of the observed entries. With `standardize` True, each column is divided
@@ -96,7 +96,7 @@ def column_scales(known: Known, standardize: bool | None) -> tuple[Float[np.ndar
     return largest_magnitude * np.where(varies, standard_deviations, scales_of_constants), True
 
 
-def _describe_columns(known: Known, unit: float) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
+def _describe_columns(known: KnownEntries, unit: float) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     """Return each column's count of entries, their mean and deviation in the `unit`, and whether they vary."""
     values = known.values / unit  # so that squares do not overflow
     column_count = known.shape[1]
@@ -108,7 +108,7 @@ def _describe_columns(known: Known, unit: float) -> tuple[np.ndarray, np.ndarray
     return counts, means, standard_deviations, varies
 
 
-def _has_one_unit(known: Known) -> bool:
+def _has_one_unit(known: KnownEntries) -> bool:
     """Return whether no column's deviation is far from the median one.
 
     Among thousands of sparse columns, the largest and the smallest differ much by chance.
@@ -129,47 +129,47 @@ class NormalTrial(NamedTuple):
     error: float
 
 
-def best_normal_model(training: Known, held: Known) -> NormalTrial | None:
-    """Fit normal models with less and less shrinkage to `training`, and return the one that predicts `held` best.
+def select_normal_model(training: KnownEntries, held_out: KnownEntries) -> NormalTrial | None:
+    """Fit normal models with less and less shrinkage to `training`, and return the one that predicts `held_out` best.
 
     The result is None if the fits would take too long.
     """
-    if not is_affordable(np.bincount(training.rows, minlength=training.shape[0]), training.shape[1]):
+    if not is_em_affordable(np.bincount(training.rows, minlength=training.shape[0]), training.shape[1]):
         return None
-    table = training.table()
+    table = training.to_dense_table()
     best = None
     for shrinkage in _SHRINKAGES:
-        model = fit_normal(table, shrinkage, start=best.model if best else None)
-        error = rms(conditional_means(table, model)[held.rows, held.columns] - held.values)
+        model = fit_normal_model(table, shrinkage, start=best.model if best else None)
+        error = rms(fill_conditional_means(table, model)[held_out.rows, held_out.columns] - held_out.values)
         if best and error >= best.error:
             break
         best = NormalTrial(model, shrinkage, error)
     return best
 
 
-def complete(
-    given: Known,
+def complete_matrix(
+    observed_entries: KnownEntries,
     rank: int,
     *,
     noise: float | None,
     steps: int,
     standardize: bool | None,
-    random: np.random.Generator,
+    rng: np.random.Generator,
     dtype: DTypeLike,
     options: Mapping[str, object],
 ) -> Recovered:
-    """Complete a matrix from the entries `given`, sorted by rows. The other arguments are those of `matrix_completion`.
+    """Complete a matrix from the entries `observed_entries`, sorted by rows. The other arguments are those of `matrix_completion`.
 
     A factor model is fitted without some held-out entries, which measure its error, and then to all entries. An exact
     fit or the predictions of a normal model replace it where they are better.
     """
     # Releases up to 0.5.0 began with full covariances at every size, and their checkpoints go on with these.
-    tries_mean_field = suits_mean_field(given) and not resumes_state_without("prior_variance")
-    if tries_mean_field and standardize is None and _has_one_unit(given):
+    tries_mean_field = suits_mean_field(observed_entries) and not resumes_state_without("prior_variance")
+    if tries_mean_field and standardize is None and _has_one_unit(observed_entries):
         standardize = False
-    scales, is_scaled = column_scales(given, standardize)
-    known = given._replace(values=given.values / scales[given.columns])
-    held = held_out_mask(known, random)
+    scales, is_scaled = choose_column_scales(observed_entries, standardize)
+    known = observed_entries._replace(values=observed_entries.values / scales[observed_entries.columns])
+    held = draw_held_out_mask(known, rng)
     training = known.subset(~held)
     tested = known.subset(held)
     trial = None  # the predictions of the held-out entries
@@ -179,8 +179,8 @@ def complete(
 
     check_count("steps", steps, 0)
     run = Sweeps("matrix_completion", options)
-    measure = _Measures(known)
-    fit = functools.partial(fit_factors, random=random, noise_by_column=is_scaled, sweeps=run, measure=measure)
+    measure = _FitMetrics(known)
+    fit = functools.partial(fit_factors, rng=rng, noise_by_column=is_scaled, sweeps=run, measure=measure)
     unit = np.sqrt(np.exp(np.mean(np.log(scales))))  # shared between the factors, so that neither overflows
 
     def restore_units(x: PyTree) -> Factors:
@@ -190,22 +190,22 @@ def complete(
         # Spend half of the steps on the training entries, and test the model.
         model = None
         if tries_mean_field and not is_scaled:
-            model = _try_mean_field(training, rank, (int(steps) + 1) // 2, random, run)
+            model = _try_mean_field(training, rank, (int(steps) + 1) // 2, rng, run)
         model = model or fit(training, rank, (int(steps) - run.steps + 1) // 2)
         normal = None
         if held.any():
-            predictions = tested.product(model.left.means, model.right.means)
+            predictions = tested.product_at_entries(model.left.means, model.right.means)
             trial = HeldOut(tested.values, predictions, column_means(training)[tested.columns])
             held_out_error = rms(trial.predictions - trial.values)
             baseline = rms(trial.means - trial.values)
             # Below a hundredth of the baseline the matrix has this rank, and no other model is worth its time.
             if model.has_settled and held_out_error > 0.01 * baseline and known.shape[0] >= known.shape[1]:
-                normal = best_normal_model(training, tested)
+                normal = select_normal_model(training, tested)
 
         # Continue with all entries.
         if not run.is_cut_short:
             if isinstance(model, MeanFieldModel):
-                model = fit_mean_field(known, model, int(steps) - run.steps, random, run)
+                model = fit_mean_field(known, model, int(steps) - run.steps, rng, run)
             else:
                 model = fit(known, model, int(steps) - run.steps)
         left = model.left.means
@@ -214,55 +214,58 @@ def complete(
         may_refine = run.steps < steps and not run.is_cut_short
         exact = None
         if isinstance(model, FactorModel) and model.has_settled and may_refine:
-            exact = exact_factors(known, model, steps, random)
+            exact = try_exact_fit(known, model, steps, rng)
         if exact:
             left, right = exact
             held_out_error = None  # it was that of another model
             run.records.append(measure(left, right))
-        if normal and held_out_error and normal.error < _CLEAR_GAIN * held_out_error and may_refine:
-            table = known.table()
-            filled = conditional_means(table, fit_normal(table, normal.shrinkage, normal.model))
-            nearest_factors, distance = _nearest_of_rank(filled, np.isnan(table), left, right, normal.error)
+        if normal and held_out_error and normal.error < _CLEAR_ERROR_RATIO * held_out_error and may_refine:
+            table = known.to_dense_table()
+            filled = fill_conditional_means(table, fit_normal_model(table, normal.shrinkage, normal.model))
+            nearest_factors, distance = _fit_factors_to_filled_table(filled, np.isnan(table), left, right, normal.error)
             # The distance from a conditional mean is uncorrelated with the error of that mean.
             nearest_error = float(np.hypot(normal.error, distance))
             if nearest_error < held_out_error:
                 left, right = nearest_factors
                 held_out_error = nearest_error
-                predictions = conditional_means(training.table(), normal.model)[tested.rows, tested.columns]
+                predictions = fill_conditional_means(training.to_dense_table(), normal.model)[
+                    tested.rows, tested.columns
+                ]
                 trial = trial and trial._replace(predictions=predictions)
                 run.records.append(measure(left, right))
             error_over_normal = held_out_error / max(normal.error, 1e-300)
 
     is_no_better = bool(trial and held_out_error and baseline and not trial.beats_means)
     if trial and is_no_better and may_refine:
-        left, right = _shrink_toward_means(known, left, right, trial.trust)
+        left, right = _shrink_toward_means(known, left, right, trial.shrinkage_factor)
         run.records.append(measure(left, right))
-    left, right = balanced(left, right)
+    left, right = balance_factors(left, right)
     solution = run.solution(restore_units((left, right)), model.has_settled, dtype)
 
-    residuals = known.product(left, right) - known.values
-    beside = beside_mean(residuals, known.values, True, known.columns, known.shape[1])
+    residuals = known.product_at_entries(left, right) - known.values
+    beside = compare_with_data_mean(residuals, known.values, True, known.columns, known.shape[1])
     misfit = rms(residuals) / rms(known.values)
-    result = with_verdict(solution, misfit, beside, 0.1 if noise is None else noise)
+    result = make_recovered_result(solution, misfit, beside, 0.1 if noise is None else noise)
     if held_out_error is None or not baseline:
         return result
     result = dataclasses.replace(result, held_out_error=held_out_error / baseline)
     if is_no_better:
-        return _as_poor_fit(result, NO_BETTER)
+        return _as_poor_fit(result, NO_BETTER_THAN_MEANS)
     if noise is not None or result.status.ending is not Ending.POOR_FIT:
         return result
-    if (error_over_normal or structure_left(known, residuals, random)) > _RANK_SLACK:
+    is_known_noise = isinstance(model, MeanFieldModel) and not error_over_normal  # `_try_mean_field` has tested it
+    if not is_known_noise and (error_over_normal or residual_structure_ratio(known, residuals, rng)) > _RANK_SLACK:
         return _as_poor_fit(result, "the residuals are not noise: raise `rank`")
     # The misfit is noise that no matrix of low rank explains.
     return dataclasses.replace(result, status=solution.status, is_final=True)
 
 
 def _try_mean_field(
-    training: Known, rank: int, steps: int, random: np.random.Generator, run: Sweeps
+    training: KnownEntries, rank: int, steps: int, rng: np.random.Generator, run: Sweeps
 ) -> MeanFieldModel | None:
     """Fit many sparse entries with diagonal covariances. Return None where full covariances are needed."""
-    model = fit_mean_field(training, rank, min(steps, _MEAN_FIELD_SWEEPS), random, run)
-    return model if run.is_cut_short or leaves_only_noise(training, model, random) else None
+    model = fit_mean_field(training, rank, min(steps, _MEAN_FIELD_SWEEPS), rng, run)
+    return model if run.is_cut_short or leaves_only_noise(training, model, rng) else None
 
 
 def _as_poor_fit(result: Recovered, reason: str) -> Recovered:
@@ -274,38 +277,40 @@ def _as_poor_fit(result: Recovered, reason: str) -> Recovered:
 
 
 def _shrink_toward_means(
-    known: Known, left: np.ndarray, right: np.ndarray, trust: float
+    known: KnownEntries, left: np.ndarray, right: np.ndarray, shrinkage_factor: float
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return factors of the same rank for the columns' means plus `trust` times the centered fit.
+    """Return factors of the same rank for the columns' means plus `shrinkage_factor` times the centered fit.
 
     The means take the place of the fit's weakest component.
     """
     kept = left.shape[1] - 1
-    left, right = balanced(left - left.mean(axis=0), right)
+    left, right = balance_factors(left - left.mean(axis=0), right)
     ones = np.ones((len(left), 1))
-    return np.hstack([ones, trust * left[:, :kept]]), np.column_stack([column_means(known), right[:, :kept]])
+    return np.hstack([ones, shrinkage_factor * left[:, :kept]]), np.column_stack([column_means(known), right[:, :kept]])
 
 
-class _Measures:
+class _FitMetrics:
     """Computes the loss ‖residual‖² / 2p and its gradient's norm for two factors.
 
     p is the fraction of known entries.
     """
 
-    def __init__(self, known: Known):
+    def __init__(self, known: KnownEntries):
         self._known = known
-        self._residuals = known.matrix(known.values.copy())  # sorted by rows, so its data are in the same order
+        self._residuals = known.to_sparse_matrix(
+            known.values.copy()
+        )  # sorted by rows, so its data are in the same order
         self._fraction = len(known.values) / known.shape[0] / known.shape[1]
 
     def __call__(self, left: np.ndarray, right: np.ndarray) -> dict[str, float]:
         residuals = self._residuals
-        residuals.data = self._known.product(left, right) - self._known.values
+        residuals.data = self._known.product_at_entries(left, right) - self._known.values
         gradient_norm = np.hypot(np.linalg.norm(residuals @ right), np.linalg.norm(residuals.T @ left))
         value = float(np.sum(residuals.data**2)) / 2
         return {"value": value / self._fraction, "gradient_norm": float(gradient_norm) / self._fraction}
 
 
-def _nearest_of_rank(
+def _fit_factors_to_filled_table(
     filled: np.ndarray, missing: np.ndarray, left: np.ndarray, right: np.ndarray, error: float
 ) -> tuple[tuple[np.ndarray, np.ndarray], float]:
     """Refit the factors to a table whose `missing` entries have been filled with predictions.
@@ -323,8 +328,8 @@ def _nearest_of_rank(
     for known_weight in 0.7 ** np.arange(9):
         weights = np.where(missing, 1.0, known_weight)
         for _ in range(4):  # sweeps of alternating least squares; few suffice from the previous factors
-            left = weighted_rows(weights, weights * filled, right)
-            right = weighted_rows(weights.T, (weights * filled).T, left)
+            left = solve_weighted_rows(weights, weights * filled, right)
+            right = solve_weighted_rows(weights.T, (weights * filled).T, left)
 
         residuals = left @ right.T - filled
         known_misfit = rms(residuals[~missing])
@@ -335,7 +340,7 @@ def _nearest_of_rank(
         best = (left, right), distance
 
         # The factors' error is hypot(error, distance). Stop once that is not clearly above the predictions' own error.
-        if _CLEAR_GAIN * np.hypot(error, distance) <= error:
+        if _CLEAR_ERROR_RATIO * np.hypot(error, distance) <= error:
             break
     assert best is not None
     return best

@@ -22,21 +22,22 @@ from jaxtyping import Float, Int, PyTree
 from scipy import sparse
 
 from ...core.running._host_loop import run_host_loop
+from ...parts._threads import map_in_threads, one_blas_thread
 from .._sweeps import Sweeps
 from ..structures import Factors
-from ._regressions import Matrix, unpack_triangles, weighted_rows
+from ._regressions import Matrix, solve_weighted_rows, unpack_triangles
 
 __all__ = [
     "FactorModel",
-    "Known",
+    "KnownEntries",
     "Side",
-    "balanced",
+    "balance_factors",
     "column_means",
-    "exact_factors",
+    "compute_row_posteriors",
     "fit_factors",
-    "leading_triplets",
-    "posterior_rows",
-    "structure_left",
+    "residual_structure_ratio",
+    "truncated_svd",
+    "try_exact_fit",
 ]
 
 _SETTLED_CHANGE = (
@@ -45,12 +46,14 @@ _SETTLED_CHANGE = (
 _DRIFTING_CHANGE = 3e-2  # such a change is as good where the residual stays the same: weak components only trade places
 _FLOAT64_LEVEL = 1e-12  # relative residual at which only rounding errors of float64 are left
 _FLOAT32_LEVEL = 1e-7  # and that of data which were rounded to float32
-_FIRST_NOISE = 0.1  # of the columns' variance; from more, weak components would be taken for noise and stay so
+_INITIAL_NOISE_FRACTION = (
+    0.1  # of the columns' variance; from more, weak components would be taken for noise and stay so
+)
 _PSEUDO_COUNT = 10.0  # entries' worth of the pooled estimate in the mean or the noise of a single row or column
 _BLOCK_SIZE = 2**18  # numbers in a temporary array
 
 
-class Known(NamedTuple):
+class KnownEntries(NamedTuple):
     """The known entries of a matrix."""
 
     rows: Int[np.ndarray, " m"]
@@ -59,7 +62,7 @@ class Known(NamedTuple):
     shape: tuple[int, int]
 
     @classmethod
-    def from_table(cls, table: Float[np.ndarray, "n1 n2"]) -> Known:
+    def from_table(cls, table: Float[np.ndarray, "n1 n2"]) -> KnownEntries:
         """Return the entries of a dense matrix that are not NaN, sorted by rows."""
         rows, columns = np.nonzero(~np.isnan(table))
         return cls(rows, columns, table[rows, columns], (table.shape[0], table.shape[1]))
@@ -69,21 +72,21 @@ class Known(NamedTuple):
         """Whether so many entries are known that dense products are the faster ones."""
         return 4 * len(self.values) > self.shape[0] * self.shape[1]
 
-    def subset(self, chosen: np.ndarray) -> Known:
+    def subset(self, chosen: np.ndarray) -> KnownEntries:
         """Return the entries that a mask or an array of indices selects."""
-        return Known(self.rows[chosen], self.columns[chosen], self.values[chosen], self.shape)
+        return KnownEntries(self.rows[chosen], self.columns[chosen], self.values[chosen], self.shape)
 
-    def matrix(self, values: np.ndarray) -> sparse.csr_array:
+    def to_sparse_matrix(self, values: np.ndarray) -> sparse.csr_array:
         """Return the sparse matrix with `values` at the known entries."""
         return sparse.csr_array((values, (self.rows, self.columns)), self.shape)
 
-    def table(self) -> Float[np.ndarray, "n1 n2"]:
+    def to_dense_table(self) -> Float[np.ndarray, "n1 n2"]:
         """Return the dense matrix, with NaN for the missing entries."""
         table = np.full(self.shape, np.nan)
         table[self.rows, self.columns] = self.values
         return table
 
-    def product(self, left: np.ndarray, right: np.ndarray) -> Float[np.ndarray, " m"]:
+    def product_at_entries(self, left: np.ndarray, right: np.ndarray) -> Float[np.ndarray, " m"]:
         """Return the product left rightᵀ at the known entries."""
         if self.is_dense:
             return (left @ right.T)[self.rows, self.columns]
@@ -140,10 +143,10 @@ class _Fitting(NamedTuple):
 
 
 def fit_factors(
-    known: Known,
+    known: KnownEntries,
     start: int | FactorModel,
     steps: int,
-    random: np.random.Generator,
+    rng: np.random.Generator,
     *,
     noise_by_column: bool = False,
     sweeps: Sweeps | None = None,
@@ -158,11 +161,11 @@ def fit_factors(
     matrices, such as covariances and second moments, are stored as flattened lower triangles.
     """
     if isinstance(start, int):
-        start = _initial_model(known, start, random)
+        start = _initial_model(known, start, rng)
 
     # `pattern` has ones at the known entries, and `data` has their values.
-    pattern = known.matrix(np.ones(len(known.values)))
-    data = known.matrix(known.values)
+    pattern = known.to_sparse_matrix(np.ones(len(known.values)))
+    data = known.to_sparse_matrix(known.values)
     if known.is_dense:
         pattern = pattern.toarray()
         data = data.toarray()
@@ -175,7 +178,7 @@ def fit_factors(
         """Update the left factor, the right factor and the noise in turn, and test whether the fit has settled."""
         # A model begins with its two factors and the noise variance of each column.
         left, right, noise = state.model[:3]
-        left = _refit_prior(posterior_rows(pattern, data, right, noise, left), row_counts > 0)
+        left = _refit_prior(compute_row_posteriors(pattern, data, right, noise, left), row_counts > 0)
 
         # For each column, sum E[Lᵢ Lᵢᵀ] over its known rows i. These are the matrices of the right factor's
         # regressions.
@@ -184,7 +187,7 @@ def fit_factors(
         right = _refit_prior(right, column_counts > 0)
 
         # `errors` is the history of the root mean square residual, with one entry for each sweep.
-        fitted = known.product(left.means, right.means)
+        fitted = known.product_at_entries(left.means, right.means)
         column_squares = np.bincount(known.columns, (fitted - known.values) ** 2, len(column_counts))
         errors = np.append(state.errors, np.sqrt(column_squares.sum() / len(fitted)))
 
@@ -216,9 +219,9 @@ def fit_factors(
     def get_factors(state: _Fitting) -> tuple[np.ndarray, np.ndarray]:
         return state.model.left.means, state.model.right.means
 
-    fitted = known.product(start.left.means, start.right.means)
+    fitted = known.product_at_entries(start.left.means, start.right.means)
     errors = np.sqrt(np.mean((fitted - known.values) ** 2, keepdims=True))
-    first = _Fitting(start._replace(has_settled=False, steps=0), fitted, errors, np.inf, random)
+    first = _Fitting(start._replace(has_settled=False, steps=0), fitted, errors, np.inf, rng)
     last = (sweeps or Sweeps()).run(
         first,
         sweep,
@@ -241,7 +244,7 @@ def _has_settled(change: float, errors: np.ndarray, size: float) -> bool:
     return bool(is_change_small or is_exact or is_at_floor)
 
 
-def posterior_rows(
+def compute_row_posteriors(
     pattern: Matrix,
     data: Matrix,
     right: Side,
@@ -300,7 +303,7 @@ def _refit_prior(side: Side, has_entries: np.ndarray) -> Side:
     return side._replace(prior_mean=mean, prior_precision=np.linalg.inv(covariance))
 
 
-def column_means(known: Known) -> Float[np.ndarray, " n2"]:
+def column_means(known: KnownEntries) -> Float[np.ndarray, " n2"]:
     """Estimate the mean of each column, shrunk toward the overall mean as in a one-way random-effects model."""
     counts = np.bincount(known.columns, minlength=known.shape[1])
     overall_mean = known.values.mean()
@@ -315,25 +318,25 @@ def column_means(known: Known) -> Float[np.ndarray, " n2"]:
     return overall_mean + offsets * reliability
 
 
-def leading_triplets(
-    times: Callable[[np.ndarray], np.ndarray],
-    transposed: Callable[[np.ndarray], np.ndarray],
+def truncated_svd(
+    multiply: Callable[[np.ndarray], np.ndarray],
+    multiply_transposed: Callable[[np.ndarray], np.ndarray],
     shape: tuple[int, int],
     rank: int,
-    random: np.random.Generator,
+    rng: np.random.Generator,
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     """Return U, σ and V of a truncated SVD, by four sweeps of subspace iteration with ten more vectors than `rank`.
 
-    `times` multiplies a block of vectors by the matrix, and `transposed` by its transpose.
+    `multiply` multiplies a block of vectors by the matrix, and `multiply_transposed` by its transpose.
     """
-    right = random.standard_normal((shape[1], min(*shape, rank + 10)))
+    right = rng.standard_normal((shape[1], min(*shape, rank + 10)))
     for _ in range(4):
-        right = np.linalg.qr(transposed(np.linalg.qr(times(right))[0]))[0]
-    u, values, vt = np.linalg.svd(times(right), full_matrices=False)
+        right = np.linalg.qr(multiply_transposed(np.linalg.qr(multiply(right))[0]))[0]
+    u, values, vt = np.linalg.svd(multiply(right), full_matrices=False)
     return u[:, :rank], values[:rank], (right @ vt.T)[:, :rank]
 
 
-def balanced(left: np.ndarray, right: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+def balance_factors(left: np.ndarray, right: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Return factors of the same product left rightᵀ whose columns are orthogonal, equally long in both, and sorted."""
     q_left, r_left = np.linalg.qr(left)
     q_right, r_right = np.linalg.qr(right)
@@ -341,47 +344,52 @@ def balanced(left: np.ndarray, right: np.ndarray) -> tuple[np.ndarray, np.ndarra
     return q_left @ (u * np.sqrt(values)), q_right @ (vt.T * np.sqrt(values))
 
 
-def structure_left(known: Known, residuals: np.ndarray, random: np.random.Generator) -> float:
+def residual_structure_ratio(known: KnownEntries, residuals: np.ndarray, rng: np.random.Generator) -> float:
     """Divide the largest singular value of the residuals by that after random sign flips. Noise gives about 1."""
-    random_signs = random.choice([-1.0, 1.0], len(residuals))
+    random_signs = rng.choice([-1.0, 1.0], len(residuals))
+    unit = np.max(np.abs(residuals)) or 1.0  # so that float32 suffices
 
-    def compute_spectral_norm(values: np.ndarray) -> float:
-        """Run the subspace iteration of `leading_triplets`. The largest value alone needs fewer factorizations."""
-        matrix = known.matrix(values)
-        right = random.standard_normal((known.shape[1], min(*known.shape, 11)))
+    def compute_spectral_norm(problem: tuple[np.ndarray, np.ndarray]) -> float:
+        """Run the subspace iteration of `truncated_svd`. The largest value alone needs fewer factorizations."""
+        values, right = problem
+        matrix = known.to_sparse_matrix((values / unit).astype(np.float32))
         for _ in range(4):
             right = np.linalg.qr(matrix.T @ (matrix @ right))[0]
         image = matrix @ right
         return np.sqrt(np.linalg.eigvalsh(image.T @ image)[-1])
 
-    return float(compute_spectral_norm(1.0 * residuals) / compute_spectral_norm(random_signs * residuals))
+    starts = rng.standard_normal((2, known.shape[1], min(*known.shape, 11))).astype(np.float32)
+    problems = zip((residuals, random_signs * residuals), starts, strict=True)
+    with one_blas_thread():
+        norm, norm_of_noise = map_in_threads(compute_spectral_norm, problems)
+    return float(norm / norm_of_noise)
 
 
 def _revive_components(
-    known: Known, left: np.ndarray, right: np.ndarray, residuals: np.ndarray, random: np.random.Generator
+    known: KnownEntries, left: np.ndarray, right: np.ndarray, residuals: np.ndarray, rng: np.random.Generator
 ) -> FactorModel | None:
     """Return a new start in which the vanished components fit the residuals, or None if the residuals are noise.
 
     A weak component vanishes while the errors of the strong ones hide it, and cannot grow back from 0.
     """
-    left, right, vanished = _replace_vanished_components(known, left, right, residuals, random)
+    left, right, vanished = _replace_vanished_components(known, left, right, residuals, rng)
     is_nearly_exact = np.std(residuals) < 0.1 * np.std(known.values - column_means(known)[known.columns])
-    if not vanished or not (is_nearly_exact or structure_left(known, residuals, random) > 1.1):
+    if not vanished or not (is_nearly_exact or residual_structure_ratio(known, residuals, rng) > 1.1):
         return None
-    return _model_at(known, left, right, float(np.mean(residuals**2)))
+    return _make_model_from_factors(known, left, right, float(np.mean(residuals**2)))
 
 
 def _replace_vanished_components(
-    known: Known, left: np.ndarray, right: np.ndarray, residuals: np.ndarray, random: np.random.Generator
+    known: KnownEntries, left: np.ndarray, right: np.ndarray, residuals: np.ndarray, rng: np.random.Generator
 ) -> tuple[np.ndarray, np.ndarray, int]:
     """Replace the components that are ten times weaker than the residuals' strongest by those of the residuals.
 
     **Returns:** the two factors, and the number of components that were replaced.
     """
-    left, right = balanced(left, right)
+    left, right = balance_factors(left, right)
     inverse_fraction = known.shape[0] * known.shape[1] / len(residuals)  # each known entry stands for so many
-    matrix = known.matrix(residuals * inverse_fraction)
-    u, values, v = leading_triplets(matrix.dot, matrix.T.dot, known.shape, left.shape[1], random)
+    matrix = known.to_sparse_matrix(residuals * inverse_fraction)
+    u, values, v = truncated_svd(matrix.dot, matrix.T.dot, known.shape, left.shape[1], rng)
     strengths = np.sum(left**2, axis=0)  # the singular values of the fit
     count = int(np.sum(strengths < 0.1 * values[0]))
     if count:
@@ -390,8 +398,8 @@ def _replace_vanished_components(
     return left, right, count
 
 
-def exact_factors(
-    known: Known, model: FactorModel, steps: int, random: np.random.Generator
+def try_exact_fit(
+    known: KnownEntries, model: FactorModel, steps: int, rng: np.random.Generator
 ) -> tuple[np.ndarray, np.ndarray] | None:
     """Try to fit all entries to rounding, by alternating least squares without a ridge, starting from the model.
 
@@ -403,7 +411,7 @@ def exact_factors(
     right = model.right.means
     n1, n2 = known.shape
     rank = left.shape[1]
-    residuals = known.values - known.product(left, right)
+    residuals = known.values - known.product_at_entries(left, right)
     data_norm = np.linalg.norm(known.values)
     residual_norms = np.array([np.linalg.norm(residuals)])
 
@@ -413,16 +421,20 @@ def exact_factors(
     if residual_norms[0] <= _FLOAT32_LEVEL * data_norm or not is_determined:
         return None
 
-    left, right, _ = _replace_vanished_components(known, left, right, residuals, random)
-    pattern = known.matrix(np.ones(len(residuals)))
-    data = known.matrix(known.values)
+    left, right, _ = _replace_vanished_components(known, left, right, residuals, rng)
+    pattern = known.to_sparse_matrix(np.ones(len(residuals)))
+    data = known.to_sparse_matrix(known.values)
 
     # The state holds the two factors, and the norm of the residuals after each sweep.
     def sweep(state: tuple[PyTree, PyTree, np.ndarray], _: int) -> tuple[PyTree, PyTree, np.ndarray]:
         left, right, residual_norms = state
-        left = weighted_rows(pattern, data, right)
-        right = weighted_rows(pattern.T, data.T, left)
-        return left, right, np.append(residual_norms, np.linalg.norm(known.product(left, right) - known.values))
+        left = solve_weighted_rows(pattern, data, right)
+        right = solve_weighted_rows(pattern.T, data.T, left)
+        return (
+            left,
+            right,
+            np.append(residual_norms, np.linalg.norm(known.product_at_entries(left, right) - known.values)),
+        )
 
     def is_done(residual_norms: np.ndarray) -> bool:
         """Return whether the fit is exact, or has gained less than 2% over the last three sweeps."""
@@ -441,7 +453,7 @@ def exact_factors(
     return (left, right) if residual_norms[-1] <= _FLOAT32_LEVEL * data_norm else None
 
 
-def _initial_model(known: Known, rank: int, random: np.random.Generator) -> FactorModel:
+def _initial_model(known: KnownEntries, rank: int, rng: np.random.Generator) -> FactorModel:
     """Return an initial model from the truncated SVD of a rough completion of the matrix.
 
     That completion is the sum of column offsets, row offsets, and the weighted residuals at the known entries. It is
@@ -463,7 +475,7 @@ def _initial_model(known: Known, rank: int, random: np.random.Generator) -> Fact
     # get less weight, so that they do not dominate.
     weights = np.sqrt(n2 / (row_counts + row_counts.mean()))[known.rows]
     weights *= np.sqrt(n1 / (column_counts + column_counts.mean()))[known.columns]
-    sparse_part = known.matrix(residuals * weights)
+    sparse_part = known.to_sparse_matrix(residuals * weights)
 
     # The offsets form the matrix offsets_left @ offsets_right.T of rank 2.
     offsets_left = np.column_stack([np.ones(n1), row_offsets])
@@ -475,11 +487,11 @@ def _initial_model(known: Known, rank: int, random: np.random.Generator) -> Fact
     def multiply_transposed(block: np.ndarray) -> np.ndarray:
         return sparse_part.T @ block + offsets_right @ (offsets_left.T @ block)
 
-    u, singular_values, v = leading_triplets(multiply, multiply_transposed, known.shape, rank, random)
-    return _model_at(known, u * np.sqrt(singular_values), v * np.sqrt(singular_values), float(variance))
+    u, singular_values, v = truncated_svd(multiply, multiply_transposed, known.shape, rank, rng)
+    return _make_model_from_factors(known, u * np.sqrt(singular_values), v * np.sqrt(singular_values), float(variance))
 
 
-def _model_at(known: Known, left: np.ndarray, right: np.ndarray, variance: float) -> FactorModel:
+def _make_model_from_factors(known: KnownEntries, left: np.ndarray, right: np.ndarray, variance: float) -> FactorModel:
     """Return a model that starts at the factors `left` and `right`, with a fraction of `variance` as its noise."""
     rank = left.shape[1]
 
@@ -494,5 +506,5 @@ def _model_at(known: Known, left: np.ndarray, right: np.ndarray, variance: float
         with_placeholder_prior = Side(factor, covariances, prior_mean=factor[0], prior_precision=np.eye(rank))
         return _refit_prior(with_placeholder_prior, has_entries)
 
-    noise = np.full(len(right), _FIRST_NOISE * variance)
+    noise = np.full(len(right), _INITIAL_NOISE_FRACTION * variance)
     return FactorModel(make_side(left, known.rows), make_side(right, known.columns), noise, has_settled=False)

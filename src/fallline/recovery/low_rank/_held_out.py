@@ -7,13 +7,13 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float
 
-__all__ = ["NO_BETTER", "Compression", "HeldOut", "compression_for"]
+__all__ = ["NO_BETTER_THAN_MEANS", "Compression", "HeldOut", "choose_compression"]
 
 Values = Float[np.ndarray, " m"]
 
-NO_BETTER = "held-out entries are predicted no better than by the means of the columns"
+NO_BETTER_THAN_MEANS = "held-out entries are predicted no better than by the means of the columns"
 
-_CLEAR_GAIN = 0.95  # an error must fall to this fraction to outweigh the sampling error of the held-out entries
+_CLEAR_ERROR_RATIO = 0.95  # an error must fall to this fraction to outweigh the sampling error of the held-out entries
 _HEAVY_KURTOSIS = 12.0  # that of normal data is 3, and that of exponential data 9
 
 
@@ -31,7 +31,7 @@ class HeldOut(NamedTuple):
         baseline = np.linalg.norm(self.means - self.values)
         return float(error / baseline) if baseline else float("inf" if error else 0)
 
-    def gains_by(self, standard_errors: float) -> bool:
+    def is_better_than_means_by(self, standard_errors: float) -> bool:
         """Return whether the mean squared error is below that of the means by so many of its standard errors."""
         gains = (self.means - self.values) ** 2 - (self.predictions - self.values) ** 2
         return bool(gains.mean() > standard_errors * gains.std() / np.sqrt(len(gains)))
@@ -40,11 +40,13 @@ class HeldOut(NamedTuple):
     def beats_means(self) -> bool:
         """Whether the predictions are better than the means by more than chance."""
         return (
-            self.relative_error < 0.5 or self.gains_by(3) or (self.relative_error <= _CLEAR_GAIN and self.gains_by(1))
+            self.relative_error < 0.5
+            or self.is_better_than_means_by(3)
+            or (self.relative_error <= _CLEAR_ERROR_RATIO and self.is_better_than_means_by(1))
         )
 
     @property
-    def trust(self) -> float:
+    def shrinkage_factor(self) -> float:
         """The factor t in [0, 1] for which the held-out entries support means + t · (predictions − means).
 
         It is 1 for predictions that beat the means. For others it is the least-squares factor less its standard error.
@@ -75,7 +77,7 @@ class Compression(NamedTuple):
         return self.center + self.width * np.sinh(compressed)
 
 
-def compression_for(values: Values) -> Compression | None:
+def choose_compression(values: Values) -> Compression | None:
     """Return a compressing scale for values with heavy tails, whose largest few would decide a fit, and else None."""
     center = float(np.median(values))
     deviations = np.abs(values - center)

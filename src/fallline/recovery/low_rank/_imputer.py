@@ -11,8 +11,8 @@ from sklearn.utils.validation import check_is_fitted
 
 from ...core.errors import join_first_names, warn_user
 from ...parts.scaling import column_names
-from ._completion import best_normal_model, column_scales, held_out_mask
-from ._factor_model import FactorModel, Known, column_means, fit_factors, posterior_rows
+from ._completion import choose_column_scales, draw_held_out_mask, select_normal_model
+from ._factor_model import FactorModel, KnownEntries, column_means, compute_row_posteriors, fit_factors
 from ._held_out import HeldOut
 from ._model_choice import (
     Seed,
@@ -21,7 +21,7 @@ from ._model_choice import (
     trust_and_error,
     warn_if_unsettled,
 )
-from ._normal_table import NormalModel, conditional_means, count_affordable_rows, fit_normal
+from ._normal_table import NormalModel, count_affordable_rows, fill_conditional_means, fit_normal_model
 from ._row_samples import sample_rows
 from ._table_transformer import MAX_NAMED, Table, TableTransformer
 
@@ -36,6 +36,10 @@ _MIN_SIGNED_ENTRIES = 20  # known entries of one sign, after which the next has 
 # error of a prediction by about 1 / 2k, and that of a factor model by less.
 _SAMPLE_ENTRIES = 100_000
 _SAMPLE_ROWS_PER_COLUMN = 25
+
+# On a table of this length and size a factor model gains 2% at most, and choosing its rank takes seconds.
+_LONG_ROWS_PER_COLUMN = 15
+_MIN_LONG_ENTRIES = 20_000
 _NEARLY_EXACT = 0.02  # held-out error in standard deviations; the smallest shrinkage alone causes about a tenth of this
 
 
@@ -100,7 +104,7 @@ class LowRankImputer(TableTransformer):
         self._nearest_to_zero = np.select([is_nonnegative, is_nonpositive], [minima, maxima], np.nan)
 
         # The model is fitted to centered columns, each divided by its standard deviation.
-        self._scales = column_scales(Known.from_table(table), True)[0]
+        self._scales = choose_column_scales(KnownEntries.from_table(table), True)[0]
         self._means = np.nanmean(table_without_empty_columns, axis=0)
         self._fit_best_model((table - self._means) / self._scales, random)
         return self
@@ -115,9 +119,9 @@ class LowRankImputer(TableTransformer):
         """
         width = standardized.shape[1]
         sample = sample_rows(standardized, max(_SAMPLE_ENTRIES // width, _SAMPLE_ROWS_PER_COLUMN * width), random)
-        is_long = len(sample) < len(standardized)
-        known = Known.from_table(sample)
-        is_held_out = held_out_mask(known, random)
+        is_long = len(sample) >= _LONG_ROWS_PER_COLUMN * width and standardized.size >= _MIN_LONG_ENTRIES
+        known = KnownEntries.from_table(sample)
+        is_held_out = draw_held_out_mask(known, random)
         training = known.subset(~is_held_out)
         tested = known.subset(is_held_out)
 
@@ -130,16 +134,16 @@ class LowRankImputer(TableTransformer):
         if not known.values.any() or (self.rank is None and not is_held_out.any()):
             # There is nothing to compare models on. Use a normal model with the shrinkage of a prior that is worth one
             # row.
-            self._model = fit_normal(standardized, 1 / len(standardized))
+            self._model = fit_normal_model(standardized, 1 / len(standardized))
             if len(known.values) >= _MIN_CROSS_VALIDATED and known.values.any():
                 self._trust = trust_and_error(_cross_validate(known, 1 / len(standardized), random))[0]
             return
 
-        def fit(entries: Known, start: int | FactorModel) -> FactorModel:
+        def fit(entries: KnownEntries, start: int | FactorModel) -> FactorModel:
             return fit_factors(entries, start, int(self.max_iter), random, noise_by_column=True)
 
         # The trial is None if the user has fixed the rank, or if normal models would take too long.
-        normal_trial = best_normal_model(training, tested) if self.rank is None else None
+        normal_trial = select_normal_model(training, tested) if self.rank is None else None
         # A factor model is a normal model with a restricted covariance. With many rows the restriction gains nothing,
         # unless the rank is exact and the shrinkage of the covariance is what limits the error.
         factor_model = None
@@ -148,17 +152,19 @@ class LowRankImputer(TableTransformer):
 
         if normal_trial and (factor_model is None or normal_trial.error <= self.held_out_error_):
             row_count = max(count_affordable_rows(sample), len(sample))
-            self._model = fit_normal(
+            self._model = fit_normal_model(
                 sample_rows(standardized, row_count, random), normal_trial.shrinkage, normal_trial.model
             )
-            predictions = conditional_means(training.table(), normal_trial.model)[tested.rows, tested.columns]
+            predictions = fill_conditional_means(training.to_dense_table(), normal_trial.model)[
+                tested.rows, tested.columns
+            ]
         else:
             assert factor_model is not None
             self._model = fit(known, factor_model)
             self.n_iter_ = self._model.steps
             warn_if_unsettled(self._model.has_settled, self.max_iter)
             self.rank_ = factor_model.left.means.shape[1]
-            predictions = tested.product(factor_model.left.means, factor_model.right.means)
+            predictions = tested.product_at_entries(factor_model.left.means, factor_model.right.means)
 
         if is_held_out.any():
             trial = HeldOut(tested.values, predictions, column_means(training)[tested.columns])
@@ -173,13 +179,13 @@ class LowRankImputer(TableTransformer):
         # Constant columns tell nothing about the others, so they count as missing.
         standardized = np.where(self._is_constant, np.nan, (table - self._means) / self._scales)
         if isinstance(model, NormalModel):
-            predictions = conditional_means(standardized, model)
+            predictions = fill_conditional_means(standardized, model)
         else:
             # Infer each row's left factor from its known entries, and multiply by the fitted right factor.
             pattern = (~np.isnan(standardized)).astype(float)
             data = np.nan_to_num(standardized)
             predictions = (
-                posterior_rows(pattern, data, model.right, model.noise, model.left).means @ model.right.means.T
+                compute_row_posteriors(pattern, data, model.right, model.noise, model.left).means @ model.right.means.T
             )
 
         # Shrink toward the means by the factor `_trust` that the held-out entries supported, and restore the units.
@@ -191,7 +197,7 @@ class LowRankImputer(TableTransformer):
         return self._label_like(X, np.where(np.isnan(table), predictions, table))
 
 
-def _cross_validate(known: Known, shrinkage: float, random: np.random.Generator) -> HeldOut:
+def _cross_validate(known: KnownEntries, shrinkage: float, random: np.random.Generator) -> HeldOut:
     """Predict each entry of a small table by a normal model that was fitted without its fold.
 
     Return the predicted entries' values, their predictions, and the training means of their columns.
@@ -208,8 +214,8 @@ def _cross_validate(known: Known, shrinkage: float, random: np.random.Generator)
         is_held = may_be_held_out & (folds == fold)
         training = known.subset(~is_held)
         tested = known.subset(is_held)
-        table = training.table()
-        filled = conditional_means(table, fit_normal(table, shrinkage))
+        table = training.to_dense_table()
+        filled = fill_conditional_means(table, fit_normal_model(table, shrinkage))
         fold_results.append(
             (tested.values, filled[tested.rows, tested.columns], column_means(training)[tested.columns])
         )

@@ -13,21 +13,23 @@ so. `leaves_only_noise` tells whether a fit is adequate nevertheless.
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import Float, Int
 from scipy import sparse
 
+from ...parts._threads import map_in_threads, one_blas_thread
 from .._sweeps import Sweeps
-from ._factor_model import Known, column_means, structure_left
+from ._factor_model import KnownEntries, column_means, residual_structure_ratio
 
 __all__ = ["MeanFieldModel", "fit_mean_field", "leaves_only_noise", "suits_mean_field"]
 
 _MIN_ENTRIES = 50_000  # with fewer, full covariances take about half a second
-_SETTLED_CHANGE = 0.01  # of the fit in a sweep, relative to the residual; later sweeps change predictions by about 0.1%
+_SETTLED_CHANGE = 0.02  # of the fit in a sweep, relative to the residual; later sweeps change predictions by about 0.1%
 _NEARLY_EXACT = 0.1  # residual, relative to that of the columns' means, below which full covariances converge faster
-_MAX_STRUCTURE = 1.15  # of `structure_left`; adequate fits stay below 1.05, and poor ones were above 1.2
+_MAX_STRUCTURE = 1.15  # of `residual_structure_ratio`; adequate fits stay below 1.05, and poor ones were above 1.2
 
 _FIRST_NOISE = 0.1  # of the variance about the offsets; from more, weak components would be taken for noise and stay so
 _FIRST_SIGNAL = 0.01  # of that variance, which each component is expected to explain at first
@@ -56,7 +58,10 @@ class MeanFieldModel(NamedTuple):
 
 
 class _Fitting(NamedTuple):
-    """The state of a fit after a sweep: the model, and the known entries minus its values."""
+    """The state of a fit after a sweep: the model, and the known entries minus its values.
+
+    The residuals and all sums over entries are in float32, which is faster, and precise enough for noisy data.
+    """
 
     model: MeanFieldModel
     residuals: Float[np.ndarray, " m"]
@@ -79,26 +84,31 @@ class _Layout(NamedTuple):
         return type(pattern)((values, pattern.indices, pattern.indptr), pattern.shape, copy=False)
 
 
-def suits_mean_field(known: Known) -> bool:
+def suits_mean_field(known: KnownEntries) -> bool:
     """Return whether the entries are many, and a small part of the matrix."""
     return len(known.values) >= _MIN_ENTRIES and not known.is_dense
 
 
-def leaves_only_noise(known: Known, model: MeanFieldModel, random: np.random.Generator) -> bool:
+def leaves_only_noise(known: KnownEntries, model: MeanFieldModel, random: np.random.Generator) -> bool:
     """Return whether a fit has settled with residuals that look like noise, so that full covariances gain little."""
-    residuals = known.values - known.product(model.left.means, model.right.means)
+    residuals = known.values - known.product_at_entries(model.left.means, model.right.means)
     if not model.has_settled or np.linalg.norm(residuals) <= _find_least_residual(known):
         return False
-    return structure_left(known, residuals, random) <= _MAX_STRUCTURE
+    return residual_structure_ratio(known, residuals, random) <= _MAX_STRUCTURE
 
 
-def _find_least_residual(known: Known) -> float:
+def _find_least_residual(known: KnownEntries) -> float:
     """Return the norm of the residuals below which the data count as nearly exact."""
     return _NEARLY_EXACT * float(np.linalg.norm(known.values - column_means(known)[known.columns]))
 
 
+@one_blas_thread()
 def fit_mean_field(
-    known: Known, start: int | MeanFieldModel, steps: int, random: np.random.Generator, sweeps: Sweeps | None = None
+    known: KnownEntries,
+    start: int | MeanFieldModel,
+    steps: int,
+    random: np.random.Generator,
+    sweeps: Sweeps | None = None,
 ) -> MeanFieldModel:
     """Fit entries that are sorted by rows and then by columns, in at most `steps` sweeps, which `sweeps` records.
 
@@ -109,7 +119,7 @@ def fit_mean_field(
     rows = known.rows.astype(np.intp)  # other indices would be converted at each use
     columns = known.columns.astype(np.intp)
     row_counts, column_counts = known.count_entries()
-    pattern = known.matrix(np.ones(len(rows)))
+    pattern = known.to_sparse_matrix(np.ones(len(rows), np.float32))
     by_row = _Layout(pattern, rows, columns, row_counts > 0)
     by_column = _Layout(pattern.T, columns, rows, column_counts > 0)
     known_fraction = len(rows) / known.shape[0] / known.shape[1]
@@ -131,14 +141,15 @@ def fit_mean_field(
         return state.model.left.means, state.model.right.means
 
     def measure(state: _Fitting) -> dict[str, float]:
-        left, right = get_factors(state)
+        left, right = (factor.astype(np.float32, order="C") for factor in get_factors(state))
         residuals = by_row.matrix(state.residuals)
-        gradient_norm = float(np.hypot(np.linalg.norm(residuals @ right), np.linalg.norm(residuals.T @ left)))
+        gradients = map_in_threads(lambda pair: pair[0] @ pair[1], [(residuals, right), (residuals.T, left)])
+        gradient_norm = math.hypot(*map(np.linalg.norm, gradients))
         value = float(state.residuals @ state.residuals) / 2
         return {"value": value / known_fraction, "gradient_norm": gradient_norm / known_fraction}
 
-    residuals = known.values - known.product(start.left.means, start.right.means)
-    first = _Fitting(start._replace(has_settled=False, steps=0), residuals)
+    residuals = known.values - known.product_at_entries(start.left.means, start.right.means)
+    first = _Fitting(start._replace(has_settled=False, steps=0), residuals.astype(np.float32))
     last = (sweeps or Sweeps()).run(first, sweep, steps, lambda state: state.model.has_settled, measure, get_factors)
     return last.model
 
@@ -152,9 +163,9 @@ def _update_side(
     """
     # Each component is a contiguous row of these arrays. The sums are over the known entries of each row of the factor.
     means = side.means.T.copy()
-    other_means = other.means.T.copy()
-    square_sums = (layout.pattern @ other.means**2).T.copy()
-    variance_sums = (layout.pattern @ other.variances).T.copy()
+    other_means = other.means.T.astype(np.float32, order="C")
+    sums = layout.pattern @ np.hstack([other.means**2, other.variances], dtype=np.float32)
+    square_sums, variance_sums = np.split(sums.T.astype(np.float64, order="C"), 2)
     ridges = noise / side.prior_variance
     curvatures = square_sums + variance_sums + ridges[:, None]
 
@@ -163,8 +174,8 @@ def _update_side(
         shrinkage = variance_sums[k] * component + ridges[k] * (component - side.prior_mean[k])
         move = (residual_matrix @ other_means[k] - shrinkage) / curvatures[k]
         component += move
-        fit_change = move.take(layout.own)
-        fit_change *= other_means[k].take(layout.other)
+        fit_change = move.astype(np.float32).take(layout.own, mode="wrap")  # the indices are valid, and need no check
+        fit_change *= other_means[k].take(layout.other, mode="wrap")
         residuals -= fit_change
 
     variances = noise / curvatures
@@ -174,15 +185,15 @@ def _update_side(
     weights = layout.has_entries / np.count_nonzero(layout.has_entries)
     prior_mean = means @ weights
     prior_variance = ((means - prior_mean[:, None]) ** 2 + variances) @ weights
-    return _Side(means.T.copy(), variances.T.copy(), prior_mean, prior_variance), float(uncertainty)
+    return _Side(means.T, variances.T, prior_mean, prior_variance), float(uncertainty)
 
 
-def _initial_model(known: Known, rank: int, random: np.random.Generator) -> MeanFieldModel:
+def _initial_model(known: KnownEntries, rank: int, random: np.random.Generator) -> MeanFieldModel:
     """Start with the offsets of the columns and of the rows, where they matter, and leading directions of the rest."""
     n1, n2 = known.shape
     column_offsets = column_means(known)
     centered = known._replace(values=known.values - column_offsets[known.columns])
-    row_offsets = column_means(Known(known.columns, known.rows, centered.values, (n2, n1)))
+    row_offsets = column_means(KnownEntries(known.columns, known.rows, centered.values, (n2, n1)))
     residuals = centered.values - row_offsets[known.rows]
 
     # If the offsets explain all entries, the size of the data stands in for their variance.
@@ -211,14 +222,14 @@ def _initial_model(known: Known, rank: int, random: np.random.Generator) -> Mean
 
 
 def _find_leading_directions(
-    known: Known, residuals: np.ndarray, count: int, random: np.random.Generator
+    known: KnownEntries, residuals: np.ndarray, count: int, random: np.random.Generator
 ) -> Float[np.ndarray, "n2 count"]:
     """Return orthonormal vectors near the leading right singular vectors of the sparse matrix of `residuals`."""
     # Rows and columns with many entries get less weight, so that they do not dominate.
     row_counts, column_counts = known.count_entries()
     row_weights = (row_counts + row_counts.mean()) ** -0.5
     column_weights = (column_counts + column_counts.mean()) ** -0.5
-    matrix = known.matrix(residuals * row_weights[known.rows] * column_weights[known.columns])
+    matrix = known.to_sparse_matrix(residuals * row_weights[known.rows] * column_weights[known.columns])
 
     directions = random.standard_normal((known.shape[1], count))
     for _ in range(_POWER_STEPS):

@@ -10,8 +10,8 @@ from sklearn.utils.validation import check_random_state
 
 from ...core.errors import InputError, check_count, warn_user
 from ._completion import rms
-from ._factor_model import FactorModel, Known
-from ._held_out import NO_BETTER, Compression, HeldOut
+from ._factor_model import FactorModel, KnownEntries
+from ._held_out import NO_BETTER_THAN_MEANS, Compression, HeldOut
 from ._mean_field import MeanFieldModel
 
 __all__ = [
@@ -39,9 +39,9 @@ def trust_and_error(trial: HeldOut, compression: Compression | None = None) -> t
     if compression and trial.relative_error <= 1 and HeldOut(*map(compression.compress, trial)).beats_means:
         return 1.0, rms(trial.predictions - trial.values)
     if not trial.beats_means:
-        warn_user(f"X: {NO_BETTER}, so the predictions stay near these")
-    predictions = trial.means + trial.trust * (trial.predictions - trial.means)
-    return trial.trust, rms(predictions - trial.values)
+        warn_user(f"X: {NO_BETTER_THAN_MEANS}, so the predictions stay near these")
+    predictions = trial.means + trial.shrinkage_factor * (trial.predictions - trial.means)
+    return trial.shrinkage_factor, rms(predictions - trial.values)
 
 
 def check_settings_and_seed(rank: int | None, max_iter: int, seed: Seed, shape: tuple[int, ...]) -> np.random.Generator:
@@ -50,11 +50,11 @@ def check_settings_and_seed(rank: int | None, max_iter: int, seed: Seed, shape: 
     if rank is not None:
         check_count("rank", rank, 1)
         if rank > min(shape):
-            raise InputError("rank", rank, f"at most n_samples={shape[0]} and n_features={shape[1]}")
+            raise InputError("rank", got=rank, expected=f"at most n_samples={shape[0]} and n_features={shape[1]}")
     try:
         return np.random.default_rng(check_random_state(seed).randint(2**31))
     except ValueError:
-        raise InputError("random_state", repr(seed), "a seed, or NumPy's RandomState") from None
+        raise InputError("random_state", got=repr(seed), expected="a seed, or NumPy's RandomState") from None
 
 
 def _candidate_ranks(shape: tuple[int, int], max_rank: int) -> Iterator[int]:
@@ -68,7 +68,7 @@ def _candidate_ranks(shape: tuple[int, int], max_rank: int) -> Iterator[int]:
 
 
 def best_factor_model(
-    fit: Callable[[int], _Model], held: Known, rank: int | None, max_rank: int = MAX_RANK
+    fit: Callable[[int], _Model], held: KnownEntries, rank: int | None, max_rank: int = MAX_RANK
 ) -> tuple[_Model, float]:
     """Return the model `fit(rank)` with its error on `held`, or NaN if nothing is held out.
 
@@ -81,7 +81,7 @@ def best_factor_model(
         model = fit(candidate)
         if not len(held.values):
             return model, np.nan
-        error = rms(held.product(model.left.means, model.right.means) - held.values)
+        error = rms(held.product_at_entries(model.left.means, model.right.means) - held.values)
         is_clear_gain = best_model is None or error < _MIN_RANK_GAIN * best_error
         if best_model is None or error < best_error:
             best_model = model

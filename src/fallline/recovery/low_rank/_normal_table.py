@@ -15,7 +15,9 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float
 
-__all__ = ["NormalModel", "conditional_means", "count_affordable_rows", "fit_normal", "is_affordable"]
+from ...parts._threads import map_in_threads, one_blas_thread
+
+__all__ = ["NormalModel", "count_affordable_rows", "fill_conditional_means", "fit_normal_model", "is_em_affordable"]
 
 _SETTLED_CHANGE = (
     3e-3  # change of the filled entries in a step, in standard deviations; far below their statistical error
@@ -33,7 +35,7 @@ class NormalModel(NamedTuple):
     precision: Float[np.ndarray, "d d"]
 
 
-def is_affordable(row_counts: np.ndarray, columns: int) -> bool:
+def is_em_affordable(row_counts: np.ndarray, columns: int) -> bool:
     """Return whether a step of EM is cheap for a table of this width, whose rows have `row_counts` known entries."""
     work = np.sum((columns - row_counts.astype(float)) ** 3) + (len(row_counts) + columns) * float(columns) ** 2
     return bool(work <= _MAX_OPERATIONS)
@@ -46,7 +48,9 @@ def count_affordable_rows(sample: Float[np.ndarray, "n d"]) -> int:
     return int(min(_MAX_OPERATIONS / work_per_row, _MAX_ROWS))
 
 
-def fit_normal(table: Float[np.ndarray, "n d"], shrinkage: float, start: NormalModel | None = None) -> NormalModel:
+def fit_normal_model(
+    table: Float[np.ndarray, "n d"], shrinkage: float, start: NormalModel | None = None
+) -> NormalModel:
     """Fit a normal distribution to the rows of a table with NaN for missing entries, by the EM algorithm.
 
     The columns should have variances near 1. Each variance is raised by the fraction `shrinkage`, which acts as a
@@ -62,7 +66,7 @@ def fit_normal(table: Float[np.ndarray, "n d"], shrinkage: float, start: NormalM
         previous = filled
 
         # E step: fill in the missing entries, and sum their conditional covariances over the rows.
-        filled, summed_covariances = _expectations(table, model)
+        filled, summed_covariances = _expectation_step(table, model)
 
         # M step: refit the mean and the covariance.
         mean = filled.mean(axis=0)
@@ -77,12 +81,13 @@ def fit_normal(table: Float[np.ndarray, "n d"], shrinkage: float, start: NormalM
     return model
 
 
-def conditional_means(table: Float[np.ndarray, "n d"], model: NormalModel) -> Float[np.ndarray, "n d"]:
+def fill_conditional_means(table: Float[np.ndarray, "n d"], model: NormalModel) -> Float[np.ndarray, "n d"]:
     """Replace each NaN of the table by its expectation under the model, given the known entries of its row."""
-    return _expectations(table, model)[0]
+    return _expectation_step(table, model)[0]
 
 
-def _expectations(table: np.ndarray, model: NormalModel) -> tuple[np.ndarray, np.ndarray]:
+@one_blas_thread()
+def _expectation_step(table: np.ndarray, model: NormalModel) -> tuple[np.ndarray, np.ndarray]:
     """Do the E step of EM: return the table with each NaN filled in, and the summed covariance of these entries.
 
     With the model's mean μ and precision P, the missing entries m of a row with the known entries o have the covariance
@@ -95,19 +100,22 @@ def _expectations(table: np.ndarray, model: NormalModel) -> tuple[np.ndarray, np
     # At the missing entries of each row, this is Pₘₒ (yₒ − μₒ).
     weighted_deviations = np.where(is_missing, 0, table - model.mean) @ model.precision
     filled = table.copy()
-    summed_covariances = np.zeros(width * width)
+    missing_counts = is_missing.sum(axis=1)
+
+    def fill_rows(rows: np.ndarray) -> np.ndarray:
+        """Fill in rows with equally many missing entries, and return the flattened sum of their covariances."""
+        # Gather Pₘₘ for each row from the flattened P, with the shape (rows, missing entries, missing entries).
+        missing_columns = np.nonzero(is_missing[rows])[1].reshape(len(rows), -1)
+        flat_indices = missing_columns[:, :, None] * width + missing_columns[:, None, :]
+        covariances = np.linalg.inv(model.precision.ravel()[flat_indices])
+        shifts = np.einsum("nab,nb->na", covariances, weighted_deviations[rows[:, None], missing_columns])
+        filled[rows[:, None], missing_columns] = model.mean[missing_columns] - shifts
+        return np.bincount(flat_indices.ravel(), covariances.ravel(), width * width)
 
     # Rows with equally many missing entries are solved together, in blocks of limited memory.
-    missing_counts = is_missing.sum(axis=1)
+    blocks = []
     for missing_count in np.unique(missing_counts[missing_counts > 0]):
         group = np.flatnonzero(missing_counts == missing_count)
-        block_count = min(1 + len(group) * missing_count**2 // _BLOCK_SIZE, len(group))
-        for rows in np.array_split(group, block_count):
-            # Gather Pₘₘ for each row from the flattened P, with the shape (rows, missing_count, missing_count).
-            missing_columns = np.nonzero(is_missing[rows])[1].reshape(len(rows), missing_count)
-            flat_indices = missing_columns[:, :, None] * width + missing_columns[:, None, :]
-            covariances = np.linalg.inv(model.precision.ravel()[flat_indices])
-            shifts = np.einsum("nab,nb->na", covariances, weighted_deviations[rows[:, None], missing_columns])
-            filled[rows[:, None], missing_columns] = model.mean[missing_columns] - shifts
-            summed_covariances += np.bincount(flat_indices.ravel(), covariances.ravel(), width * width)
+        blocks += np.array_split(group, min(1 + len(group) * missing_count**2 // _BLOCK_SIZE, len(group)))
+    summed_covariances = sum(map_in_threads(fill_rows, blocks), start=np.zeros(width * width))
     return filled, summed_covariances.reshape(width, width)

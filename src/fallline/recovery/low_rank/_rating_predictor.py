@@ -11,9 +11,9 @@ from sklearn.utils.validation import check_is_fitted
 
 from ...core.arrays.inputs import as_float64
 from ...core.errors import InputError, check_flag, warn_user
-from ._completion import held_out_mask
-from ._factor_model import FactorModel, Known, column_means, fit_factors
-from ._held_out import Compression, HeldOut, compression_for
+from ._completion import draw_held_out_mask
+from ._factor_model import FactorModel, KnownEntries, column_means, fit_factors
+from ._held_out import Compression, HeldOut, choose_compression
 from ._mean_field import MeanFieldModel, fit_mean_field, leaves_only_noise, suits_mean_field
 from ._model_choice import (
     MAX_RANK,
@@ -75,7 +75,7 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         pairs = _convert_pairs(X)
         ratings = as_float64("y", y, "a rating for each pair", ndim=1)
         if len(ratings) != len(pairs):
-            raise InputError("y", f"{len(ratings)} ratings", f"one for each of the {len(pairs)} pairs")
+            raise InputError("y", got=f"{len(ratings)} ratings", expected=f"one for each of the {len(pairs)} pairs")
 
         # Users are the rows of the rating matrix, and items are its columns.
         rows, self.users_ = pd.factorize(pairs.iloc[:, 0])
@@ -90,12 +90,12 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         rating_scale = np.abs(ratings).max() or 1.0
         mean_ratings = np.bincount(entry_of_pair, ratings / rating_scale) / np.bincount(entry_of_pair)
         if not mean_ratings.any():
-            raise InputError("y", "all zeros", "ratings other than 0")
-        known = Known(flat_indices // shape[1], flat_indices % shape[1], mean_ratings, shape)
+            raise InputError("y", got="all zeros", expected="ratings other than 0")
+        known = KnownEntries(flat_indices // shape[1], flat_indices % shape[1], mean_ratings, shape)
 
         # Choose the rank and the scale by held-out ratings. `_trust` is the factor from 0 to 1 by which the predicted
         # deviations from the items' means are shrunk.
-        is_held_out = held_out_mask(known, random)
+        is_held_out = draw_held_out_mask(known, random)
         model, predictions, compression = self._best_scale(
             known.subset(~is_held_out), known.subset(is_held_out), random
         )
@@ -136,7 +136,7 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         return self
 
     def _best_scale(
-        self, training: Known, held: Known, random: np.random.Generator
+        self, training: KnownEntries, held: KnownEntries, random: np.random.Generator
     ) -> tuple[FactorModel | MeanFieldModel, np.ndarray, Compression | None]:
         """Fit a factor model to the `training` ratings, on a compressed (logarithmic) scale if they have heavy tails.
 
@@ -144,15 +144,15 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
 
         **Returns:** the model, its predictions of `held` on the given scale, and the compression, or None without one.
         """
-        compression = compression_for(training.values) if len(held.values) else None
+        compression = choose_compression(training.values) if len(held.values) else None
         if compression is None:
             model = self._best_rank(training, held, random, MAX_RANK)
-            return model, held.product(model.left.means, model.right.means), None
+            return model, held.product_at_entries(model.left.means, model.right.means), None
 
         compressed_training = training._replace(values=compression.compress(training.values))
         compressed_held = held._replace(values=compression.compress(held.values))
         model = self._best_rank(compressed_training, compressed_held, random, _MAX_LOG_RANK)
-        predictions = compression.expand(held.product(model.left.means, model.right.means))
+        predictions = compression.expand(held.product_at_entries(model.left.means, model.right.means))
         predictions = np.clip(predictions, training.values.min(), training.values.max())
 
         # Compare with a short fit on the given scale. That must win clearly, by two standard errors or a fifth of the
@@ -160,14 +160,14 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         steps = min(self.max_iter, _TRIAL_SWEEPS)
         plain_model = fit_factors(training, model.left.means.shape[1], steps, random)
         plain_against_compressed = HeldOut(
-            held.values, held.product(plain_model.left.means, plain_model.right.means), predictions
+            held.values, held.product_at_entries(plain_model.left.means, plain_model.right.means), predictions
         )
-        if plain_against_compressed.gains_by(2) or plain_against_compressed.relative_error < 0.2:
+        if plain_against_compressed.is_better_than_means_by(2) or plain_against_compressed.relative_error < 0.2:
             return plain_model, plain_against_compressed.predictions, None
         return model, predictions, compression
 
     def _best_rank(
-        self, training: Known, held: Known, random: np.random.Generator, max_rank: int
+        self, training: KnownEntries, held: KnownEntries, random: np.random.Generator, max_rank: int
     ) -> FactorModel | MeanFieldModel:
         """Fit the given rank, or the one that predicts `held` best; with diagonal covariances where these suffice."""
         steps = int(self.max_iter)
@@ -216,10 +216,10 @@ def _convert_pairs(X: ArrayLike) -> pd.DataFrame:
     try:
         pairs = pd.DataFrame(X if isinstance(X, np.ndarray | pd.DataFrame) else list(X))  # pyright: ignore
     except (TypeError, ValueError):
-        raise InputError("X", type(X).__name__, expected) from None
+        raise InputError("X", got=type(X).__name__, expected=expected) from None
     if pairs.shape[1] != 2 or not len(pairs):
-        raise InputError("X", f"a table of shape {pairs.shape}", expected)
+        raise InputError("X", got=f"a table of shape {pairs.shape}", expected=expected)
     missing = np.flatnonzero(pairs.isna().to_numpy().any(axis=1))
     if missing.size:
-        raise InputError("X", f"a missing label in row {missing[0]}", "a user and an item in each")
+        raise InputError("X", got=f"a missing label in row {missing[0]}", expected="a user and an item in each")
     return pairs

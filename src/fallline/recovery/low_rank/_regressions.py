@@ -9,7 +9,7 @@ import numpy as np
 from jaxtyping import Float
 from scipy import sparse
 
-__all__ = ["Matrix", "form_normal_equations", "solve_rows", "unpack_triangles", "weighted_rows"]
+__all__ = ["Matrix", "form_normal_equations", "solve_rows", "solve_weighted_rows", "unpack_triangles"]
 
 Matrix = np.ndarray | sparse.csr_array | sparse.csc_array
 Factor = Float[np.ndarray, "n r"]
@@ -19,7 +19,7 @@ Ridges = Float[np.ndarray, " r"] | float
 _NEGLIGIBLE = 1e-14  # relative size that the rounding errors of float64 reach in a sum of many terms
 
 
-def weighted_rows(weights: Matrix, targets: Matrix, other: Factor, ridges: Ridges = 0.0) -> Factor:
+def solve_weighted_rows(weights: Matrix, targets: Matrix, other: Factor, ridges: Ridges = 0.0) -> Factor:
     """Return the factor L that minimizes Σ weights · (data − L otherᵀ)², where `targets` is weights · data.
 
     `ridges` penalize the squared norm of the fit along each singular vector of `other`, the strongest first.

@@ -6,6 +6,7 @@ data once, in their own precision, and keeps nothing of their size. A wide matri
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -17,23 +18,24 @@ from jaxtyping import Bool, Float, PyTree
 
 from ...core.errors import check_count
 from ...core.running._job import using_point_transform
+from ...parts._threads import map_in_threads, one_blas_thread
 from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
-from ..result import Recovered, with_verdict
+from ..result import Recovered, make_recovered_result
 from ..structures import Factors
-from ..trivial import BesideMean, beside_mean
-from ._factor_model import balanced
+from ..trivial import BesideMean, compare_with_data_mean
+from ._factor_model import balance_factors
 from ._regressions import form_normal_equations, solve_rows
 from ._robust_factors import (
-    CUTOFF,
-    ERROR_WEIGHT,
+    OUTLIER_CUTOFF,
+    OUTLIER_WEIGHT,
     SETTLED_CHANGE,
-    column_spreads,
-    find_errors,
+    compute_column_spreads,
+    find_gross_errors,
     find_ridges,
+    fit_robust_factors,
     has_uneven_rows,
     line_quantiles,
     product_distance,
-    robust_factors,
 )
 
 __all__ = ["recover_in_blocks"]
@@ -58,7 +60,7 @@ class _Data(NamedTuple):
     seen: Mask | None
     unit: float
 
-    def read(self, rows: slice | np.ndarray) -> tuple[Matrix, Mask | None]:
+    def read_rows(self, rows: slice | np.ndarray) -> tuple[Matrix, Mask | None]:
         """Return a copy of some rows, divided by the unit, and which of their entries are seen."""
         block = np.divide(self.y[rows], self.unit, order="C", dtype=self.y.dtype)
         return block, None if self.seen is None else self.seen[rows]
@@ -80,34 +82,46 @@ class _Sweep(NamedTuple):
     has_settled: bool
 
 
+class _BlockSums(NamedTuple):
+    """What a block of rows adds to the right factor's normal equations, and to the measures of a sweep."""
+
+    grams: Matrix
+    targets: Matrix
+    right_gradient: Matrix
+    squared_left_gradient: float
+    squared_residuals: float
+    squared_data: float
+
+
+@one_blas_thread()
 def recover_in_blocks(
     y: Matrix,
-    seen: Mask | None,
+    is_observed: Mask | None,
     rank: int,
     *,
     noise: float,
     steps: int,
-    random: np.random.Generator,
+    rng: np.random.Generator,
     dtype: DTypeLike,
     options: Mapping[str, object],
 ) -> Recovered | None:
     """Split a large matrix `y` into a low-rank part and gross errors, by sweeps over blocks of its rows.
 
-    `y` is in float32 or float64, and `seen` marks its observed entries (None for all). The other arguments are those of
-    `robust_pca`. The fit starts from that of a sample of the rows. Return None if the matrix is small or narrow, if the
-    run resumes a checkpoint of sweeps over the whole matrix, or if the sample gives no good start.
+    `y` is in float32 or float64, and `is_observed` marks its observed entries (None for all). The other arguments are
+    those of `robust_pca`. The fit starts from that of a sample of the rows. Return None if the matrix is small or
+    narrow, if the run resumes a checkpoint of sweeps over the whole matrix, or if the sample gives no good start.
     """
-    # Release 0.4.0 used `robust_factors` at every size.
+    # Release 0.4.0 used `fit_robust_factors` at every size.
     if y.size < _MIN_ENTRIES or min(y.shape) < _MIN_WIDTH or resumes_state_without("next_left"):
         return None
     check_count("steps", steps, 0)
 
     # A wide matrix is treated as its transpose. The data's unit, here 1, is set from the sample below.
     is_wide = y.shape[1] > len(y)
-    data = _Data(y.T, None if seen is None else seen.T, 1.0) if is_wide else _Data(y, seen, 1.0)
+    data = _Data(y.T, None if is_observed is None else is_observed.T, 1.0) if is_wide else _Data(y, is_observed, 1.0)
 
     sample_length = max(_SAMPLE_ENTRIES // data.y.shape[1], _MIN_SAMPLE_ROWS, _SAMPLE_ROWS_PER_RANK * rank)
-    sample_rows = np.sort(random.permutation(len(data.y))[:sample_length])
+    sample_rows = np.sort(rng.permutation(len(data.y))[:sample_length])
     sample = data.y[sample_rows]
     if not sample.any():
         return None
@@ -117,7 +131,7 @@ def recover_in_blocks(
     floor = 4 * float(jnp.finfo(dtype).eps)  # smaller residuals are the rounding errors of the data
 
     sweeps = Sweeps("robust_pca", options)
-    start = _start_from_sample(data, sample_rows, rank, floor, random)
+    start = _start_from_sample(data, sample_rows, rank, floor, rng)
     if start is None:
         return None
 
@@ -138,23 +152,25 @@ def recover_in_blocks(
         )
     x = restore_units(last_sweep)
     solution = sweeps.solution(x, last_sweep.has_settled, dtype)
-    return with_verdict(solution, last_sweep.misfit, _compare_with_means(y, seen, x, floor * data.unit), noise)
+    return make_recovered_result(
+        solution, last_sweep.misfit, _compare_with_means(y, is_observed, x, floor * data.unit), noise
+    )
 
 
 def _start_from_sample(
-    data: _Data, rows: np.ndarray, rank: int, floor: float, random: np.random.Generator
+    data: _Data, rows: np.ndarray, rank: int, floor: float, rng: np.random.Generator
 ) -> tuple[Matrix, Matrix] | None:
     """Return initial factors: the right one is fitted to some `rows` of the data, and the left one to all rows.
 
     Residuals below `floor` count as rounding errors. The result is None if the sampled rows or their columns differ
     much in size, if a column has too few observed entries among them, or if their fit does not settle at the full rank.
     """
-    sample, seen = data.read(rows)
+    sample, seen = data.read_rows(rows)
     sample = sample.astype(np.float64)
     is_uneven = has_uneven_rows(sample, seen) or has_uneven_rows(sample.T, None if seen is None else seen.T)
     if is_uneven or (seen is not None and seen.sum(axis=0).min() < 2 * rank):
         return None
-    fit = robust_factors(sample, seen, rank, None, _SAMPLE_SWEEPS, random, UnrecordedSweeps(), floor)
+    fit = fit_robust_factors(sample, seen, rank, None, _SAMPLE_SWEEPS, rng, UnrecordedSweeps(), floor)
 
     # A last column of zeros means that the fit has a lower rank.
     if not fit.has_settled or not fit.right[:, -1].any():
@@ -164,21 +180,21 @@ def _start_from_sample(
     # effect of gross errors.
     right_basis = np.linalg.qr(fit.right)[0]
     rounded_basis = right_basis.astype(data.y.dtype)
-    ordinary_range = column_spreads(
+    ordinary_range = compute_column_spreads(
         sample, np.ones(sample.shape, bool) if seen is None else seen, fit.left @ fit.right.T
     )
     low = ordinary_range.low.astype(data.y.dtype)
     high = ordinary_range.high.astype(data.y.dtype)
     left = np.empty((len(data.y), rank))
     for block in data.list_blocks():
-        values, seen = data.read(block)
+        values, seen = data.read_rows(block)
         clipped = np.clip(values, low, high, out=values)
         if seen is None:
             left[block] = clipped @ rounded_basis
         else:
             weights = seen.astype(values.dtype)
             left[block] = solve_rows(*form_normal_equations(weights, weights * clipped, rounded_basis))
-    return balanced(left, right_basis)
+    return balance_factors(left, right_basis)
 
 
 def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
@@ -187,13 +203,12 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
     The corrections are fitted to the residuals, so that the factors gain the precision of float64 from data in float32.
     """
     dtype = data.y.dtype
-    rank = right.shape[1]
     basis, triangle = np.linalg.qr(right)
     coefficients = left @ triangle.T  # of the fit in the orthonormal basis
     rounded_basis = basis.astype(dtype)
 
     def compute_residuals(rows: slice | np.ndarray) -> tuple[Matrix, Matrix, Mask | None]:
-        values, seen = data.read(rows)
+        values, seen = data.read_rows(rows)
         residuals = values - coefficients[rows].astype(dtype) @ rounded_basis.T
         if seen is not None:
             residuals *= seen
@@ -201,7 +216,7 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
 
     median_rows = np.sort(np.random.default_rng(0).permutation(len(left))[:_MEDIAN_ROWS])
     _, residuals, seen = compute_residuals(median_rows)
-    column_limits = np.maximum(CUTOFF * line_quantiles(np.abs(residuals), seen, 0), floor).astype(dtype)
+    column_limits = np.maximum(OUTLIER_CUTOFF * line_quantiles(np.abs(residuals), seen, 0), floor).astype(dtype)
 
     # The same rows tell the norm of the residuals without errors, on which the ridges depend.
     seen_fraction = 1.0 if data.seen is None else float(data.seen.mean())
@@ -211,59 +226,62 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
     # The right factor's normal equations are summed in variables that make the left factor's columns equally long.
     column_norms = np.maximum(np.linalg.norm(coefficients, axis=0), np.finfo(dtype).tiny)
     next_coefficients = np.empty_like(coefficients)
-    grams = np.zeros((len(right), rank * (rank + 1) // 2))
-    targets = np.zeros_like(right)
-    right_gradient = np.zeros_like(right)
-    squares = dict.fromkeys(("residuals", "data", "left gradient"), 0.0)
-    for block in data.list_blocks():
+
+    def sweep_block(block: slice) -> _BlockSums:
+        """Set these rows of `next_coefficients`."""
         values, residuals, seen = compute_residuals(block)
         sizes = np.abs(residuals)
-        is_trusted = (sizes <= column_limits) | (sizes <= CUTOFF * line_quantiles(sizes, seen, 1))
+        is_trusted = (sizes <= column_limits) | (sizes <= OUTLIER_CUTOFF * line_quantiles(sizes, seen, 1))
         trust = is_trusted.astype(dtype)
         residuals *= trust
         values *= trust
-        weights = ERROR_WEIGHT + (1 - ERROR_WEIGHT) * trust
+        weights = OUTLIER_WEIGHT + (1 - OUTLIER_WEIGHT) * trust
         if seen is not None:
             weights *= seen
 
         row_grams, row_targets = form_normal_equations(weights, residuals, rounded_basis)
         correction = solve_rows(row_grams, row_targets - ridges * coefficients[block], ridges)
         next_coefficients[block] = coefficients[block] + correction
-        squares["residuals"] += float(np.vdot(residuals, residuals))
-        squares["data"] += float(np.vdot(values, values))
-        squares["left gradient"] += float(np.sum((row_targets @ triangle) ** 2))
-        right_gradient += residuals.T @ left[block].astype(dtype)
+        squared_residuals = float(np.vdot(residuals, residuals))
+        squared_left_gradient = float(np.sum((row_targets @ triangle) ** 2))
+        right_gradient = residuals.T @ left[block].astype(dtype)
 
         residuals -= weights * (correction.astype(dtype) @ rounded_basis.T)
         normalized_left = (next_coefficients[block] / column_norms).astype(dtype)
-        block_grams, block_targets = form_normal_equations(weights.T, residuals.T, normalized_left)
-        grams += block_grams
-        targets += block_targets
+        grams, targets = form_normal_equations(weights.T, residuals.T, normalized_left)
+        squared_data = float(np.vdot(values, values))
+        return _BlockSums(grams, targets, right_gradient, squared_left_gradient, squared_residuals, squared_data)
 
-    right_correction = solve_rows(grams, targets - ridges * basis * column_norms, ridges)
-    next_left, next_right = balanced(next_coefficients, basis + right_correction / column_norms)
-    residual_norm = math.sqrt(squares["residuals"])
+    sums = functools.reduce(_add_sums, map_in_threads(sweep_block, data.list_blocks()))
+
+    right_correction = solve_rows(sums.grams, sums.targets - ridges * basis * column_norms, ridges)
+    next_left, next_right = balance_factors(next_coefficients, basis + right_correction / column_norms)
+    residual_norm = math.sqrt(sums.squared_residuals)
     rounding = 4 * np.finfo(dtype).eps * np.linalg.norm(coefficients)
     change = product_distance((left, right), (next_left, next_right))
 
-    gradient_norm = math.sqrt(squares["left gradient"] + np.sum(right_gradient**2))
+    gradient_norm = math.sqrt(sums.squared_left_gradient + np.sum(sums.right_gradient**2))
     return _Sweep(
         left=left,
         right=right,
         measures={"value": residual_norm**2 / 2 / seen_fraction, "gradient_norm": gradient_norm / seen_fraction},
-        misfit=residual_norm / math.sqrt(squares["data"]) if squares["data"] else 1.0,
+        misfit=residual_norm / math.sqrt(sums.squared_data) if sums.squared_data else 1.0,
         next_left=next_left,
         next_right=next_right,
         has_settled=bool(change <= max(SETTLED_CHANGE * residual_norm, rounding)),
     )
 
 
-def _compare_with_means(y: Matrix, seen: Mask | None, x: Factors, floor: float) -> BesideMean:
+def _add_sums(first: _BlockSums, second: _BlockSums) -> _BlockSums:
+    return _BlockSums._make(np.add(a, b, dtype=np.float64) for a, b in zip(first, second, strict=True))
+
+
+def _compare_with_means(y: Matrix, is_observed: Mask | None, x: Factors, floor: float) -> BesideMean:
     """Compare the fit `x` with the columns' means, on a random submatrix and without its gross errors."""
     random = np.random.default_rng(0)
     rows, columns = (np.sort(random.permutation(length)[:_MEDIAN_ROWS]) for length in y.shape)
     values = y[np.ix_(rows, columns)].astype(np.float64)
-    is_seen = np.ones(values.shape, bool) if seen is None else seen[np.ix_(rows, columns)]
+    is_seen = np.ones(values.shape, bool) if is_observed is None else is_observed[np.ix_(rows, columns)]
     residuals = is_seen * (values - np.asarray(x.left)[rows] @ np.asarray(x.right)[columns].T)
-    is_trusted = is_seen & ~find_errors(residuals, is_seen, None, floor)
-    return beside_mean(residuals, values, is_trusted, np.arange(len(columns)), len(columns))
+    is_trusted = is_seen & ~find_gross_errors(residuals, is_seen, None, floor)
+    return compare_with_data_mean(residuals, values, is_trusted, np.arange(len(columns)), len(columns))

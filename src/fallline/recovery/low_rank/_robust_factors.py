@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import jax.numpy as jnp
@@ -21,45 +21,46 @@ from jaxtyping import Bool, Float, PyTree
 
 from ...core.errors import check_count
 from ...core.running._job import using_point_transform
-from .._sweeps import Sweeps
-from ..result import Recovered, with_verdict
+from .._sweeps import Sweeps, resumes_state_without
+from ..result import Recovered, make_recovered_result
 from ..structures import Factors
-from ..trivial import BesideMean, beside_mean
-from ._clean_rows import best_subset_rows, is_narrow, trimmed_subspace
-from ._factor_model import balanced, leading_triplets
-from ._regressions import weighted_rows
+from ..trivial import BesideMean, compare_with_data_mean
+from ._clean_rows import find_trimmed_subspace, is_narrow, refit_rows_on_subsets
+from ._factor_model import balance_factors, truncated_svd
+from ._regressions import solve_weighted_rows
 
 __all__ = [
-    "CUTOFF",
-    "ERROR_WEIGHT",
+    "OUTLIER_CUTOFF",
+    "OUTLIER_WEIGHT",
     "SETTLED_CHANGE",
-    "column_spreads",
-    "find_errors",
+    "compute_column_spreads",
+    "compute_robust_residuals",
+    "find_gross_errors",
     "find_ridges",
+    "fit_robust_factors",
+    "fit_rows_robustly",
     "has_uneven_rows",
     "line_quantiles",
     "median_deviations",
-    "median_sizes",
+    "median_magnitudes_by_column",
     "product_distance",
-    "robust_factors",
-    "robust_misfits",
-    "robust_recovery",
-    "robust_rows",
+    "run_robust_recovery",
 ]
 
 Matrix = Float[np.ndarray, "n1 n2"]
 Mask = Bool[np.ndarray, "n1 n2"]
 
-CUTOFF = 4.5  # median absolute residuals: three standard deviations of normal noise
+OUTLIER_CUTOFF = 4.5  # median absolute residuals: three standard deviations of normal noise
 SETTLED_CHANGE = 0.01  # of the fit in a sweep, relative to the residual; this is far below the statistical error
 # Further components join at such a change, or after so many sweeps.
 _READY_CHANGE = 0.2
 _STAGE_LENGTH = 30
 _CYCLE_TOLERANCE = 1e-3  # relative difference of two residuals with the same errors that shows a cycle
 _SAMPLE_SIZE = 512  # entries of a line that tell its median, to about 5%
-_SWEEPS = 8  # in each of the two stages for new rows; one of the second gains a factor of about 50
-_UNEVEN_ROWS = 20.0  # ratio of the upper to the lower decile of their sizes; multiples of normal numbers have 13
-ERROR_WEIGHT = 0.02  # weight that ties an error to the present fit; it keeps the regressions of short rows regular
+_SWEEPS_PER_STAGE = 8  # in each of the two stages for new rows; one of the second gains a factor of about 50
+_UNEVEN_ROW_RATIO = 20.0  # ratio of the upper to the lower decile of their sizes; multiples of normal numbers have 13
+_MAX_SHORT_LINE = 40  # entries; in a longer row, a few errors do not draw the fit away from all others
+OUTLIER_WEIGHT = 0.02  # weight that ties an error to the present fit; it keeps the regressions of short rows regular
 
 # A singular value s is lowered by the lesser of these multiples of τ and of τ² / s, where τ is the spectral norm of the
 # noise. About τ² / s is best for independent noise; more pays where the residuals are correlated, as in real spectra.
@@ -67,78 +68,82 @@ _MAX_SHRINKAGE = 0.5
 _SHRINKAGE = 3.0
 
 
-def line_quantiles(sizes: np.ndarray, seen: Mask | None, axis: int, fraction: float | None = None) -> np.ndarray:
-    """Return for each column (axis 0) or row (axis 1) of `sizes` the entry that a `fraction` of its entries exceed.
+def line_quantiles(
+    magnitudes: np.ndarray, is_observed: Mask | None, axis: int, fraction: float | None = None
+) -> np.ndarray:
+    """Return for each column (axis 0) or row (axis 1) of `magnitudes` the entry that a `fraction` of its entries exceed.
 
-    Only the entries marked in `seen` count, or all if that is None. Without a fraction the result is the median, which
-    for long, fully observed rows or columns comes from a sample. A row or column without entries gives 0. The result
-    keeps the reduced axis, with the length 1.
+    Only the entries marked in `is_observed` count, or all if that is None. Without a fraction the result is the median,
+    which for long, fully observed rows or columns comes from a sample. A row or column without entries gives 0. The
+    result keeps the reduced axis, with the length 1.
     """
-    if fraction is None and seen is None and sizes.shape[axis] > 2 * _SAMPLE_SIZE:
-        sample = np.random.default_rng(0).choice(sizes.shape[axis], _SAMPLE_SIZE, replace=False)
-        sizes = np.take(sizes, np.sort(sample), axis)
+    if fraction is None and is_observed is None and magnitudes.shape[axis] > 2 * _SAMPLE_SIZE:
+        sample = np.random.default_rng(0).choice(magnitudes.shape[axis], _SAMPLE_SIZE, replace=False)
+        magnitudes = np.take(magnitudes, np.sort(sample), axis)
 
     # From here on, each row of `lines` is one of the rows or columns to reduce.
-    lines = sizes if axis == 1 else sizes.T
+    lines = magnitudes if axis == 1 else magnitudes.T
     length = lines.shape[1]
-    counts = np.array([length]) if seen is None else np.maximum(seen.sum(axis=axis), 1)
+    counts = np.array([length]) if is_observed is None else np.maximum(is_observed.sum(axis=axis), 1)
     counts_above = (counts - 1) // 2 if fraction is None else np.ceil(fraction * counts - 1e-6).astype(int)
 
     # The position of each quantile in its line, after sorting in ascending order.
     positions = length - 1 - np.minimum(counts_above, counts - 1)
 
     # If all entries are seen, all lines share one position, and a partial sort suffices.
-    if seen is None:
+    if is_observed is None:
         partitioned = np.partition(np.ascontiguousarray(lines), positions[0], axis=1)
         return np.expand_dims(partitioned[:, positions[0]], axis)
 
     # Unseen entries become −∞, so that they sort to the front and do not shift a position counted from the end.
-    ascending = np.sort(np.where(seen if axis == 1 else seen.T, lines, -np.inf), axis=1)
+    ascending = np.sort(np.where(is_observed if axis == 1 else is_observed.T, lines, -np.inf), axis=1)
     quantiles = ascending[np.arange(len(lines)), positions]
     return np.expand_dims(np.where(np.isfinite(quantiles), quantiles, 0), axis)
 
 
-def find_errors(residuals: Matrix, seen: Mask | None, fraction: float | None, floor: float = 0.0) -> Mask:
+def find_gross_errors(residuals: Matrix, is_observed: Mask | None, fraction: float | None, floor: float = 0.0) -> Mask:
     """Mark as gross errors the residuals that stand out in their row and in their column, and are above `floor`.
 
     These are among the largest `fraction` of both, or without a fraction, far above the medians of both.
     """
     sizes = np.abs(residuals)
-    factor = CUTOFF if fraction is None else 1.0
-    row_limits = factor * line_quantiles(sizes, seen, 1, fraction)
-    column_limits = factor * line_quantiles(sizes, seen, 0, fraction)
+    factor = OUTLIER_CUTOFF if fraction is None else 1.0
+    row_limits = factor * line_quantiles(sizes, is_observed, 1, fraction)
+    column_limits = factor * line_quantiles(sizes, is_observed, 0, fraction)
     return (sizes > np.maximum(row_limits, floor)) & (sizes > column_limits)
 
 
-def _initial_factors(y: Matrix, seen: Mask | None, rank: int, random: np.random.Generator) -> tuple[Matrix, Matrix]:
+def _initial_factors(y: Matrix, is_observed: Mask | None, rank: int, rng: np.random.Generator) -> tuple[Matrix, Matrix]:
     """Clip the data around the medians of their rows or columns, whichever fit better, and factor the result."""
 
     def typical_deviation(center: Matrix) -> float:
-        return float(np.mean(line_quantiles(np.abs(y - center), seen, axis=1)))
+        return float(np.mean(line_quantiles(np.abs(y - center), is_observed, axis=1)))
 
-    center = min(line_quantiles(y, seen, axis=1), line_quantiles(y, seen, axis=0), key=typical_deviation)
-    deviations = y - center if seen is None else np.where(seen, y - center, 0)
+    center = min(line_quantiles(y, is_observed, axis=1), line_quantiles(y, is_observed, axis=0), key=typical_deviation)
+    deviations = y - center if is_observed is None else np.where(is_observed, y - center, 0)
     sizes = np.abs(deviations)
-    limit = CUTOFF * np.maximum(line_quantiles(sizes, seen, axis=1), line_quantiles(sizes, seen, axis=0))
+    limit = OUTLIER_CUTOFF * np.maximum(
+        line_quantiles(sizes, is_observed, axis=1), line_quantiles(sizes, is_observed, axis=0)
+    )
     clipped = center + np.clip(deviations, -limit, limit)
-    return _strong_components(clipped, rank, random)
+    return _strong_components(clipped, rank, rng)
 
 
-def _strong_components(matrix: Matrix, most: int, random: np.random.Generator) -> tuple[Matrix, Matrix]:
-    """Return factors of the truncated SVD, with up to `most` singular values that are at least half the largest."""
-    u, values, v = leading_triplets(matrix.dot, matrix.T.dot, (len(matrix), matrix.shape[1]), most, random)
+def _strong_components(matrix: Matrix, max_rank: int, rng: np.random.Generator) -> tuple[Matrix, Matrix]:
+    """Return factors of the truncated SVD, with up to `max_rank` singular values that are at least half the largest."""
+    u, values, v = truncated_svd(matrix.dot, matrix.T.dot, (len(matrix), matrix.shape[1]), max_rank, rng)
     count = int(np.sum(values >= values[0] / 2))
     return (u * np.sqrt(values))[:, :count], (v * np.sqrt(values))[:, :count]
 
 
-def _weigh_entries(y: Matrix, residuals: Matrix, errors: Mask, seen: Mask | None) -> tuple[Matrix, Matrix]:
+def _weigh_entries(y: Matrix, residuals: Matrix, errors: Mask, is_observed: Mask | None) -> tuple[Matrix, Matrix]:
     """Return the weights and the weighted targets of the next regressions, in which the fit replaces gross errors."""
-    weights = np.where(errors, ERROR_WEIGHT, 1.0 if seen is None else seen)
+    weights = np.where(errors, OUTLIER_WEIGHT, 1.0 if is_observed is None else is_observed)
     return weights, weights * np.where(errors, y - residuals, y)
 
 
 def find_ridges(left: Matrix, right: Matrix, residual_norm: float, seen_fraction: float) -> Float[np.ndarray, " r"]:
-    """Return the ridges for `weighted_rows` that keep the weak components of two balanced factors from fitting noise.
+    """Return the ridges for `solve_weighted_rows` that keep the weak components of two balanced factors from fitting noise.
 
     `residual_norm` leaves out the gross errors. The ridges vanish with it, so that exact data are still fitted exactly.
     """
@@ -149,7 +154,7 @@ def find_ridges(left: Matrix, right: Matrix, residual_norm: float, seen_fraction
 
 
 class RobustFit(NamedTuple):
-    """The result of `robust_factors`. `errors` marks the gross errors, and `trusted` has the residuals with 0 there."""
+    """The result of `fit_robust_factors`. `errors` marks the gross errors, and `trusted` has the residuals with 0 there."""
 
     left: Matrix
     right: Matrix
@@ -176,6 +181,12 @@ class _Sweep(NamedTuple):
     random: np.random.Generator
 
 
+class _RidgeStage(NamedTuple):
+    """The state of the sweeps with a ridge. Its field's name tells their checkpoints from those of another attempt."""
+
+    with_ridge: _Sweep
+
+
 def _closes_cycle(visits: Float[np.ndarray, "points 2"]) -> bool:
     """Return whether the set of gross errors has changed back to an earlier one, with the residual that it had then.
 
@@ -189,24 +200,24 @@ def _closes_cycle(visits: Float[np.ndarray, "points 2"]) -> bool:
     return bool(abs(earlier_norms[-1] - norms[-1]) <= _CYCLE_TOLERANCE * norms[-1])
 
 
-def robust_factors(
+def fit_robust_factors(
     y: Matrix,
-    seen: Mask | None,
+    is_observed: Mask | None,
     rank: int,
     fraction: float | None,
     steps: int,
-    random: np.random.Generator,
+    rng: np.random.Generator,
     sweeps: Sweeps | None = None,
     floor: float = 1e-12,
 ) -> RobustFit:
     """Fit low-rank factors to `y` by alternating least squares, while leaving out the entries that are gross errors.
 
-    The typical entry of `y` is 1, and `y` is 0 where it is not `seen`. The fit starts with the strong components and
-    adds weaker ones up to `rank`. A residual is a gross error if it is above `floor`, and among the largest `fraction`
-    of its row and its column, or without a fraction far above their medians. `sweeps` records the measures of each of
-    the at most `steps` sweeps.
+    The typical entry of `y` is 1, and `y` is 0 where it is not `is_observed`. The fit starts with the strong components
+    and adds weaker ones up to `rank`. A residual is a gross error if it is above `floor`, and among the largest
+    `fraction` of its row and its column, or without a fraction far above their medians. `sweeps` records the measures
+    of each of the at most `steps` sweeps.
     """
-    seen_fraction = 1.0 if seen is None else float(seen.mean())
+    seen_fraction = 1.0 if is_observed is None else float(is_observed.mean())
 
     def assess(left: Matrix, right: Matrix, change: float, visits: np.ndarray) -> _Sweep:
         """Mark the gross errors of these factors, and decide whether to add components (`is_ready`) or to stop.
@@ -215,9 +226,9 @@ def robust_factors(
         with a checksum of its set of errors and the norm of its other residuals.
         """
         residuals = y - left @ right.T
-        if seen is not None:
-            residuals *= seen
-        is_error = find_errors(residuals, seen, fraction, floor)
+        if is_observed is not None:
+            residuals *= is_observed
+        is_error = find_gross_errors(residuals, is_observed, fraction, floor)
         trusted_residuals = np.where(is_error, 0, residuals)
         residual_norm = float(np.linalg.norm(trusted_residuals))
         gradient_norm = float(
@@ -235,31 +246,32 @@ def robust_factors(
         is_done = has_settled and (is_exact or left.shape[1] == rank)
         is_ready = has_settled or change <= _READY_CHANGE * residual_norm
         measures = {"value": residual_norm**2 / 2 / seen_fraction, "gradient_norm": gradient_norm / seen_fraction}
-        return _Sweep(left, right, residuals, is_error, measures, visits, is_ready, is_done, random)
+        return _Sweep(left, right, residuals, is_error, measures, visits, is_ready, is_done, rng)
 
     def sweep(state: _Sweep, step: int) -> _Sweep:
         """Add the strong components of the residuals if it is time to, then solve for each factor in turn."""
         left, right = state[:2]
         missing_rank = rank - left.shape[1]
         if missing_rank and (state.is_ready or step % _STAGE_LENGTH == 0):
-            _, new_columns = _strong_components(np.where(state.errors, 0, state.residuals), missing_rank, random)
+            _, new_columns = _strong_components(np.where(state.errors, 0, state.residuals), missing_rank, rng)
             right = np.hstack([right, new_columns])
             left = np.pad(left, [(0, 0), (0, right.shape[1] - left.shape[1])])
-        weights, targets = _weigh_entries(y, state.residuals, state.errors, seen)
-        new_left = weighted_rows(weights, targets, right)
-        new_factors = balanced(new_left, weighted_rows(weights.T, targets.T, new_left))
+        weights, targets = _weigh_entries(y, state.residuals, state.errors, is_observed)
+        new_left = solve_weighted_rows(weights, targets, right)
+        new_factors = balance_factors(new_left, solve_weighted_rows(weights.T, targets.T, new_left))
         change = product_distance((left, right), new_factors)
         return assess(*new_factors, change, state.visits)
 
     def ridges_of(state: _Sweep) -> np.ndarray:
         return find_ridges(state.left, state.right, state.visits[-1, 1], seen_fraction)
 
-    def sweep_with_ridge(state: _Sweep, _: int) -> _Sweep:
-        weights, targets = _weigh_entries(y, state.residuals, state.errors, seen)
+    def sweep_with_ridge(stage: _RidgeStage, _: int) -> _RidgeStage:
+        state = stage.with_ridge
+        weights, targets = _weigh_entries(y, state.residuals, state.errors, is_observed)
         ridges = ridges_of(state)
-        new_left = weighted_rows(weights, targets, state.right, ridges)
-        new_factors = balanced(new_left, weighted_rows(weights.T, targets.T, new_left, ridges))
-        return assess(*new_factors, product_distance(state[:2], new_factors), state.visits)
+        new_left = solve_weighted_rows(weights, targets, state.right, ridges)
+        new_factors = balance_factors(new_left, solve_weighted_rows(weights.T, targets.T, new_left, ridges))
+        return _RidgeStage(assess(*new_factors, product_distance(state[:2], new_factors), state.visits))
 
     def needs_ridge(state: _Sweep) -> bool:
         """Return whether the fit is not exact, and a ridge would move it by more than a settled fit moves."""
@@ -275,69 +287,113 @@ def robust_factors(
         return np.pad(state.left, widths), np.pad(state.right, widths)
 
     sweeps = sweeps or Sweeps()
-
-    def run_stage(start: _Sweep, advance: Callable[[_Sweep, int], _Sweep], steps: int) -> _Sweep:
-        return sweeps.run(start, advance, steps, lambda state: state.is_done, lambda state: state.measures, pad_factors)
-
-    first = assess(*_initial_factors(y, seen, rank, random), math.inf, np.empty((0, 2)))
-    last = run_stage(first, sweep, steps)
+    first = assess(*_initial_factors(y, is_observed, rank, rng), math.inf, np.empty((0, 2)))
+    last = sweeps.run(first, sweep, steps, lambda state: state.is_done, lambda state: state.measures, pad_factors)
     steps_taken = len(last.visits) - 1
 
     # After a full run, try two refits: from the rows without errors, and with all rows scaled to one size. Each returns
     # None unless it is clearly better.
     may_refit = not sweeps.is_cut_short and (last.is_done or steps_taken >= _STAGE_LENGTH)
-    better_factors = _from_clean_rows(y, seen, *pad_factors(last)) if may_refit else None
+    better_factors = _refit_from_clean_rows(y, is_observed, *pad_factors(last)) if may_refit else None
     if may_refit:
         better_factors = (
-            _from_even_rows(y, seen, *(better_factors or pad_factors(last)), fraction, steps) or better_factors
+            _refit_with_scaled_rows(y, is_observed, *(better_factors or pad_factors(last)), fraction, steps)
+            or better_factors
         )
     if better_factors:
-        last = assess(*balanced(*better_factors), 0.0, last.visits)
+        last = assess(*balance_factors(*better_factors), 0.0, last.visits)
         sweeps.records[-1] = last.measures
-    elif last.is_done and steps_taken < steps and not sweeps.is_cut_short and needs_ridge(last):
-        last = run_stage(last._replace(is_done=False), sweep_with_ridge, steps - steps_taken)
-        steps_taken = len(last.visits) - 1
+    elif last.is_done and steps_taken < steps and not (sweeps.is_cut_short or resumes_state_without("with_ridge")):
+        repaired = _repair_short_lines(y, is_observed, last.left, last.right, last.residuals)
+        if repaired:
+            last = assess(*balance_factors(*repaired), 0.0, last.visits[:-1])
+        if repaired or needs_ridge(last):
+            last = sweeps.run(
+                _RidgeStage(last._replace(is_done=False)),
+                sweep_with_ridge,
+                steps - steps_taken,
+                is_done=lambda stage: stage.with_ridge.is_done,
+                # A state that was restored from a checkpoint has its measures in another order.
+                measure=lambda stage: {name: stage.with_ridge.measures[name] for name in first.measures},
+                point=lambda stage: pad_factors(stage.with_ridge),
+            ).with_ridge
+            steps_taken = len(last.visits) - 1
 
     trusted_residuals = np.where(last.errors, 0, last.residuals)
     return RobustFit(*pad_factors(last), trusted_residuals, last.errors, last.is_done, steps_taken)
 
 
-def _from_clean_rows(y: Matrix, seen: Mask | None, left: Matrix, right: Matrix) -> tuple[Matrix, Matrix] | None:
+def _refit_from_clean_rows(
+    y: Matrix, is_observed: Mask | None, left: Matrix, right: Matrix
+) -> tuple[Matrix, Matrix] | None:
     """Refit a narrow table `y` from its rows without gross errors, and return the new left and right factor.
 
-    A wide table is treated as its transpose. `seen` marks the observed entries (None for all). Return None if the table
-    is not narrow, or if no subspace is found that is clearly better than that of `right`.
+    A wide table is treated as its transpose. `is_observed` marks the observed entries (None for all). Return None if
+    the table is not narrow, or if no subspace is found that is clearly better than that of `right`.
     """
     if len(y) < y.shape[1]:
-        transposed_factors = _from_clean_rows(y.T, None if seen is None else seen.T, right, left)
+        transposed_factors = _refit_from_clean_rows(y.T, None if is_observed is None else is_observed.T, right, left)
 
         # Swap the factors back, unless the refit gave None.
         return transposed_factors and (transposed_factors[1], transposed_factors[0])
 
     if not is_narrow(y.shape, right.shape[1]):
         return None
-    seen = np.ones(y.shape, bool) if seen is None else seen
-    better_right = trimmed_subspace(y, seen, right)
+    is_observed = np.ones(y.shape, bool) if is_observed is None else is_observed
+    better_right = find_trimmed_subspace(y, is_observed, right)
     if better_right is None:
         return None
 
     # Fit each row robustly in the new subspace. The ranges of ordinary entries come from the previous fit, so a second
     # pass uses ranges that gross errors no longer distort.
-    fitted = weighted_rows(seen.astype(float), y, better_right) @ better_right.T
+    fitted = solve_weighted_rows(is_observed.astype(float), y, better_right) @ better_right.T
     for _ in range(2):
-        left = robust_rows(y, seen, better_right, column_spreads(y, seen, fitted))
+        left = fit_rows_robustly(y, is_observed, better_right, compute_column_spreads(y, is_observed, fitted))
         fitted = left @ better_right.T
     return left, better_right
 
 
-def has_uneven_rows(y: Matrix, seen: Mask | None) -> bool:
+def _repair_short_lines(
+    y: Matrix, is_observed: Mask | None, left: Matrix, right: Matrix, residuals: Matrix
+) -> tuple[Matrix, Matrix] | None:
+    """Refit the short rows, or columns, whose fit has followed their errors. Return the factors, or None if none has.
+
+    All residuals of such a row are large, so that its errors do not stand out, and the sweeps leave it as it is.
+    """
+    if len(y) < y.shape[1]:
+        transposed_factors = _repair_short_lines(
+            y.T, None if is_observed is None else is_observed.T, right, left, residuals.T
+        )
+        return transposed_factors and (transposed_factors[1], transposed_factors[0])
+    if y.shape[1] > _MAX_SHORT_LINE:
+        return None
+
+    medians = line_quantiles(np.abs(residuals), is_observed, axis=1)[:, 0]
+    rows = np.flatnonzero(medians > OUTLIER_CUTOFF * max(float(np.median(medians)), 1e-9))  # above the rounding errors
+    if not len(rows):
+        return None
+    is_observed = np.ones(y.shape, bool) if is_observed is None else is_observed
+    sample = slice(None, None, max(len(y) // (4 * _SAMPLE_SIZE), 1))
+    spreads = compute_column_spreads(y[sample], is_observed[sample], left[sample] @ right.T)
+    new_rows = fit_rows_robustly(y[rows], is_observed[rows], right, spreads)
+
+    new_medians = line_quantiles(np.abs(y[rows] - new_rows @ right.T), is_observed[rows], axis=1)[:, 0]
+    is_better = new_medians < medians[rows] / 2
+    if not is_better.any():
+        return None
+    left = left.copy()
+    left[rows[is_better]] = new_rows[is_better]
+    return left, right
+
+
+def has_uneven_rows(y: Matrix, is_observed: Mask | None) -> bool:
     """Return whether the median magnitudes of the rows are all positive, and differ by orders of magnitude."""
-    sizes = line_quantiles(np.abs(y), seen, axis=1)
+    sizes = line_quantiles(np.abs(y), is_observed, axis=1)
     small, large = np.quantile(sizes, [0.1, 0.9])
-    return bool(sizes.min() > 0 and large >= _UNEVEN_ROWS * small)
+    return bool(sizes.min() > 0 and large >= _UNEVEN_ROW_RATIO * small)
 
 
-def _from_even_rows(
+def _refit_with_scaled_rows(
     y: Matrix, seen: Mask | None, left: Matrix, right: Matrix, fraction: float | None, steps: int
 ) -> tuple[Matrix, Matrix] | None:
     """Refit a table whose rows differ much in size, with each row divided by its median magnitude.
@@ -357,35 +413,35 @@ def _from_even_rows(
     current_misfit = relative_misfit(left, right)
     if current_misfit < SETTLED_CHANGE:
         return None
-    fit = robust_factors(y / sizes, seen, right.shape[1], fraction, steps, np.random.default_rng(0))
+    fit = fit_robust_factors(y / sizes, seen, right.shape[1], fraction, steps, np.random.default_rng(0))
     return (fit.left * sizes, fit.right) if relative_misfit(fit.left * sizes, fit.right) < current_misfit / 2 else None
 
 
-def robust_misfits(y: Matrix, seen: Mask | None, fit: RobustFit) -> tuple[float, BesideMean]:
+def compute_robust_residuals(y: Matrix, is_observed: Mask | None, fit: RobustFit) -> tuple[float, BesideMean]:
     """Return the relative misfit of the entries without gross errors, and its comparison with the columns' means."""
-    kept = ~fit.errors if seen is None else seen & ~fit.errors
+    kept = ~fit.errors if is_observed is None else is_observed & ~fit.errors
     size = float(np.linalg.norm(y[kept]))
     misfit = float(np.linalg.norm(fit.trusted)) / size if size else 1.0  # 1 if only zeros are left to compare
     rows = slice(None, None, max(len(y) // (4 * _SAMPLE_SIZE), 1))  # a sample tells the variation of a column
-    return misfit, beside_mean(fit.trusted[rows], y[rows], kept[rows], np.arange(y.shape[1]), y.shape[1])
+    return misfit, compare_with_data_mean(fit.trusted[rows], y[rows], kept[rows], np.arange(y.shape[1]), y.shape[1])
 
 
-def robust_recovery(
+def run_robust_recovery(
     y: Matrix,
-    seen: Mask | None,
+    is_observed: Mask | None,
     rank: int,
     fraction: float | None,
     *,
     noise: float,
     steps: int,
-    random: np.random.Generator,
+    rng: np.random.Generator,
     dtype: DTypeLike,
     options: Mapping[str, object],
 ) -> Recovered:
-    """Run `robust_factors` on data in any units, and return a result whose status says whether it explains them.
+    """Run `fit_robust_factors` on data in any units, and return a result whose status says whether it explains them.
 
-    `seen` marks the observed entries of `y` (None for all). At most a `fraction` of each row and column counts as gross
-    errors; None lets the size of the residuals decide. The other arguments are those of `robust_pca`.
+    `is_observed` marks the observed entries of `y` (None for all). At most a `fraction` of each row and column counts
+    as gross errors; None lets the size of the residuals decide. The other arguments are those of `robust_pca`.
     """
     # Scale the data so that the typical nonzero entry is 1. A sample of them suffices for that; an odd stride avoids
     # skipping every second column.
@@ -401,9 +457,9 @@ def robust_recovery(
         return Factors(x.left * math.sqrt(unit), x.right * math.sqrt(unit))
 
     with using_point_transform(restore_units):
-        fit = robust_factors(y, seen, rank, fraction, int(steps), random, sweeps, floor)
+        fit = fit_robust_factors(y, is_observed, rank, fraction, int(steps), rng, sweeps, floor)
     solution = sweeps.solution(restore_units(fit), fit.has_settled, dtype)
-    return with_verdict(solution, *robust_misfits(y, seen, fit), noise)
+    return make_recovered_result(solution, *compute_robust_residuals(y, is_observed, fit), noise)
 
 
 def product_distance(a: tuple[Matrix, Matrix], b: tuple[Matrix, Matrix]) -> float:
@@ -421,59 +477,60 @@ class ColumnSpreads(NamedTuple):
     high: Float[np.ndarray, " n2"]
 
 
-def median_sizes(table: Matrix, seen: Mask) -> Float[np.ndarray, " n2"]:
-    """Return the median magnitude of the entries of each column that are `seen` and not 0, or 0 if there are none."""
-    return line_quantiles(np.abs(table), seen & (table != 0), 0)[0]
+def median_magnitudes_by_column(table: Matrix, is_observed: Mask) -> Float[np.ndarray, " n2"]:
+    """Return the median magnitude of the entries of each column that are `is_observed` and not 0, or 0 if there are none."""
+    return line_quantiles(np.abs(table), is_observed & (table != 0), 0)[0]
 
 
-def median_deviations(table: Matrix, seen: Mask) -> Float[np.ndarray, " n2"]:
+def median_deviations(table: Matrix, is_observed: Mask) -> Float[np.ndarray, " n2"]:
     """Return the median of each column's nonzero absolute deviations from its median."""
-    return median_sizes(table - line_quantiles(table, seen, 0), seen)
+    return median_magnitudes_by_column(table - line_quantiles(table, is_observed, 0), is_observed)
 
 
-def column_spreads(y: Matrix, seen: Mask, fitted: Matrix) -> ColumnSpreads:
+def compute_column_spreads(y: Matrix, is_observed: Mask, fitted: Matrix) -> ColumnSpreads:
     """Return each column's median absolute residual, and the range of its ordinary entries.
 
     An entry is ordinary if it is near the median of its column or, since columns may be skewed, near the fitted values.
     """
-    residual = np.maximum(line_quantiles(np.abs(y - fitted), seen, 0)[0], 1e-9)  # above the rounding errors
-    center = line_quantiles(y, seen, 0)[0]
-    width = CUTOFF * median_deviations(y, seen)
+    residual = np.maximum(line_quantiles(np.abs(y - fitted), is_observed, 0)[0], 1e-9)  # above the rounding errors
+    center = line_quantiles(y, is_observed, 0)[0]
+    width = OUTLIER_CUTOFF * median_deviations(y, is_observed)
     low_fit, high_fit = np.quantile(fitted, [0.01, 0.99], axis=0)  # the fit has followed the errors of a few rows
-    low = np.minimum(center - width, low_fit - CUTOFF * residual)
-    high = np.maximum(center + width, high_fit + CUTOFF * residual)
+    low = np.minimum(center - width, low_fit - OUTLIER_CUTOFF * residual)
+    high = np.maximum(center + width, high_fit + OUTLIER_CUTOFF * residual)
     return ColumnSpreads(residual, low, high)
 
 
-def robust_rows(y: Matrix, seen: Mask, right: Matrix, spreads: ColumnSpreads) -> Matrix:
+def fit_rows_robustly(y: Matrix, is_observed: Mask, right: Matrix, spreads: ColumnSpreads) -> Matrix:
     """Return the left factor that fits each row of `y` by the columns of `right`, in spite of gross errors.
 
-    `seen` marks the observed entries. `spreads` has each column's median absolute residual (`residual`) and its range
-    of ordinary entries (`low`, `high`). `weighted_rows(weights, weights * data, right)` solves a weighted least-squares
-    problem for each row.
+    `is_observed` marks the observed entries. `spreads` has each column's median absolute residual (`residual`) and its
+    range
+    of ordinary entries (`low`, `high`). `solve_weighted_rows(weights, weights * data, right)` solves a weighted
+    least-squares problem for each row.
     """
     # Residuals cannot reveal an error in a column that has a component nearly to itself. So entries outside their
     # column's range are clipped and get a small weight, unless they make up half of their row.
-    is_far = seen & ((y < spreads.low) | (y > spreads.high))
-    is_far &= 2 * is_far.sum(axis=1, keepdims=True) < seen.sum(axis=1, keepdims=True)
+    is_far = is_observed & ((y < spreads.low) | (y > spreads.high))
+    is_far &= 2 * is_far.sum(axis=1, keepdims=True) < is_observed.sum(axis=1, keepdims=True)
     clipped = np.where(is_far, np.clip(y, spreads.low, spreads.high), y)
-    base_weights = np.where(is_far, ERROR_WEIGHT, seen)
-    left = weighted_rows(base_weights, base_weights * clipped, right)
+    base_weights = np.where(is_far, OUTLIER_WEIGHT, is_observed)
+    left = solve_weighted_rows(base_weights, base_weights * clipped, right)
 
     # Reweighted least squares approaches the least absolute residuals: a convex problem, which needs no good start.
-    for _ in range(_SWEEPS):
+    for _ in range(_SWEEPS_PER_STAGE):
         weights = base_weights / np.maximum(np.abs(clipped - left @ right.T), spreads.residual)
-        left = weighted_rows(weights, weights * clipped, right)
+        left = solve_weighted_rows(weights, weights * clipped, right)
 
     # Try exact fits to subsets of the columns for rows that still have several large residuals.
-    left = best_subset_rows(y, seen, right, left, 2 * CUTOFF * spreads.residual)
+    left = refit_rows_on_subsets(y, is_observed, right, left, 2 * OUTLIER_CUTOFF * spreads.residual)
 
     # Then least squares without the gross errors makes the fit precise.
-    for _ in range(_SWEEPS):
-        residuals = seen * (y - left @ right.T)
+    for _ in range(_SWEEPS_PER_STAGE):
+        residuals = is_observed * (y - left @ right.T)
         absolute_residuals = np.abs(residuals)
-        is_error = absolute_residuals > CUTOFF * np.maximum(
-            spreads.residual, line_quantiles(absolute_residuals, seen, 1)
+        is_error = absolute_residuals > OUTLIER_CUTOFF * np.maximum(
+            spreads.residual, line_quantiles(absolute_residuals, is_observed, 1)
         )
-        left = weighted_rows(*_weigh_entries(y, residuals, is_error, seen), right)
+        left = solve_weighted_rows(*_weigh_entries(y, residuals, is_error, is_observed), right)
     return left

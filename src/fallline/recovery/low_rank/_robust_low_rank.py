@@ -8,22 +8,22 @@ from numpy.typing import ArrayLike
 from sklearn.utils.validation import check_is_fitted
 
 from ...core.errors import InputError, check_count, check_flag, check_positive, warn_user
-from ..result import misfit_cause
+from ..result import explain_poor_fit
 from ._model_choice import (
     Seed,
     check_settings_and_seed,
     warn_if_unsettled,
 )
 from ._robust_factors import (
-    column_spreads,
+    compute_column_spreads,
+    compute_robust_residuals,
+    fit_robust_factors,
+    fit_rows_robustly,
     median_deviations,
-    median_sizes,
-    robust_factors,
-    robust_misfits,
-    robust_rows,
+    median_magnitudes_by_column,
 )
 from ._table_transformer import Table, TableTransformer
-from .column_units import large_columns
+from .column_units import find_large_columns
 
 __all__ = ["RobustLowRank"]
 
@@ -81,33 +81,33 @@ class RobustLowRank(TableTransformer):
         is_observed = ~np.isnan(table)
         table = np.nan_to_num(table)
         if not table.any():
-            raise InputError("X", "all zeros", "data of a signal other than 0")
+            raise InputError("X", got="all zeros", expected="data of a signal other than 0")
 
         # All columns share one scale, unless they are to be standardized or some vary far more than the others.
-        median_magnitudes = median_sizes(table, is_observed)
+        median_magnitudes = median_magnitudes_by_column(table, is_observed)
         deviations = median_deviations(table, is_observed)
         self._scales = np.full(len(median_magnitudes), np.median(median_magnitudes[median_magnitudes > 0]))
         varies = deviations > 1e-9 * median_magnitudes  # by more than rounding errors
-        if self.standardize or (self.standardize is None and len(large_columns(varies * deviations))):
+        if self.standardize or (self.standardize is None and len(find_large_columns(varies * deviations))):
             # Each column takes its median deviation, or if it is constant its magnitude, or else the shared scale.
             self._scales = np.select([varies, median_magnitudes > 0], [deviations, median_magnitudes], self._scales)
         table = table / self._scales
 
-        fit = robust_factors(
+        fit = fit_robust_factors(
             table, None if is_observed.all() else is_observed, int(self.rank), None, self.max_iter, random
         )
         warn_if_unsettled(fit.has_settled, self.max_iter)
 
         # Warn if the entries without gross errors are fitted poorly, or hardly better than by the columns' means.
-        misfit, comparison_with_means = robust_misfits(table, is_observed, fit)
-        cause = misfit_cause(misfit, float(comparison_with_means.share), self.noise)
+        misfit, comparison_with_means = compute_robust_residuals(table, is_observed, fit)
+        cause = explain_poor_fit(misfit, float(comparison_with_means.share), self.noise)
         if cause:
             warn_user(f"X: a matrix of rank {self.rank} does not explain the table ({cause}); raise `rank`, or `noise`")
 
         # `transform` needs the right factor, and each column's typical residual and range of ordinary entries.
         self._right = fit.right
         self.n_iter_ = fit.steps
-        self._spreads = column_spreads(table, is_observed, fit.left @ fit.right.T)
+        self._spreads = compute_column_spreads(table, is_observed, fit.left @ fit.right.T)
         self.components_ = np.linalg.qr(fit.right * self._scales[:, None])[0].T
         return self
 
@@ -115,5 +115,5 @@ class RobustLowRank(TableTransformer):
         """Return the low-rank part of each row of `X`. The rest of `X` is gross errors and noise."""
         check_is_fitted(self)
         table = self._convert_table(X, reset=False) / self._scales
-        left = robust_rows(np.nan_to_num(table), ~np.isnan(table), self._right, self._spreads)
+        left = fit_rows_robustly(np.nan_to_num(table), ~np.isnan(table), self._right, self._spreads)
         return self._label_like(X, left @ self._right.T * self._scales)

@@ -8,14 +8,14 @@ from jaxtyping import Float
 __all__ = ["sample_rows"]
 
 
-def sample_rows(table: Float[np.ndarray, "n d"], count: int, random: np.random.Generator) -> Float[np.ndarray, "m d"]:
+def sample_rows(table: Float[np.ndarray, "n d"], count: int, rng: np.random.Generator) -> Float[np.ndarray, "m d"]:
     """Return about `count` random rows of a table with NaN for missing entries, or the table if it is not much longer.
 
     Rows are added for columns that are rarely known, so that each has a quarter of `count` entries if the table does.
     """
     if len(table) <= 1.5 * count:  # a sample would save too little to be worth its error
         return table
-    order = random.permutation(len(table))
+    order = rng.permutation(len(table))
     is_chosen = np.zeros(len(table), bool)
     is_chosen[order[:count]] = True
 

@@ -46,13 +46,13 @@ class TableTransformer(OneToOneFeatureMixin, TransformerMixin, BaseEstimator):
                 numeric_input = X.astype(np.float64) if nonnumeric_columns else X
             except (TypeError, ValueError):
                 got = f"columns that may not be numbers ({join_first_names(nonnumeric_columns, MAX_NAMED)})"
-                raise InputError("X", got, "numbers: encode the others, or use a ColumnTransformer") from None
+                raise InputError("X", got, expected="numbers: encode the others, or use a ColumnTransformer") from None
 
         table: Any = validate_data(
             self, masked_to_nan(numeric_input), reset=reset, dtype=np.float64, ensure_all_finite="allow-nan"
         )
         if reset and np.isnan(table).all():
-            raise InputError("X", "no known entry", "at least one")
+            raise InputError("X", got="no known entry", expected="at least one")
         return table
 
     def _warn_of_empty_columns(self, X: ArrayLike, table: Table) -> np.ndarray:

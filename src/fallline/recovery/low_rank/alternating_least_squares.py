@@ -53,7 +53,9 @@ class AlternatingLeastSquares(Solver):
     def init(self, problem: Any, x: Factors, *, key: Array | None) -> State:
         if not (isinstance(problem.structure, TwoFactors) and isinstance(problem.loss, Squared)):
             kinds = f"{type(problem.structure).__name__} and {type(problem.loss).__name__}"
-            raise InputError("problem", kinds, "a Recovery whose structure is TwoFactors and whose loss is Squared")
+            raise InputError(
+                "problem", got=kinds, expected="a Recovery whose structure is TwoFactors and whose loss is Squared"
+            )
         return State(**evaluate(problem, x), calls=ONE_GRADIENT_CALL)
 
     def step(self, problem: Any, state: State, *, key: Array | None) -> State:

@@ -11,6 +11,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Float
 
+from ..._deprecated import serve_old_names
 from ...core.errors import is_traced, join_first_names, warn_user
 from ...core.results.result import suppress_divergence_warnings, warn_if_diverged
 from ...core.running._job import (
@@ -22,19 +23,19 @@ from ...parts.released_runs import is_legacy_checkpoint
 from ..result import Recovered
 from ..structures import Factors
 
-__all__ = ["as_given_or_standardized", "in_units", "large_columns", "with_lost_columns"]
+__all__ = ["find_large_columns", "restore_column_units", "solve_or_retry_standardized", "warn_of_lost_columns"]
 
 _LARGE_COLUMN_RATIO = 10.0  # a column is large at this multiple of a typical column's size
 # The fit misses the variation of a column if, relative to the column's size, it is below both of these limits.
 _MIN_RELATIVE_VARIATION = 0.1
 _MIN_VARIATION_OVER_MISFIT = 5.0
-_MAX_NAMED = 4
+_MAX_NAMED_COLUMNS = 4
 
 Sizes = Float[np.ndarray, " n2"]
 Names = Sequence[object] | None
 
 
-def large_columns(sizes: Sizes) -> np.ndarray:
+def find_large_columns(sizes: Sizes) -> np.ndarray:
     """Return the indices of the columns whose typical entries, `sizes`, hide those of most other columns."""
     if not sizes.any():
         return np.zeros(0, int)
@@ -42,7 +43,9 @@ def large_columns(sizes: Sizes) -> np.ndarray:
     return np.flatnonzero(sizes > _LARGE_COLUMN_RATIO * typical_size)
 
 
-def in_units(argument: str, result: Recovered, units: Sizes, deviations: Sizes, names: Names = None) -> Recovered:
+def restore_column_units(
+    argument: str, result: Recovered, units: Sizes, deviations: Sizes, names: Names = None
+) -> Recovered:
     """Convert the result for a matrix whose columns were divided by `units` into factors of the original matrix.
 
     `deviations` are the standard deviations of the original columns. A successful result gets a warning for the columns
@@ -66,7 +69,7 @@ def in_units(argument: str, result: Recovered, units: Sizes, deviations: Sizes, 
     )
 
 
-def with_lost_columns(
+def warn_of_lost_columns(
     argument: str, result: Recovered, columns: np.ndarray, values: np.ndarray, names: Names = None
 ) -> Recovered:
     """Warn of columns whose variation is so small beside their mean that the precision of the factors loses it.
@@ -87,7 +90,7 @@ def with_lost_columns(
     )
 
 
-def as_given_or_standardized(
+def solve_or_retry_standardized(
     argument: str,
     solve: Callable[[bool, Mapping[str, Any]], Recovered],
     standardize: bool | None,
@@ -108,7 +111,7 @@ def as_given_or_standardized(
         with using_point_transform(lambda x: Factors(x.left, x.right * units.astype(x.right.dtype))):
             return solve(True, options)
 
-    large_column_indices = large_columns(sizes)
+    large_column_indices = find_large_columns(sizes)
     if standardize:
         return solve_standardized(options)
     if not len(large_column_indices):
@@ -147,10 +150,15 @@ def as_given_or_standardized(
 
 def _name_columns(columns: np.ndarray, names: Names) -> str:
     """List the first few columns for a message, by their names if they have any."""
-    return join_first_names([f"column {k}" if names is None else repr(str(names[k])) for k in columns], _MAX_NAMED)
+    return join_first_names(
+        [f"column {k}" if names is None else repr(str(names[k])) for k in columns], _MAX_NAMED_COLUMNS
+    )
 
 
 def _add_warning(result: Recovered, message: str) -> Recovered:
     """Issue a warning, and store it in the result."""
     warn_user(message)
     return dataclasses.replace(result, warnings=(*result.warnings, message))
+
+
+serve_old_names(__name__)

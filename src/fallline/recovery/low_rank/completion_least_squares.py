@@ -59,7 +59,7 @@ class CompletionLeastSquares(Solver):
         kinds = [(problem.op, Entries), (problem.structure, TwoFactors), (problem.loss, Squared)]
         for part, kind in kinds:
             if not isinstance(part, kind):
-                raise InputError("problem", type(part).__name__, f"a Recovery with {kind.__name__}")
+                raise InputError("problem", got=type(part).__name__, expected=f"a Recovery with {kind.__name__}")
         return self._state_at(problem, x, ONE_GRADIENT_CALL)
 
     def step(self, problem: Any, state: State, *, key: Array | None) -> State:
@@ -111,11 +111,11 @@ def _solve_rows(
     grams = lower_triangles[:, triangle_positions.reshape(-1)].reshape(-1, rank, rank) + ridge_in_basis
 
     # Solve in the orthonormal basis, and transform the coefficients back.
-    coefficients = _solve_all(grams, multiply_data(basis))
+    coefficients = _solve_positive_definite_batch(grams, multiply_data(basis))
     return jax.scipy.linalg.solve_triangular(r_factor, coefficients.T).T
 
 
-def _solve_all(grams: Float[Array, "n r r"], targets: Float[Array, "n r"]) -> Float[Array, "n r"]:
+def _solve_positive_definite_batch(grams: Float[Array, "n r r"], targets: Float[Array, "n r"]) -> Float[Array, "n r"]:
     """Solve the positive definite system grams[k] x = targets[k] for each k, by a vectorized Cholesky elimination."""
     size = targets.shape[1]
 

@@ -62,7 +62,7 @@ import numpy.typing as npt
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import renamed_keywords
+from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.algorithms.optimizer import optimizer
 from ...core.algorithms.solver import Solver
 from ...core.arrays import trees
@@ -86,22 +86,22 @@ from ...parts._ignored import warn_of_ignored_options
 from ...parts._number_types import Scalar
 from ...parts.generators import generator
 from ...parts.released_runs import first_format, is_legacy_checkpoint
-from .._unmeasured import with_open_lines
+from .._unmeasured import flag_undetermined_lines
 from ..operators import as_indices, as_plain, check_shape
 from ..operators.entries import Entries, check_once
 from ..problem import Recovery
-from ..recover import begin, run
+from ..recover import make_initial_point, run_recovery
 from ..result import Recovered
 from ..starts import spectral
 from ..structures import PSD, Factors, TwoFactors, degrees_of_freedom
-from ._completion import complete
-from ._factor_model import Known, balanced, fit_factors
-from .column_units import as_given_or_standardized, in_units, large_columns, with_lost_columns
+from ._completion import complete_matrix
+from ._factor_model import KnownEntries, balance_factors, fit_factors
+from .column_units import find_large_columns, restore_column_units, solve_or_retry_standardized, warn_of_lost_columns
 from .completion_least_squares import completion_least_squares
 from .scaled_gradient import scaled_gradient
 from .singular_value_projection import singular_value_projection
 
-__all__ = ["METHODS", "completion_problem", "matrix_completion", "observed", "trimmed_spectral"]
+__all__ = ["METHODS", "make_completion_problem", "matrix_completion", "observed", "trimmed_spectral_start"]
 
 METHODS = (
     "gradient",
@@ -112,7 +112,7 @@ METHODS = (
 )
 """The methods of `matrix_completion`, by name."""
 
-_TWO_FACTORS = ("alternating_least_squares", "singular_value_projection")
+_TWO_FACTOR_METHODS = ("alternating_least_squares", "singular_value_projection")
 _DEFAULT_BALANCE = 0.5
 # entries for each degree of freedom, measured as described above
 _MIN_OVERSAMPLING = 4.0
@@ -146,11 +146,11 @@ def observed(
         values = dense[rows, columns]
         shape = dense.shape
     if not len(values):
-        raise InputError("matrix", "no known entry", "at least one")
+        raise InputError("matrix", got="no known entry", expected="at least one")
     return rows.astype(np.int32), columns.astype(np.int32), values, (int(shape[0]), int(shape[1]))
 
 
-def completion_problem(
+def make_completion_problem(
     rows: npt.ArrayLike,
     columns: npt.ArrayLike,
     values: npt.ArrayLike,
@@ -169,7 +169,7 @@ def completion_problem(
     order = np.lexsort((j, i))
     op = Entries(i[order], j[order], shape)
     structure.check(op)
-    warn_of_entries(i, j, shape, rank, psd)
+    warn_of_insufficient_entries(i, j, shape, rank, psd)
     return Recovery(op, jnp.asarray(v[order]), structure)
 
 
@@ -188,12 +188,12 @@ def _convert_entries(
 
     if not i.shape == j.shape == v.shape:
         got = f"{trees.describe_array(v)} with rows {trees.describe_array(i)} and columns {trees.describe_array(j)}"
-        raise InputError("values", got, "as many of each")
+        raise InputError("values", got, expected="as many of each")
 
     bad = np.flatnonzero(~np.isfinite(v))
     if len(bad):
         got = f"{v[bad[0]]} at the entry ({i[bad[0]]}, {j[bad[0]]})"
-        raise InputError("values", got, "finite numbers; leave out what was not observed")
+        raise InputError("values", got, expected="finite numbers; leave out what was not observed")
     return i, j, v, shape
 
 
@@ -272,12 +272,12 @@ def matrix_completion(
         check_choice("method", method, ("auto", *METHODS))
     check_nonnegative("ridge", ridge)
     check_flag("psd", psd)
-    if psd and is_named and method in _TWO_FACTORS:
-        raise InputError("psd", True, f"False with {method}, whose point is two factors")
+    if psd and is_named and method in _TWO_FACTOR_METHODS:
+        raise InputError("psd", got=True, expected=f"False with {method}, whose point is two factors")
     check_flag("standardize", False if standardize is None else standardize)
     is_x0_point = not (isinstance(x0, str) or callable(x0))
     if standardize and (psd or is_x0_point):
-        raise InputError("standardize", True, "False with psd=True, and with a point as `x0`")
+        raise InputError("standardize", got=True, expected="False with psd=True, and with a point as `x0`")
     if incoherence is not None:
         check_positive("incoherence", incoherence)
     if noise is not None:
@@ -295,9 +295,9 @@ def matrix_completion(
             rows, columns, values, shape, rank, noise, steps, key, standardize, {**options, "stop": stop}
         )
 
-    needs_no_penalty = is_named and method in (*_TWO_FACTORS, "scaled_gradient")
+    needs_no_penalty = is_named and method in (*_TWO_FACTOR_METHODS, "scaled_gradient")
     used_balance = 0.0 if needs_no_penalty else balance
-    problem = completion_problem(rows, columns, values, shape, rank, psd=psd, balance=used_balance)
+    problem = make_completion_problem(rows, columns, values, shape, rank, psd=psd, balance=used_balance)
     assert isinstance(problem.op, Entries)
     noise = 0.1 if noise is None else noise
     may_regularize = is_auto and not psd and step_size is None and not _resumes_descent(options.get("checkpoint"))
@@ -326,7 +326,7 @@ def matrix_completion(
         warn_of_ignored_options(
             f"with {name} and psd=True" if psd else f"with {name}",
             step_size=step_size is not None and (not is_named or name == "alternating_least_squares"),
-            balance=balance != _DEFAULT_BALANCE and (psd or name in (*_TWO_FACTORS, "scaled_gradient")),
+            balance=balance != _DEFAULT_BALANCE and (psd or name in (*_TWO_FACTOR_METHODS, "scaled_gradient")),
             ridge=bool(ridge) and name != "alternating_least_squares",
             incoherence=incoherence is not None and name != "projected_gradient",
         )
@@ -335,20 +335,26 @@ def matrix_completion(
         if is_x0_auto:
             start = "random" if name == "alternating_least_squares" else "spectral"
         if isinstance(start, str) and start == "spectral":
-            start = trimmed_spectral
-        point = begin(scaled_problem, start, checked_key)
+            start = trimmed_spectral_start
+        point = make_initial_point(scaled_problem, start, checked_key)
         if isinstance(chosen, str):
             solver = _make_solver(chosen, scaled_problem, point, step_size, ridge, incoherence)
         else:
             solver = chosen
-        result = run(scaled_problem, point, solver, noise=noise, steps=steps, stop=stop, key=checked_key, **options)
-        return in_units("values", result, units, _deviations(columns, values, units)) if standardize else result
+        result = run_recovery(
+            scaled_problem, point, solver, noise=noise, steps=steps, stop=stop, key=checked_key, **options
+        )
+        return (
+            restore_column_units("values", result, units, _column_deviations(columns, values, units))
+            if standardize
+            else result
+        )
 
     if psd:
         return solve(False, options)
     if ridge or is_x0_point:  # both are in the units that were given
         standardize = bool(standardize)
-    return as_given_or_standardized("values", solve, standardize, sizes, options)
+    return solve_or_retry_standardized("values", solve, standardize, sizes, options)
 
 
 def _complete_on_host(
@@ -375,22 +381,22 @@ def _complete_on_host(
     check_once(row_indices, column_indices, shape[1])
     check_count("rank", rank, 1)
     if rank > min(shape):
-        raise InputError("rank", rank, f"at most the smaller dimension, {min(shape)}")
+        raise InputError("rank", got=rank, expected=f"at most the smaller dimension, {min(shape)}")
     if not rounded_values.any():
-        raise InputError("values", "all zeros", "data of a signal other than 0")
-    _warn_of_empty(row_indices, column_indices, shape)
+        raise InputError("values", got="all zeros", expected="data of a signal other than 0")
+    _warn_of_empty_lines(row_indices, column_indices, shape)
 
     # The fit needs the entries sorted by rows, with the original values in float64.
-    order = np.lexsort((column_indices, row_indices))
-    known = Known(row_indices[order], column_indices[order], as_numpy(values).astype(np.float64)[order], shape)
+    order = np.argsort(row_indices.astype(np.int64) * shape[1] + column_indices, kind="stable")
+    known = KnownEntries(row_indices[order], column_indices[order], as_numpy(values).astype(np.float64)[order], shape)
     random = generator(key, "the initial point")
-    result = complete(
+    result = complete_matrix(
         known,
         int(rank),
         noise=noise,
         steps=steps,
         standardize=standardize,
-        random=random,
+        rng=random,
         dtype=rounded_values.dtype,
         options=options,
     )
@@ -399,14 +405,14 @@ def _complete_on_host(
     # only store a note, and only if the fit is not exact.
     free_parameters, matrix_entries = degrees_of_freedom(shape, rank, psd=False)
     if result.held_out_error is None or not result.success:
-        _warn_of_few(len(row_indices), shape, rank, False, _MIN_OVERSAMPLING)
+        _warn_of_few_entries(len(row_indices), shape, rank, False, _MIN_OVERSAMPLING)
     elif result.misfit > 1e-6 and len(row_indices) < _MIN_OVERSAMPLING * free_parameters < matrix_entries:
         message = "the entries are too few to tell weak components from noise: `held_out_error` says what was reached"
         result = dataclasses.replace(result, warnings=(*result.warnings, message))
 
     # Warn of columns whose variation is lost in rounding, and of rows and columns that the entries do not determine.
-    result = with_lost_columns("values", result, known.columns, known.values)
-    result = with_open_lines(result, row_indices, column_indices, shape, rank, is_symmetric=False)
+    result = warn_of_lost_columns("values", result, known.columns, known.values)
+    result = flag_undetermined_lines(result, row_indices, column_indices, shape, rank, is_symmetric=False)
     if options.get("throw"):
         result.raise_for_status()
     return result
@@ -428,16 +434,16 @@ def _estimate_ridge(problem: Recovery, rank: int) -> float:
     assert isinstance(problem.op, Entries)
     op = problem.op
     y = np.asarray(problem.y, np.float64)
-    known = Known(np.asarray(op.rows), np.asarray(op.columns), y, op.matrix)
+    known = KnownEntries(np.asarray(op.rows), np.asarray(op.columns), y, op.matrix)
     with set_job(None):  # no stage of the user's run
         model = fit_factors(known, int(rank), 20, np.random.default_rng(0))
-    left, right = balanced(model.left.means, model.right.means)
+    left, right = balance_factors(model.left.means, model.right.means)
     ridge = model.noise[0] / np.sqrt(np.mean(left**2) * np.mean(right**2))
     # The floor keeps the regressions regular in float32. Two digits give the same run with any version of NumPy.
     return float(f"{max(ridge, 1e-4 * np.sqrt(np.mean(y**2))):.2g}")
 
 
-def _deviations(
+def _column_deviations(
     columns: npt.ArrayLike, values: npt.ArrayLike, units: Float[np.ndarray, " n2"]
 ) -> Float[np.ndarray, " n2"]:
     """Return each column's standard deviation in float64, or 0 where it is a rounding error beside its unit."""
@@ -461,7 +467,7 @@ def _is_ill_conditioned(problem: Recovery, sizes: Float[np.ndarray, " n2"]) -> b
     assert isinstance(problem.op, Entries) and isinstance(problem.structure, TwoFactors)
     y = np.asarray(problem.y, np.float64)
     rank = problem.structure.rank
-    is_uneven = len(large_columns(sizes)) > 0 or abs(y.mean()) > _LARGE_MEAN * y.std()
+    is_uneven = len(find_large_columns(sizes)) > 0 or abs(y.mean()) > _LARGE_MEAN * y.std()
     return bool(rank > 1 and is_uneven and _fewest_entries(problem.op) >= rank)
 
 
@@ -478,7 +484,9 @@ def _make_solver(
 
     if method == "singular_value_projection":
         assert isinstance(problem.structure, TwoFactors)
-        _warn_of_few(len(problem.y), problem.op.shape, problem.structure.rank, False, _MIN_OVERSAMPLING_TO_PROJECT)
+        _warn_of_few_entries(
+            len(problem.y), problem.op.shape, problem.structure.rank, False, _MIN_OVERSAMPLING_TO_PROJECT
+        )
         return singular_value_projection() if step_size is None else singular_value_projection(step_size)
 
     if method == "alternating_least_squares":
@@ -488,7 +496,7 @@ def _make_solver(
         # Without a ridge, a row or column with fewer entries than the rank has a singular regression.
         if ridge == 0 and fewest_entries < problem.structure.rank:
             got = f"0 with {fewest_entries} entries in a row or column"
-            raise InputError("ridge", got, f"above 0, or at least {problem.structure.rank} entries in each")
+            raise InputError("ridge", got, expected=f"above 0, or at least {problem.structure.rank} entries in each")
         return completion_least_squares(ridge)
 
     if step_size is None:
@@ -534,18 +542,18 @@ def _projected_sgd(learning_rate: Scalar, left: PyTree, right: PyTree) -> optax.
     return optax.GradientTransformation(lambda params: optax.EmptyState(), update)
 
 
-def trimmed_spectral(problem: Recovery, key: Array) -> PyTree:
+def trimmed_spectral_start(problem: Recovery, key: Array) -> PyTree:
     """Return the spectral start without the rows and columns that have over twice the average number of entries."""
     assert isinstance(problem.op, Entries)
     kept = True
-    for degrees, indices in zip(_degrees(problem.op), (problem.op.rows, problem.op.columns), strict=True):
+    for degrees, indices in zip(_count_line_entries(problem.op), (problem.op.rows, problem.op.columns), strict=True):
         kept = kept & (degrees <= _MAX_RELATIVE_DEGREE * degrees.mean())[np.asarray(indices)]
     if np.all(kept):
         return spectral(problem, key)
     return spectral(eqx.tree_at(lambda p: p.y, problem, jnp.where(kept, problem.y, 0)), key)
 
 
-def _degrees(op: Entries) -> tuple[Int[np.ndarray, " n1"], Int[np.ndarray, " n2"]]:
+def _count_line_entries(op: Entries) -> tuple[Int[np.ndarray, " n1"], Int[np.ndarray, " n2"]]:
     """Return the number of entries in each row, and in each column."""
     n1, n2 = op.shape
     return np.bincount(np.asarray(op.rows), minlength=n1), np.bincount(np.asarray(op.columns), minlength=n2)
@@ -553,7 +561,7 @@ def _degrees(op: Entries) -> tuple[Int[np.ndarray, " n1"], Int[np.ndarray, " n2"
 
 def _fewest_entries(op: Entries) -> int:
     """Return the smallest number of entries in any row or column."""
-    return min(int(degrees.min()) for degrees in _degrees(op))
+    return min(int(degrees.min()) for degrees in _count_line_entries(op))
 
 
 def _mirror_entries(
@@ -573,7 +581,9 @@ def _mirror_entries(
     if len(conflicts):
         i = int(rows[conflicts[0]])
         j = int(columns[conflicts[0]])
-        raise InputError("values", f"different ones at ({i}, {j}) and ({j}, {i})", "equal ones: psd=True is symmetric")
+        raise InputError(
+            "values", got=f"different ones at ({i}, {j}) and ({j}, {i})", expected="equal ones: psd=True is symmetric"
+        )
 
     upper_rows, upper_columns = np.divmod(flat_indices, n)
     is_off_diagonal = upper_rows != upper_columns
@@ -584,13 +594,13 @@ def _mirror_entries(
     )
 
 
-def warn_of_entries(i: np.ndarray, j: np.ndarray, shape: tuple[int, int], rank: int, psd: bool) -> None:
+def warn_of_insufficient_entries(i: np.ndarray, j: np.ndarray, shape: tuple[int, int], rank: int, psd: bool) -> None:
     """Warn if the entries at the rows `i` and columns `j` leave a row or column empty, or are too few for the rank."""
-    _warn_of_empty(i, j, shape)
-    _warn_of_few(int(np.sum(i <= j)) if psd else len(i), shape, rank, psd, _MIN_OVERSAMPLING)
+    _warn_of_empty_lines(i, j, shape)
+    _warn_of_few_entries(int(np.sum(i <= j)) if psd else len(i), shape, rank, psd, _MIN_OVERSAMPLING)
 
 
-def _warn_of_empty(i: np.ndarray, j: np.ndarray, shape: tuple[int, int]) -> None:
+def _warn_of_empty_lines(i: np.ndarray, j: np.ndarray, shape: tuple[int, int]) -> None:
     """Warn of rows and columns that have none of the entries at the rows `i` and columns `j`."""
     n1, n2 = shape
     for name, indices, n in (("rows", i, n1), ("columns", j, n2)):
@@ -599,10 +609,13 @@ def _warn_of_empty(i: np.ndarray, j: np.ndarray, shape: tuple[int, int]) -> None
             warn_user(f"{len(empty)} {name} without an entry (the first is {empty[0]}): they cannot be completed")
 
 
-def _warn_of_few(m: int, shape: tuple[int, ...], rank: int, psd: bool, enough: float) -> None:
-    """Warn if m entries are fewer than `enough` times the degrees of freedom, and not the whole matrix."""
+def _warn_of_few_entries(m: int, shape: tuple[int, ...], rank: int, psd: bool, min_oversampling: float) -> None:
+    """Warn if m entries are fewer than `min_oversampling` times the degrees of freedom, and not the whole matrix."""
     freedom, unknowns = degrees_of_freedom(shape, rank, psd)
-    if m < min(enough * freedom, unknowns):
+    if m < min(min_oversampling * freedom, unknowns):
         times = f"{m} entries are {m / freedom:.2g} times the {freedom} degrees of freedom"
-        message = f"{times}; the method needs at least {enough:g} times (in theory n²p ≳ μ³ r³ n log³ n)"
+        message = f"{times}; the method needs at least {min_oversampling:g} times (in theory n²p ≳ μ³ r³ n log³ n)"
         warn_user(message)
+
+
+serve_old_names(__name__)

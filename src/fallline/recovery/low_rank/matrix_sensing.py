@@ -72,7 +72,7 @@ from ..recover import recover
 from ..result import Recovered
 from ..starts import random
 from ..structures import PSD, TwoFactors, degrees_of_freedom
-from ..whitening import with_even_sides, with_small_mean
+from ..whitening import shrink_equation_mean, solve_with_equilibrated_sides
 from .alternating_least_squares import alternating_least_squares
 from .scaled_gradient import scaled_gradient
 from .singular_value_projection import singular_value_projection
@@ -88,7 +88,7 @@ _FALLBACK_STEP_SIZES = (
     0.09,
 )  # step sizes of the projection, where the default is too large for the measurements
 _SWEEP_TOLERANCE = 0.2  # tolerance of a least-squares problem: about what a sweep gains, so that more digits are wasted
-_SMALL_START = 1e-2  # standard deviation of a small random start, in units of √σ₁
+_SMALL_START_DEVIATION = 1e-2  # standard deviation of a small random start, in units of √σ₁
 
 
 def _descent(step_size: float = 0.5) -> Solver:
@@ -175,24 +175,24 @@ def matrix_sensing(
         if not is_plain or is_legacy_checkpoint(options.get("checkpoint")):
             method = "gradient"
     if psd and method not in _METHODS_FOR_PSD:
-        raise InputError("method", repr(method), f"one of {', '.join(_METHODS_FOR_PSD)} with psd=True")
+        raise InputError("method", got=repr(method), expected=f"one of {', '.join(_METHODS_FOR_PSD)} with psd=True")
     if step_size is not None and method not in _METHODS_WITH_STEP_SIZE:
-        raise InputError("step_size", step_size, f"None: {method} has no step size")
+        raise InputError("step_size", got=step_size, expected=f"None: {method} has no step size")
     if balance is not None and psd:
-        raise InputError("balance", balance, "None with psd=True: there is one factor")
+        raise InputError("balance", got=balance, expected="None with psd=True: there is one factor")
     if step_size is not None:
         check_positive("step_size", step_size)
 
     op = as_operator(op)
     if step_size is None and not first_format(options.get("checkpoint")):
-        op, y = with_small_mean(op, as_floats("y", y, "a real floating array", requires_finite=False))
+        op, y = shrink_equation_mean(op, as_floats("y", y, "a real floating array", requires_finite=False))
     starts_small = isinstance(x0, str) and x0 == "random"
     if balance is None:
         balance = 0.5 if method in _METHODS_WITH_PENALTY and not starts_small else 0.0
     check_nonnegative("balance", balance)
     structure = PSD(rank) if psd else TwoFactors(rank, balance)
     structure.check(op)
-    warn_of_few(op, rank, psd)
+    warn_of_few_measurements(op, rank, psd)
 
     solver = METHODS[method]() if step_size is None else METHODS[method](step_size)
     if is_auto and method == "alternating":
@@ -219,7 +219,7 @@ def matrix_sensing(
         return result
 
     with suppress_divergence_warnings():
-        result = mark_if_stopped(with_even_sides(op, solve, options) if has_defaults else solve(op))
+        result = mark_if_stopped(solve_with_equilibrated_sides(op, solve, options) if has_defaults else solve(op))
     if throw:
         result.raise_for_status()
     warn_if_diverged(result.status)
@@ -234,7 +234,7 @@ def _may_overshoot(result: Recovered, noise: float) -> bool:
     return ending is Ending.DIVERGED or (ending is Ending.STEP_LIMIT and result.misfit > noise)
 
 
-def warn_of_few(op: Operator, rank: int, psd: bool) -> None:
+def warn_of_few_measurements(op: Operator, rank: int, psd: bool) -> None:
     """Warn if the operator has too few measurements for the degrees of freedom of a matrix of this rank."""
     count = math.prod(op.out_shape)
     freedom, unknowns = degrees_of_freedom(op.shape, rank, psd)
@@ -247,4 +247,4 @@ def warn_of_few(op: Operator, rank: int, psd: bool) -> None:
 
 def small_random(problem: Recovery, key: Array) -> PyTree:
     """Draw small normal factors. For a square matrix of spectral norm σ₁ their standard deviation is 0.01 √σ₁."""
-    return random(_SMALL_START * math.sqrt(max(problem.op.shape)))(problem, key)
+    return random(_SMALL_START_DEVIATION * math.sqrt(max(problem.op.shape)))(problem, key)

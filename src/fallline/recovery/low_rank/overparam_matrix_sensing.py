@@ -82,7 +82,9 @@ class OverparamMatrixSensing(StepSolver):
     def init(self, problem: Any, x: Factors, *, key: Array | None) -> OverparamMatrixSensingState:
         if not (isinstance(problem.structure, TwoFactors) and isinstance(problem.loss, Squared)):
             kinds = f"{type(problem.structure).__name__} and {type(problem.loss).__name__}"
-            raise InputError("problem", kinds, "a Recovery whose structure is TwoFactors and whose loss is Squared")
+            raise InputError(
+                "problem", got=kinds, expected="a Recovery whose structure is TwoFactors and whose loss is Squared"
+            )
         return self._state_at(problem, x, ONE_GRADIENT_CALL, switched_at=jnp.int32(-1), steps=jnp.int32(0))
 
     def step(
@@ -110,7 +112,7 @@ class OverparamMatrixSensing(StepSolver):
 
         def rescale(current: tuple[Factors, Factors, Calls]) -> tuple[Factors, Factors, Calls]:
             factors, _, calls = current
-            rescaled = trees.cast_like(orthogonalized(factors, column_norm), factors)
+            rescaled = trees.cast_like(orthogonalize_left_factor(factors, column_norm), factors)
             _, gradient = unpenalized.value_and_gradient(rescaled)
             return rescaled, gradient, calls + ONE_GRADIENT_CALL
 
@@ -133,7 +135,7 @@ def _without_balance(problem: Recovery) -> Recovery:
     return eqx.tree_at(lambda p: p.structure.balance, problem, 0.0)
 
 
-def orthogonalized(x: Factors, beta: Scalar) -> Factors:
+def orthogonalize_left_factor(x: Factors, beta: Scalar) -> Factors:
     """Return factors of the same product, of which the left one has orthogonal columns of the norm `beta`."""
     left, right = (a.astype(trees.real_dtype(a)) for a in x)
     u, sizes, bt = jnp.linalg.svd(left, full_matrices=False)

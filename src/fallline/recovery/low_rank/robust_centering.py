@@ -14,16 +14,17 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.results.status import Ending
-from .._unmeasured import with_unmeasured
+from .._unmeasured import flag_unmeasured_unknowns
 from ..losses import Absolute
 from ..operators import Dense
 from ..problem import Recovery
 from ..result import Recovered
 from ..structures import Structure
-from ..whitening import with_share_of_mean
+from ..whitening import scale_mean
 
-__all__ = ["with_free_offset"]
+__all__ = ["solve_with_free_offset"]
 
 
 class _AroundMedian(Absolute):
@@ -48,7 +49,7 @@ class _Centered(Recovery):
         return residuals, data, self.loss.trusted(residuals)
 
 
-def with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recovered], noise: float) -> Recovered:
+def solve_with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recovered], noise: float) -> Recovered:
     """Call `solve` with centered measurement matrices and a free offset, then test that the answer explains the offset.
 
     The problem has a `Dense` operator, a `PSD` structure and the loss `Absolute`. Centering discards what the mean of
@@ -65,9 +66,9 @@ def with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recovered], 
         return solve(problem)
 
     # Keeping the share 0 of the mean over the rows subtracts that mean.
-    centered_op = Dense(with_share_of_mean(rows, 0, 0.0), problem.op.signal)
+    centered_op = Dense(scale_mean(rows, 0, 0.0), problem.op.signal)
     result = solve(_Centered(centered_op, centered_y, problem.structure))
-    result = with_unmeasured(result, problem.op, problem.structure)
+    result = flag_unmeasured_unknowns(result, problem.op, problem.structure)
 
     factor = np.asarray(result.x, np.float64)
     matrix = (factor @ factor.T).ravel()
@@ -82,3 +83,6 @@ def with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recovered], 
     cause = f"the answer explains how the measurements vary, but not their mean, to noise={noise:g}"
     status = dataclasses.replace(result.status, code=np.int32(Ending.POOR_FIT), cause=cause)
     return dataclasses.replace(result, status=status, is_final=False)
+
+
+serve_old_names(__name__)

@@ -79,29 +79,37 @@ from ...parts.generators import generator
 from ...parts.linalg import leading_svd
 from ...parts.released_runs import is_legacy_checkpoint
 from ...parts.selection import threshold_of_largest
-from .._unmeasured import with_open_lines
+from .._unmeasured import flag_undetermined_lines
 from ..losses import Loss
 from ..operators import Operator, as_plain
 from ..problem import Recovery
-from ..recover import begin, run
+from ..recover import make_initial_point, run_recovery
 from ..result import Recovered
 from ..structures import Factors, TwoFactors
 from ._robust_blocks import recover_in_blocks
-from ._robust_factors import robust_recovery
-from .column_units import as_given_or_standardized, in_units
+from ._robust_factors import run_robust_recovery
+from .column_units import restore_column_units, solve_or_retry_standardized
 
-__all__ = ["ObservedMatrix", "RobustPCA", "Trimmed", "robust_pca", "robust_pca_start", "trim", "trimmed_gradient"]
+__all__ = [
+    "ObservedMatrix",
+    "RobustPCA",
+    "Trimmed",
+    "mark_largest_entries",
+    "robust_pca",
+    "robust_pca_start",
+    "trimmed_gradient",
+]
 
-_BALANCE = 1.0  # ⅛ ‖UᵀU − VᵀV‖²
+_BALANCE_WEIGHT = 1.0  # ⅛ ‖UᵀU − VᵀV‖²
 _SAMPLE_ROWS = 256  # rows that tell the size of a column
 _MAX_TIE_FACTOR = (
     2  # if ties make T keep more than so many times its share of a row or column, they do not count as errors
 )
-_ROUNDING = 1e-6  # so that ⌈0.1 · 300⌉ is 30 in spite of rounding errors
+_ROUNDING_SLACK = 1e-6  # so that ⌈0.1 · 300⌉ is 30 in spite of rounding errors
 
 
 @jax.jit
-def trim(a: Float[Array, "n1 n2"], fraction: Scalar) -> Bool[Array, "n1 n2"]:
+def mark_largest_entries(a: Float[Array, "n1 n2"], fraction: Scalar) -> Bool[Array, "n1 n2"]:
     """Mark the entries of `a` that are among the largest `fraction`, by magnitude, of both their row and their column.
 
     Entries that tie with the threshold are marked too, unless they would more than double the count in a line.
@@ -109,7 +117,7 @@ def trim(a: Float[Array, "n1 n2"], fraction: Scalar) -> Bool[Array, "n1 n2"]:
     sizes = jnp.abs(a)
     is_marked = jnp.bool_(True)
     for axis in (1, 0):
-        count = jnp.maximum(jnp.ceil(fraction * a.shape[axis] * (1 - _ROUNDING)), 1)
+        count = jnp.maximum(jnp.ceil(fraction * a.shape[axis] * (1 - _ROUNDING_SLACK)), 1)
         threshold = threshold_of_largest(a, count, axis=axis)
         has_many_ties = jnp.sum(sizes >= threshold, axis=axis, keepdims=True) > _MAX_TIE_FACTOR * count
         is_marked = is_marked & (sizes >= threshold) & ~(has_many_ties & (sizes == threshold))
@@ -118,8 +126,8 @@ def trim(a: Float[Array, "n1 n2"], fraction: Scalar) -> Bool[Array, "n1 n2"]:
 
 @functools.partial(jax.jit, static_argnames="rank")
 def trimmed_svd(y: Float[Array, "n1 n2"], fraction: Scalar, rank: int, key: Array) -> tuple[Array, Array, Array]:
-    """Return U, σ and V of the truncated SVD of `y`, after setting the entries that `trim` marks to 0."""
-    clean = jnp.where(trim(y, fraction), 0, y)
+    """Return U, σ and V of the truncated SVD of `y`, after setting the entries that `mark_largest_entries` marks to 0."""
+    clean = jnp.where(mark_largest_entries(y, fraction), 0, y)
     return leading_svd(lambda right: clean @ right, lambda left: clean.T @ left, y.shape, rank, key, y.dtype)
 
 
@@ -148,11 +156,11 @@ class Trimmed(Loss):
 
         if not is_traced((alpha, gamma)):
             if not alpha < 1:
-                raise InputError("alpha", alpha, "a number above 0 and below 1")
+                raise InputError("alpha", got=alpha, expected="a number above 0 and below 1")
             if not gamma > 1:
-                raise InputError("gamma", gamma, "a number above 1")
+                raise InputError("gamma", got=gamma, expected="a number above 1")
             if not gamma * alpha <= 1:
-                raise InputError("gamma", gamma, f"at most 1 / alpha = {1 / alpha:g}")
+                raise InputError("gamma", got=gamma, expected=f"at most 1 / alpha = {1 / alpha:g}")
 
         self.alpha = alpha
         self.gamma = gamma
@@ -160,7 +168,7 @@ class Trimmed(Loss):
 
     def errors(self, off: Float[Array, "n1 n2"]) -> Bool[Array, "n1 n2"]:
         """Mark the entries that count as gross errors, judging by the residuals `off`."""
-        return trim(jax.lax.stop_gradient(off), self.gamma * self.alpha * self.seen)
+        return mark_largest_entries(jax.lax.stop_gradient(off), self.gamma * self.alpha * self.seen)
 
     def trusted(self, off: Array) -> Array:
         return ~self.errors(off)
@@ -257,7 +265,7 @@ class RobustPCA(Recovery):
             seen = jnp.mean(mask)
             y = jnp.where(observed, y, 0)
         op = ObservedMatrix((int(y.shape[0]), int(y.shape[1])), mask)
-        super().__init__(op, y, TwoFactors(rank, _BALANCE), self._loss_type(alpha, gamma, seen))
+        super().__init__(op, y, TwoFactors(rank, _BALANCE_WEIGHT), self._loss_type(alpha, gamma, seen))
 
     def parts(self, x: Factors) -> tuple[Float[Array, "n1 n2"], Float[Array, "n1 n2"]]:
         """Return the low-rank part UVᵀ, and the sparse part: the residuals that count as gross errors."""
@@ -284,10 +292,12 @@ def _convert_matrix(y: Any, observed: Any) -> tuple[Any, Any]:
     if observed is not None:
         observed = observed if isinstance(observed, jax.Array) else as_plain("observed", observed)
         if np.shape(observed) != np.shape(y) or observed.dtype != np.bool_:
-            raise InputError("observed", trees.describe_array(observed), f"booleans of the shape of y, {np.shape(y)}")
+            raise InputError(
+                "observed", got=trees.describe_array(observed), expected=f"booleans of the shape of y, {np.shape(y)}"
+            )
         observed = observed if is_masked is None else observed & ~is_masked
         if not is_traced(observed) and not np.any(observed):
-            raise InputError("observed", "no entry", "at least one")
+            raise InputError("observed", got="no entry", expected="at least one")
     return y, observed
 
 
@@ -297,7 +307,7 @@ def robust_pca_start(problem: RobustPCA, key: Array) -> Factors:
     The data are divided by the fraction of entries that are observed.
     """
     if not isinstance(problem, RobustPCA):
-        raise InputError("problem", type(problem).__name__, "a RobustPCA problem")
+        raise InputError("problem", got=type(problem).__name__, expected="a RobustPCA problem")
     loss = problem.loss
     rank = problem.structure.rank
     key = as_random_key(key, "the initial point")
@@ -327,7 +337,7 @@ class TrimmedGradient(Solver):
         return "trimmed_gradient"
 
     def init(self, problem: Problem, x: Factors, *, key: Array | None) -> TrimmedGradientState:
-        bounds = Factors(*(row_bound(factor, self.incoherence) for factor in x))
+        bounds = Factors(*(row_norm_bound(factor, self.incoherence) for factor in x))
         return TrimmedGradientState(
             **self._fields_at(problem, clip_rows(x, bounds)), bounds=bounds, calls=ONE_GRADIENT_CALL
         )
@@ -344,7 +354,7 @@ class TrimmedGradient(Solver):
         return {**evaluated, "done": evaluated["gradient_norm"] <= tolerance * trees.norm(x)}
 
 
-def row_bound(factor: Float[Array, "n r"], incoherence: Scalar) -> Float[Array, ""]:
+def row_norm_bound(factor: Float[Array, "n r"], incoherence: Scalar) -> Float[Array, ""]:
     """Return the bound √(2μr/n) ‖U‖ on the rows of an n × r factor U with the incoherence μ, in the spectral norm."""
     n, rank = factor.shape
     wide = factor.astype(jnp.promote_types(factor.dtype, jnp.float32))
@@ -455,7 +465,7 @@ def robust_pca(
     if not is_traced(problem.y):
         column_sizes = _column_sizes(np.asarray(problem.y))
     elif standardize:
-        raise InputError("standardize", True, "False inside jit")
+        raise InputError("standardize", got=True, expected="False inside jit")
     units = np.where(column_sizes > 0, column_sizes, 1).astype(problem.y.dtype)
     solver = trimmed_gradient(step_size, incoherence=incoherence)
     checked_key = as_random_key(key, "the initial point")
@@ -466,25 +476,33 @@ def robust_pca(
         scaled_problem = (
             problem_type(problem.y / units, rank, alpha, gamma=gamma, observed=observed) if standardize else problem
         )
-        x0 = begin(scaled_problem, robust_pca_start, checked_key)
-        result = run(scaled_problem, x0, solver, noise=noise, steps=steps, stop=stop, key=checked_key, **options)
+        x0 = make_initial_point(scaled_problem, robust_pca_start, checked_key)
+        result = run_recovery(
+            scaled_problem, x0, solver, noise=noise, steps=steps, stop=stop, key=checked_key, **options
+        )
         if not standardize:
             return result
 
         # Convert the factors back to the given units, with a warning about columns whose variation the fit misses.
         masked_data = np.ma.masked_array(as_numpy(y), False if observed is None else ~np.asarray(observed), np.float64)
         deviations = np.ma.filled((masked_data - masked_data.mean(axis=0)).std(axis=0), 0)
-        return in_units("y", result, units, deviations, names)
+        return restore_column_units("y", result, units, deviations, names)
 
     # Run in the given units or with standardized columns, and report the rows and columns that are undetermined.
-    result = as_given_or_standardized("y", solve, standardize, column_sizes, options, names)
-    return result if observed is None or is_traced(result) else _with_open_lines(result, np.asarray(observed), rank)
+    result = solve_or_retry_standardized("y", solve, standardize, column_sizes, options, names)
+    return (
+        result
+        if observed is None or is_traced(result)
+        else _flag_undetermined_lines(result, np.asarray(observed), rank)
+    )
 
 
-def _with_open_lines(result: Recovered, seen: np.ndarray, rank: int) -> Recovered:
-    """Add to a result the rows and columns that the entries marked in `seen` leave undetermined."""
-    rows, columns = np.nonzero(seen)
-    return with_open_lines(result, rows, columns, (len(seen), seen.shape[1]), rank, is_symmetric=False)
+def _flag_undetermined_lines(result: Recovered, is_observed: np.ndarray, rank: int) -> Recovered:
+    """Add to a result the rows and columns that the entries marked in `is_observed` leave undetermined."""
+    rows, columns = np.nonzero(is_observed)
+    return flag_undetermined_lines(
+        result, rows, columns, (len(is_observed), is_observed.shape[1]), rank, is_symmetric=False
+    )
 
 
 def _column_sizes(y: np.ndarray) -> np.ndarray:
@@ -493,9 +511,9 @@ def _column_sizes(y: np.ndarray) -> np.ndarray:
     return np.ma.median(np.ma.masked_equal(np.abs(y[::stride]), 0), axis=0).filled(0)
 
 
-def _read_known_entries(y: npt.ArrayLike, seen: np.ndarray | None) -> np.ndarray:
-    """Return the matrix with 0 where it is not `seen`, in float64 or, without a copy, in the float32 that it has."""
-    entries = y if seen is None else np.where(seen, as_numpy(y), 0)
+def _read_known_entries(y: npt.ArrayLike, is_observed: np.ndarray | None) -> np.ndarray:
+    """Return the matrix with 0 where it is not `is_observed`, in float64 or, without a copy, in the float32 that it has."""
+    entries = y if is_observed is None else np.where(is_observed, as_numpy(y), 0)
     matrix = as_numpy(entries)
     if matrix.dtype.name in ("float32", "float64") and np.isfinite(matrix).all():
         return matrix
@@ -530,7 +548,7 @@ def _solve_on_host(
 
     matrix = _read_known_entries(y, seen)
     if not matrix.any():
-        raise InputError("y", "all zeros", "data of a signal other than 0")
+        raise InputError("y", got="all zeros", expected="data of a signal other than 0")
 
     # Standardizing divides each column by its median magnitude in a sample of the rows.
     column_sizes = _column_sizes(matrix[:: math.ceil(len(matrix) / _SAMPLE_ROWS)].astype(np.float64))
@@ -545,26 +563,26 @@ def _solve_on_host(
         # Without `alpha`, a large matrix is fitted in blocks of rows. That returns None where it does not apply.
         result = None
         if alpha is None:
-            result = recover_in_blocks(scaled, seen, int(rank), random=generator(key, "the initial point"), **settings)
+            result = recover_in_blocks(scaled, seen, int(rank), rng=generator(key, "the initial point"), **settings)
         if result is None:
             error_fraction = None if alpha is None else gamma * alpha
             random = generator(key, "the initial point")
-            result = robust_recovery(
-                np.asarray(scaled, np.float64), seen, int(rank), error_fraction, random=random, **settings
+            result = run_robust_recovery(
+                np.asarray(scaled, np.float64), seen, int(rank), error_fraction, rng=random, **settings
             )
 
         # Convert the factors back to the given units, with a warning about columns whose variation the fit misses.
         if standardize:
             masked_data = np.ma.masked_array(matrix, False if seen is None else ~seen, np.float64)
-            result = in_units("y", result, units, np.ma.filled(masked_data.std(axis=0), 0), names)
+            result = restore_column_units("y", result, units, np.ma.filled(masked_data.std(axis=0), 0), names)
         if options.get("throw"):
             result.raise_for_status()
         return result
 
-    result = as_given_or_standardized("y", solve, standardize, column_sizes, options, names)
+    result = solve_or_retry_standardized("y", solve, standardize, column_sizes, options, names)
 
     # Report the rows and columns that the observed entries leave undetermined.
-    return result if seen is None else _with_open_lines(result, seen, rank)
+    return result if seen is None else _flag_undetermined_lines(result, seen, rank)
 
 
 serve_old_names(__name__)

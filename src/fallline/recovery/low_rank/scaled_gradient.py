@@ -57,12 +57,14 @@ def scale_by_factor_grams() -> optax.GradientTransformation:
 
     def init(params: PyTree) -> optax.EmptyState:
         if not isinstance(params, Factors) and not (hasattr(params, "ndim") and params.ndim == 2):
-            raise InputError("params", trees.describe_array(params), "Factors(L, R), or one matrix of shape (n, r)")
+            raise InputError(
+                "params", got=trees.describe_array(params), expected="Factors(L, R), or one matrix of shape (n, r)"
+            )
         return optax.EmptyState()
 
     def update(updates: PyTree, state: optax.OptState, params: PyTree | None = None) -> tuple[PyTree, optax.OptState]:
         if params is None:
-            raise InputError("params", None, "the parameters: update(updates, state, params)")
+            raise InputError("params", got=None, expected="the parameters: update(updates, state, params)")
         if isinstance(params, Factors):
             return Factors(
                 _divide_by_gram(updates.left, params.right), _divide_by_gram(updates.right, params.left)
@@ -105,7 +107,7 @@ def _check_low_rank_problem(problem: Problem) -> None:
     """Raise `InputError` unless the problem is the recovery of a low-rank matrix."""
     if not (isinstance(problem, Recovery) and isinstance(problem.structure, PSD | TwoFactors)):
         kind = type(problem.structure).__name__ if isinstance(problem, Recovery) else problem.label
-        raise InputError("problem", kind, "a Recovery whose structure is PSD or TwoFactors")
+        raise InputError("problem", got=kind, expected="a Recovery whose structure is PSD or TwoFactors")
 
 
 def scaled_gradient(step_size: float = 0.5) -> ScaledGradient:

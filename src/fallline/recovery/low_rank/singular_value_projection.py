@@ -72,7 +72,9 @@ class SingularValueProjection(Solver):
         """Start the subspace iteration from the right factor of `x` and some further random vectors."""
         if not (isinstance(problem.structure, TwoFactors) and isinstance(problem.loss, Squared)):
             kinds = f"{type(problem.structure).__name__} and {type(problem.loss).__name__}"
-            raise InputError("problem", kinds, "a Recovery whose structure is TwoFactors and whose loss is Squared")
+            raise InputError(
+                "problem", got=kinds, expected="a Recovery whose structure is TwoFactors and whose loss is Squared"
+            )
         n1, n2 = problem.op.shape
         width = min(n1, n2, problem.structure.rank + _EXTRA_VECTORS)
         block = jax.random.normal(jax.random.key(0), (n2, width), trees.real_dtype(x))

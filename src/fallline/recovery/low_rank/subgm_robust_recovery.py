@@ -73,20 +73,20 @@ from ...parts.released_runs import is_legacy_checkpoint
 from ..losses import Absolute
 from ..operators import Operator, as_operator
 from ..problem import Recovery, check_problem
-from ..recover import begin, run
+from ..recover import make_initial_point, run_recovery
 from ..result import Recovered
 from ..starts import Start, signs
 from ..structures import PSD
-from ..whitening import has_large_mean, with_even_factor
-from .robust_centering import with_free_offset
+from ..whitening import has_large_mean, solve_with_equilibrated_factor
+from .robust_centering import solve_with_free_offset
 
 __all__ = ["check_schedule", "sign_rip", "small_signs", "subgm_robust_recovery", "subgradient"]
 
 _SCHEDULES = ("geometric", "spectral", "loss", "constant")
 _DEFAULT_STEP_SIZE = 0.3
 _DEFAULT_DECAY = 0.99
-_SUFFICIENT_MISFIT = 1e-3  # a misfit that is small enough: no longer schedule is tried
-_DECAYING = ("geometric", "spectral")
+_SUFFICIENT_RESIDUAL = 1e-3  # a misfit that is small enough: no longer schedule is tried
+_DECAYING_SCHEDULES = ("geometric", "spectral")
 
 
 class SubGMState(State):
@@ -150,7 +150,7 @@ class SubGM(Solver):
             step_size = state.length
 
         x = (state.x - step_size * (subgradient_matrix @ state.x)).astype(state.x.dtype)
-        next_length = state.length * self.decay if self.schedule in _DECAYING else state.length
+        next_length = state.length * self.decay if self.schedule in _DECAYING_SCHEDULES else state.length
         fields = self._fields_at(problem, x, next_length, state.size)
         return SubGMState(**fields, size=state.size, calls=state.calls + ONE_GRADIENT_CALL)
 
@@ -164,7 +164,7 @@ class SubGM(Solver):
         value, signal_gradient = problem.signal_gradient(x)
         symmetric_subgradient = _symmetrize(signal_gradient).astype(length.dtype)
         growth = (jnp.linalg.norm(x.T @ x) / size).astype(length.dtype)
-        has_schedule_ended = (length < self.tolerance) if self.schedule in _DECAYING else jnp.bool_(False)
+        has_schedule_ended = (length < self.tolerance) if self.schedule in _DECAYING_SCHEDULES else jnp.bool_(False)
 
         # The misfit is costly, so it counts as infinite until the schedule has ended. Adding `length` to the infinity
         # gives both branches the same dtype.
@@ -208,7 +208,7 @@ def check_schedule(problem: Recovery, x0: Float[Array, "n r"], solver: SubGM, *,
     check_problem(problem)
     check_count("rank", rank, 1)
     if not isinstance(solver, SubGM):
-        raise InputError("solver", type(solver).__name__, "a solver from `subgradient`")
+        raise InputError("solver", got=type(solver).__name__, expected="a solver from `subgradient`")
     x0 = as_floats("x0", x0, "a factor of shape (n, r)", ndim=2)
 
     if solver.schedule != "geometric":
@@ -220,8 +220,8 @@ def check_schedule(problem: Recovery, x0: Float[Array, "n r"], solver: SubGM, *,
     if total_length < needed_length:
         raise InputError(
             "decay",
-            f"{float(solver.decay):g}, which makes step_size / (1 − decay) = {total_length:.3g}",
-            f"at least {needed_length:.3g}: the steps become small before the signal has grown; "
+            got=f"{float(solver.decay):g}, which makes step_size / (1 − decay) = {total_length:.3g}",
+            expected=f"at least {needed_length:.3g}: the steps become small before the signal has grown; "
             f"try decay={_sufficient_decay(needed_length, float(solver.step_size)):.4f}",
         )
 
@@ -231,7 +231,7 @@ def _needed_total_length(problem: Recovery, x0: Float[Array, "n r"], rank: int =
     q = _symmetrize(problem.op.adjoint(jnp.sign(problem.y)))  # −Q at 0, up to a factor
     rate = float(jnp.linalg.eigvalsh(q)[-rank] / jnp.linalg.norm(q))
     if rate <= 0:
-        raise InputError("rank", rank, "at most the number of positive eigenvalues of Σ sign(yᵢ) Aᵢ")
+        raise InputError("rank", got=rank, expected="at most the number of positive eigenvalues of Σ sign(yᵢ) Aᵢ")
     return 0.5 * math.log(float(problem.radius / jnp.linalg.norm(x0.T @ x0))) / rate
 
 
@@ -264,7 +264,7 @@ def sign_rip(
     expected = f"numbers of the shape of the measurements, {op.out_shape}"
     s = jnp.zeros(op.out_shape) if noise is None else jnp.asarray(as_floats("noise", noise, expected))
     if s.shape != op.out_shape:
-        raise InputError("noise", trees.describe_array(s), expected)
+        raise InputError("noise", got=trees.describe_array(s), expected=expected)
 
     # The formula is for measurement matrices whose entries have the variance 1.
     entry_size = jnp.sqrt(op.gain / op.count)
@@ -316,7 +316,7 @@ def subgradient(
     check_positive("step_size", step_size)
     check_positive("decay", decay)
     if not is_traced(decay) and not decay < 1:
-        raise InputError("decay", decay, "a number above 0 and below 1")
+        raise InputError("decay", got=decay, expected="a number above 0 and below 1")
     check_positive("tolerance", tolerance)
     check_positive("noise", noise)
     check_choice("schedule", schedule, _SCHEDULES)
@@ -378,7 +378,8 @@ def subgm_robust_recovery(
     step_size = _DEFAULT_STEP_SIZE if step_size is None else step_size
     throw = options.pop("throw", False)
 
-    # With an infinite limit on the misfit, the solver ends when its schedule does. `run` tests the misfit afterward.
+    # With an infinite limit on the misfit, the solver ends when its schedule does. `run_recovery` tests the misfit
+    # afterward.
     solver = eqx.tree_at(
         lambda s: s.noise, subgradient(step_size, _DEFAULT_DECAY if decay is None else decay), math.inf
     )
@@ -387,31 +388,31 @@ def subgm_robust_recovery(
     # There is a single run if the user chose the decay, for a checkpoint of an earlier release, and under JAX's
     # transformations. Otherwise the decay is slowed down until the signal has time to grow.
     if decay is not None or is_legacy_checkpoint(options.get("checkpoint")) or is_inside_jax_transform():
-        return run(problem, begin(problem, start, checked_key), solver, throw=throw, **settings)
-    solve = functools.partial(_run_with_enough_time, start=start, solver=solver, settings=settings)
+        return run_recovery(problem, make_initial_point(problem, start, checked_key), solver, throw=throw, **settings)
+    solve = functools.partial(_run_with_slow_enough_decay, start=start, solver=solver, settings=settings)
 
     def solve_centered(op: Operator) -> Recovered:
         """Solve with this operator, after centering its measurement matrices if they have a large mean."""
         posed_problem = problem if op is problem.op else Recovery(op, problem.y, problem.structure, problem.loss)
-        return with_free_offset(posed_problem, solve, noise) if has_large_mean(op) else solve(posed_problem)
+        return solve_with_free_offset(posed_problem, solve, noise) if has_large_mean(op) else solve(posed_problem)
 
     # With default settings, solve in variables in which the measurement matrices are evenly scaled.
-    result = with_even_factor(problem.op, solve_centered) if has_defaults else solve(problem)
+    result = solve_with_equilibrated_factor(problem.op, solve_centered) if has_defaults else solve(problem)
     if throw:
         result.raise_for_status()
     return result
 
 
-def _run_with_enough_time(problem: Recovery, start: Start, solver: SubGM, settings: dict[str, Any]) -> Recovered:
+def _run_with_slow_enough_decay(problem: Recovery, start: Start, solver: SubGM, settings: dict[str, Any]) -> Recovered:
     """Run with a decay that is slow enough for the signal to grow, and with slower ones while they halve the misfit.
 
     The decay is the factor by which the step length shrinks in each step. `start` computes the initial point, and
-    `settings` are the keywords of `run`.
+    `settings` are the keywords of `run_recovery`.
     """
-    x0 = begin(problem, start, settings["key"])
+    x0 = make_initial_point(problem, start, settings["key"])
 
     def attempt(decay: float) -> Recovered:
-        return run(problem, x0, eqx.tree_at(lambda s: s.decay, solver, decay), **settings)
+        return run_recovery(problem, x0, eqx.tree_at(lambda s: s.decay, solver, decay), **settings)
 
     first_decay = max(_DEFAULT_DECAY, _sufficient_decay(_needed_total_length(problem, x0), solver.step_size))
     result = attempt(first_decay)
@@ -419,7 +420,7 @@ def _run_with_enough_time(problem: Recovery, start: Start, solver: SubGM, settin
     # A part of the signal may have had no time to grow. Dividing 1 − decay by the slowdown stretches the schedule.
     for slowdown in (2, 4):
         # Stop if the fit is good, or if the last run did not reach the end of its schedule.
-        if result.misfit <= _SUFFICIENT_MISFIT or result.status.ending not in (Ending.CONVERGED, Ending.POOR_FIT):
+        if result.misfit <= _SUFFICIENT_RESIDUAL or result.status.ending not in (Ending.CONVERGED, Ending.POOR_FIT):
             break
         longer_result = attempt(1 - (1 - first_decay) / slowdown)
 

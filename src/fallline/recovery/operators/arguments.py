@@ -26,7 +26,7 @@ def check_shape(name: str, shape: Sequence[int]) -> tuple[int, int]:
     **Raises:** `InputError` for anything else.
     """
     if not isinstance(shape, list | tuple) or len(shape) != 2:
-        raise InputError(name, repr(shape), "a shape (n1, n2)")
+        raise InputError(name, got=repr(shape), expected="a shape (n1, n2)")
     n1, n2 = signal_shape(name, shape)
     return n1, n2
 
@@ -35,7 +35,7 @@ def signal_shape(name: str, shape: int | Sequence[int]) -> tuple[int, ...]:
     """Convert the shape of a signal to a tuple of integers. A single number is the length of a vector."""
     sides = (shape,) if isinstance(shape, int | np.integer) else shape
     if not isinstance(sides, list | tuple) or not sides:
-        raise InputError(name, repr(sides), "the shape of a signal, such as (64, 64)")
+        raise InputError(name, got=repr(sides), expected="the shape of a signal, such as (64, 64)")
     for side in sides:
         check_count(name, side, 1)
     return tuple(int(side) for side in sides)
@@ -49,7 +49,7 @@ def as_plain(name: str, value: npt.ArrayLike, dtype: npt.DTypeLike | None = None
     try:
         return np.asarray(value, dtype)
     except (TypeError, ValueError, OverflowError):
-        raise InputError(name, trees.describe_array(value), "an array of numbers") from None
+        raise InputError(name, got=trees.describe_array(value), expected="an array of numbers") from None
 
 
 def as_indices(name: str, indices: npt.ArrayLike, below: int) -> Int[Array, " m"]:
@@ -57,15 +57,15 @@ def as_indices(name: str, indices: npt.ArrayLike, below: int) -> Int[Array, " m"
     array = cast(Array, as_plain(name, indices) if isinstance(indices, list | tuple) else indices)
     is_integer_array = hasattr(array, "dtype") and jnp.issubdtype(array.dtype, jnp.integer)
     if not is_integer_array or array.ndim != 1:
-        raise InputError(name, trees.describe_array(array), "integers of shape (m,)")
+        raise InputError(name, got=trees.describe_array(array), expected="integers of shape (m,)")
     if not len(array):
-        raise InputError(name, "no entry", "at least one observed entry")
+        raise InputError(name, got="no entry", expected="at least one observed entry")
 
     if not is_traced(array):
         smallest = int(np.min(array))
         largest = int(np.max(array))
         if smallest < 0 or largest >= below:
-            raise InputError(name, f"from {smallest} to {largest}", f"from 0 to {below - 1}")
+            raise InputError(name, got=f"from {smallest} to {largest}", expected=f"from 0 to {below - 1}")
     return array.astype(np.int32)
 
 
@@ -74,4 +74,4 @@ def check_bytes(name: str, shape: Sequence[int], dtype: DTypeLike, instead: str)
     nbytes = math.prod(shape) * jnp.dtype(dtype).itemsize
     if nbytes > _MAX_DENSE_BYTES:
         got = f"a dense {' × '.join(map(str, shape))} array, {nbytes / 1e9:.1f} GB"
-        raise InputError(name, got, f"at most {_MAX_DENSE_BYTES / 1e9:.0f} GB; use {instead}")
+        raise InputError(name, got, expected=f"at most {_MAX_DENSE_BYTES / 1e9:.0f} GB; use {instead}")

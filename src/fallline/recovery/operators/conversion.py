@@ -11,7 +11,7 @@ from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError
 from .dense import Dense
-from .operator import Operator, check_adjoint, row_norms
+from .operator import Operator, check_adjoint, compute_squared_row_norms
 
 __all__ = ["Lineax", "as_operator"]
 
@@ -30,10 +30,10 @@ class Lineax(Operator):
             structure = getattr(operator, name)()
             if not isinstance(structure, jax.ShapeDtypeStruct):
                 got = f"a Lineax operator whose {name} is {structure}"
-                raise InputError("op", got, "one from an array to an array")
+                raise InputError("op", got, expected="one from an array to an array")
         self.operator = operator
-        self.norms = jnp.zeros(())  # a field must be set before `row_norms` can call `mv`
-        self.norms = row_norms(self)
+        self.norms = jnp.zeros(())  # a field must be set before `compute_squared_row_norms` can call `mv`
+        self.norms = compute_squared_row_norms(self)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -80,7 +80,7 @@ def as_operator(op: Operator | PyTree, name: str = "op") -> Operator:
     expected = "an operator, a matrix of shape (m, n), an array of shape (m, *signal), or a Lineax operator"
     rows = as_floats(name, op, expected, allows_complex=True)
     if rows.ndim < 2:
-        raise InputError(name, trees.describe_array(op), expected)
+        raise InputError(name, got=trees.describe_array(op), expected=expected)
     if rows.ndim == 2:
         return Dense(rows)
     return Dense(rows.reshape(len(rows), -1), signal=rows.shape[1:])

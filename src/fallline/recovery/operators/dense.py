@@ -48,7 +48,7 @@ class Dense(Operator):
         if signal is not None:
             signal = signal_shape("signal", signal)
             if math.prod(signal) != entries.shape[1]:
-                raise InputError("signal", signal, f"a shape of {entries.shape[1]} coordinates")
+                raise InputError("signal", got=signal, expected=f"a shape of {entries.shape[1]} coordinates")
         self.is_complex = bool(jnp.iscomplexobj(entries))
         self.rows = _interleave(entries, axis=1) if self.is_complex else entries
         self.signal = signal
@@ -176,9 +176,9 @@ def gaussian_measurements(
     try:
         dtype = jnp.dtype(jax.dtypes.canonicalize_dtype(float) if dtype is None else dtype)
     except TypeError:
-        raise InputError("dtype", repr(dtype), "a floating or complex dtype") from None
+        raise InputError("dtype", got=repr(dtype), expected="a floating or complex dtype") from None
     if not jnp.issubdtype(dtype, jnp.inexact):
-        raise InputError("dtype", dtype, "a floating or complex dtype")
+        raise InputError("dtype", got=dtype, expected="a floating or complex dtype")
     check_bytes("count", (count, *signal), dtype, instead="structured_sensing, which stores no matrix")
 
     matrix = jax.random.normal(as_random_key(key, "the operator"), (count, math.prod(signal)), dtype)

@@ -104,7 +104,9 @@ class Entries(Operator):
         self.rows = as_indices("rows", rows, below=n1)
         self.columns = as_indices("columns", columns, below=n2)
         if self.rows.shape != self.columns.shape:
-            raise InputError("columns", trees.describe_array(self.columns), f"as many as rows, {len(self.rows)}")
+            raise InputError(
+                "columns", got=trees.describe_array(self.columns), expected=f"as many as rows, {len(self.rows)}"
+            )
 
         if is_traced((rows, columns)):
             self.by_row = None
@@ -188,4 +190,6 @@ def check_once(rows: Int[np.ndarray, " m"], columns: Int[np.ndarray, " m"], widt
         duplicate = flat_indices[np.argmax(is_repeated)]
         i, j = divmod(int(duplicate), width)
         repetitions = int(np.sum(flat_indices == duplicate))
-        raise InputError("rows and columns", f"the entry ({i}, {j}) {repetitions} times", "each entry once")
+        raise InputError(
+            "rows and columns", got=f"the entry ({i}, {j}) {repetitions} times", expected="each entry once"
+        )

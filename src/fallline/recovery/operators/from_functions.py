@@ -65,14 +65,16 @@ class FromFunctions(Operator):
         backprojection = _try_function("backward", backward, measurements)
         if backprojection.shape != self.signal:
             got = f"a function that returns {trees.describe_array(backprojection)}"
-            raise InputError("backward", got, f"shape {self.signal}")
+            raise InputError("backward", got, expected=f"shape {self.signal}")
 
         # For the true adjoint, ⟨Ax, Ax⟩ = ⟨x, A*Ax⟩.
         squared_norm = float(np.vdot(measurements, measurements).real)
         inner_product = float(np.vdot(x, backprojection).real)
         if not (0 < squared_norm < math.inf and inner_product > 0):
             got = f"⟨Ax, Ax⟩ = {squared_norm:.3g} and ⟨x, A*Ax⟩ = {inner_product:.3g} at a random x"
-            raise InputError("backward", got, "the adjoint of a map that measures something, for which they agree")
+            raise InputError(
+                "backward", got, expected="the adjoint of a map that measures something, for which they agree"
+            )
         factor = squared_norm / inner_product
 
         self.measured = measurements.shape
@@ -106,14 +108,16 @@ def _try_function(name: str, function: _Function, x: np.ndarray) -> np.ndarray:
     """Call the user's function on x, and require an array of numbers as its result."""
     expected = f"a function of arrays of shape {x.shape}"
     if not callable(function):
-        raise InputError(name, type(function).__name__, expected)
+        raise InputError(name, got=type(function).__name__, expected=expected)
     try:
         result = _to_numpy(function(x.copy()))
     except Exception as error:
-        raise InputError(name, f"a function that fails with {summarize_error(error)}", expected) from error
+        raise InputError(name, got=f"a function that fails with {summarize_error(error)}", expected=expected) from error
     if not result.shape or not np.issubdtype(result.dtype, np.number):
         raise InputError(
-            name, f"a function that returns {trees.describe_array(result)}", "one that returns an array of numbers"
+            name,
+            got=f"a function that returns {trees.describe_array(result)}",
+            expected="one that returns an array of numbers",
         )
     return result
 

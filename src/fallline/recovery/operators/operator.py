@@ -11,14 +11,15 @@ import jax.numpy as jnp
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int
 
+from ..._deprecated import serve_old_names
 from ...core.compilation.compiling import jit_run_once
 from ...core.errors import InputError, is_traced
 from ...parts._number_types import Count
 
-__all__ = ["Operator", "Times", "check_adjoint", "row_norms"]
+__all__ = ["Operator", "Times", "check_adjoint", "compute_squared_row_norms"]
 
 _MAX_EXACT_ENTRIES = 4_000_000  # up to this size of the matrix, row norms are summed over all of its columns
-_PROBES = 64  # otherwise they are estimated from so many random vectors, to within about 18%
+_NUM_PROBES = 64  # otherwise they are estimated from so many random vectors, to within about 18%
 
 Times = Callable[[Array], Array]
 
@@ -52,7 +53,7 @@ class Operator(eqx.Module):
 
     def squared_row_norms(self) -> Float[Array, ...]:
         """Return ‖aᵢ‖² for each row, in a shape that broadcasts to `out_shape`. By default it is estimated."""
-        return row_norms(self)
+        return compute_squared_row_norms(self)
 
     def squared_column_norms(self) -> Float[Array, ...] | None:
         """Return the diagonal of A*A in the shape of a signal, or None if it is unknown or nearly constant."""
@@ -115,10 +116,12 @@ def check_adjoint(op: Operator, name: str = "op", most: float | None = None) -> 
     class_name = type(op).__name__
     if forward_image.shape != op.out_shape:
         raise InputError(
-            name, f"{class_name} with measurements of shape {forward_image.shape}", f"shape {op.out_shape}"
+            name, got=f"{class_name} with measurements of shape {forward_image.shape}", expected=f"shape {op.out_shape}"
         )
     if adjoint_image.shape != op.shape:
-        raise InputError(name, f"{class_name} with an adjoint of shape {adjoint_image.shape}", f"shape {op.shape}")
+        raise InputError(
+            name, got=f"{class_name} with an adjoint of shape {adjoint_image.shape}", expected=f"shape {op.shape}"
+        )
 
     mismatch = jnp.abs(jnp.vdot(forward_image, v) - jnp.vdot(x, adjoint_image)) / (
         jnp.linalg.norm(forward_image) * jnp.linalg.norm(v)
@@ -135,7 +138,7 @@ def check_adjoint(op: Operator, name: str = "op", most: float | None = None) -> 
 
 
 @jit_run_once
-def row_norms(op: Operator) -> Float[Array, ...]:
+def compute_squared_row_norms(op: Operator) -> Float[Array, ...]:
     """Compute the squared norm of each row of the operator A, exactly if it is small, and else by an estimate.
 
     The exact norms are the sum of |A e|² over all unit vectors e. The estimate is the mean of |A s|² over vectors s of
@@ -155,4 +158,7 @@ def row_norms(op: Operator) -> Float[Array, ...]:
     zeros = jnp.zeros(op.out_shape, jnp.finfo(dtype).dtype)
     if is_exact:
         return jax.lax.fori_loop(0, op.size, add_probe, zeros)
-    return jax.lax.fori_loop(0, _PROBES, add_probe, zeros) / _PROBES
+    return jax.lax.fori_loop(0, _NUM_PROBES, add_probe, zeros) / _NUM_PROBES
+
+
+serve_old_names(__name__)

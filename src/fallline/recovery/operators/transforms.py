@@ -35,7 +35,7 @@ class CodedDiffraction(Operator):
         expected = "a floating or complex array of shape (L, *signal)"
         self.masks = as_floats("masks", masks, expected, allows_complex=True)
         if self.masks.ndim < 2:
-            raise InputError("masks", trees.describe_array(self.masks), expected)
+            raise InputError("masks", got=trees.describe_array(self.masks), expected=expected)
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -184,7 +184,7 @@ def structured_sensing(key: Array | int, count: int, shape: tuple[int, int]) -> 
     check_count("count", count, 1)
     shape = check_shape("shape", shape)
     if count > math.prod(shape):
-        raise InputError("count", count, f"at most the entries of a matrix, {math.prod(shape)}")
+        raise InputError("count", got=count, expected=f"at most the entries of a matrix, {math.prod(shape)}")
 
     sign_key, index_key = jax.random.split(as_random_key(key, "the operator"))
     signs = jax.random.rademacher(sign_key, shape, jax.dtypes.canonicalize_dtype(float))

@@ -21,15 +21,15 @@ from jaxtyping import Float, Inexact, PyTree
 
 from ...core.errors import check_count, check_positive, is_inside_jax_transform, is_traced
 from ...core.running._job import using_point_transform
-from ...parts._threads import map_in_threads
+from ...parts._threads import map_in_threads, one_blas_thread
 from ...parts.generators import generator
 from .._sweeps import Sweeps, resumes_state_without
-from .._unmeasured import with_unmeasured
+from .._unmeasured import flag_unmeasured_unknowns
 from ..losses import Amplitude
 from ..operators import CodedDiffraction, Operator
 from ..problem import convert_data
-from ..result import Recovered, with_verdict
-from ..trivial import BesideMean, beside_mean
+from ..result import Recovered, make_recovered_result
+from ..trivial import BesideMean, compare_with_data_mean
 
 __all__ = ["retrieve_on_host"]
 
@@ -132,7 +132,9 @@ def retrieve_on_host(
     if not is_stopped and not (has_settled(last) and misfit <= max(noise, _MAX_NOISY_MISFIT)):
         return None
     solution = sweeps.solution(patterns.signal_units * last.signal, has_settled(last), intensities.dtype)
-    result = with_unmeasured(with_verdict(solution, misfit, _compare_with_mean(patterns, last.signal), noise), op)
+    result = flag_unmeasured_unknowns(
+        make_recovered_result(solution, misfit, _compare_with_mean(patterns, last.signal), noise), op
+    )
     if options.get("throw"):
         result.raise_for_status()
     return result
@@ -165,6 +167,7 @@ def _normalize(masks: np.ndarray, intensities: np.ndarray, real: bool) -> tuple[
     return patterns, unit**2 / float(squared_exposures.mean() or 1)
 
 
+@one_blas_thread()
 def _find_start(patterns: _Patterns, random: np.random.Generator) -> Signal | None:
     """Return the leading eigenvector of z ↦ A*(w ⊙ A z) at the signal's norm, or None if it does not stand out."""
     from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh  # here, because the import takes long
@@ -236,4 +239,4 @@ def _compare_with_mean(patterns: _Patterns, signal: Signal) -> BesideMean:
     stride = patterns.magnitudes.size // _JUDGED_MEASUREMENTS | 1
     fitted = [np.abs(patterns.measure(index, signal).ravel()[::stride]) for index in range(len(patterns.masks))]
     measured = patterns.magnitudes.reshape(len(fitted), -1)[:, ::stride].astype(np.float64)
-    return beside_mean(np.array(fitted) - measured, measured)
+    return compare_with_data_mean(np.array(fitted) - measured, measured)

@@ -73,12 +73,12 @@ from ...parts._number_types import Count, Scalar
 from ...parts.linalg import conjugate_gradient
 from ...parts.released_runs import is_legacy_checkpoint
 from .. import starts
-from .._gains import with_even_gains
+from .._gains import solve_with_row_scaling
 from ..losses import Amplitude, Intensity, Loss, ReweightedAmplitude, TruncatedAmplitude, TruncatedPoisson
 from ..operators import Operator, as_operator
 from ..recover import recover
 from ..result import Recovered
-from ..whitening import with_even_columns
+from ..whitening import solve_with_orthogonal_columns
 from ._large_diffraction import retrieve_on_host
 
 __all__ = ["METHODS", "Method", "phase_retrieval", "wirtinger"]
@@ -146,18 +146,18 @@ class Method(NamedTuple):
     """A method of `phase_retrieval`.
 
     `loss(real)` and `solver(step_size)` create its loss and its solver. `step_size` holds the defaults for real and for
-    complex signals, or is None. `start` names the initial point of its paper. `enough(n, real)` returns how many
-    measurements it needs for n coordinates, and `condition` says the same in words.
+    complex signals, or is None. `start` names the initial point of its paper. `min_measurements(n, real)` returns how
+    many measurements it needs for n coordinates, and `requirement_text` says the same in words.
     """
 
     loss: Callable[[bool], Loss]
     solver: Callable[[float], Solver]
     step_size: tuple[float, float] | None
     start: str
-    enough: Callable[[int, bool], float]
-    condition: str
+    min_measurements: Callable[[int, bool], float]
+    requirement_text: str
 
-    def own_step(self, real: bool) -> float:
+    def default_step_size(self, real: bool) -> float:
         """Return the default step size for a real or a complex signal, or 0 for a method without one."""
         return 0.0 if self.step_size is None else self.step_size[0 if real else 1]
 
@@ -266,7 +266,7 @@ def phase_retrieval(
         start = starts.random(real=real) if start == "random" else starts.start(start, real=real)
     if step_size is not None:
         if definition.step_size is None:
-            raise InputError("step_size", step_size, f"none: {method} has no step size")
+            raise InputError("step_size", got=step_size, expected=f"none: {method} has no step size")
         check_positive("step_size", step_size)
 
     has_defaults = step_size is None and isinstance(stop, str) and (x0 is None or isinstance(x0, str))
@@ -276,7 +276,7 @@ def phase_retrieval(
         )
         if result is not None:
             return result
-    _warn_if_few(op, method, real)
+    _warn_if_few_measurements(op, method, real)
 
     def run(step_size: float) -> Recovered:
         """Run the method. With default settings, even out the rows and columns of the operator where that is needed."""
@@ -289,15 +289,15 @@ def phase_retrieval(
                     op, y, None, definition.loss(real), x0=start, solver=definition.solver(step_size), **settings
                 )
 
-            return with_even_columns(op, solve, options) if has_defaults else solve(op)
+            return solve_with_orthogonal_columns(op, solve, options) if has_defaults else solve(op)
 
         if not has_defaults:
             return attempt(op, y, options)
-        return with_even_gains(op, y, attempt, options, is_phaseless=True)
+        return solve_with_row_scaling(op, y, attempt, options, is_phaseless=True)
 
     if step_size is not None:
         return run(step_size)
-    default_step_size = definition.own_step(real)
+    default_step_size = definition.default_step_size(real)
     may_retry = (
         method == "wirtinger" and not options.get("throw") and not is_legacy_checkpoint(options.get("checkpoint"))
     )
@@ -322,13 +322,13 @@ def _is_signal_real(op: Operator, start: str | starts.Start | PyTree) -> bool:
     return not any(map(np.iscomplexobj, jax.tree.leaves(start)))
 
 
-def _warn_if_few(op: Operator, method: str, real: bool) -> None:
+def _warn_if_few_measurements(op: Operator, method: str, real: bool) -> None:
     """Warn if the operator has fewer measurements than the method needs for a real or a complex signal."""
     count = op.count
     definition = METHODS[method]
-    if is_traced(count) or int(count) >= definition.enough(op.size, real):
+    if is_traced(count) or int(count) >= definition.min_measurements(op.size, real):
         return
     warn_user(
         f"y: {int(count)} measurements of {op.size} coordinates, {int(count) / op.size:.2g} of each, may be too few "
-        f"for {method}: {definition.condition}"
+        f"for {method}: {definition.requirement_text}"
     )

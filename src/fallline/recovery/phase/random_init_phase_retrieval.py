@@ -61,7 +61,7 @@ from ...core.arrays.inputs import as_floats, check_finite
 from ...core.errors import InputError, check_count, check_positive, is_traced, warn_user
 from ...core.running.setup import as_random_key
 from ...parts._number_types import Scalar
-from ..losses import Intensity, square
+from ..losses import Intensity, squared_modulus
 from ..operators import Dense, as_indices, as_plain
 from ..problem import Recovery, check_problem
 from ..structures import Vector
@@ -91,7 +91,9 @@ class RandomInitPhaseRetrieval(StepSolver):
     def init(self, problem: Any, x: Float[Array, " n"], *, key: Array | None) -> RandomInitState:
         _check_real_intensity_problem(problem, x)
         if self.signal is not None and np.shape(self.signal) != np.shape(x):
-            raise InputError("signal", trees.describe_array(self.signal), f"the shape of x0, {np.shape(x)}")
+            raise InputError(
+                "signal", got=trees.describe_array(self.signal), expected=f"the shape of x0, {np.shape(x)}"
+            )
         measurement_count = math.prod(problem.op.out_shape)
         if measurement_count < problem.op.size:
             warn_user(f"{measurement_count} measurements do not determine a signal of {problem.op.size} coordinates")
@@ -118,11 +120,13 @@ def _check_real_intensity_problem(problem: Recovery, x: npt.ArrayLike) -> None:
     """Raise `InputError` unless the problem recovers a vector with the loss `Intensity`, and `x` is real."""
     check_problem(problem)
     if not isinstance(problem.structure, Vector):
-        raise InputError("problem", f"a Recovery of {type(problem.structure).__name__}", "one of a Vector")
+        raise InputError("problem", got=f"a Recovery of {type(problem.structure).__name__}", expected="one of a Vector")
     if not isinstance(problem.loss, Intensity):
-        raise InputError("problem", f"a Recovery with the loss {type(problem.loss).__name__}", "the loss Intensity")
+        raise InputError(
+            "problem", got=f"a Recovery with the loss {type(problem.loss).__name__}", expected="the loss Intensity"
+        )
     if jnp.iscomplexobj(x):
-        raise InputError("x0", trees.describe_array(x), "a real array: the method is for real signals")
+        raise InputError("x0", got=trees.describe_array(x), expected="a real array: the method is for real signals")
 
 
 def state_evolution(
@@ -145,7 +149,7 @@ def state_evolution(
     check_finite("alpha", along)
     check_finite("beta", across)
     if along.shape != across.shape:
-        raise InputError("beta", trees.describe_array(across), f"the shape of alpha, {along.shape}")
+        raise InputError("beta", got=trees.describe_array(across), expected=f"the shape of alpha, {along.shape}")
 
     alphas = [along]
     betas = [across]
@@ -177,9 +181,9 @@ def leave_one_out(
     x0 = as_floats("x0", x0, f"an array of shape {problem.op.shape}", allows_complex=True)
     _check_real_intensity_problem(problem, x0)
     if np.shape(x0) != tuple(problem.op.shape):
-        raise InputError("x0", trees.describe_array(x0), f"an array of shape {problem.op.shape}")
+        raise InputError("x0", got=trees.describe_array(x0), expected=f"an array of shape {problem.op.shape}")
     if not isinstance(solver, RandomInitPhaseRetrieval):
-        raise InputError("solver", type(solver).__name__, "a solver from `random_init_phase_retrieval`")
+        raise InputError("solver", got=type(solver).__name__, expected="a solver from `random_init_phase_retrieval`")
     check_count("steps", steps, 0)
     rows = np.asarray(as_indices("rows", np.atleast_1d(as_plain("rows", rows)), math.prod(problem.op.out_shape)))
     return np.asarray(_trace_distances(problem, jnp.asarray(x0), solver.step_size, jnp.asarray(rows), steps))
@@ -203,7 +207,7 @@ def _trace_distances(
         measurements = op.mv(x)
 
         # The gradient of the intensity loss is A*((|u|² − y) u) with u = A x. `pull` applies the adjoint A*.
-        weighted_residuals = ((square(measurements) - y) * measurements).reshape(-1)
+        weighted_residuals = ((squared_modulus(measurements) - y) * measurements).reshape(-1)
         weighted_residuals = weighted_residuals.at[left_out].set(0, mode="drop").reshape(y.shape)
         return (x - step_size * problem.structure.pull(op, x, weighted_residuals) / scale).astype(x.dtype)
 
@@ -235,10 +239,12 @@ def random_signs(problem: Recovery, signal: Float[Array, " n"], key: Array) -> R
     op = problem.op
     key = as_random_key(key, "the signs")
     if not isinstance(op, Dense) or jnp.iscomplexobj(op.matrix):
-        raise InputError("problem", f"a Recovery with {type(op).__name__} of {op.dtype}", "a real Dense operator")
+        raise InputError(
+            "problem", got=f"a Recovery with {type(op).__name__} of {op.dtype}", expected="a real Dense operator"
+        )
     signal = as_floats("signal", signal, f"an array of shape {op.shape}")
     if np.shape(signal) != tuple(op.shape):
-        raise InputError("signal", trees.describe_array(signal), f"an array of shape {op.shape}")
+        raise InputError("signal", got=trees.describe_array(signal), expected=f"an array of shape {op.shape}")
 
     # Replace each row's component along the signal by one of the same magnitude with a random sign.
     direction = jnp.reshape(signal, -1) / trees.norm(signal)

@@ -72,7 +72,7 @@ def bandwidth(matrix: csr_array) -> int:
 
 
 def synchronize(
-    matrix: csr_array, d: int, group: str, tolerance: float, steps: int, random: np.random.Generator
+    matrix: csr_array, d: int, group: str, tolerance: float, steps: int, rng: np.random.Generator
 ) -> Estimate:
     """Maximize tr(XᴴCX) over n elements X of a group, for a Hermitian `matrix` C of d × d blocks with a zero diagonal.
 
@@ -83,7 +83,7 @@ def synchronize(
     if group == "phases":
         matrix = scipy.sparse.csr_array(matrix, dtype=complex)
     laplacian = _Laplacian(matrix, d)
-    eigenvectors = laplacian.lowest_vectors(random)
+    eigenvectors = laplacian.lowest_vectors(rng)
     steps_taken = 0
 
     def descend(x: Blocks) -> _Point:
@@ -113,21 +113,21 @@ def synchronize(
         dual_bound, is_proved = laplacian.bound_dual(best)
 
     # The value tr(XᴴCX) is tr D minus the misfit.
-    return Estimate(best.x, laplacian.total - best.misfit, dual_bound, steps_taken, best.has_settled, is_proved)
+    return Estimate(best.x, laplacian.total_degree - best.misfit, dual_bound, steps_taken, best.has_settled, is_proved)
 
 
 class _Laplacian:
-    """The connection Laplacian L = D − C with its factorization, where D has the degrees. `total` is tr D."""
+    """The connection Laplacian L = D − C with its factorization, where D has the degrees. `total_degree` is tr D."""
 
     def __init__(self, matrix: csr_array, d: int):
         blocks = matrix.tobsr((d, d))
         degrees = np.add.reduceat(np.linalg.norm(blocks.data, 2, axis=(1, 2)), blocks.indptr[:-1])
         self.d = d
         self.degrees = np.repeat(degrees, d)
-        self.total = float(self.degrees.sum())
+        self.total_degree = float(self.degrees.sum())
         self.matrix = scipy.sparse.diags_array(self.degrees) - matrix
         self.rounding = _RELATIVE_SHIFT * float(degrees.max())
-        self.factor = _factorize(self.matrix, self.rounding)
+        self.factorization = _factorize(self.matrix, self.rounding)
 
     def multiply(self, x: Blocks) -> Blocks:
         return (self.matrix @ x.reshape(-1, x.shape[2])).reshape(x.shape)
@@ -135,13 +135,13 @@ class _Laplacian:
     def misfit(self, x: Blocks) -> float:
         return float(np.vdot(x, self.multiply(x)).real)
 
-    def lowest_vectors(self, random: np.random.Generator) -> Blocks:
+    def lowest_vectors(self, rng: np.random.Generator) -> Blocks:
         """Compute the lowest eigenvectors of L, in the order of their eigenvalues, by inverse subspace iteration."""
-        basis = random.standard_normal((len(self.degrees), self.d + _EXTRA_COLUMNS))
+        basis = rng.standard_normal((len(self.degrees), self.d + _EXTRA_COLUMNS))
         if np.iscomplexobj(self.matrix):
-            basis = basis + 1j * random.standard_normal(basis.shape)
+            basis = basis + 1j * rng.standard_normal(basis.shape)
         for _ in range(_INVERSE_ITERATIONS):
-            basis, _ = np.linalg.qr(self.factor.solve(basis))
+            basis, _ = np.linalg.qr(self.factorization.solve(basis))
         _, ritz_vectors = np.linalg.eigh(_adjoint(basis) @ (self.matrix @ basis))
         return (basis @ ritz_vectors).reshape(-1, self.d, len(ritz_vectors))
 
@@ -153,7 +153,7 @@ class _Laplacian:
             lambda point, _: self.step(point, tolerance),
             max_steps,
             is_done=lambda point: point.has_settled,
-            compute_metrics=lambda point: {"value": self.total - point.misfit},
+            compute_metrics=lambda point: {"value": self.total_degree - point.misfit},
             get_point=lambda point: point.x,
         )
         return loop.state, loop.step
@@ -161,12 +161,12 @@ class _Laplacian:
     def step(self, point: _Point, tolerance: float) -> _Point:
         """Take a Riemannian gradient step on tr(XᴴLX), preconditioned by L⁻¹, and halve it until the misfit falls.
 
-        L is the connection Laplacian, and `self.factor` its factorization. If no step longer than `tolerance` · √n
-        lowers the misfit, for n blocks, return the same point marked as settled.
+        L is the connection Laplacian, and `self.factorization` its factorization. If no step longer than `tolerance` ·
+        √n lowers the misfit, for n blocks, return the same point marked as settled.
         """
         x = point.x
         gradient = _project_on_tangents(x, self.multiply(x))
-        preconditioned = self.factor.solve(gradient.reshape(-1, x.shape[2])).reshape(x.shape)
+        preconditioned = self.factorization.solve(gradient.reshape(-1, x.shape[2])).reshape(x.shape)
         direction = _project_on_tangents(x, preconditioned)
 
         for step_size in 0.5 ** np.arange(_MAX_HALVINGS):
@@ -191,7 +191,7 @@ class _Laplacian:
 
         # The point is optimal if a shift δ suffices that is negligible beside both the misfit and the value (tr D minus
         # the misfit), or that is only the rounding error of a factorization.
-        objective_scale = min(point.misfit, self.total - point.misfit)
+        objective_scale = min(point.misfit, self.total_degree - point.misfit)
         low_shift = max(_OPTIMALITY_TOLERANCE * objective_scale / len(self.degrees), self.rounding)
         if _is_definite(dual_matrix, low_shift):
             return -low_shift, True

@@ -16,11 +16,12 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, Inexact
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import QuickCompileJit
 from ...parts.linalg import Lanczos, extend_lanczos, lanczos_gap, tridiagonal_eigh
 
-__all__ = ["dual_bound"]
+__all__ = ["compute_dual_bound"]
 
 _FAILURE_PROBABILITY = 1e-6  # that the true λ_min is lower than the bound
 _FIRST_LANCZOS_STEPS = 20  # their number is doubled until the bound is good enough
@@ -31,7 +32,7 @@ _Blocks = Inexact[Array, "n d d"]
 _Product = Callable[[Array], Array]
 
 
-def dual_bound(matrix: _Product, x: _Blocks, rng: np.random.Generator) -> tuple[float, float]:
+def compute_dual_bound(matrix: _Product, x: _Blocks, rng: np.random.Generator) -> tuple[float, float]:
     """Return the value tr(XᴴCX) for the `matrix` C, and a lower bound of the least eigenvalue of the dual matrix S.
 
     X spans the kernel of S where X is stationary. So S is first bounded by μ on the complement of X, where a maximum
@@ -59,7 +60,7 @@ def _bound_on_complement(matrix: _Product, x: _Blocks, rng: np.random.Generator)
 
     steps = _FIRST_LANCZOS_STEPS
     while True:
-        lanczos, value, residual = _compiled_extend(matrix, x, lanczos, np.int32(min(steps, max_steps)))
+        lanczos, value, residual = _compiled_extend_lanczos(matrix, x, lanczos, np.int32(min(steps, max_steps)))
         ritz_values, _, _ = tridiagonal_eigh(lanczos)
         least_ritz_value = float(ritz_values[0])
 
@@ -84,7 +85,7 @@ def _start_lanczos(start: np.ndarray, max_steps: int) -> Lanczos:
     return Lanczos(*map(jnp.asarray, (0 * start, start, coefficients, coefficients, np.int32(0), np.bool_(True))))
 
 
-def _extend(matrix: _Product, x: _Blocks, run: Lanczos, steps: Array) -> tuple[Lanczos, Array, Array]:
+def _extend_lanczos(matrix: _Product, x: _Blocks, run: Lanczos, steps: Array) -> tuple[Lanczos, Array, Array]:
     """Continue a Lanczos run of the dual matrix S = Λ − C on the orthogonal complement of X, up to `steps` steps.
 
     C is `matrix`, and Λ is block diagonal with the Lagrange multipliers, the Hermitian parts of (CX)ᵢ Xᵢᴴ. Return the
@@ -121,4 +122,7 @@ def _project_out(x: _Blocks, v: Inexact[Array, "n d 1"]) -> Inexact[Array, "n d 
     return v - jnp.einsum("nab,bc->nac", x, jnp.einsum("nab,nac->bc", jnp.conj(x), v)) / len(x)
 
 
-_compiled_extend = QuickCompileJit(_extend, ())
+_compiled_extend_lanczos = QuickCompileJit(_extend_lanczos, ())
+
+
+serve_old_names(__name__)

@@ -61,9 +61,9 @@ from ...parts.endings import ended
 from ...parts.generators import generator
 from ...parts.prox import RowSimplex
 from .group_shifts import Level, shift_groups
-from .pair_scores import PairScores, as_scores, transformed
-from .pairs import check_connected, leading_vector
-from .projected_power import PowerRun, check_ending, iterate
+from .pair_scores import PairScores, make_score_operator, read_pair_scores
+from .pairs import check_connected, compute_leading_eigenpair
+from .projected_power import PowerRun, check_stopping_settings, run_power_iteration
 
 __all__ = ["Aligned", "joint_alignment"]
 
@@ -167,19 +167,19 @@ def joint_alignment(
     ```
     """
     check_options(options, WatchOptions)
-    i, j, scores = as_scores(first, second, differences, labels, noise)
+    i, j, scores = read_pair_scores(first, second, differences, labels, noise)
     check_positive("step_size", step_size)
     check_count("starts", starts, 1)
 
     # This checks `steps`; there is no tolerance.
-    check_ending(0.0, steps)
+    check_stopping_settings(0.0, steps)
     item_count = int(max(i.max(), j.max())) + 1
     pair_count, label_count = scores.shape
     check_connected("first and second", i, j, item_count)
     rng = generator(key, "joint_alignment")
 
     # Run the projected power method, then improve its labels by shifting whole groups of items.
-    matrix, _ = transformed(i, j, scores, item_count)
+    matrix, _ = make_score_operator(i, j, scores, item_count)
     x, run = _run_from_several_starts(matrix, item_count, step_size, starts, steps, rng)
     x, levels = shift_groups(i, j, scores, x, rng)
 
@@ -225,7 +225,7 @@ def _run_from_several_starts(
     best_likelihood = -math.inf
     for item in start_items:
         start = n * _low_rank_column(scaled_matrix, eigenvalues, eigenvectors, item)
-        run = iterate(scaled_matrix, RowSimplex().project, start, shift=0.0, tolerance=0.0, steps=steps)
+        run = run_power_iteration(scaled_matrix, RowSimplex().project, start, shift=0.0, tolerance=0.0, steps=steps)
 
         # Round the iterate to labels. `label_scores[i, a]` is the score of label a for item i, given the other labels.
         labels, label_scores = map(np.asarray, _compiled_vote(matrix, run.x))
@@ -269,7 +269,7 @@ def _leading_eigenpairs(matrix: PairScores, starts: Complex[Array, "frequencies 
     """Compute the largest eigenvalue of each frequency's matrix and its eigenvector, from random start vectors."""
 
     def solve_frequency(spectrum: PyTree, start: Array) -> tuple[Array, Array]:
-        return leading_vector(lambda v: matrix.at(spectrum, v), start)
+        return compute_leading_eigenpair(lambda v: matrix.multiply_at_frequency(spectrum, v), start)
 
     return jax.vmap(solve_frequency)(matrix.spectra, starts)
 
@@ -278,7 +278,7 @@ def _leading_eigenpairs(matrix: PairScores, starts: Complex[Array, "frequencies 
 def _low_rank_column(matrix: PairScores, eigenvalues: Array, eigenvectors: Array, item: Array) -> Float[Array, "n m"]:
     """Return an item's column in the approximation of the scaled matrix by one eigenvector for each frequency."""
     waves = eigenvalues[:, None] * eigenvectors * jnp.conj(eigenvectors[:, item])[:, None]
-    return jnp.multiply(matrix.mu, matrix.back(waves))
+    return jnp.multiply(matrix.mu, matrix.inverse_transform(waves))
 
 
 def _vote(matrix: PairScores, z: Float[Array, "n m"]) -> tuple[Int[Array, " n"], Float[Array, "n m"]]:

@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import Array, Complex, Float, Int, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_float64, as_floats
 from ...core.errors import InputError, check_count
@@ -16,7 +17,7 @@ from ..operators import as_indices, as_plain
 from ..operators.entries import Entries
 from .pairs import Rows
 
-__all__ = ["PairScores", "as_scores", "transformed"]
+__all__ = ["PairScores", "make_score_operator", "read_pair_scores"]
 
 _MIN_DENSE_FRACTION = 0.1  # with so many known pairs, dense products are faster than sparse ones
 _MAX_ITEMS = 2**31 - 1  # items are indexed by int32
@@ -37,22 +38,22 @@ class PairScores(eqx.Module):
     mu: Array | np.ndarray
     labels: int = eqx.field(static=True)
 
-    def at(self, spectrum: PyTree, v: Complex[Array, " n"]) -> Complex[Array, " n"]:
+    def multiply_at_frequency(self, spectrum: PyTree, v: Complex[Array, " n"]) -> Complex[Array, " n"]:
         """Multiply a vector by the Hermitian matrix of one frequency, whose entry of `spectra` is `spectrum`."""
         multiply = spectrum if self.op is None else self.op.backproject(spectrum)[0]
         return multiply(v[:, None])[:, 0]
 
-    def back(self, waves: Complex[Array, "frequencies n"]) -> Float[Array, "n m"]:
+    def inverse_transform(self, waves: Complex[Array, "frequencies n"]) -> Float[Array, "n m"]:
         """Transform from the nonzero frequencies back to the labels."""
         return jnp.fft.irfft(jnp.pad(waves.T, ((0, 0), (1, 0))), self.labels, axis=1)
 
     def __call__(self, z: Float[Array, "n m"]) -> Float[Array, "n m"]:
         """Compute μ L z, with one product for each frequency."""
         waves = jnp.fft.rfft(z, axis=1)[:, 1:].T
-        return jnp.multiply(self.mu, self.back(jax.vmap(self.at)(self.spectra, waves)))
+        return jnp.multiply(self.mu, self.inverse_transform(jax.vmap(self.multiply_at_frequency)(self.spectra, waves)))
 
 
-def transformed(i: np.ndarray, j: np.ndarray, scores: np.ndarray, n: int) -> tuple[PairScores, float]:
+def make_score_operator(i: np.ndarray, j: np.ndarray, scores: np.ndarray, n: int) -> tuple[PairScores, float]:
     """Build the operator that multiplies by the score matrix of n items, from the scores of the pairs (i, j).
 
     `scores[k, d]` is the score of pair k for the difference d of its labels. A Fourier transform over the differences
@@ -66,7 +67,7 @@ def transformed(i: np.ndarray, j: np.ndarray, scores: np.ndarray, n: int) -> tup
     spectra = np.fft.rfft(scores - scores.mean(axis=1, keepdims=True), axis=1)[:, 1:].T
     scale = float(np.max(np.abs(spectra)))
     if scale == 0:
-        raise InputError("differences", "the same score for all differences", "scores that differ")
+        raise InputError("differences", got="the same score for all differences", expected="scores that differ")
     spectra = (spectra / scale).astype(jax.dtypes.canonicalize_dtype(complex))
     initial_factor = np.ones((), trees.real_dtype(spectra))
 
@@ -86,7 +87,7 @@ def transformed(i: np.ndarray, j: np.ndarray, scores: np.ndarray, n: int) -> tup
     return PairScores(jnp.asarray(values), op=entries, mu=initial_factor, labels=label_count), scale
 
 
-def as_scores(
+def read_pair_scores(
     first: npt.ArrayLike,
     second: npt.ArrayLike,
     differences: npt.ArrayLike,
@@ -104,10 +105,10 @@ def as_scores(
     if i.shape != j.shape or differences.shape[:1] != i.shape:
         got = f"{trees.describe_array(differences)} with first {trees.describe_array(i)}"
         got += f" and second {trees.describe_array(j)}"
-        raise InputError("differences", got, "one for each pair")
+        raise InputError("differences", got, expected="one for each pair")
     if np.any(i == j):
         item = i[i == j][0]
-        raise InputError("second", f"the pair ({item}, {item})", "two different items")
+        raise InputError("second", got=f"the pair ({item}, {item})", expected="two different items")
 
     if differences.ndim == 2:
         scores = _read_scores(differences, labels, noise)
@@ -125,9 +126,13 @@ def _read_scores(scores: np.ndarray, labels: int | None, noise: npt.ArrayLike | 
     scores = as_float64("differences", scores, "real scores of shape (pairs, m)", ndim=2)
     label_count = scores.shape[1]
     if label_count < 2 or labels not in (None, label_count):
-        raise InputError("labels", labels, f"the number of scores of a pair, {label_count}, and at least 2")
+        raise InputError(
+            "labels", got=labels, expected=f"the number of scores of a pair, {label_count}, and at least 2"
+        )
     if noise is not None:
-        raise InputError("noise", "given with scores", "None: the scores say how likely each difference is")
+        raise InputError(
+            "noise", got="given with scores", expected="None: the scores say how likely each difference is"
+        )
     return scores
 
 
@@ -138,7 +143,7 @@ def _score_differences(differences: np.ndarray, labels: int | None, noise: npt.A
     are_integers = differences.ndim == 1 and differences.dtype.kind in "iu"
     if not are_integers or np.min(differences) < 0 or np.max(differences) >= labels:
         raise InputError(
-            "differences", trees.describe_array(differences), f"integers from 0 to {labels - 1}, or scores"
+            "differences", got=trees.describe_array(differences), expected=f"integers from 0 to {labels - 1}, or scores"
         )
 
     possible = np.arange(int(labels))
@@ -152,7 +157,9 @@ def _score_errors(noise: npt.ArrayLike | None, labels: int) -> Float[np.ndarray,
         return np.eye(labels)[0]
     probabilities = np.asarray(as_floats("noise", noise, f"{labels} probabilities", ndim=1), np.float64)
     if len(probabilities) != labels or np.min(probabilities) <= 0:
-        raise InputError("noise", trees.describe_array(probabilities), f"{labels} probabilities, all above 0")
+        raise InputError(
+            "noise", got=trees.describe_array(probabilities), expected=f"{labels} probabilities, all above 0"
+        )
     return np.log(probabilities)
 
 
@@ -163,5 +170,8 @@ def _drop_repeated_pairs(i: _Indices, j: _Indices, scores: _Scores) -> tuple[_In
     conflicts = np.flatnonzero(np.any(scores != scores[first_indices][pair_numbers], axis=1))
     if len(conflicts):
         pair = int(i[conflicts[0]]), int(j[conflicts[0]])
-        raise InputError("differences", f"different ones for the pair {pair}", "one for each pair")
+        raise InputError("differences", got=f"different ones for the pair {pair}", expected="one for each pair")
     return i[first_indices], j[first_indices], scores[first_indices]
+
+
+serve_old_names(__name__)

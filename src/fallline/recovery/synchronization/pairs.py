@@ -15,6 +15,7 @@ import numpy.typing as npt
 import scipy
 from jaxtyping import Array, Float, Inexact, Int, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
 from ...core.errors import InputError, is_traced
@@ -24,10 +25,10 @@ from ..operators.entries import Entries
 if TYPE_CHECKING:
     from scipy.sparse import csr_array
 
-__all__ = ["PairMatrix", "Pairs", "Rows", "as_pairs", "check_connected", "leading_vector"]
+__all__ = ["PairMatrix", "Pairs", "Rows", "check_connected", "compute_leading_eigenpair", "read_pair_matrix"]
 
 _LANCZOS_STEPS = 30  # after about 20 the starts do not change any more
-_EXPECTED = "a Hermitian matrix of shape (n, n), or blocks of shape (n, n, d, d), for at least 2 items"
+_EXPECTED_PAIRS = "a Hermitian matrix of shape (n, n), or blocks of shape (n, n, d, d), for at least 2 items"
 
 
 class Rows(eqx.Module):
@@ -79,20 +80,20 @@ class PairMatrix(eqx.Module):
 class Pairs:
     """A checked matrix, without its diagonal, scaled so that its largest block has norm 1.
 
-    `like`: shape and dtype of a vector; `scale`: what it was divided by; `count`: the number of pairs; `total`: the
-    largest value that Σ tr(Xᵢᵀ Cᵢⱼ Xⱼ) can have for orthogonal X, which is reached if all pairs agree; `sparse`:
-    the matrix on the host in 64 bits, if most pairs are missing.
+    `vector_template`: shape and dtype of a vector; `scale`: what it was divided by; `num_pairs`: the number of pairs;
+    `max_value`: the largest value that Σ tr(Xᵢᵀ Cᵢⱼ Xⱼ) can have for orthogonal X, which is reached if all pairs agree;
+    `sparse`: the matrix on the host in 64 bits, if most pairs are missing.
     """
 
     matrix: PairMatrix
-    like: jax.ShapeDtypeStruct
+    vector_template: jax.ShapeDtypeStruct
     scale: float
-    count: int
-    total: float
+    num_pairs: int
+    max_value: float
     sparse: csr_array | None = None
 
 
-def as_pairs(name: str, value: PyTree) -> Pairs:
+def read_pair_matrix(name: str, value: PyTree) -> Pairs:
     """Check a matrix of relative phases, signs or rotations, remove its diagonal, and scale it.
 
     **Raises:** `InputError` for another shape, NaN, a matrix that is not Hermitian, and unconnected items.
@@ -125,13 +126,14 @@ def as_pairs(name: str, value: PyTree) -> Pairs:
 
     is_mostly_missing = 2 * known_blocks < possible_blocks
 
-    # `total` is the value tr(XᴴCX) if all pairs agree, and `like` describes a vector that the matrix multiplies.
+    # `max_value` is the value tr(XᴴCX) if all pairs agree, and `vector_template` describes a vector that the matrix
+    # multiplies.
     return Pairs(
         matrix=PairMatrix(Rows(matrix)),
-        like=jax.ShapeDtypeStruct((n, d, 1), matrix.dtype),
+        vector_template=jax.ShapeDtypeStruct((n, d, 1), matrix.dtype),
         scale=scale,
-        count=known_blocks // 2,
-        total=math.sqrt(d) * float(np.sum(block_norms, dtype=np.float64)) / scale,
+        num_pairs=known_blocks // 2,
+        max_value=math.sqrt(d) * float(np.sum(block_norms, dtype=np.float64)) / scale,
         sparse=_to_hermitian_float64(scipy.sparse.csr_array(matrix)) if is_mostly_missing else None,
     )
 
@@ -143,29 +145,30 @@ def _read_blocks(name: str, value: npt.ArrayLike) -> tuple[np.ndarray, int, int]
     name in error messages.
     """
     if is_traced(value):
-        raise InputError(name, "a traced array", "numbers; inside jit use projected_power")
+        raise InputError(name, got="a traced array", expected="numbers; inside jit use projected_power")
 
-    blocks = np.asarray(as_floats(name, value, _EXPECTED, allows_complex=True))
+    blocks = np.asarray(as_floats(name, value, _EXPECTED_PAIRS, allows_complex=True))
     n = len(np.atleast_1d(blocks))
     d = blocks.shape[-1] if blocks.ndim == 4 else 1
 
     expected_shape = (n, n) if d == 1 else (n, n, d, d)
     if n < 2 or blocks.shape != expected_shape:
-        raise InputError(name, trees.describe_array(blocks), _EXPECTED)
+        raise InputError(name, got=trees.describe_array(blocks), expected=_EXPECTED_PAIRS)
     if d > 1 and np.iscomplexobj(blocks):
-        raise InputError(name, trees.describe_array(blocks), "real blocks")
+        raise InputError(name, got=trees.describe_array(blocks), expected="real blocks")
     return blocks, n, d
 
 
 def _read_sparse_pairs(name: str, value: PyTree) -> Pairs:
     """Check a SciPy sparse matrix of relative phases or signs, remove its diagonal, and scale its largest entry to 1.
 
-    In the result, `count` is the number of measured pairs, and `total` the sum of the scaled moduli. `like` describes a
-    vector that the matrix multiplies. `sparse` is a float64 copy on the host, kept only if most pairs are missing.
+    In the result, `num_pairs` is the number of measured pairs, and `max_value` the sum of the scaled moduli.
+    `vector_template` describes a vector that the matrix multiplies. `sparse` is a float64 copy on the host, kept only
+    if most pairs are missing.
     """
     is_square = len(value.shape) == 2 and value.shape[0] == value.shape[1]
     if not is_square or value.shape[0] < 2:
-        raise InputError(name, f"a sparse matrix of shape {value.shape}", _EXPECTED)
+        raise InputError(name, got=f"a sparse matrix of shape {value.shape}", expected=_EXPECTED_PAIRS)
     n = int(value.shape[0])
 
     entries = value.tocsr().tocoo()  # the conversion adds up repeated entries
@@ -174,7 +177,7 @@ def _read_sparse_pairs(name: str, value: PyTree) -> Pairs:
     j = entries.col[is_pair]
     check_connected(name, i, j, n)
 
-    values = np.asarray(as_floats(name, entries.data[is_pair], _EXPECTED, allows_complex=True))
+    values = np.asarray(as_floats(name, entries.data[is_pair], _EXPECTED_PAIRS, allows_complex=True))
     scale = float(np.max(np.abs(values)))
     _check_hermitian(name, float(abs(value - value.conj().T).max()) / scale, values)
 
@@ -184,10 +187,10 @@ def _read_sparse_pairs(name: str, value: PyTree) -> Pairs:
         sparse = _to_hermitian_float64(scipy.sparse.csr_array((values / scale, (i, j)), (n, n)))
     return Pairs(
         matrix=PairMatrix(Entries(i, j, (n, n)), jnp.asarray(values / scale)),
-        like=jax.ShapeDtypeStruct((n, 1, 1), values.dtype),
+        vector_template=jax.ShapeDtypeStruct((n, 1, 1), values.dtype),
         scale=scale,
-        count=len(i) // 2,
-        total=float(np.sum(np.abs(values), dtype=np.float64)) / scale,
+        num_pairs=len(i) // 2,
+        max_value=float(np.sum(np.abs(values), dtype=np.float64)) / scale,
         sparse=sparse,
     )
 
@@ -202,7 +205,9 @@ def _check_hermitian(name: str, asymmetry: float, values: np.ndarray) -> None:
     """Refuse a matrix with these values whose difference from its conjugate transpose is more than rounding."""
     relative = asymmetry / (float(np.linalg.norm(values)) or 1.0)
     if relative > math.sqrt(np.finfo(values.dtype).eps):
-        raise InputError(name, f"a matrix that differs from its conjugate transpose by {relative:.1g}", _EXPECTED)
+        raise InputError(
+            name, got=f"a matrix that differs from its conjugate transpose by {relative:.1g}", expected=_EXPECTED_PAIRS
+        )
 
 
 def check_connected(name: str, i: Int[np.ndarray, " m"], j: Int[np.ndarray, " m"], n: int) -> None:
@@ -215,16 +220,22 @@ def check_connected(name: str, i: Int[np.ndarray, " m"], j: Int[np.ndarray, " m"
     if component_count > 1:
         unreachable = int(np.argmax(components != components[0]))
         got = f"{component_count} groups of items without a pair between them (items 0 and {unreachable} are in two)"
-        raise InputError(name, got, "pairs that connect all items")
+        raise InputError(name, got, expected="pairs that connect all items")
 
 
-def leading_vector(product: Callable[[Array], Array], first: Array) -> tuple[Float[Array, ""], Array]:
+def compute_leading_eigenpair(product: Callable[[Array], Array], start_vector: Array) -> tuple[Float[Array, ""], Array]:
     """Compute the largest eigenvalue of a Hermitian operator and its eigenvector, by Lanczos' method.
 
-    `first` is a random start vector. The method runs on its real and imaginary parts, and can be used inside `jit`.
+    `start_vector` is a random start vector. The method runs on its real and imaginary parts, and can be used inside
+    `jit`.
     """
-    start = trees.flatten(first)
+    start = trees.flatten(start_vector)
     value, vector = leading_eigenvector(
-        lambda flat: trees.flatten(product(trees.unflatten(flat, first))), start / trees.norm(start), _LANCZOS_STEPS
+        lambda flat: trees.flatten(product(trees.unflatten(flat, start_vector))),
+        start / trees.norm(start),
+        _LANCZOS_STEPS,
     )
-    return value, trees.unflatten(vector, first)
+    return value, trees.unflatten(vector, start_vector)
+
+
+serve_old_names(__name__)

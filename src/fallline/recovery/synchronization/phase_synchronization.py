@@ -65,10 +65,10 @@ from ...parts.endings import ended
 from ...parts.generators import generator
 from ...parts.linalg import leading_eigenpairs
 from ._laplacian import Estimate, bandwidth, synchronize
-from .dual import dual_bound
+from .dual import compute_dual_bound
 from .groups import GROUPS, nearest_orthogonal
-from .pairs import PairMatrix, Pairs, as_pairs, leading_vector
-from .projected_power import check_ending, iterate
+from .pairs import PairMatrix, Pairs, compute_leading_eigenpair, read_pair_matrix
+from .projected_power import check_stopping_settings, run_power_iteration
 
 __all__ = ["Synchronized", "phase_synchronization"]
 
@@ -163,12 +163,12 @@ def phase_synchronization(
     ```
     """
     check_options(options, WatchOptions)
-    measurements = as_pairs("pairs", pairs)
-    group = _choose_group(measurements.like, group)
+    measurements = read_pair_matrix("pairs", pairs)
+    group = _choose_group(measurements.vector_template, group)
     check_choice("x0", x0, ("auto", "spectral", "random"))
     if shift is not None:
         check_nonnegative("shift", shift)
-    check_ending(tolerance, steps)
+    check_stopping_settings(tolerance, steps)
     prng_key = as_random_key(key, "phase_synchronization")
     rng = generator(prng_key, "phase_synchronization")
 
@@ -181,7 +181,7 @@ def phase_synchronization(
         return _make_result(measurements, group, run_power_method())
 
     # There are n items with d × d blocks. A small bandwidth shows long paths, on which the power method is slow.
-    n, d, _ = measurements.like.shape
+    n, d, _ = measurements.vector_template.shape
     matrix_bandwidth = bandwidth(sparse)
     has_long_paths = matrix_bandwidth <= min(_MAX_RELATIVE_BANDWIDTH * n * d, _MAX_BANDWIDTH)
     if has_long_paths:
@@ -202,15 +202,17 @@ def _make_result(pairs: Pairs, group: str, estimate: Estimate) -> Synchronized:
     The estimate is for the matrix divided by `pairs.scale`. It has n blocks of d × d, and `estimate.dual` is a lower
     bound on the least eigenvalue of the dual matrix.
     """
-    n, d, _ = pairs.like.shape
-    dtype = np.result_type(pairs.like.dtype, np.complex64) if group == "phases" else pairs.like.dtype
+    n, d, _ = pairs.vector_template.shape
+    dtype = (
+        np.result_type(pairs.vector_template.dtype, np.complex64) if group == "phases" else pairs.vector_template.dtype
+    )
 
     # The elements are determined up to a common factor, which is chosen to make the first one the identity.
     relative_elements = (estimate.x @ estimate.x[0].conj().T).astype(dtype)
 
-    # `pairs.total` is the value that an answer has if all pairs agree with it.
-    agreement = estimate.value / pairs.total
-    noise = _estimate_noise(agreement, pairs.count, n)
+    # `pairs.max_value` is the value that an answer has if all pairs agree with it.
+    agreement = estimate.value / pairs.max_value
+    noise = _estimate_noise(agreement, pairs.num_pairs, n)
 
     # By duality, no other answer has a value that is higher by more than this.
     max_improvement = n * d * max(0.0, -estimate.dual)
@@ -262,40 +264,40 @@ def _run_power_method(
     in a cycle.
     """
     matrix = pairs.matrix
-    n, d, _ = pairs.like.shape
+    n, d, _ = pairs.vector_template.shape
 
     # The random blocks are the random start, and also start the iterations for eigenvectors.
-    real, imaginary = rng.standard_normal((2, n, d, d)).astype(trees.real_dtype(pairs.like))
+    real, imaginary = rng.standard_normal((2, n, d, d)).astype(trees.real_dtype(pairs.vector_template))
     random_blocks = real + 1j * imaginary if group == "phases" else real
     start = jnp.asarray(random_blocks) if x0 == "random" else _compiled_spectral_start(matrix, random_blocks, key)
 
     alpha = 0.0 if shift is None else shift / pairs.scale
     first_steps = math.ceil(steps / 2) if shift is None else steps
-    run = iterate(matrix, GROUPS[group], start, alpha, tolerance, first_steps)
+    run = run_power_iteration(matrix, GROUPS[group], start, alpha, tolerance, first_steps)
     steps_taken = int(run.steps)
 
     if steps > first_steps and not (run.settled or run.interrupted):
         # With α ≥ −λ_min(C) the objective never falls, so that there is no cycle.
         alpha = _SHIFT_MARGIN * max(0.0, -float(_compiled_min_eigenvalue(matrix, random_blocks)))
-        run = iterate(matrix, GROUPS[group], run.x, alpha, tolerance, steps - first_steps)
+        run = run_power_iteration(matrix, GROUPS[group], run.x, alpha, tolerance, steps - first_steps)
         steps_taken += int(run.steps)
 
     # No other answer exceeds the value by more than −n d times the dual matrix's least eigenvalue.
-    value, dual_eigenvalue_bound = dual_bound(matrix, run.x, rng)
+    value, dual_eigenvalue_bound = compute_dual_bound(matrix, run.x, rng)
     is_proved = value > 0 and -n * d * dual_eigenvalue_bound <= _OPTIMALITY_TOLERANCE * value
     return Estimate(np.asarray(run.x), value, dual_eigenvalue_bound, steps_taken, bool(run.settled), is_proved)
 
 
-def _choose_group(like: jax.ShapeDtypeStruct, group: str | None) -> str:
+def _choose_group(template: jax.ShapeDtypeStruct, group: str | None) -> str:
     """Check that the user's group fits the kind of entries that the matrix has, or choose the usual one for it.
 
-    `like` has the matrix's dtype and the shape (items, d, 1), where d × d is the shape of a block.
+    `template` has the matrix's dtype and the shape (items, d, 1), where d × d is the shape of a block.
     """
     # The first of the possible groups is the default.
-    if like.shape[1] > 1:
+    if template.shape[1] > 1:
         entry_kind = "blocks"
         possible_groups = ("rotations", "orthogonal", "permutations")
-    elif jnp.issubdtype(like.dtype, jnp.complexfloating):
+    elif jnp.issubdtype(template.dtype, jnp.complexfloating):
         entry_kind = "complex numbers"
         possible_groups = ("phases",)
     else:
@@ -306,7 +308,7 @@ def _choose_group(like: jax.ShapeDtypeStruct, group: str | None) -> str:
         return possible_groups[0]
     check_choice("group", group, GROUPS)
     if group not in possible_groups:
-        raise InputError("group", f"'{group}' with a matrix of {entry_kind}", "one that fits the matrix")
+        raise InputError("group", got=f"'{group}' with a matrix of {entry_kind}", expected="one that fits the matrix")
     return group
 
 
@@ -317,7 +319,7 @@ def _spectral_start(matrix: PairMatrix, random_blocks: Inexact[Array, "n d d"], 
     """
     n, d, _ = random_blocks.shape
     if d == 1:
-        return leading_vector(matrix, random_blocks)[1]
+        return compute_leading_eigenpair(matrix, random_blocks)[1]
 
     def multiply(vectors: Array) -> Array:
         return matrix(vectors.reshape(n, d, -1)).reshape(n * d, -1)
@@ -333,7 +335,7 @@ def _spectral_start(matrix: PairMatrix, random_blocks: Inexact[Array, "n d d"], 
 
 def _min_eigenvalue(matrix: PairMatrix, random_blocks: Inexact[Array, "n d d"]) -> Float[Array, ""]:
     """Estimate the least eigenvalue of the matrix, as the negative of the largest one of its negative."""
-    return -leading_vector(lambda v: -matrix(v), random_blocks[:, :, :1])[0]
+    return -compute_leading_eigenpair(lambda v: -matrix(v), random_blocks[:, :, :1])[0]
 
 
 _compiled_spectral_start = QuickCompileJit(_spectral_start, ())

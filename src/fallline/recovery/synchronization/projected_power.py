@@ -59,7 +59,7 @@ from ...parts._number_types import Count, Scalar
 from ...parts.endings import converged_if
 from .pairs import Rows
 
-__all__ = ["PowerRun", "check_ending", "iterate", "projected_power"]
+__all__ = ["PowerRun", "check_stopping_settings", "projected_power", "run_power_iteration"]
 
 _MIN_TOLERANCE_IN_EPS = 8  # smaller relative changes are rounding errors
 _STEPS_PER_CHUNK = 50  # steps between two looks at Ctrl-C
@@ -145,30 +145,32 @@ def projected_power(
         expected = f"a function, or a matrix of shape (n, n), where x0 has n = {n} rows"
         entries = np.asarray(as_floats("matrix", matrix, expected, ndim=2, allows_complex=True))
         if start.ndim not in (1, 2) or entries.shape != (n, n):
-            raise InputError("matrix", trees.describe_array(entries), expected)
+            raise InputError("matrix", got=trees.describe_array(entries), expected=expected)
         start = start.astype(jnp.result_type(start, entries))
         product = Partial(_multiply, Rows(entries))
 
     if not callable(project):
-        raise InputError("project", repr(project), "a function from a point to the nearest one of the set")
+        raise InputError("project", got=repr(project), expected="a function from a point to the nearest one of the set")
     check_nonnegative("shift", shift)
-    check_ending(tolerance, steps)
-    return iterate(product, project, start, shift, tolerance, steps)
+    check_stopping_settings(tolerance, steps)
+    return run_power_iteration(product, project, start, shift, tolerance, steps)
 
 
 def _multiply(matrix: Rows, x: Array) -> Array:
     return matrix(x.reshape(len(x), -1)).reshape(x.shape)
 
 
-def check_ending(tolerance: Scalar, steps: Count) -> None:
+def check_stopping_settings(tolerance: Scalar, steps: Count) -> None:
     """Refuse a tolerance or a step limit that is out of range."""
     check_nonnegative("tolerance", tolerance)
     check_count("steps", steps, 1)
     if not is_traced(steps) and steps > _MAX_STEPS:
-        raise InputError("steps", steps, f"at most {_MAX_STEPS}")
+        raise InputError("steps", got=steps, expected=f"at most {_MAX_STEPS}")
 
 
-def iterate(product: Map, project: Map, x0: Array, shift: Scalar, tolerance: Scalar, steps: Count) -> PowerRun:
+def run_power_iteration(
+    product: Map, project: Map, x0: Array, shift: Scalar, tolerance: Scalar, steps: Count
+) -> PowerRun:
     """Iterate x ← project(product(x) + shift · x) until x settles, for at most `steps` steps.
 
     Under a JAX transformation this is one compiled loop. Otherwise it runs in compiled chunks of steps, between which
@@ -220,7 +222,9 @@ def _check_map(argument: str, function: Map, x0: Array) -> None:
     output = call_or_raise_input_error(argument, "a function", lambda: jax.eval_shape(function, x0))
     if getattr(output, "shape", None) != x0.shape or (jnp.iscomplexobj(output) and not jnp.iscomplexobj(x0)):
         raise InputError(
-            argument, f"a function to {trees.describe_array(output)}", f"one to {trees.describe_array(x0)}, as x0 is"
+            argument,
+            got=f"a function to {trees.describe_array(output)}",
+            expected=f"one to {trees.describe_array(x0)}, as x0 is",
         )
 
 
