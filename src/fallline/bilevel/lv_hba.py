@@ -32,8 +32,9 @@ weights often does not arrive. So without a `penalty` the weight is at most e^(k
 
 Use it where bounds or budgets of the lower level depend on x. The steps of θ and λ turn around each other: η must be
 small against 1/γ₁ + 1/γ₂ over the squared gradients of h, so scale h (the sets of `polyhedra.py` are scaled). The
-larger the penalty, the slower x drifts to its solution: compare two runs of different length. Without such constraints
-`bilevel_penalty` is simpler.
+larger the penalty, the slower x drifts to its solution: compare two runs of different length. Where g is badly
+conditioned, g − v hardly sees its flat directions, and the pair may lower f along them instead of solving the lower
+level: solve that again at the final x. Without such constraints `bilevel_penalty` is simpler.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ frequent classes; by default it is dropped.
 
 Use it where some classes are rare everywhere and each client meets its own mixture of them. The loss must be the
 cross-entropy of the head's outputs. For the common model alone, it did no better than FedAvg in our trials.
+Against FedAvg with a short fine-tuning on each client, the personal models won on MNIST and lost on Fashion-MNIST.
 A held-out row of a class that its client has never seen has a loss of about 30, so judge small clients by accuracy.
 """
 

@@ -1,0 +1,165 @@
+"""Images: a video's background by robust PCA, land cover by FreeNet, and deblurring with a learned prior."""
+
+import numpy as np
+
+from benchmarks.jobs.data import fashion, gray_square, indian_pines, not_mnist, package_folder
+from benchmarks.jobs.low_rank import robust_pca_job
+from benchmarks.jobs.registry import compare
+
+FRAMES = 200
+FRAME_SIDE = 128
+
+LABELS_PER_CLASS = 200  # as in the paper
+
+EXAMPLES = 800  # notMNIST has about 1,000 images of a letter
+RESTORED = 50
+SIDE = 32  # from this size on the default network is convolutional
+BLUR_WIDTH = 1.0  # the standard deviation of the Gaussian, in pixels
+NOISE = 0.05
+SHRINKAGE = 0.3  # of the peer's covariance toward its diagonal, since there are fewer examples than pixels
+
+
+def alternating_projections(Y, rank):
+    """AltProj (Netrapalli and others 2014) with a falling threshold, and one step of subspace iteration for each."""
+    right = np.linalg.eigh(Y.T @ Y)[1][:, -rank:]
+    low_rank = Y @ right @ right.T
+    threshold = np.abs(Y).max()
+    for _ in range(30):
+        residuals = Y - low_rank
+        deviation = 1.48 * np.median(np.abs(residuals[::37]))  # of a normal distribution with this median
+        threshold = max(0.7 * threshold, 3 * deviation)
+        filled = np.where(np.abs(residuals) > threshold, low_rank, Y)
+        right = np.linalg.qr(filled.T @ (filled @ right))[0]
+        low_rank = filled @ right @ right.T
+    return low_rank
+
+
+def video_job(scene, seed):
+    """A scene in changing light has rank 2. Three blocks of random shades cross it, and the camera adds noise."""
+    generator = np.random.default_rng(seed)
+    times = np.arange(FRAMES)[:, None, None]
+    slope = np.linspace(-1, 1, FRAME_SIDE)
+    background = scene * (0.8 + 0.1 * np.sin(times / 25) + 0.1 * np.cos(times / 11) * slope)
+
+    video = background.copy()
+    height = FRAME_SIDE // 5
+    for _ in range(3):
+        top = generator.integers(FRAME_SIDE - height)
+        speed = generator.choice([-1, 1]) * generator.uniform(1, 3)  # pixels in a frame
+        shade = generator.random()
+        for t, frame in enumerate(video):
+            columns = (int(speed * t) + np.arange(FRAME_SIDE // 16)) % FRAME_SIDE
+            frame[top : top + height, columns] = shade
+    video += 0.01 * generator.normal(size=video.shape)
+
+    Y = video.reshape(FRAMES, -1).T.copy()
+    ours, _, error = robust_pca_job(Y, background.reshape(FRAMES, -1).T, 2)
+    return ours, lambda: alternating_projections(Y, 2), error
+
+
+def motorcycle():
+    from skimage import color, data, transform
+
+    return transform.resize(color.rgb2gray(data.stereo_motorcycle()[0]), (FRAME_SIDE, FRAME_SIDE))
+
+
+def land_cover_job(seed, copies=1):
+    """Random pixels of Indian Pines have labels, at most half of a class. The other surveyed pixels are the test.
+
+    Further `copies` of the scene lie below it without labels, and serve to measure time and memory only.
+    """
+    survey = np.load(package_folder("tensorly") / "datasets/data/Indian_pines_gt.npy").astype(int)
+    image = np.tile(np.float32(indian_pines()).reshape(*survey.shape, -1), (copies, 1, 1))
+    survey = np.pad(survey, ((0, len(image) - len(survey)), (0, 0)))
+
+    generator = np.random.default_rng(seed)
+    is_known = np.zeros(survey.shape, bool)
+    for label in range(1, survey.max() + 1):
+        pixels = generator.permutation(np.flatnonzero(survey == label))
+        is_known.flat[pixels[: min(LABELS_PER_CLASS, len(pixels) // 2)]] = True
+    is_tested = ~is_known & (survey > 0)
+
+    def ours():
+        from fallline.networks import freenet
+
+        return np.asarray(freenet(image, survey * is_known, held_out=0).labels)[is_tested]
+
+    def peer():
+        from scipy.ndimage import uniform_filter
+        from sklearn.svm import SVC
+
+        means = uniform_filter(image, (5, 5, 1))
+        means = (means - means.mean(axis=(0, 1))) / means.std(axis=(0, 1))
+        return SVC(C=100).fit(means[is_known], survey[is_known]).predict(means[is_tested])
+
+    return ours, peer, lambda labels: np.mean(labels != survey[is_tested])
+
+
+def one_class_job(X, y, label, restored=RESTORED):
+    """Both sides learn once from images of one class, and then restore others from a known blur and noise.
+
+    The peer is the best linear estimate for the examples' mean and covariance. Unlike a Wiener filter of the spectrum
+    alone, it knows what each pixel usually shows.
+    """
+    margin = (SIDE - 28) // 2
+    images = np.pad(X[y == label].reshape(-1, 28, 28), ((0, 0), (margin, margin), (margin, margin)))
+    examples = images[:EXAMPLES]
+    originals = np.resize(images[EXAMPLES:], (restored, SIDE, SIDE))
+
+    # This symmetric matrix blurs the columns of an image from the left, and its rows from the right.
+    distances = np.subtract.outer(np.arange(SIDE), np.arange(SIDE))
+    gaussian = np.float32(np.exp(-((distances / BLUR_WIDTH) ** 2) / 2) / (BLUR_WIDTH * np.sqrt(2 * np.pi)))
+
+    def blur(stack):
+        return gaussian @ stack @ gaussian
+
+    measured = np.float32(blur(originals) + NOISE * np.random.default_rng(0).normal(size=originals.shape))
+
+    def ours():
+        from fallline import recovery
+
+        denoiser = recovery.learned_proximal_networks(examples)
+        operator = recovery.FromFunctions(blur, blur, measured.shape)
+        return np.asarray(recovery.plug_and_play(operator, measured, denoiser).x)
+
+    def peer():
+        mean = examples.mean(axis=0)
+        covariance = np.cov(examples.reshape(EXAMPLES, -1).T)
+        covariance = (1 - SHRINKAGE) * covariance + SHRINKAGE * np.diag(np.diag(covariance))
+        A = np.kron(gaussian, gaussian)
+        gain = np.linalg.solve(A @ covariance @ A + NOISE**2 * np.eye(SIDE**2), A @ covariance)
+        corrections = (measured - blur(mean)).reshape(restored, -1) @ gain
+        return mean + corrections.reshape(measured.shape)
+
+    return ours, peer, lambda answers: np.sqrt(np.mean((np.clip(answers, 0, 1) - originals) ** 2))
+
+
+compare(
+    "robust-pca",
+    "a video's background",
+    "relative error",
+    "AltProj",
+    development=("a temple behind moving blocks", lambda: video_job(gray_square(FRAME_SIDE), seed=0)),
+    new=("a motorcycle behind moving blocks", lambda _scale: video_job(motorcycle(), seed=1)),
+)
+compare(
+    "freenet",
+    "land cover from 200 labels a class",
+    "error rate",
+    "an SVM on local means",
+    development=("Indian Pines", lambda: land_cover_job(seed=0)),
+    # No second surveyed scene is at hand.
+    new=("other labels of Indian Pines, which served the development too", lambda scale: land_cover_job(1, scale)),
+    size="pixels",
+    test_size=7943,
+    imports="scipy.ndimage sklearn.svm",
+)
+compare(
+    "learned-proximal-networks",
+    "deblurring 50 images of one class",
+    "RMSE",
+    "the best linear estimate",
+    development=("sandals of Fashion-MNIST", lambda: one_class_job(*fashion(10_000), label=5)),
+    new=("letters B of notMNIST", lambda scale: one_class_job(*not_mnist(10_000), label=1, restored=RESTORED * scale)),
+    size="restored images",
+)

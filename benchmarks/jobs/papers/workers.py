@@ -1,0 +1,197 @@
+"""Distributed and federated training: CO2, Mem-SGD, FedLoGe and FZooS, simulated in one process."""
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+import fallline as fl
+from benchmarks.jobs.classifier import initial_weights, losses, scores
+from benchmarks.jobs.data import TEST_SIZE, on_images, small_images
+from benchmarks.jobs.registry import compare
+from fallline import distributed as fd
+from fallline import federated as ff
+from fallline.parts.averaging import Averaged
+
+# The simulated clock of a slow link, in milliseconds. An exchange takes as long as the local steps of a round.
+STEP_TIME = 100
+EXCHANGE_TIME = 1000
+TOTAL_TIME = 100_000
+LOCAL_STEPS = 10
+LOCAL_STEP_SIZE = 0.3
+
+FINE_TUNING_STEPS = 100
+FINE_TUNING_STEP_SIZE = 0.03
+
+# A client's queries in a round with the default options. `fed_zo` takes 10 steps, each with 20 differences.
+FZOOS_QUERIES = 106
+FED_ZO_QUERIES = 210
+FED_ZO_ROUNDS = 5
+QUERIED_VARIABLES = 300
+
+
+def slow_link_job(X, y):
+    """Eight workers train for equal simulated time, with the same step size.
+
+    Local SGD waits for each exchange. CO2 computes during it, and waits only for the last one.
+    """
+    training = small_images(X[:-TEST_SIZE]), y[:-TEST_SIZE]
+    computing_time = LOCAL_STEPS * STEP_TIME
+
+    def train(method, rounds):
+        problem = fd.Sharded(losses, fd.shard(training, 8), batch_size=16)
+        solution = fl.minimize(problem, initial_weights(), method, steps=rounds, key=0)
+        return method.drained(problem, solution.state)
+
+    def ours():
+        rounds = (TOTAL_TIME - EXCHANGE_TIME) // max(computing_time, EXCHANGE_TIME)
+        return train(fd.co2(LOCAL_STEP_SIZE), rounds)
+
+    def peer():
+        local_sgd = fd.co2(LOCAL_STEP_SIZE, local_steps=LOCAL_STEPS, momentum=0.0, penalty=None, overlap=False)
+        return train(local_sgd, TOTAL_TIME // (computing_time + EXCHANGE_TIME))
+
+    return ours, peer, lambda weights: np.mean(losses(weights, training))
+
+
+def sparse_messages_job(X, y, passes=10):
+    """Logistic regression with the penalty ‖w‖²/(2n) tells the first five classes from the others, by single rows.
+
+    As in the authors' experiments on dense data, the rows have norm 1 and the step is 2n/(t + d). Both sides return the
+    average with the weights (t + d)². Ours sends 3 of the d = 784 entries of a step, and the peer all.
+    """
+    from scipy.optimize import minimize
+    from scipy.special import expit
+    from sklearn.preprocessing import normalize
+
+    X = normalize(X[:-TEST_SIZE] - X[:-TEST_SIZE].mean(axis=0))
+    signs = np.float32(np.where(y[:-TEST_SIZE] < 5, 1, -1))
+    n, d = X.shape
+
+    def loss(w, batch):
+        return jnp.logaddexp(0, -batch[1] * (batch[0] @ w)) + w @ w / (2 * n)
+
+    def train(solver):
+        problem = fd.Sharded(loss, (X[None], signs[None]), batch_size=1)
+        return fl.minimize(problem, np.zeros(d, np.float32), solver, steps=passes * n, every=n, stop=None, key=0).x
+
+    def peer():
+        worker = fd.Gradient(fd.ShiftedDecay(gamma=2.0, strong_convexity=1 / n, shift=d))
+        sgd = fd.Round(worker, fd.Plain(), fd.Total(), None, fd.Step(optax.sgd, learning_rate=1.0))
+        return train(Averaged(sgd, power=2.0, shift=d))
+
+    def value_and_gradient(w):
+        margins = signs * (X @ w)
+        value = np.mean(np.logaddexp(0, -margins)) + w @ w / (2 * n)
+        return value, (w - (signs * expit(-margins)) @ X) / n
+
+    def excess(w):
+        minimum = minimize(value_and_gradient, np.zeros(d), jac=True, method="L-BFGS-B", tol=1e-12).fun
+        return value_and_gradient(np.float64(w))[0] - minimum
+
+    return lambda: train(fd.mem_sgd(strong_convexity=1 / n, shift=d)), peer, excess
+
+
+@jax.jit
+def fine_tune(weights, batches):
+    """Take a step of SGD on each of a stack of batches."""
+
+    def step(weights, batch):
+        gradient = jax.grad(lambda weights: jnp.mean(losses(weights, batch)))(weights)
+        return optax.tree.add_scale(weights, -FINE_TUNING_STEP_SIZE, gradient), None
+
+    return jax.lax.scan(step, weights, batches)[0]
+
+
+def personal_models_job(X, y):
+    """Ten clients have their own mixtures of the classes, of which the last is 50 times as rare as the first.
+
+    Each client's model is tested on its own mixture. The clients count in proportion to their examples.
+    """
+    generator = np.random.default_rng(0)
+    X = small_images(X)
+    kept = np.flatnonzero(generator.random(len(y) - TEST_SIZE) < 50 ** (-y[:-TEST_SIZE] / 9))
+    clients = ff.dirichlet_split((X[kept], y[kept]), y[kept], 10, 0.5, least=20)
+
+    def train(method):
+        return ff.train(losses, initial_weights(), clients, method, rounds=100, held_out=0, key=0)
+
+    def ours():
+        trained = train(ff.fed_loge())
+        return [trained.model(client) for client in range(len(clients))]
+
+    def peer():
+        common = train(ff.fed_avg()).common
+        models = []
+        for images, labels in clients:
+            rows = generator.integers(len(labels), size=(FINE_TUNING_STEPS, 32))
+            models.append(fine_tune(common, (images[rows], labels[rows])))
+        return models
+
+    def error_rate(models):
+        test_labels = y[-TEST_SIZE:]
+        expected_errors = 0.0
+        for weights, (_, labels) in zip(models, clients, strict=True):
+            is_wrong = np.argmax(scores(weights, X[-TEST_SIZE:]), axis=1) != test_labels
+            rate_by_class = np.bincount(test_labels, is_wrong) / np.bincount(test_labels)
+            expected_errors += rate_by_class[labels].sum()
+        return expected_errors / len(kept)
+
+    return ours, peer, error_rate
+
+
+def equal_queries_job(X, y):
+    """Five clients know only the values of a ridge regression, which finds the first five classes.
+
+    Its columns are standardized principal components. So it is a well-conditioned quadratic, as in the authors'
+    experiment, and like theirs it starts at a random point of a unit cube.
+    """
+    from sklearn.decomposition import PCA
+
+    X = PCA(QUERIED_VARIABLES, whiten=True, random_state=0).fit_transform(X[:-TEST_SIZE])
+    signs = np.float32(np.where(y[:-TEST_SIZE] < 5, 1, -1))
+    n, d = X.shape
+    ridge = 0.1
+    clients = ff.dirichlet_split((X, signs), y[:-TEST_SIZE], 5, 0.5)
+    start = np.float32(np.random.default_rng(0).uniform(-0.5, 0.5, d))
+
+    def loss(w, batch):
+        return (batch[0] @ w - batch[1]) ** 2 / 2 + ridge * w @ w / 2
+
+    def train(method, rounds):
+        return ff.train(loss, start, clients, method, rounds=rounds, batch_size=None, held_out=0, key=0).common
+
+    def excess(w):
+        best = np.linalg.solve(np.float64(X.T @ X) / n + ridge * np.eye(d), X.T @ signs / n)
+        return np.mean(loss(np.float64(w), (X, signs))) - np.mean(loss(best, (X, signs)))
+
+    fzoos_rounds = FED_ZO_ROUNDS * FED_ZO_QUERIES // FZOOS_QUERIES
+    return lambda: train(ff.fzoos(), fzoos_rounds), lambda: train(ff.fed_zo(), FED_ZO_ROUNDS), excess
+
+
+compare("co2", "equal time on a slow link", "training loss", "local SGD", **on_images(slow_link_job), size="images")
+compare(
+    "mem-sgd",
+    "logistic regression with 3 entries a message",
+    "objective above its minimum",
+    "SGD with whole messages",
+    **on_images(sparse_messages_job),
+    size="images",
+)
+compare(
+    "fed-loge",
+    "personal models on rare classes",
+    "error rate",
+    "`fed_avg` with fine-tuning",
+    **on_images(personal_models_job),
+    size="images",
+    test_size=TEST_SIZE,
+)
+compare(
+    "fzoos",
+    "300 variables at equal queries",
+    "objective above its minimum",
+    "`fed_zo`",
+    **on_images(equal_queries_job),
+    size="images",
+)
