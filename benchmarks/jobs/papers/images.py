@@ -151,7 +151,7 @@ compare(
     # No second surveyed scene is at hand.
     new=("other labels of Indian Pines, which served the development too", lambda scale: land_cover_job(1, scale)),
     size="pixels",
-    test_size=7943,
+    test_size=7943,  # the surveyed pixels without a label
     imports="scipy.ndimage sklearn.svm",
 )
 compare(

@@ -16,7 +16,7 @@ from fallline.core.results.calls import Calls
 
 BERT_TINY = "google/bert_uncased_L-2_H-128_A-2"
 FINE_TUNING_STEPS = 200
-ADAMW_RATE = 3e-4  # the largest that the model's authors recommend; 1e-3 does worse on SST-2
+ADAMW_RATE = 3e-4  # better on SST-2 than PyTorch's default, 1e-3
 
 TRAINING_IMAGES = 20_000
 BATCH_SIZE = 32
@@ -39,7 +39,7 @@ def read_similarities(part):
 def fine_tuning_job(read, batch_size=16):
     """BERT-tiny learns to predict a probability, for equal steps with a rate that falls linearly to 0.
 
-    The embeddings are frozen. They are nine tenths of the parameters, and would fill M-FAC's window with zeros.
+    The embeddings are frozen. They are nine tenths of the parameters, and would fill M-FAC's window mostly with zeros.
     """
     import torch
     import transformers

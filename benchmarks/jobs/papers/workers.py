@@ -18,8 +18,9 @@ STEP_TIME = 100
 EXCHANGE_TIME = 1000
 TOTAL_TIME = 100_000
 LOCAL_STEPS = 10
-LOCAL_STEP_SIZE = 0.3
+LOCAL_STEP_SIZE = 0.3  # within 1% of the best for the peer on the development data
 
+# The peer's best of four settings on the development data.
 FINE_TUNING_STEPS = 100
 FINE_TUNING_STEP_SIZE = 0.03
 
@@ -54,7 +55,7 @@ def slow_link_job(X, y):
     return ours, peer, lambda weights: np.mean(losses(weights, training))
 
 
-def sparse_messages_job(X, y, passes=10):
+def sparse_messages_job(X, y, passes=30):
     """Logistic regression with the penalty ‖w‖²/(2n) tells the first five classes from the others, by single rows.
 
     As in the authors' experiments on dense data, the rows have norm 1 and the step is 2n/(t + d). Both sides return the
