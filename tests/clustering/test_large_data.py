@@ -5,7 +5,14 @@ import pytest
 from scipy.spatial.distance import cdist
 from sklearn.metrics import adjusted_rand_score
 
-from fallline.clustering import PowerKMeans, TransductiveFewShot, _cell_neighbors, _large_k_means, _propagation
+from fallline.clustering import (
+    PowerKMeans,
+    TransductiveFewShot,
+    _cell_neighbors,
+    _large_k_means,
+    _propagation,
+    _relaxed_lloyd,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -66,3 +73,16 @@ def test_labels_spread_over_the_approximate_graph():
     given = np.where(np.arange(len(labels)) % 700 < 5, labels, -1)
     model = TransductiveFewShot(propagate=True).fit(points, given)
     np.testing.assert_array_equal(model.transduction_, labels)
+
+
+def test_an_empty_cluster_moves_to_the_points_that_lack_a_center():
+    points = np.float32([[-1.0], [-0.9], [0.4], [0.5], [1.0]])
+    clustering = _relaxed_lloyd.run_lloyd(points, np.ones(5), np.array([[-1.0], [0.5], [9.0]]), max_steps=20)
+    np.testing.assert_allclose(clustering.centers.ravel(), [-0.95, 0.45, 1.0], rtol=1e-6)
+    assert clustering.inertia == pytest.approx(0.01, rel=1e-3)
+
+
+def test_fewer_distinct_points_than_clusters_are_matched_exactly():
+    points = np.repeat(np.eye(3), 400, axis=0)
+    with pytest.warns(UserWarning, match="distinct clusters"):
+        assert PowerKMeans(5).fit(points).inertia_ == pytest.approx(0, abs=1e-12)

@@ -108,3 +108,19 @@ def test_a_sample_has_the_entries_of_a_rare_column():
     sample = sample_rows(table, 200, np.random.default_rng(0))
     assert 200 <= len(sample) <= 240
     assert np.sum(~np.isnan(sample[:, 1])) == 40
+
+
+@pytest.mark.parametrize("is_wide", [False, True])
+def test_no_short_row_keeps_a_fit_that_follows_its_errors(is_wide):
+    random = np.random.default_rng(0)
+    clean = random.normal(size=(6000, 2)) @ random.normal(size=(2, 20))
+    y = (
+        clean
+        + 0.05 * random.normal(size=clean.shape)
+        + 20 * random.normal(size=clean.shape) * (random.random(clean.shape) < 0.05)
+    )
+    result = fl.recovery.robust_pca(np.float32(y.T if is_wide else y), 2)
+
+    # Least squares on the entries without errors leaves 0.05 √(2 / 19) in each entry.
+    least_error = 0.05 * np.sqrt(2 / 19) / clean.std()
+    assert relative_error(result, clean.T if is_wide else clean) < 1.15 * least_error

@@ -14,7 +14,7 @@ from ._nearest_points import find_nearest
 
 __all__ = ["find_neighbors_in_cells", "prefers_cells"]
 
-_MIN_POINTS = 15_000  # with fewer, all pairs take about a second
+_MIN_POINTS = 7500  # with fewer, each point would search more than a third of the cells
 _MAX_TREE_COLUMNS = 15  # up to here scikit-learn searches a tree
 _POINTS_PER_CELL = 250  # enough for fast matrix products
 _SEARCHED_CELLS = 10  # on images they hold about 99% of the ten nearest neighbors

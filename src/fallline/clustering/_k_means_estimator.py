@@ -37,7 +37,7 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
     """Power k-means from seeds of k-means++, then Lloyd's algorithm. `power_k_means` says what `s0` and `eta` are.
 
     By default the k-means objective chooses `s0`. Of many points a sample is annealed; Lloyd's algorithm sees all.
-    Where points × clusters × (columns + 64) exceeds 2·10⁸, most steps run in float32 on a sample or on 64 principal
+    Where points × clusters × (columns + 64) exceeds 2·10⁷, most steps run in float32 on a sample or on 64 principal
     components, and Lloyd's algorithm ends once a step lowers the inertia by less than 0.05%.
 
     After `fit`, as with scikit-learn's `KMeans`: `cluster_centers_`, `labels_`, `inertia_`, `n_iter_`. With

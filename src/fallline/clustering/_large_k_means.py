@@ -24,10 +24,11 @@ from ._relaxed_lloyd import Clustering, average_clusters, draw_seeds, run_lloyd
 __all__ = ["cluster_large", "is_large"]
 
 # Work is counted in multiply-adds of a matrix product.
-_MIN_LARGE_WORK = 2e8  # of one of Lloyd's steps: from here on, annealing in full and converging take seconds
+_MIN_LARGE_WORK = 2e7  # of one of Lloyd's steps: from here on, annealing in full and converging take a second
 _ARGMIN_WORK = 64  # for each distance, in the search for the nearest center
 _POWER_WORK = 500  # for each distance, in the logarithm and the exponentials of a step of power k-means
 _ANNEALING_BUDGET = 2  # of Lloyd's steps on all points: the gain of annealing is at most a few percent
+_MIN_ANNEALING_WORK = 2e9  # about a twentieth of a second
 _MIN_ANNEALING_STEPS = 8  # with fewer, the exponent jumps, and the centers do not follow it
 
 _COMPONENT_COUNT = 64  # with fewer, a distance costs hardly less, since the search for its minimum dominates
@@ -80,7 +81,7 @@ def cluster_large(
     # `_project` returns the leading principal components, or the same array if there are few columns.
     reduced = _project(centered, generator)
     squared_norms = np.einsum("nd,nd->n", centered, centered).astype(np.float64)
-    annealing_work = _ANNEALING_BUDGET * _count_step_work(points.shape, cluster_count)
+    annealing_work = max(_ANNEALING_BUDGET * _count_step_work(points.shape, cluster_count), _MIN_ANNEALING_WORK)
     centers = _start_on_sample(reduced, squared_norms, masses, cluster_count, s0, eta, annealing_work, generator)
     result = run_lloyd(reduced, masses, centers, max_steps)
 

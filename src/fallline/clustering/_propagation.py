@@ -36,7 +36,7 @@ _K_MEANS_STEPS = 10
 _MIN_POINTS_PER_CLASS = 20  # with fewer, the neighbors of a point reach across classes
 _TINY = 1e-300  # replaces a denominator of zero
 
-_MIN_FLOAT32_POINTS = 15_000  # from here on the solves take seconds, and half as long in float32
+_MIN_FLOAT32_POINTS = 7500  # from here on the solves take about a second, and half as long in float32
 
 # By the size of a float in bytes. Conjugate gradients reduce the squared residual so far in about 55 and 80 steps: the
 # condition number is below 2 / (1 − α).

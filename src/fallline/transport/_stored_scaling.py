@@ -6,6 +6,9 @@ last updates shortens the iteration. A sample of the problem tells beforehand wh
 
 from __future__ import annotations
 
+import functools
+import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -21,18 +24,28 @@ Vector = Float[np.ndarray, " n"]
 
 _MAX_KERNEL_BYTES = 2**30
 _SAMPLE_SIZE = 256  # rows and columns; an update of so few costs almost nothing
-_MAX_SAMPLE_UPDATES = 60  # where more are needed, Newton's steps make up for their compiling
+
+# Updates may take about as long as Newton's steps would take to compile. The sample gets half as many.
+_UPDATED_ENTRIES = 1e10
+_MIN_UPDATE_LIMIT = 120
+_MAX_UPDATE_LIMIT = 1000
+
+_MAX_ROUNDS = 4  # each computes the kernel, which costs as much as 20 updates
 _ANDERSON_MEMORY = 8
 _RESTART_RATIO = 3  # an error of so many times the best shows that the extrapolation has overshot
 _BLOCK_ROWS = 256  # so that a block stays in the cache
 
 
 class _Solution(NamedTuple):
-    """The potentials of the rows and of the columns, and the marginal error."""
+    """The potentials of the rows and of the columns, the marginal error, and the number of updates that were taken.
+
+    The error is infinite if the potentials have not converged, or have left the range that the stored kernel covers.
+    """
 
     u: Vector
     v: Vector
     error: float
+    updates: int
 
 
 def solve_on_host(kernel: Cost, a: jax.Array, b: jax.Array, tolerance: float) -> tuple[Vector, Vector, float] | None:
@@ -50,26 +63,46 @@ def solve_on_host(kernel: Cost, a: jax.Array, b: jax.Array, tolerance: float) ->
     a64 = np.asarray(a, np.float64)
     b64 = np.asarray(b, np.float64)
 
+    max_updates = int(np.clip(_UPDATED_ENTRIES / (n * m), _MIN_UPDATE_LIMIT, _MAX_UPDATE_LIMIT))
+
     # Solve a small problem of evenly spaced rows and columns first. If even that converges slowly, give up.
     sample_rows, sample_columns = (np.linspace(0, size - 1, min(size, _SAMPLE_SIZE), dtype=int) for size in (n, m))
     sample_costs = _compute_costs(kernel, sample_rows, sample_columns, np.dtype(float))
     sample_a = a64[sample_rows] / a64[sample_rows].sum()
     sample_b = b64[sample_columns] / b64[sample_columns].sum()
-    sample_solution = _run_sinkhorn(sample_costs, sample_a, sample_b, tolerance, _MAX_SAMPLE_UPDATES)
-    if sample_solution is None:
+    sample = _run_in_rounds(sample_costs.copy, sample_a, sample_b, np.zeros(len(sample_b)), tolerance, max_updates // 2)
+    if sample is None:
         return None
 
-    # Extend the sample's solution to a guess of v for all columns, and subtract that from the costs. The scaling
-    # factors that are left to find then stay within the range of float32.
-    costs = _compute_costs(kernel, np.arange(n), np.arange(m), dtype)
-    v_guess = (np.log(b64) - scipy.special.logsumexp(sample_solution.u[:, None] - costs[sample_rows], axis=0)).astype(
-        dtype
-    )
-    costs -= v_guess
-    solution = _run_sinkhorn(costs, a64, b64, tolerance, 2 * _MAX_SAMPLE_UPDATES)
-    if solution is None:
-        return None
-    return solution.u, solution.v + v_guess, solution.error
+    # Extend the sample's solution to a guess of v for all columns.
+    costs_of_sample_rows = _compute_costs(kernel, sample_rows, np.arange(m), dtype)
+    v_guess = np.log(b64) - scipy.special.logsumexp(sample.u[:, None] - costs_of_sample_rows, axis=0)
+    compute_all_costs = functools.partial(_compute_costs, kernel, np.arange(n), np.arange(m), dtype)
+    solution = _run_in_rounds(compute_all_costs, a64, b64, v_guess, tolerance, max_updates)
+    return None if solution is None else (solution.u, solution.v, solution.error)
+
+
+def _run_in_rounds(
+    compute_costs: Callable[[], np.ndarray], a: Vector, b: Vector, v: Vector, tolerance: float, max_updates: int
+) -> _Solution | None:
+    """Run Sinkhorn's updates from the guess `v`. Return None unless they converge in `max_updates`.
+
+    The guess is subtracted from the costs, so that the scaling factors that are left to find stay within the range of
+    the floats. If they do not, the next round computes the kernel again, for the best v so far.
+    """
+    for _ in range(_MAX_ROUNDS):
+        costs = compute_costs()
+        v = v.astype(costs.dtype)
+        costs -= v
+        solution = _run_sinkhorn(costs, a, b, tolerance, max_updates)
+        del costs  # before the next round allocates its own
+        v = v + solution.v
+        if math.isfinite(solution.error):
+            return solution._replace(v=v)
+        max_updates -= solution.updates
+        if max_updates <= 0:
+            break
+    return None
 
 
 def _compute_costs(kernel: Cost, rows: np.ndarray, columns: np.ndarray, dtype: np.dtype) -> Float[np.ndarray, "n m"]:
@@ -101,8 +134,8 @@ def _compute_costs(kernel: Cost, rows: np.ndarray, columns: np.ndarray, dtype: n
     return costs
 
 
-def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max_updates: int) -> _Solution | None:
-    """Run Sinkhorn's updates with Anderson's extrapolation. Return None unless they converge in `max_updates`.
+def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max_updates: int) -> _Solution:
+    """Run at most `max_updates` of Sinkhorn's updates with Anderson's extrapolation, and return the best iterate.
 
     The plan is P_ij = exp(u_i + v_j − costs_ij), with the target row sums `a` and column sums `b`. Each update chooses
     the `row_factors` exp(u) that make the row sums exact, and then corrects v by the error of the column sums. To save
@@ -121,8 +154,11 @@ def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max
 
     v = np.zeros(len(b))
     anderson = _Anderson(weights=np.sqrt(b))
+    best = _Solution(row_minima, v, math.inf, 0)
+    updates = 0
     with np.errstate(all="ignore"):
-        for _ in range(max_updates):
+        while updates < max_updates:
+            updates += 1
             v = v - (v.max() + v.min()) / 2  # a shift changes no plan, and this one keeps exp(v) in range
             row_factors = a / (kernel @ np.exp(v).astype(kernel.dtype))
 
@@ -131,16 +167,18 @@ def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max
             column_sums = np.exp(v) * largest_factor * ((row_factors / largest_factor).astype(kernel.dtype) @ kernel)
 
             error = float(np.abs(column_sums - b).sum() / b.sum())
+            if not math.isfinite(error):
+                break
+            if error < best.error:
+                best = _Solution(np.log(row_factors) + row_minima, v + column_minima, error, updates)
             if error <= tolerance / 2:  # the plan's own rounding errors come on top
                 # Reject the solution if the entries that were raised to the floor could carry a noticeable mass.
                 max_mass_on_floor = np.exp(log_floor) * row_factors.sum() * np.exp(v).sum() / b.sum()
-                if not max_mass_on_floor <= tolerance / 4:
-                    return None
-                return _Solution(np.log(row_factors) + row_minima, v + column_minima, error)
-            if not np.isfinite(error):
-                return None
+                if max_mass_on_floor <= tolerance / 4:
+                    return best
+                break
             v = anderson.extrapolate(v, np.log(b / column_sums), error)
-    return None
+    return best._replace(error=math.inf, updates=updates)
 
 
 class _Anderson:

@@ -251,7 +251,8 @@ def complete(
         return _as_poor_fit(result, NO_BETTER)
     if noise is not None or result.status.ending is not Ending.POOR_FIT:
         return result
-    if (error_over_normal or structure_left(known, residuals, random)) > _RANK_SLACK:
+    is_known_noise = isinstance(model, MeanFieldModel) and not error_over_normal  # `_try_mean_field` has tested it
+    if not is_known_noise and (error_over_normal or structure_left(known, residuals, random)) > _RANK_SLACK:
         return _as_poor_fit(result, "the residuals are not noise: raise `rank`")
     # The misfit is noise that no matrix of low rank explains.
     return dataclasses.replace(result, status=solution.status, is_final=True)

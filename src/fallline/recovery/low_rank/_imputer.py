@@ -36,6 +36,10 @@ _MIN_SIGNED_ENTRIES = 20  # known entries of one sign, after which the next has 
 # error of a prediction by about 1 / 2k, and that of a factor model by less.
 _SAMPLE_ENTRIES = 100_000
 _SAMPLE_ROWS_PER_COLUMN = 25
+
+# On a table of this length and size a factor model gains 2% at most, and choosing its rank takes seconds.
+_LONG_ROWS_PER_COLUMN = 15
+_MIN_LONG_ENTRIES = 20_000
 _NEARLY_EXACT = 0.02  # held-out error in standard deviations; the smallest shrinkage alone causes about a tenth of this
 
 
@@ -115,7 +119,7 @@ class LowRankImputer(TableTransformer):
         """
         width = standardized.shape[1]
         sample = sample_rows(standardized, max(_SAMPLE_ENTRIES // width, _SAMPLE_ROWS_PER_COLUMN * width), random)
-        is_long = len(sample) < len(standardized)
+        is_long = len(sample) >= _LONG_ROWS_PER_COLUMN * width and standardized.size >= _MIN_LONG_ENTRIES
         known = Known.from_table(sample)
         is_held_out = held_out_mask(known, random)
         training = known.subset(~is_held_out)

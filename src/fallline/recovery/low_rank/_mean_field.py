@@ -56,7 +56,10 @@ class MeanFieldModel(NamedTuple):
 
 
 class _Fitting(NamedTuple):
-    """The state of a fit after a sweep: the model, and the known entries minus its values."""
+    """The state of a fit after a sweep: the model, and the known entries minus its values.
+
+    The residuals and all sums over entries are in float32, which is faster, and precise enough for noisy data.
+    """
 
     model: MeanFieldModel
     residuals: Float[np.ndarray, " m"]
@@ -109,7 +112,7 @@ def fit_mean_field(
     rows = known.rows.astype(np.intp)  # other indices would be converted at each use
     columns = known.columns.astype(np.intp)
     row_counts, column_counts = known.count_entries()
-    pattern = known.matrix(np.ones(len(rows)))
+    pattern = known.matrix(np.ones(len(rows), np.float32))
     by_row = _Layout(pattern, rows, columns, row_counts > 0)
     by_column = _Layout(pattern.T, columns, rows, column_counts > 0)
     known_fraction = len(rows) / known.shape[0] / known.shape[1]
@@ -131,14 +134,14 @@ def fit_mean_field(
         return state.model.left.means, state.model.right.means
 
     def measure(state: _Fitting) -> dict[str, float]:
-        left, right = get_factors(state)
+        left, right = (factor.astype(np.float32, order="C") for factor in get_factors(state))
         residuals = by_row.matrix(state.residuals)
         gradient_norm = float(np.hypot(np.linalg.norm(residuals @ right), np.linalg.norm(residuals.T @ left)))
         value = float(state.residuals @ state.residuals) / 2
         return {"value": value / known_fraction, "gradient_norm": gradient_norm / known_fraction}
 
     residuals = known.values - known.product(start.left.means, start.right.means)
-    first = _Fitting(start._replace(has_settled=False, steps=0), residuals)
+    first = _Fitting(start._replace(has_settled=False, steps=0), residuals.astype(np.float32))
     last = (sweeps or Sweeps()).run(first, sweep, steps, lambda state: state.model.has_settled, measure, get_factors)
     return last.model
 
@@ -152,9 +155,9 @@ def _update_side(
     """
     # Each component is a contiguous row of these arrays. The sums are over the known entries of each row of the factor.
     means = side.means.T.copy()
-    other_means = other.means.T.copy()
-    square_sums = (layout.pattern @ other.means**2).T.copy()
-    variance_sums = (layout.pattern @ other.variances).T.copy()
+    other_means = other.means.T.astype(np.float32, order="C")
+    sums = layout.pattern @ np.hstack([other.means**2, other.variances], dtype=np.float32)
+    square_sums, variance_sums = np.split(sums.T.astype(np.float64, order="C"), 2)
     ridges = noise / side.prior_variance
     curvatures = square_sums + variance_sums + ridges[:, None]
 
@@ -163,8 +166,8 @@ def _update_side(
         shrinkage = variance_sums[k] * component + ridges[k] * (component - side.prior_mean[k])
         move = (residual_matrix @ other_means[k] - shrinkage) / curvatures[k]
         component += move
-        fit_change = move.take(layout.own)
-        fit_change *= other_means[k].take(layout.other)
+        fit_change = move.astype(np.float32).take(layout.own, mode="wrap")  # the indices are valid, and need no check
+        fit_change *= other_means[k].take(layout.other, mode="wrap")
         residuals -= fit_change
 
     variances = noise / curvatures
@@ -174,7 +177,7 @@ def _update_side(
     weights = layout.has_entries / np.count_nonzero(layout.has_entries)
     prior_mean = means @ weights
     prior_variance = ((means - prior_mean[:, None]) ** 2 + variances) @ weights
-    return _Side(means.T.copy(), variances.T.copy(), prior_mean, prior_variance), float(uncertainty)
+    return _Side(means.T, variances.T, prior_mean, prior_variance), float(uncertainty)
 
 
 def _initial_model(known: Known, rank: int, random: np.random.Generator) -> MeanFieldModel:

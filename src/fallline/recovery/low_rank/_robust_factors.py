@@ -59,6 +59,7 @@ _CYCLE_TOLERANCE = 1e-3  # relative difference of two residuals with the same er
 _SAMPLE_SIZE = 512  # entries of a line that tell its median, to about 5%
 _SWEEPS = 8  # in each of the two stages for new rows; one of the second gains a factor of about 50
 _UNEVEN_ROWS = 20.0  # ratio of the upper to the lower decile of their sizes; multiples of normal numbers have 13
+_MAX_SHORT_LINE = 40  # entries; in a longer row, a few errors do not draw the fit away from all others
 ERROR_WEIGHT = 0.02  # weight that ties an error to the present fit; it keeps the regressions of short rows regular
 
 # A singular value s is lowered by the lesser of these multiples of τ and of τ² / s, where τ is the spectral norm of the
@@ -294,9 +295,13 @@ def robust_factors(
     if better_factors:
         last = assess(*balanced(*better_factors), 0.0, last.visits)
         sweeps.records[-1] = last.measures
-    elif last.is_done and steps_taken < steps and not sweeps.is_cut_short and needs_ridge(last):
-        last = run_stage(last._replace(is_done=False), sweep_with_ridge, steps - steps_taken)
-        steps_taken = len(last.visits) - 1
+    elif last.is_done and steps_taken < steps and not sweeps.is_cut_short:
+        repaired = _repair_short_lines(y, seen, last.left, last.right, last.residuals)
+        if repaired:
+            last = assess(*balanced(*repaired), 0.0, last.visits[:-1])
+        if repaired or needs_ridge(last):
+            last = run_stage(last._replace(is_done=False), sweep_with_ridge, steps - steps_taken)
+            steps_taken = len(last.visits) - 1
 
     trusted_residuals = np.where(last.errors, 0, last.residuals)
     return RobustFit(*pad_factors(last), trusted_residuals, last.errors, last.is_done, steps_taken)
@@ -328,6 +333,37 @@ def _from_clean_rows(y: Matrix, seen: Mask | None, left: Matrix, right: Matrix) 
         left = robust_rows(y, seen, better_right, column_spreads(y, seen, fitted))
         fitted = left @ better_right.T
     return left, better_right
+
+
+def _repair_short_lines(
+    y: Matrix, seen: Mask | None, left: Matrix, right: Matrix, residuals: Matrix
+) -> tuple[Matrix, Matrix] | None:
+    """Refit the short rows, or columns, whose fit has followed their errors. Return the factors, or None if none has.
+
+    All residuals of such a row are large, so that its errors do not stand out, and the sweeps leave it as it is.
+    """
+    if len(y) < y.shape[1]:
+        transposed_factors = _repair_short_lines(y.T, None if seen is None else seen.T, right, left, residuals.T)
+        return transposed_factors and (transposed_factors[1], transposed_factors[0])
+    if y.shape[1] > _MAX_SHORT_LINE:
+        return None
+
+    medians = line_quantiles(np.abs(residuals), seen, axis=1)[:, 0]
+    rows = np.flatnonzero(medians > CUTOFF * max(float(np.median(medians)), 1e-9))  # above the rounding errors
+    if not len(rows):
+        return None
+    seen = np.ones(y.shape, bool) if seen is None else seen
+    sample = slice(None, None, max(len(y) // (4 * _SAMPLE_SIZE), 1))
+    spreads = column_spreads(y[sample], seen[sample], left[sample] @ right.T)
+    new_rows = robust_rows(y[rows], seen[rows], right, spreads)
+
+    new_medians = line_quantiles(np.abs(y[rows] - new_rows @ right.T), seen[rows], axis=1)[:, 0]
+    is_better = new_medians < medians[rows] / 2
+    if not is_better.any():
+        return None
+    left = left.copy()
+    left[rows[is_better]] = new_rows[is_better]
+    return left, right
 
 
 def has_uneven_rows(y: Matrix, seen: Mask | None) -> bool:

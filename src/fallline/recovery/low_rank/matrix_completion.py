@@ -371,7 +371,7 @@ def _complete_on_host(
     _warn_of_empty(row_indices, column_indices, shape)
 
     # The fit needs the entries sorted by rows, with the original values in float64.
-    order = np.lexsort((column_indices, row_indices))
+    order = np.argsort(row_indices.astype(np.int64) * shape[1] + column_indices, kind="stable")
     known = Known(row_indices[order], column_indices[order], as_numpy(values).astype(np.float64)[order], shape)
     random = generator(key, "the initial point")
     result = complete(
