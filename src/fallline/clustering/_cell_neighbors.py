@@ -6,19 +6,35 @@ inverted file (H. Jégou, M. Douze and C. Schmid, *Product Quantization for Near
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from typing import NamedTuple
+
 import numpy as np
 from jaxtyping import Float, Int
 
+from ..parts._threads import map_in_threads, one_blas_thread
 from ._large_k_means import cluster_large
 from ._nearest_points import find_nearest
 
 __all__ = ["find_neighbors_in_cells", "prefers_cells"]
 
+Points = Float[np.ndarray, "n d"]
+Indices = Int[np.ndarray, " m"]
+
 _MIN_POINTS = 7500  # with fewer, each point would search more than a third of the cells
 _MAX_TREE_COLUMNS = 15  # up to here scikit-learn searches a tree
 _POINTS_PER_CELL = 250  # enough for fast matrix products
 _SEARCHED_CELLS = 10  # on images they hold about 99% of the ten nearest neighbors
-_LLOYD_STEPS = 5  # the cells need to be compact, not optimal
+_LLOYD_STEPS = 1  # the cells need to be compact, not optimal
+_BLOCK_SIZE = 2**18  # distances, which stay in the processor's cache
+
+
+class _Pairs(NamedTuple):
+    """Points, a candidate for a neighbor of each, and their squared distances in float32."""
+
+    queries: Indices
+    candidates: Indices
+    squared_distances: Float[np.ndarray, " m"]
 
 
 def prefers_cells(shape: tuple[int, ...]) -> bool:
@@ -26,8 +42,9 @@ def prefers_cells(shape: tuple[int, ...]) -> bool:
     return shape[0] >= _MIN_POINTS and shape[1] > _MAX_TREE_COLUMNS
 
 
+@one_blas_thread()
 def find_neighbors_in_cells(
-    points: Float[np.ndarray, "n d"], count: int
+    points: Points, count: int
 ) -> tuple[Float[np.ndarray, "n count"], Int[np.ndarray, "n count"]]:
     """Find `count` approximate nearest neighbors of each point. Return their distances, ascending, and their indices.
 
@@ -36,32 +53,65 @@ def find_neighbors_in_cells(
     """
     cell_count = len(points) // _POINTS_PER_CELL
     cells = cluster_large(points, None, cell_count, None, 1.0, _LLOYD_STEPS, np.random.RandomState(0))
-    _, searched_cells = find_nearest(points, cells.centers.astype(np.float32), _SEARCHED_CELLS)
+    centers = cells.centers.astype(np.float32)
+    members = _group_by(cells.labels, cell_count)
+    _, searched_cells = find_nearest(points, centers, _SEARCHED_CELLS)
+    searches = _group_by(searched_cells.ravel(), cell_count)
 
-    # Entry [i, j] holds the best candidates of point i in the j-th cell that it searches. A point also finds itself, so
-    # one more than `count` is kept.
-    squared_distances = np.full((len(points), _SEARCHED_CELLS, count + 1), np.inf, np.float32)
-    candidates = np.zeros(squared_distances.shape, np.int32)
+    # Each point first searches its own cell. Only points that are nearer than those found there can be neighbors.
+    bounds = np.full(len(points), np.inf, np.float32)
 
-    # A search is a pair (point i, slot j), encoded as the flat index i · _SEARCHED_CELLS + j. Group the searches by
-    # cell, so that each cell answers all of its queries at once.
-    searches_by_cell = np.argsort(searched_cells, axis=None, kind="stable")
-    cell_ends = np.cumsum(np.bincount(searched_cells.ravel(), minlength=cell_count))
-    for cell, searches_of_cell in enumerate(np.split(searches_by_cell, cell_ends[:-1])):
-        members = np.flatnonzero(cells.labels == cell)
-        query_rows, cell_slots = np.divmod(searches_of_cell, _SEARCHED_CELLS)
-        if len(members) and len(query_rows):
-            center = cells.centers[cell].astype(np.float32)  # distances from near the origin lose fewer digits
-            cell_squared_distances, nearest = find_nearest(
-                points[query_rows] - center, points[members] - center, count + 1
-            )
-            squared_distances[query_rows, cell_slots, : nearest.shape[1]] = cell_squared_distances
-            candidates[query_rows, cell_slots, : nearest.shape[1]] = members[nearest]
+    def search_from_inside(cell: int) -> _Pairs:
+        rows = members[cell]
+        shifted = points[rows] - centers[cell]  # distances from near the origin lose fewer digits
+        distances, nearest = find_nearest(shifted, shifted, min(count, len(rows) - 1), np.arange(len(rows)))
+        if len(rows) > count:
+            bounds[rows] = distances.max(axis=1)
+        return _Pairs(np.repeat(rows, nearest.shape[1]), rows[nearest.ravel()], distances.ravel())
 
-    # Pool each point's candidates over its cells, exclude the point itself, and keep the nearest.
-    candidates = candidates.reshape(len(points), -1)
-    squared_distances = squared_distances.reshape(len(points), -1)
-    squared_distances[candidates == np.arange(len(points))[:, None]] = np.inf
-    best = np.argsort(squared_distances, axis=1)[:, :count]
-    distances = np.sqrt(np.maximum(np.take_along_axis(squared_distances, best, axis=1), 0))
-    return distances, np.take_along_axis(candidates, best, axis=1)
+    def search_from_outside(cell: int) -> list[_Pairs]:
+        queries = searches[cell] // searched_cells.shape[1]
+        queries = queries[cells.labels[queries] != cell]
+        return list(_find_within_bounds(points, queries, members[cell], centers[cell], bounds))
+
+    found = list(map_in_threads(search_from_inside, [cell for cell, rows in enumerate(members) if len(rows) > 1]))
+    for pairs in map_in_threads(search_from_outside, range(cell_count)):
+        found += pairs
+    return _keep_nearest(_Pairs(*map(np.concatenate, zip(*found, strict=True))), len(points), count)
+
+
+def _group_by(labels: Indices, label_count: int) -> list[Indices]:
+    """Return the positions at which each label occurs."""
+    ends = np.cumsum(np.bincount(labels, minlength=label_count))
+    return np.split(np.argsort(labels, kind="stable"), ends[:-1])
+
+
+def _find_within_bounds(
+    points: Points, queries: Indices, members: Indices, center: np.ndarray, bounds: Float[np.ndarray, " n"]
+) -> Iterator[_Pairs]:
+    """Yield the pairs of a query and a member of a cell whose squared distance is below the query's bound."""
+    shifted_members = points[members] - center
+    member_norms = np.einsum("nd,nd->n", shifted_members, shifted_members)
+    block_length = max(_BLOCK_SIZE // max(len(members), 1), 64)
+    for start in range(0, len(queries), block_length):
+        block = queries[start : start + block_length]
+        shifted = points[block] - center
+        query_norms = np.einsum("md,md->m", shifted, shifted)
+        partial_distances = shifted @ (-2 * shifted_members.T)
+        partial_distances += member_norms
+        is_near = partial_distances < (bounds[block] - query_norms)[:, None]
+        i, j = np.divmod(np.flatnonzero(is_near), max(len(members), 1))
+        yield _Pairs(block[i], members[j], partial_distances[i, j] + query_norms[i])
+
+
+def _keep_nearest(pairs: _Pairs, point_count: int, count: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the distances, ascending, and the indices of each point's `count` nearest candidates."""
+    # The bits of floats that are not negative sort as their values do, so one integer sorts by query and by distance.
+    squared_distances = np.abs(pairs.squared_distances)  # rounding can change the sign of 0
+    order = np.argsort(pairs.queries.astype(np.int64) << 32 | squared_distances.view(np.int32))
+
+    candidate_counts = np.bincount(pairs.queries, minlength=point_count)
+    firsts = np.cumsum(candidate_counts) - candidate_counts
+    nearest = order.take(firsts[:, None] + np.arange(count), mode="clip")
+    exists = np.arange(count) < candidate_counts[:, None]
+    return np.where(exists, np.sqrt(squared_distances[nearest]), np.inf), pairs.candidates[nearest]

@@ -18,6 +18,7 @@ from jaxtyping import Float, Int
 from sklearn.cluster import KMeans, kmeans_plusplus
 from sklearn.utils.extmath import randomized_svd
 
+from ..parts._threads import one_blas_thread
 from ._annealing import Centers, Masses, Points, power_step
 from ._relaxed_lloyd import Clustering, average_clusters, draw_seeds, run_lloyd
 
@@ -55,6 +56,7 @@ def _count_step_work(shape: tuple[int, ...], cluster_count: int) -> float:
     return float(shape[0]) * cluster_count * (shape[1] + _ARGMIN_WORK)
 
 
+@one_blas_thread()
 def cluster_large(
     points: Points,
     masses: Masses | None,

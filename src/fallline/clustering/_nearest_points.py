@@ -47,6 +47,9 @@ def find_nearest(
         partial_distances += squared_norms
         if excluded is not None:
             partial_distances[np.arange(len(partial_distances)), excluded[block]] = np.inf
-        nearest[block] = np.argpartition(partial_distances, count - 1, axis=1)[:, :count]
+        if count == 1:
+            nearest[block] = np.argmin(partial_distances, axis=1, keepdims=True)
+        else:
+            nearest[block] = np.argpartition(partial_distances, count - 1, axis=1)[:, :count]
         distances[block] = np.take_along_axis(partial_distances, nearest[block], axis=1)
     return distances + np.einsum("md,md->m", queries, queries)[:, None], nearest

@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 from jaxtyping import Float, Int
 from scipy import sparse
-from scipy.sparse.csgraph import connected_components
+from scipy.sparse.csgraph import connected_components, reverse_cuthill_mckee
 from scipy.special import softmax
 
 from ._nearest_points import nearest_points
@@ -33,6 +33,7 @@ _NEIGHBOR_COUNT = 10
 _ALPHA = 0.99  # a label reaches about a hundred steps of a random walk
 _FOLD_COUNT = 5
 _K_MEANS_STEPS = 10
+_K_MEANS_POINTS_PER_CLASS = 1000
 _MIN_POINTS_PER_CLASS = 20  # with fewer, the neighbors of a point reach across classes
 _TINY = 1e-300  # replaces a denominator of zero
 
@@ -41,6 +42,8 @@ _MIN_FLOAT32_POINTS = 7500  # from here on the solves take about a second, and h
 # By the size of a float in bytes. Conjugate gradients reduce the squared residual so far in about 55 and 80 steps: the
 # condition number is below 2 / (1 − α).
 _SQUARED_RESIDUAL_REDUCTION = {4: 1e-7, 8: 1e-10}
+_HELD_OUT_REDUCTION = {4: 1e-4, 8: 1e-10}  # on a large graph, half the steps suffice to compare two methods
+_COLUMNS_AT_ONCE = 64  # a sparse product with so many takes half the time for each as one with ten
 
 
 class Propagation:
@@ -93,38 +96,54 @@ class Propagation:
             neighbors[is_incomplete] = exact_neighbors[:, 1:]
         return distances, neighbors
 
-    def scores(self, labels: Labels, class_count: int) -> Scores:
-        """Propagate the labels: solve (D − αW) F = Y for the scores F, by conjugate gradients for all classes at once.
+    def _score(self, labelings: list[Labels], class_count: int, reduction: float) -> list[Scores]:
+        """Propagate each labeling, in which −1 marks an unlabeled point: solve (D − αW) F = Y for the scores F.
 
         W has the weights of the graph and D its degrees. Y has the centered class indicators of the labeled points,
-        each class with the same total; `labels` is −1 for an unlabeled point. The iteration solves the equivalent
-        system (I − αS) Z = D^(−1/2) Y, where S = D^(−1/2) W D^(−1/2) is `_links`, √D is `_roots`, and F = D^(−1/2) Z.
+        each class with the same total. The equivalent system is (I − αS) Z = D^(−1/2) Y, where S = D^(−1/2) W D^(−1/2)
+        is `_links`, √D is `_roots`, and F = D^(−1/2) Z.
         """
-        indicators = (labels[:, None] == np.arange(class_count)).astype(float)
-        indicators /= np.maximum(indicators.sum(axis=0), 1)
+        right_sides = np.zeros((len(self._points), len(labelings), class_count), self._links.dtype)
+        for index, labels in enumerate(labelings):
+            rows = np.flatnonzero(labels >= 0)
+            indicators = (labels[rows, None] == np.arange(class_count)).astype(float)
+            indicators /= np.maximum(indicators.sum(axis=0), 1)
+            right_sides[rows, index] = (indicators - indicators.mean(axis=1, keepdims=True)) / self._roots[rows]
 
-        # Each column is a linear system of its own. From the start Z = 0, the residual is the right-hand side.
-        dtype = self._links.dtype
-        solution = np.zeros(indicators.shape, dtype)
-        centered_indicators = indicators - indicators.mean(axis=1, keepdims=True)
-        residual = (centered_indicators / self._roots).astype(dtype)
-        direction = residual
+        solutions = self._solve(right_sides.reshape(len(right_sides), -1), reduction).reshape(right_sides.shape)
+
+        # Components of the graph without a labeled point get no score from the solve, and are filled in separately.
+        return [
+            self._fill_unlabeled_components(solutions[:, index] / self._roots, labels)
+            for index, labels in enumerate(labelings)
+        ]
+
+    def _solve(self, right_sides: Scores, reduction: float) -> Scores:
+        """Solve with I − αS by conjugate gradients, until each column's squared residual has fallen by `reduction`."""
+        # In this order neighbors are near each other in memory, which makes the products faster.
+        order = reverse_cuthill_mckee(self._links, symmetric_mode=True)
+        negated_links = -_ALPHA * sparse.csr_array(self._links)[order][:, order]
+
+        solution = np.zeros_like(right_sides)
+        residual = right_sides[order]
+        direction = residual.copy()
         squared_residuals = _dot_columns(residual, residual)
-        tolerance = _SQUARED_RESIDUAL_REDUCTION[dtype.itemsize] * squared_residuals
-        tiny = np.finfo(dtype).tiny
+        tolerance = reduction * squared_residuals
+        tiny = np.finfo(residual.dtype).tiny
 
+        # The arrays are updated in place, since new ones would take as long as the sparse product.
         while np.any(squared_residuals > tolerance):
-            matrix_times_direction = direction - _ALPHA * (self._links @ direction)
-            step_sizes = squared_residuals / np.maximum(_dot_columns(direction, matrix_times_direction), tiny)
-            solution = solution + step_sizes * direction
-            residual = residual - step_sizes * matrix_times_direction
+            product = negated_links @ direction
+            product += direction
+            step_sizes = squared_residuals / np.maximum(_dot_columns(direction, product), tiny)
+            residual -= np.multiply(step_sizes, product, out=product)
+            solution += np.multiply(step_sizes, direction, out=product)
 
             previous_squared_residuals = squared_residuals
             squared_residuals = _dot_columns(residual, residual)
-            direction = residual + squared_residuals / np.maximum(previous_squared_residuals, tiny) * direction
-
-        # Components of the graph without a labeled point get no score from the solve, and are filled in separately.
-        return self._fill_unlabeled_components(solution / self._roots, labels)
+            direction *= squared_residuals / np.maximum(previous_squared_residuals, tiny)
+            direction += residual
+        return solution[np.argsort(order)]
 
     def _fill_unlabeled_components(self, scores: Scores, labels: Labels) -> Scores:
         """Score, in place, the points in components of the graph that have no labeled point.
@@ -143,7 +162,7 @@ class Propagation:
     def distributions(self, labels: Labels) -> Scores:
         """Propagate the labels, and return soft assignments. Labeled points keep their class."""
         class_count = labels.max() + 1
-        scores = self.scores(labels, class_count)
+        (scores,) = self._score([labels], class_count, _SQUARED_RESIDUAL_REDUCTION[self._links.dtype.itemsize])
         typical_deviation = np.median(np.std(scores, axis=1)) or 1.0
         soft_assignments = softmax(2 * scores / typical_deviation, axis=1)
         return np.where(labels[:, None] < 0, soft_assignments, np.eye(class_count)[labels])
@@ -161,11 +180,14 @@ class Propagation:
 
         folds = assign_folds(labels)
         predictions = np.full(len(labels), -1)
-        for fold in range(folds.max() + 1):
-            is_hidden = folds == fold
-            visible_labels = np.where(is_hidden, -1, labels)
-            scores = self.scores(visible_labels, labels.max() + 1)
-            predictions[is_hidden] = np.argmax(scores[is_hidden], axis=1)
+        class_count = labels.max() + 1
+        reduction = _HELD_OUT_REDUCTION[self._links.dtype.itemsize]
+        batch_length = max(_COLUMNS_AT_ONCE // class_count, 1)
+        for first in range(0, folds.max() + 1, batch_length):
+            masks = [folds == fold for fold in range(first, min(first + batch_length, folds.max() + 1))]
+            batch = self._score([np.where(is_hidden, -1, labels) for is_hidden in masks], class_count, reduction)
+            for is_hidden, scores in zip(masks, batch, strict=True):
+                predictions[is_hidden] = np.argmax(scores[is_hidden], axis=1)
         self._held_out = labels, predictions
         return predictions
 
@@ -215,6 +237,12 @@ def prefers_propagation(graph: Propagation, points: Points, labels: Labels) -> b
     # that exactly one of the two gets right.
     folds = assign_folds(labels)
     graph_is_right = graph.held_out_labels(labels) == labels
+
+    # Of many unlabeled points, a sample places the means as well as all do.
+    stride = max(len(points) // (_K_MEANS_POINTS_PER_CLASS * class_count), 1)
+    rows = np.flatnonzero((labels >= 0) | (np.random.default_rng(0).integers(stride, size=len(points)) == 0))
+    points, labels, folds, graph_is_right = (array[rows] for array in (points, labels, folds, graph_is_right))
+
     graph_lead = 0
     disagreements = 0
     for fold in range(folds.max() + 1):

@@ -14,6 +14,7 @@ import numpy as np
 from jaxtyping import Float, Int
 from scipy import sparse
 
+from ..parts._threads import map_in_threads
 from ._annealing import Centers, Masses, Points
 
 __all__ = ["Clustering", "average_clusters", "draw_seeds", "run_lloyd"]
@@ -92,20 +93,19 @@ def _assign(points: Points, centers: Centers) -> tuple[Labels, Float[np.ndarray,
     # The last row adds ‖center‖² in the product with points that end in 1. That pays unless the points are wide.
     coefficients = np.vstack([-2 * centers.T, np.sum(centers**2, axis=1)]).astype(points.dtype, order="C")
     is_wide = points.shape[1] > len(centers)
-    labels = np.empty(len(points), np.int32)
-    offsets = np.empty(len(points), points.dtype)
-
     block_length = max(_BLOCK_SIZE // len(centers), 256)  # shorter blocks make slow matrix products
-    for start in range(0, len(points), block_length):
-        block = slice(start, start + block_length)
-        rows = points[block]
+
+    def assign_block(start: int) -> tuple[Labels, np.ndarray]:
+        rows = points[start : start + block_length]
         if is_wide:
             scores = rows @ coefficients[:-1] + coefficients[-1]
         else:
             scores = np.hstack([rows, np.ones_like(rows[:, :1])]) @ coefficients
-        labels[block] = scores.argmin(axis=1)
-        offsets[block] = scores[np.arange(len(scores)), labels[block]]
-    return labels, offsets
+        labels = scores.argmin(axis=1)
+        return labels, scores[np.arange(len(scores)), labels]
+
+    labels, offsets = zip(*map_in_threads(assign_block, range(0, len(points), block_length)), strict=True)
+    return np.concatenate(labels, dtype=np.int32), np.concatenate(offsets)
 
 
 def average_clusters(points: Points, masses: Masses, labels: Labels, cluster_count: int) -> Centers:

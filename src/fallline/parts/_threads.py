@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-__all__ = ["count_threads", "map_in_threads"]
+if TYPE_CHECKING:
+    from threadpoolctl import ThreadpoolController
+
+__all__ = ["count_threads", "map_in_threads", "one_blas_thread"]
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -21,6 +26,21 @@ def count_threads() -> int:
     requested = os.environ.get("OMP_NUM_THREADS", "")
     limit = int(requested) if requested.isdecimal() else cores
     return max(min(cores, limit, _MAX_THREADS), 1)
+
+
+@contextlib.contextmanager
+def one_blas_thread() -> Generator[None]:
+    """Keep matrix products on the calling thread. Small ones wait for the threads of BLAS, and these for ours."""
+    with _find_libraries().limit(limits=1, user_api="blas") if count_threads() > 1 else contextlib.nullcontext():
+        yield
+
+
+@functools.cache
+def _find_libraries() -> ThreadpoolController:
+    """Find the loaded libraries that have threads, once, since that takes a twentieth of a second."""
+    from threadpoolctl import ThreadpoolController
+
+    return ThreadpoolController()
 
 
 def map_in_threads(function: Callable[[_Item], _Result], items: Iterable[_Item]) -> Iterator[_Result]:

@@ -344,17 +344,18 @@ def balanced(left: np.ndarray, right: np.ndarray) -> tuple[np.ndarray, np.ndarra
 def structure_left(known: Known, residuals: np.ndarray, random: np.random.Generator) -> float:
     """Divide the largest singular value of the residuals by that after random sign flips. Noise gives about 1."""
     random_signs = random.choice([-1.0, 1.0], len(residuals))
+    unit = np.max(np.abs(residuals)) or 1.0  # so that float32 suffices
 
     def compute_spectral_norm(values: np.ndarray) -> float:
         """Run the subspace iteration of `leading_triplets`. The largest value alone needs fewer factorizations."""
-        matrix = known.matrix(values)
-        right = random.standard_normal((known.shape[1], min(*known.shape, 11)))
+        matrix = known.matrix((values / unit).astype(np.float32))
+        right = random.standard_normal((known.shape[1], min(*known.shape, 11))).astype(np.float32)
         for _ in range(4):
             right = np.linalg.qr(matrix.T @ (matrix @ right))[0]
         image = matrix @ right
         return np.sqrt(np.linalg.eigvalsh(image.T @ image)[-1])
 
-    return float(compute_spectral_norm(1.0 * residuals) / compute_spectral_norm(random_signs * residuals))
+    return float(compute_spectral_norm(residuals) / compute_spectral_norm(random_signs * residuals))
 
 
 def _revive_components(

@@ -15,6 +15,8 @@ from typing import NamedTuple
 import numpy as np
 from jaxtyping import Float
 
+from ...parts._threads import map_in_threads, one_blas_thread
+
 __all__ = ["NormalModel", "conditional_means", "count_affordable_rows", "fit_normal", "is_affordable"]
 
 _SETTLED_CHANGE = (
@@ -82,6 +84,7 @@ def conditional_means(table: Float[np.ndarray, "n d"], model: NormalModel) -> Fl
     return _expectations(table, model)[0]
 
 
+@one_blas_thread()
 def _expectations(table: np.ndarray, model: NormalModel) -> tuple[np.ndarray, np.ndarray]:
     """Do the E step of EM: return the table with each NaN filled in, and the summed covariance of these entries.
 
@@ -95,19 +98,22 @@ def _expectations(table: np.ndarray, model: NormalModel) -> tuple[np.ndarray, np
     # At the missing entries of each row, this is Pₘₒ (yₒ − μₒ).
     weighted_deviations = np.where(is_missing, 0, table - model.mean) @ model.precision
     filled = table.copy()
-    summed_covariances = np.zeros(width * width)
+    missing_counts = is_missing.sum(axis=1)
+
+    def fill_rows(rows: np.ndarray) -> np.ndarray:
+        """Fill in rows with equally many missing entries, and return the flattened sum of their covariances."""
+        # Gather Pₘₘ for each row from the flattened P, with the shape (rows, missing entries, missing entries).
+        missing_columns = np.nonzero(is_missing[rows])[1].reshape(len(rows), -1)
+        flat_indices = missing_columns[:, :, None] * width + missing_columns[:, None, :]
+        covariances = np.linalg.inv(model.precision.ravel()[flat_indices])
+        shifts = np.einsum("nab,nb->na", covariances, weighted_deviations[rows[:, None], missing_columns])
+        filled[rows[:, None], missing_columns] = model.mean[missing_columns] - shifts
+        return np.bincount(flat_indices.ravel(), covariances.ravel(), width * width)
 
     # Rows with equally many missing entries are solved together, in blocks of limited memory.
-    missing_counts = is_missing.sum(axis=1)
+    blocks = []
     for missing_count in np.unique(missing_counts[missing_counts > 0]):
         group = np.flatnonzero(missing_counts == missing_count)
-        block_count = min(1 + len(group) * missing_count**2 // _BLOCK_SIZE, len(group))
-        for rows in np.array_split(group, block_count):
-            # Gather Pₘₘ for each row from the flattened P, with the shape (rows, missing_count, missing_count).
-            missing_columns = np.nonzero(is_missing[rows])[1].reshape(len(rows), missing_count)
-            flat_indices = missing_columns[:, :, None] * width + missing_columns[:, None, :]
-            covariances = np.linalg.inv(model.precision.ravel()[flat_indices])
-            shifts = np.einsum("nab,nb->na", covariances, weighted_deviations[rows[:, None], missing_columns])
-            filled[rows[:, None], missing_columns] = model.mean[missing_columns] - shifts
-            summed_covariances += np.bincount(flat_indices.ravel(), covariances.ravel(), width * width)
+        blocks += np.array_split(group, min(1 + len(group) * missing_count**2 // _BLOCK_SIZE, len(group)))
+    summed_covariances = sum(map_in_threads(fill_rows, blocks), start=np.zeros(width * width))
     return filled, summed_covariances.reshape(width, width)

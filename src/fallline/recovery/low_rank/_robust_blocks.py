@@ -6,6 +6,7 @@ data once, in their own precision, and keeps nothing of their size. A wide matri
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Mapping
 from typing import NamedTuple
@@ -17,6 +18,7 @@ from jaxtyping import Bool, Float, PyTree
 
 from ...core.errors import check_count
 from ...core.running._job import map_points
+from ...parts._threads import map_in_threads, one_blas_thread
 from .._sweeps import Sweeps, UnrecordedSweeps, resumes_state_without
 from ..result import Recovered, with_verdict
 from ..structures import Factors
@@ -80,6 +82,18 @@ class _Sweep(NamedTuple):
     has_settled: bool
 
 
+class _BlockSums(NamedTuple):
+    """What a block of rows adds to the right factor's normal equations, and to the measures of a sweep."""
+
+    grams: Matrix
+    targets: Matrix
+    right_gradient: Matrix
+    squared_left_gradient: float
+    squared_residuals: float
+    squared_data: float
+
+
+@one_blas_thread()
 def recover_in_blocks(
     y: Matrix,
     seen: Mask | None,
@@ -187,7 +201,6 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
     The corrections are fitted to the residuals, so that the factors gain the precision of float64 from data in float32.
     """
     dtype = data.y.dtype
-    rank = right.shape[1]
     basis, triangle = np.linalg.qr(right)
     coefficients = left @ triangle.T  # of the fit in the orthonormal basis
     rounded_basis = basis.astype(dtype)
@@ -211,11 +224,9 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
     # The right factor's normal equations are summed in variables that make the left factor's columns equally long.
     column_norms = np.maximum(np.linalg.norm(coefficients, axis=0), np.finfo(dtype).tiny)
     next_coefficients = np.empty_like(coefficients)
-    grams = np.zeros((len(right), rank * (rank + 1) // 2))
-    targets = np.zeros_like(right)
-    right_gradient = np.zeros_like(right)
-    squares = dict.fromkeys(("residuals", "data", "left gradient"), 0.0)
-    for block in data.list_blocks():
+
+    def sweep_block(block: slice) -> _BlockSums:
+        """Set these rows of `next_coefficients`."""
         values, residuals, seen = compute_residuals(block)
         sizes = np.abs(residuals)
         is_trusted = (sizes <= column_limits) | (sizes <= CUTOFF * line_quantiles(sizes, seen, 1))
@@ -229,33 +240,38 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
         row_grams, row_targets = form_normal_equations(weights, residuals, rounded_basis)
         correction = solve_rows(row_grams, row_targets - ridges * coefficients[block], ridges)
         next_coefficients[block] = coefficients[block] + correction
-        squares["residuals"] += float(np.vdot(residuals, residuals))
-        squares["data"] += float(np.vdot(values, values))
-        squares["left gradient"] += float(np.sum((row_targets @ triangle) ** 2))
-        right_gradient += residuals.T @ left[block].astype(dtype)
+        squared_residuals = float(np.vdot(residuals, residuals))
+        squared_left_gradient = float(np.sum((row_targets @ triangle) ** 2))
+        right_gradient = residuals.T @ left[block].astype(dtype)
 
         residuals -= weights * (correction.astype(dtype) @ rounded_basis.T)
         normalized_left = (next_coefficients[block] / column_norms).astype(dtype)
-        block_grams, block_targets = form_normal_equations(weights.T, residuals.T, normalized_left)
-        grams += block_grams
-        targets += block_targets
+        grams, targets = form_normal_equations(weights.T, residuals.T, normalized_left)
+        squared_data = float(np.vdot(values, values))
+        return _BlockSums(grams, targets, right_gradient, squared_left_gradient, squared_residuals, squared_data)
 
-    right_correction = solve_rows(grams, targets - ridges * basis * column_norms, ridges)
+    sums = functools.reduce(_add_sums, map_in_threads(sweep_block, data.list_blocks()))
+
+    right_correction = solve_rows(sums.grams, sums.targets - ridges * basis * column_norms, ridges)
     next_left, next_right = balanced(next_coefficients, basis + right_correction / column_norms)
-    residual_norm = math.sqrt(squares["residuals"])
+    residual_norm = math.sqrt(sums.squared_residuals)
     rounding = 4 * np.finfo(dtype).eps * np.linalg.norm(coefficients)
     change = product_distance((left, right), (next_left, next_right))
 
-    gradient_norm = math.sqrt(squares["left gradient"] + np.sum(right_gradient**2))
+    gradient_norm = math.sqrt(sums.squared_left_gradient + np.sum(sums.right_gradient**2))
     return _Sweep(
         left=left,
         right=right,
         measures={"value": residual_norm**2 / 2 / seen_fraction, "gradient_norm": gradient_norm / seen_fraction},
-        misfit=residual_norm / math.sqrt(squares["data"]) if squares["data"] else 1.0,
+        misfit=residual_norm / math.sqrt(sums.squared_data) if sums.squared_data else 1.0,
         next_left=next_left,
         next_right=next_right,
         has_settled=bool(change <= max(SETTLED_CHANGE * residual_norm, rounding)),
     )
+
+
+def _add_sums(first: _BlockSums, second: _BlockSums) -> _BlockSums:
+    return _BlockSums._make(np.add(a, b, dtype=np.float64) for a, b in zip(first, second, strict=True))
 
 
 def _compare_with_means(y: Matrix, seen: Mask | None, x: Factors, floor: float) -> BesideMean:

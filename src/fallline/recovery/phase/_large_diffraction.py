@@ -21,7 +21,7 @@ from jaxtyping import Float, Inexact, PyTree
 
 from ...core.errors import check_count, check_positive, is_traced, is_transformed
 from ...core.running._job import map_points
-from ...parts._threads import map_in_threads
+from ...parts._threads import map_in_threads, one_blas_thread
 from ...parts.generators import generator
 from .._sweeps import Sweeps, resumes_state_without
 from .._unmeasured import with_unmeasured
@@ -165,6 +165,7 @@ def _normalize(masks: np.ndarray, intensities: np.ndarray, real: bool) -> tuple[
     return patterns, unit**2 / float(squared_exposures.mean() or 1)
 
 
+@one_blas_thread()
 def _find_start(patterns: _Patterns, random: np.random.Generator) -> Signal | None:
     """Return the leading eigenvector of z ↦ A*(w ⊙ A z) at the signal's norm, or None if it does not stand out."""
     from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh  # here, because the import takes long
