@@ -199,5 +199,6 @@ compare(
     ),
     new=("500 wives", wives_job),
     size="variables",
+    order=3,  # of the dense Newton system
     imports="scipy.optimize",
 )

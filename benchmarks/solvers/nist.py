@@ -1,14 +1,13 @@
 """NIST's 27 nonlinear regression sets from both of their starts: digits that agree with the certified results.
 
-Needs the folder `NIST_STRD` of lmfit's source distribution as its argument. No option is set, neither here nor for
-SciPy's `curve_fit` beside it.
+Needs the folder `NIST_STRD` of lmfit's source distribution as its argument. fallline has its default options. SciPy's
+`curve_fit` runs with its defaults, with tight tolerances, and with central differences as well.
 """
 
 from __future__ import annotations
 
 import re
 import sys
-import time
 import warnings
 from pathlib import Path
 
@@ -19,6 +18,13 @@ import scipy.optimize
 import fallline as fl
 from benchmarks.timing import report
 from fallline.fitting.formula import parse
+
+TIGHT = {"ftol": 1e-15, "xtol": 1e-15, "maxfev": 20_000}
+SCIPY_OPTIONS = {
+    "curve_fit": {},
+    "curve_fit, tight tolerances": TIGHT,
+    "curve_fit, tight tolerances and central differences": TIGHT | {"gtol": 1e-15, "method": "trf", "jac": "3-point"},
+}
 
 EXPONENTIALS = "b1*exp(-b2*x) + b3*exp(-b4*x) + b5*exp(-b6*x)"
 PEAKS = "b1*exp(-b2*x) + b3*exp(-(x-b4)^2/b5^2) + b6*exp(-(x-b7)^2/b8^2)"
@@ -71,50 +77,50 @@ def digits(found, certified) -> float:
         return float(np.nan_to_num(np.min(-np.log10(np.abs(found / certified - 1))), nan=0.0, posinf=16.0))
 
 
+def fit_by_scipy(model, x, y, start, options):
+    """Return the parameters and standard deviations from `curve_fit`, or NaN where it gives up."""
+    try:
+        parameters, covariance = scipy.optimize.curve_fit(model, x, y, start, **options)
+    except RuntimeError:
+        return np.full((2, len(start)), np.nan)
+    return parameters, np.sqrt(np.diag(covariance))
+
+
 def main() -> None:
     if len(sys.argv) < 2:
         print("left out: it needs the folder NIST_STRD of lmfit's source distribution as its argument")
         return
     jax.config.update("jax_enable_x64", True)
     warnings.simplefilter("ignore")
-    counts = dict.fromkeys(("fallline", "its errors", "curve_fit", "its own errors"), 0)
-    false = 0
-    seconds = []
+
+    columns = ("6 digits of the parameters", "4 digits of their standard deviations")
+    rows = {name: dict.fromkeys(columns, 0) for name in ("fallline", *SCIPY_OPTIONS)}
+    rows["fallline"]["converged elsewhere"] = 0
     for name, text in MODELS.items():
         starts, certified, deviations, (y, *x) = read(Path(sys.argv[1]) / f"{name}.dat")
         y = np.log(y) if name == "Nelson" else y
         formula = parse(text)
-        columns = dict(zip(("x", "x2"), x, strict=False))
+        inputs = dict(zip(("x", "x2"), x, strict=False))
 
-        def model(b, columns, formula=formula):
-            return formula({**columns, **{f"b{i + 1}": b[i] for i in range(len(b))}})
+        def model(b, inputs, formula=formula):
+            return formula({**inputs, **{f"b{i + 1}": b[i] for i in range(len(b))}})
 
-        def plain(_, *b, formula=formula, columns=columns):
-            return formula({**columns, **{f"b{i + 1}": value for i, value in enumerate(b)}}, np)
+        def numpy_model(_, *b, formula=formula, inputs=inputs):
+            return formula({**inputs, **{f"b{i + 1}": value for i, value in enumerate(b)}}, np)
 
-        for row, start in enumerate(starts):
-            began = time.process_time()
-            fit = fl.minimize(fl.Residuals(model, columns, y), start, progress=False)
-            seconds.append(time.process_time() - began)
+        for number, start in enumerate(starts, 1):
+            fit = fl.minimize(fl.Residuals(model, inputs, y), start, progress=False)
             errors = np.full(len(start), np.nan) if fit.uncertainty is None else fit.uncertainty.standard_errors
-            try:
-                theirs, covariance = scipy.optimize.curve_fit(plain, x[0], y, start)
-            except RuntimeError:
-                theirs, covariance = start, np.full((len(start),) * 2, np.nan)
-            agree = [digits(fit.x, certified), digits(errors, deviations)]
-            agree += [digits(theirs, certified), digits(np.sqrt(np.diag(covariance)), deviations)]
-            for key, number, least in zip(counts, agree, (6, 4, 6, 4), strict=True):
-                counts[key] += number >= least
-            false += bool(fit.status.converged) and agree[0] < 6
-            words = "  ".join(f"{number:4.1f}" for number in agree)
-            print(f"{name:9s} start {row + 1}  {words}   {fit.status.name}, {int(fit.steps)} steps", flush=True)
-    rows = {"fallline: 6 digits of the parameters": counts["fallline"]}
-    rows |= {"fallline: 4 digits of their standard deviations": counts["its errors"]}
-    rows |= {
-        "fallline: converged elsewhere": false,
-        "median CPU seconds, compiling included": float(np.median(seconds)),
-    }
-    rows |= {"curve_fit: 6 digits": counts["curve_fit"], "curve_fit: 4 digits": counts["its own errors"]}
+            answers = {"fallline": (fit.x, errors)}
+            for setting, options in SCIPY_OPTIONS.items():
+                answers[setting] = fit_by_scipy(numpy_model, x[0], y, start, options)
+
+            for solver, (parameters, errors) in answers.items():
+                rows[solver][columns[0]] += digits(parameters, certified) >= 6
+                rows[solver][columns[1]] += digits(errors, deviations) >= 4
+            rows["fallline"]["converged elsewhere"] += bool(fit.status.converged) and digits(fit.x, certified) < 6
+            agreements = "  ".join(f"{digits(parameters, certified):4.1f}" for parameters, _ in answers.values())
+            print(f"{name:9s} start {number}  {agreements}   {fit.status.name}", flush=True)
     report("NIST's 27 nonlinear regression sets, 54 starts", rows, "54 and 52")
 
 
