@@ -24,9 +24,8 @@ TRAINING_DETAILS = ("step sizes tried", "second, s", "peak GB")
 RAW = {
     "compat/scipy_clients": ("the tests that fail with ours",),
     "compat/scipy_tests": ("excluded", "failing"),
-    "core/everyday_tools": ("first data set",),
     "core/raw_units": SUBPACKAGES,
-    "descent/fashion_mnist": (*TRAINING_DETAILS, "loss"),
+    "core/tenfold": ("error", "error at ten times", "CPU s"),
     "diagnosis/fine_tuning_faults": ("faults", "faults at the first count"),
     "diagnosis/further_faults": ("faults", "faults at the first count"),
     "diagnosis/planted_faults_torch": ("verdicts",),
