@@ -10,6 +10,7 @@ replace only their own rows.
 
 from __future__ import annotations
 
+import ctypes
 import importlib
 import json
 import os
@@ -245,7 +246,9 @@ def run_side(title: str, side: str, size: float) -> None:
     for module in IMPORTS if side == "ours" else race.modules:
         importlib.import_module(module)
 
-    Path("/proc/self/clear_refs").write_text("5")  # forget the peak of making the data
+    # Give back the memory that making the data has left free, and forget its peak.
+    ctypes.CDLL(None).malloc_trim(0)
+    Path("/proc/self/clear_refs").write_text("5")
     megabytes_before = read_megabytes("VmRSS")
     start = time.process_time()
     wall_start = time.perf_counter()

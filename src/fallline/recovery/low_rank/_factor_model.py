@@ -22,6 +22,7 @@ from jaxtyping import Float, Int, PyTree
 from scipy import sparse
 
 from ...core.running._host_loop import iterate
+from ...parts._threads import map_in_threads, one_blas_thread
 from .._sweeps import Sweeps
 from ..structures import Factors
 from ._regressions import Matrix, unpack_triangles, weighted_rows
@@ -346,16 +347,20 @@ def structure_left(known: Known, residuals: np.ndarray, random: np.random.Genera
     random_signs = random.choice([-1.0, 1.0], len(residuals))
     unit = np.max(np.abs(residuals)) or 1.0  # so that float32 suffices
 
-    def compute_spectral_norm(values: np.ndarray) -> float:
+    def compute_spectral_norm(problem: tuple[np.ndarray, np.ndarray]) -> float:
         """Run the subspace iteration of `leading_triplets`. The largest value alone needs fewer factorizations."""
+        values, right = problem
         matrix = known.matrix((values / unit).astype(np.float32))
-        right = random.standard_normal((known.shape[1], min(*known.shape, 11))).astype(np.float32)
         for _ in range(4):
             right = np.linalg.qr(matrix.T @ (matrix @ right))[0]
         image = matrix @ right
         return np.sqrt(np.linalg.eigvalsh(image.T @ image)[-1])
 
-    return float(compute_spectral_norm(residuals) / compute_spectral_norm(random_signs * residuals))
+    starts = random.standard_normal((2, known.shape[1], min(*known.shape, 11))).astype(np.float32)
+    problems = zip((residuals, random_signs * residuals), starts, strict=True)
+    with one_blas_thread():
+        norm, norm_of_noise = map_in_threads(compute_spectral_norm, problems)
+    return float(norm / norm_of_noise)
 
 
 def _revive_components(

@@ -13,19 +13,21 @@ so. `leaves_only_noise` tells whether a fit is adequate nevertheless.
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import Float, Int
 from scipy import sparse
 
+from ...parts._threads import map_in_threads, one_blas_thread
 from .._sweeps import Sweeps
 from ._factor_model import Known, column_means, structure_left
 
 __all__ = ["MeanFieldModel", "fit_mean_field", "leaves_only_noise", "suits_mean_field"]
 
 _MIN_ENTRIES = 50_000  # with fewer, full covariances take about half a second
-_SETTLED_CHANGE = 0.01  # of the fit in a sweep, relative to the residual; later sweeps change predictions by about 0.1%
+_SETTLED_CHANGE = 0.02  # of the fit in a sweep, relative to the residual; later sweeps change predictions by about 0.1%
 _NEARLY_EXACT = 0.1  # residual, relative to that of the columns' means, below which full covariances converge faster
 _MAX_STRUCTURE = 1.15  # of `structure_left`; adequate fits stay below 1.05, and poor ones were above 1.2
 
@@ -100,6 +102,7 @@ def _find_least_residual(known: Known) -> float:
     return _NEARLY_EXACT * float(np.linalg.norm(known.values - column_means(known)[known.columns]))
 
 
+@one_blas_thread()
 def fit_mean_field(
     known: Known, start: int | MeanFieldModel, steps: int, random: np.random.Generator, sweeps: Sweeps | None = None
 ) -> MeanFieldModel:
@@ -136,7 +139,8 @@ def fit_mean_field(
     def measure(state: _Fitting) -> dict[str, float]:
         left, right = (factor.astype(np.float32, order="C") for factor in get_factors(state))
         residuals = by_row.matrix(state.residuals)
-        gradient_norm = float(np.hypot(np.linalg.norm(residuals @ right), np.linalg.norm(residuals.T @ left)))
+        gradients = map_in_threads(lambda pair: pair[0] @ pair[1], [(residuals, right), (residuals.T, left)])
+        gradient_norm = math.hypot(*map(np.linalg.norm, gradients))
         value = float(state.residuals @ state.residuals) / 2
         return {"value": value / known_fraction, "gradient_norm": gradient_norm / known_fraction}
 
