@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import fallline as fl
-from fallline.recovery.low_rank import _imputer, _robust_blocks
+from fallline.recovery.low_rank import _imputer, _robust_blocks, _robust_factors
 from fallline.recovery.low_rank._row_samples import sample_rows
 
 
@@ -124,3 +124,14 @@ def test_no_short_row_keeps_a_fit_that_follows_its_errors(is_wide):
     # Least squares on the entries without errors leaves 0.05 √(2 / 19) in each entry.
     least_error = 0.05 * np.sqrt(2 / 19) / clean.std()
     assert relative_error(result, clean.T if is_wide else clean) < 1.15 * least_error
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_a_stored_second_attempt_is_not_taken_for_the_sweeps_with_a_ridge(tmp_path, monkeypatch):
+    y = np.float32(corrupted((60, 30), 3, 5, noise=0.3)[1] * np.geomspace(1, 1e4, 30))
+    with monkeypatch.context() as patch:
+        patch.setattr(_robust_factors, "resumes_state_without", lambda field: True)  # as in releases without a ridge
+        fl.recovery.robust_pca(y, 2, checkpoint=tmp_path)
+    assert (tmp_path / "fallline-stage-1").exists()
+    resumed = fl.recovery.robust_pca(y, 2, checkpoint=tmp_path)
+    assert resumed.misfit == pytest.approx(fl.recovery.robust_pca(y, 2).misfit, rel=0.2)

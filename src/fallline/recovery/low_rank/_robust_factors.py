@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import jax.numpy as jnp
@@ -21,7 +21,7 @@ from jaxtyping import Bool, Float, PyTree
 
 from ...core.errors import check_count
 from ...core.running._job import map_points
-from .._sweeps import Sweeps
+from .._sweeps import Sweeps, resumes_state_without
 from ..result import Recovered, with_verdict
 from ..structures import Factors
 from ..trivial import BesideMean, beside_mean
@@ -177,6 +177,12 @@ class _Sweep(NamedTuple):
     random: np.random.Generator
 
 
+class _RidgeStage(NamedTuple):
+    """The state of the sweeps with a ridge. Its field's name tells their checkpoints from those of another attempt."""
+
+    with_ridge: _Sweep
+
+
 def _closes_cycle(visits: Float[np.ndarray, "points 2"]) -> bool:
     """Return whether the set of gross errors has changed back to an earlier one, with the residual that it had then.
 
@@ -255,12 +261,13 @@ def robust_factors(
     def ridges_of(state: _Sweep) -> np.ndarray:
         return find_ridges(state.left, state.right, state.visits[-1, 1], seen_fraction)
 
-    def sweep_with_ridge(state: _Sweep, _: int) -> _Sweep:
+    def sweep_with_ridge(stage: _RidgeStage, _: int) -> _RidgeStage:
+        state = stage.with_ridge
         weights, targets = _weigh_entries(y, state.residuals, state.errors, seen)
         ridges = ridges_of(state)
         new_left = weighted_rows(weights, targets, state.right, ridges)
         new_factors = balanced(new_left, weighted_rows(weights.T, targets.T, new_left, ridges))
-        return assess(*new_factors, product_distance(state[:2], new_factors), state.visits)
+        return _RidgeStage(assess(*new_factors, product_distance(state[:2], new_factors), state.visits))
 
     def needs_ridge(state: _Sweep) -> bool:
         """Return whether the fit is not exact, and a ridge would move it by more than a settled fit moves."""
@@ -276,12 +283,8 @@ def robust_factors(
         return np.pad(state.left, widths), np.pad(state.right, widths)
 
     sweeps = sweeps or Sweeps()
-
-    def run_stage(start: _Sweep, advance: Callable[[_Sweep, int], _Sweep], steps: int) -> _Sweep:
-        return sweeps.run(start, advance, steps, lambda state: state.is_done, lambda state: state.measures, pad_factors)
-
     first = assess(*_initial_factors(y, seen, rank, random), math.inf, np.empty((0, 2)))
-    last = run_stage(first, sweep, steps)
+    last = sweeps.run(first, sweep, steps, lambda state: state.is_done, lambda state: state.measures, pad_factors)
     steps_taken = len(last.visits) - 1
 
     # After a full run, try two refits: from the rows without errors, and with all rows scaled to one size. Each returns
@@ -295,12 +298,20 @@ def robust_factors(
     if better_factors:
         last = assess(*balanced(*better_factors), 0.0, last.visits)
         sweeps.records[-1] = last.measures
-    elif last.is_done and steps_taken < steps and not sweeps.is_cut_short:
+    elif last.is_done and steps_taken < steps and not (sweeps.is_cut_short or resumes_state_without("with_ridge")):
         repaired = _repair_short_lines(y, seen, last.left, last.right, last.residuals)
         if repaired:
             last = assess(*balanced(*repaired), 0.0, last.visits[:-1])
         if repaired or needs_ridge(last):
-            last = run_stage(last._replace(is_done=False), sweep_with_ridge, steps - steps_taken)
+            last = sweeps.run(
+                _RidgeStage(last._replace(is_done=False)),
+                sweep_with_ridge,
+                steps - steps_taken,
+                is_done=lambda stage: stage.with_ridge.is_done,
+                # A state that was restored from a checkpoint has its measures in another order.
+                measure=lambda stage: {name: stage.with_ridge.measures[name] for name in first.measures},
+                point=lambda stage: pad_factors(stage.with_ridge),
+            ).with_ridge
             steps_taken = len(last.visits) - 1
 
     trusted_residuals = np.where(last.errors, 0, last.residuals)
