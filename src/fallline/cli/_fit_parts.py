@@ -268,22 +268,35 @@ def _nearest_column_named(table: Table, name: str, column: str, side: int) -> st
 
 
 def _merge_readings(table: Table, readings: Sequence[ReadSummary]) -> ReadSummary:
-    """Merge the `ReadSummary` of each fitted column into one, which tells the user what was read from the file."""
+    """Merge the summaries of what was read for each fitted column into one summary for the whole file."""
     used_columns = list(dict.fromkeys(name for reading in readings for name in reading.columns))
     skipped_lines_by_reason = {reason: lines for reading in readings for reason, lines in reading.left_out.items()}
     notes = list(dict.fromkeys(note for reading in readings for note in reading.notes))
 
-    # Each column with missing values has a reason of its own. If there are many, replace them by a single note.
+    # Each column with missing values gives a separate reason. Replace a long list of such reasons by a single note.
     gap_reasons = [reason for reason in skipped_lines_by_reason if reason.startswith("without a value")]
     if len(gap_reasons) > _MAX_LISTED_INCOMPLETE:
         lines = np.concatenate([skipped_lines_by_reason.pop(reason) for reason in gap_reasons])
         notes.append(f"{format_count(len(gap_reasons), 'column')} lack values, in {format_line_ranges(lines)}")
 
     row_count = max(reading.rows or 0 for reading in readings)
-    content = f"{format_count(row_count, 'row')} of the columns {format_name_list(used_columns)}"
-    unused_columns = [name for name in table.names if table.duplicate_column_names(name)[0] not in used_columns]
-    if unused_columns:
-        content += f"; not used: {format_name_list(unused_columns, _MAX_LISTED_UNUSED)}"
     return ReadSummary(
-        table.file, readings[0].format, content, tuple(used_columns), row_count, skipped_lines_by_reason, tuple(notes)
+        file=table.file,
+        format=readings[0].format,
+        content=_describe_used_columns(table, used_columns, row_count),
+        columns=tuple(used_columns),
+        rows=row_count,
+        left_out=skipped_lines_by_reason,
+        notes=tuple(notes),
     )
+
+
+def _describe_used_columns(table: Table, used_columns: list[str], row_count: int) -> str:
+    """Say how many rows of which columns were read, and which columns of the table were not used."""
+    description = f"{format_count(row_count, 'row')} of the columns {format_name_list(used_columns)}"
+
+    # Of several columns with the same heading, the first one represents that heading.
+    unused_columns = [name for name in table.names if table.duplicate_column_names(name)[0] not in used_columns]
+    if not unused_columns:
+        return description
+    return f"{description}; not used: {format_name_list(unused_columns, _MAX_LISTED_UNUSED)}"

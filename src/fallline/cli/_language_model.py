@@ -90,8 +90,9 @@ def load_text_model(name: str, device: str) -> TextModel:
 def _load_checkpoint(transformers: ModuleType, name: str) -> Module:
     """Load the model `name`, which has no adapters, as the class that its configuration names.
 
-    Without such a class it is loaded as a causal language model. Raise `InputError` for a model that reads no text, is
-    quantized, or does not match its checkpoint.
+    If the configuration names no known class, the model is loaded as a causal language model.
+
+    **Raises:** `InputError` for a model that is quantized, reads no text, or does not match its checkpoint.
     """
     config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
     if getattr(config, "quantization_config", None):
@@ -99,7 +100,8 @@ def _load_checkpoint(transformers: ModuleType, name: str) -> Module:
             "MODEL", got=f"{name}, which is quantized", expected="the original model: quantize it after pruning"
         )
 
-    named_class = getattr(transformers, (config.architectures or [""])[0], None)
+    class_name = config.architectures[0] if config.architectures else ""
+    named_class = getattr(transformers, class_name, None)
     has_named_class = isinstance(named_class, type) and issubclass(named_class, transformers.PreTrainedModel)
     loader = named_class if named_class and has_named_class else transformers.AutoModelForCausalLM
     model, loading_info = loader.from_pretrained(name, trust_remote_code=False, output_loading_info=True)
@@ -107,22 +109,29 @@ def _load_checkpoint(transformers: ModuleType, name: str) -> Module:
         got = f"{name}, a {type(model).__name__}, which reads {model.main_input_name} and not text"
         raise InputError("MODEL", got, expected=f"{_EXPECTED_MODEL}; `fl.networks.prune` takes others")
 
+    _check_loaded_weights(name, type(model).__name__, loading_info, is_class_guessed=not has_named_class)
+    return model
+
+
+def _check_loaded_weights(
+    name: str, class_name: str, loading_info: Mapping[str, Sequence[str]], *, is_class_guessed: bool
+) -> None:
+    """Raise an `InputError` if the checkpoint `name` does not match the model's class, and warn of unused weights.
+
+    `loading_info` is the report of Transformers on the missing and the unexpected weights.
+    """
     # Missing weights would be initialized at random. Only BERT's pooler may be missing, since embedding models do not
     # use it and are often stored without it.
     missing = sorted(key for key in loading_info["missing_keys"] if not key.startswith("pooler."))
     unused = sorted(loading_info["unexpected_keys"])
 
     # If the class was only guessed, unused weights show that the guess was wrong.
-    if missing or (unused and not has_named_class):
-        problem = f"lacks {join_first_names(missing, 2)}" if missing else f"also has {join_first_names(unused, 2)}"
-        got = f"{name}, whose checkpoint is not that of a {type(model).__name__}: it {problem}"
+    if missing or (unused and is_class_guessed):
+        mismatch = f"lacks {join_first_names(missing, 2)}" if missing else f"also has {join_first_names(unused, 2)}"
+        got = f"{name}, whose checkpoint is not that of a {class_name}: it {mismatch}"
         raise InputError("MODEL", got, expected="the class of its weights under `architectures` in config.json")
     if unused:
-        warn_user(
-            f"{type(model).__name__} has no use for {join_first_names(unused, 2)} of the checkpoint, "
-            "which are not saved"
-        )
-    return model
+        warn_user(f"{class_name} has no use for {join_first_names(unused, 2)} of the checkpoint, which are not saved")
 
 
 def _load_with_adapter(transformers: ModuleType, name: str) -> Module:

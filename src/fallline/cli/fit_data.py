@@ -98,35 +98,32 @@ def read_equation(
 def _parse_for_table(
     text: str, table: Table, sigma_column: str | None, parameters: Collection[str], group_columns: Collection[str]
 ) -> tuple[Formula, Formula]:
-    """Parse an equation into (left side, model), and choose the fitted column if the text has no left side.
+    """Parse an equation into its left side and its model, and choose the fitted column if the text has no left side.
 
-    The choice is the first column of measurements, as opposed to text, dates or row numbers. If there is none, the
-    parser's first choice stands, unless that is the table's index. The columns `sigma_column` and `group_columns` are
-    never chosen.
+    The fitted column is the first column of measurements, as opposed to text, dates or row numbers. If there is no such
+    column, the parser's first choice is kept. `sigma_column` and the `group_columns` are never chosen.
     """
     names = [*table.names, *table.aliases]
-    reserved = (
-        [table.resolve_column_name(sigma_column, "--sigma"), *group_columns] if sigma_column else list(group_columns)
-    )
-    first_equation = parse_equation(text, names, parameters=parameters, reserved_columns=reserved)
-    first_fitted_column = first_equation[0].names[0]
+    sigma_columns = [table.resolve_column_name(sigma_column, "--sigma")] if sigma_column else []
+    reserved = [*sigma_columns, *group_columns]
+    first_left_side, first_model = parse_equation(text, names, parameters=parameters, reserved_columns=reserved)
 
-    # The parser fits the first column that is not reserved, so reserving an unsuitable one makes it take the next. An
-    # explicit left side comes back unchanged although it is now reserved, which ends the loop.
-    equation = first_equation
-    fitted_column = first_fitted_column
-    while fitted_column not in reserved:
+    # The parser fits the first column that is not reserved. Reserving an unsuitable column makes it take the next one.
+    # An explicit left side comes back although it is reserved, which ends the loop.
+    left_side, model = first_left_side, first_model
+    while left_side.names[0] not in reserved:
+        fitted_column = left_side.names[0]
         if _holds_measurements(table, fitted_column):
-            return equation
+            return left_side, model
         reserved.append(fitted_column)
         try:
-            equation = parse_equation(text, names, parameters=parameters, reserved_columns=reserved)
+            left_side, model = parse_equation(text, names, parameters=parameters, reserved_columns=reserved)
         except InputError:  # no column is left
-            if first_fitted_column == table.index_column:
+            would_fit_index = first_left_side.names[0] == table.index_column
+            if would_fit_index:
                 raise
             break
-        fitted_column = equation[0].names[0]
-    return first_equation
+    return first_left_side, first_model
 
 
 def _holds_measurements(table: Table, name: str) -> bool:

@@ -169,9 +169,10 @@ def fit(
     columns = read_columns(table, left, model, sigma_column, time_unit, time_origin, ranges=ranges)
     _check_rows(columns, parameter_names, loss)
     input_values = {name: columns.values[name] for name in inputs}
+    if not input_values:  # a constant has no input, but `fallline.fit` needs one
+        input_values = {"line": columns.line_numbers.astype(float)}
     fit_data = FitData(
-        inputs=input_values
-        or {"line": columns.line_numbers.astype(float)},  # a constant has no input, but `fit` needs one
+        inputs=input_values,
         targets=columns.targets,
         sigma=None if sigma_column is None else columns.values[sigma_column],
     )

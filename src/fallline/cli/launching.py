@@ -128,8 +128,7 @@ class _LaunchSupervisor:
             if self.processes.is_output_closed:
                 raise BrokenPipeError
 
-            # Look for a failed process after each message, and for a hung one (`_find_blocking_process`) at regular
-            # intervals.
+            # Look for a failed process after each message, and for a hung process at regular intervals.
             failure = self._first_failure()
             is_check_due = time.monotonic() - last_check_time >= _CHECK_SECONDS
             if failure is None and is_check_due and self.processes.living_ranks():

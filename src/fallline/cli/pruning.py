@@ -90,7 +90,8 @@ def prune(
         sparsity = _DEFAULT_SPARSITY
     _check_flags(speedup, sparsity, pattern, distill, seconds)
     if tokens is None:
-        distills = speedup is not None if distill is None else distill > 0
+        distills_by_default = speedup is not None
+        distills = distills_by_default if distill is None else distill > 0
         tokens = _DISTILLATION_TOKENS if distills else _REFIT_TOKENS
     check_count("--tokens", tokens, MIN_TOKENS)
     content = read_text(text, encoding)

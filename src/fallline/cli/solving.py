@@ -271,28 +271,29 @@ def _read_saved_call(folder: Path) -> tuple[Path, _SolveCall]:
 def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool) -> int:
     """Run the optimization that `call` describes, write and print its results, and return the exit code.
 
-    `checkpoint` is the folder in which the run is saved, and from which it continues if it was saved there before.
+    `checkpoint` is the folder in which the run is saved. If the folder holds a saved run, that run continues.
     """
     use_precision(call.precision)
     target = find_problem(call.problem, parse_settings("--option", call.option))
     solver_options = parse_settings("--set", call.set)
     solver, stop = _choose_method(call, target, solver_options)
 
-    # A built-in problem may have a driver: a function that picks the start and the method, and runs it. It is used
-    # unless the user has picked either. `start` stays None in that case; otherwise the standard loop is the driver.
-    driver = target.driver if call.may_use_driver and call.solver is None and call.init is None else None
-    start = None
-    if driver is None:
-        start = target.initial_point_function(call.init)(jax.random.key(call.seed))
-        driver = functools.partial(loop.run, target.problem, start, solver)
-    elif call.tolerance is None:
-        stop = "auto"
+    # A built-in problem may have a driver, a function that chooses the start and the method and then runs the method.
+    leaves_choices_open = call.solver is None and call.init is None
+    if target.driver is not None and call.may_use_driver and leaves_choices_open:
+        start = None
+        run = target.driver
+        if call.tolerance is None:
+            stop = "auto"
+    else:
+        draw_start = target.initial_point_function(call.init)
+        start = draw_start(jax.random.key(call.seed))
+        run = functools.partial(loop.run, target.problem, start, solver)
 
     if not (json or quiet):
         print_file_readings(target.readings)
     progress = False if quiet else "auto"
 
-    # Save the call for `resume`, and reword errors about damaged checkpoints and unusable `--set` options.
     with (
         _restart_advice(checkpoint),
         _save_call_for_resume(checkpoint, call),
@@ -300,25 +301,20 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
         suppress_divergence_warnings(),
         deferring_interrupts(may_raise=False),
     ):
-        solution = driver(steps=call.steps, stop=stop, key=call.seed, checkpoint=checkpoint, progress=progress)
-
-    # Let the problem add its own assessment of the result.
-    solution = target.review_solution(solution)
+        raw_solution = run(steps=call.steps, stop=stop, key=call.seed, checkpoint=checkpoint, progress=progress)
+    solution = target.review_solution(raw_solution)
 
     solver_name = call.solver or (solution.status.solver if start is None else solver.name)
     record = _describe_run(call, target, solution, {"name": solver_name, "options": solver_options}, checkpoint)
 
-    # The cost of each kind of oracle call, for the work that is reported. A plain function has the default costs.
+    # The reported work weights each kind of evaluation by its cost. A plain function has the default costs.
     oracle_costs = getattr(target.problem, "prices", DEFAULT_ORACLE_COSTS)
     if call.out is not None:
-        if start is None:
-            start = _start_of_driver(driver, call.seed)
-
-        # The report shows the initial and the final point, if the problem can draw them.
-        pictures = {} if target.view is None else target.view(start, solution.x)
+        initial_point = _start_of_driver(run, call.seed) if start is None else start
+        pictures = {} if target.view is None else target.view(initial_point, solution.x)
         with staged_folder(Path(call.out)) as folder:
             record |= _write_outputs(folder, target, solution)
-            reports.write_run(folder, solution, start, record, pictures, oracle_costs)
+            reports.write_run(folder, solution, initial_point, record, pictures, oracle_costs)
 
     if json:
         print_json({**record, **reports.summarize_solution(solution, oracle_costs), **environment()})

@@ -372,22 +372,17 @@ def _find_factory(name: str) -> tuple[Callable[..., Any], bool]:
 def _check_solver_options(
     solver_name: str, chosen_options: Mapping[str, Any], parameters: Mapping[str, inspect.Parameter]
 ) -> None:
-    """Raise an `InputError` if `--set` names an unknown parameter of a solver, or lacks one without a default."""
+    """Raise an `InputError` if `--set` names an unknown parameter of a solver, or omits a required parameter."""
     for option in chosen_options:
         check_choice(f"option of {solver_name}", option, parameters)
-    missing = [
-        name
-        for name, parameter in parameters.items()
-        if parameter.default is parameter.empty
-        and parameter.kind is not parameter.VAR_KEYWORD
-        and name not in chosen_options
-    ]
+
+    def is_required(parameter: inspect.Parameter) -> bool:
+        return parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
+
+    missing = [name for name, parameter in parameters.items() if is_required(parameter) and name not in chosen_options]
     if missing:
-        raise InputError(
-            "--set",
-            got=", ".join(chosen_options) or "nothing",
-            expected=f"also {', '.join(missing)}, for {solver_name}",
-        )
+        given = ", ".join(chosen_options) or "nothing"
+        raise InputError("--set", got=given, expected=f"also {', '.join(missing)}, for {solver_name}")
 
 
 @contextmanager

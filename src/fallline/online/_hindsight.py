@@ -122,44 +122,45 @@ def _search_best_fixed_point(
 
 
 def _refine_by_newton(problem: Problem, feasible_set: FeasibleSet, x: PyTree) -> tuple[PyTree, bool]:
-    """Take projected Newton steps while they lower the loss. Return the last point, and whether it is stationary.
+    """Take projected Newton steps from the projection of `x` onto the set, as long as the steps lower the loss.
 
-    The steps start from the projection of `x` onto the set `feasible_set`. A point counts as stationary if Newton's
-    method predicts a negligible decrease there.
+    Return the last point, and whether it is stationary. A point counts as stationary if Newton's method predicts a
+    negligible decrease there.
     """
-    x, value, gradient, hessian = _project_and_differentiate(problem, feasible_set, x, np.asarray(trees.flatten(x)))
+    flat_start = np.asarray(trees.flatten(x))
+    point, value, gradient, hessian = _project_and_differentiate(problem, feasible_set, x, flat_start)
     eps = float(jnp.finfo(value.dtype).eps)
     relative_rounding = 10 * eps  # the relative error of a sum of a few terms
 
     for _ in range(_MAX_NEWTON_STEPS):
-        flat_x = np.asarray(trees.flatten(x), np.float64)
+        flat_point = np.asarray(trees.flatten(point), np.float64)
         g = np.asarray(gradient, np.float64)
         H = np.asarray(hessian, np.float64)
         is_finite = np.isfinite(g).all() and np.isfinite(H).all()
-        if not (is_finite and np.all(np.diag(H) > 0)):
+        can_step = is_finite and np.all(np.diag(H) > 0)
+        if not can_step:
             break
 
-        # The step is reliable only if the gradient has no noticeable part in the directions whose curvature is lost in
-        # rounding.
         scales = np.sqrt(np.diag(H))
         step, null_space_gradient = _newton_step(g, H, scales, eps)
         predicted_decrease = -g @ step
-        step_is_reliable = null_space_gradient <= relative_rounding * np.sqrt(abs(value))
+
+        # The step ignores the numerical null space of H, so the gradient must be negligible in that space.
+        is_reliable = null_space_gradient <= relative_rounding * np.sqrt(abs(value))
 
         # Rounding the point alone changes the loss by about this much.
-        loss_resolution = (relative_rounding * np.linalg.norm(scales * flat_x)) ** 2
-        if step_is_reliable and abs(predicted_decrease) <= loss_resolution:
-            return x, True
+        loss_resolution = (relative_rounding * np.linalg.norm(scales * flat_point)) ** 2
+        if is_reliable and abs(predicted_decrease) <= loss_resolution:
+            return point, True
 
-        trial = (flat_x + step).astype(value.dtype)
-        trial_x, trial_value, gradient, hessian = _project_and_differentiate(problem, feasible_set, x, trial)
-
-        # After a step that does not lower the loss, the point is stationary if only a small gain was predicted.
-        if not trial_value < value:
-            return x, bool(step_is_reliable and predicted_decrease <= _TARGET_GAP * abs(value))
-        x = trial_x
-        value = trial_value
-    return x, False
+        flat_trial = (flat_point + step).astype(value.dtype)
+        trial, trial_value, gradient, hessian = _project_and_differentiate(problem, feasible_set, point, flat_trial)
+        has_decreased = trial_value < value
+        if not has_decreased:
+            is_stationary = is_reliable and predicted_decrease <= _TARGET_GAP * abs(value)
+            return point, bool(is_stationary)
+        point, value = trial, trial_value
+    return point, False
 
 
 def _newton_step(

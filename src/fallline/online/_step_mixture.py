@@ -82,11 +82,12 @@ def average_expert_points(learner: Learner, mixture: Mixture) -> tuple[PyTree, P
 def play_mixture_round(
     problem: EmpiricalRisk, learner: Learner, mixture: Mixture, row: PyTree
 ) -> tuple[Mixture, PyTree]:
-    """Play the experts' weighted mean point on one row of data, and update each expert and its weight.
+    """Play the weighted mean of the experts' points on one row of data, and update the experts and their weights.
 
-    The experts are copies of `learner` with different step sizes, stacked in `mixture.experts`. Their weights are those
-    of AdaHedge, from their cumulative `losses` and the temperature `gap`. Return the next mixture, and the played point
-    with its loss.
+    The experts are copies of `learner` with different step sizes. AdaHedge computes their weights from their cumulative
+    losses, `mixture.losses`, and from the cumulative mixability gap, `mixture.gap`.
+
+    Return the next mixture, and the pair of the played point and its loss.
     """
 
     def update_expert(state: OptimisticOMDState, x: PyTree, is_optimistic: Array) -> tuple[OptimisticOMDState, Array]:
@@ -98,19 +99,17 @@ def play_mixture_round(
     # Only expert 0 is optimistic, which means that it expects the next gradient to equal this one.
     indices = jnp.arange(_NUM_EXPERTS)
     x, expert_points = average_expert_points(learner, mixture)
-    experts, losses = jax.vmap(update_expert)(mixture.experts, expert_points, indices == 0)
+    stepped_experts, losses = jax.vmap(update_expert)(mixture.experts, expert_points, indices == 0)
 
-    # An expert's step size shrinks with its `variation`, the sum of its hints' squared errors. The odd experts let that
-    # sum decay, so that their steps stop shrinking and can follow a drift.
+    # An expert's step size shrinks as its variation grows, which is the sum of its hints' squared errors. The experts
+    # with odd indices let that sum decay, so that their steps stop shrinking and can follow a drift.
     decay = jnp.where(indices % 2 == 1, 1 - 1 / _FORGETTING_WINDOW_ROUNDS, 1)
-    experts = eqx.tree_at(lambda state: state.rounds.variation, experts, decay * experts.rounds.variation)
+    decayed_variation = decay * stepped_experts.rounds.variation
+    experts = eqx.tree_at(lambda state: state.rounds.variation, stepped_experts, decayed_variation)
 
-    # An expert whose loss or gradient is not finite has skipped the round, and counts as the worst of the others.
+    # An expert skips the round if its loss or its gradient is not finite.
     has_learned = experts.rounds.skipped == mixture.experts.rounds.skipped
-    best_loss = jnp.min(losses, where=has_learned, initial=jnp.inf)
-    excess_losses = jnp.where(has_learned, losses - best_loss, 0)
-    excess_losses = jnp.where(has_learned, excess_losses, jnp.max(excess_losses))
-
+    excess_losses = _compute_excess_losses(losses, has_learned)
     cumulative_losses = mixture.losses + excess_losses
     next_mixture = Mixture(
         experts=experts,
@@ -119,6 +118,13 @@ def play_mixture_round(
         skipped=mixture.skipped + ~has_learned.any(),
     )
     return trees.cast_like(next_mixture, mixture), (x, row_loss(problem, x, row))
+
+
+def _compute_excess_losses(losses: Array, is_valid: Array) -> Array:
+    """Subtract the lowest valid loss from each expert's loss. An invalid loss counts as the highest valid loss."""
+    best_loss = jnp.min(losses, where=is_valid, initial=jnp.inf)
+    valid_excesses = jnp.where(is_valid, losses - best_loss, 0)
+    return jnp.where(is_valid, valid_excesses, jnp.max(valid_excesses))
 
 
 def _mixability_gap(mixture: Mixture, losses: Float[Array, " experts"]) -> Scalar:

@@ -67,24 +67,28 @@ class ExpConcaveOMD(Learner):
         return ExpConcaveState(center, jnp.maximum(values, 0), vectors, state.rounds.after(gradient, hint))
 
     def _take_projected_step(self, state: ExpConcaveState, gradient: PyTree, rounds: Rounds) -> PyTree:
-        """Step from the state's center along −H⁻¹ gradient, and project onto the set in the norm of H.
+        """Step from `state.center` along −H⁻¹ gradient, and project the result onto the set in the norm of H.
 
-        H = (1 + βG²/2) I + (β/2) Σ ggᵀ over the earlier gradients g, whose largest norm is G (`rounds.largest`). With
-        the set's diameter D and the exp-concavity α, β = ½ min(1 / 4GD, α). The state holds the eigenvalues (`values`)
-        and the eigenvectors (`vectors`) of Σ ggᵀ, which H shares.
+            H = (1 + βG²/2) I + (β/2) Σ ggᵀ,    β = ½ min(1 / (4GD), α)
+
+        The sum runs over the earlier gradients g, and G is their largest norm. D is the diameter of the set, and α is
+        the exp-concavity of the losses.
         """
-        loss_range = 4 * rounds.largest * rounds.diameter
+        max_gradient_norm = rounds.largest
+        loss_range = 4 * max_gradient_norm * rounds.diameter
         beta = jnp.minimum(1 / jnp.where(loss_range > 0, loss_range, 1), self.exp_concavity) / 2
-        eigenvalues = 1 + beta / 2 * (rounds.largest**2 + state.values)
 
-        direction = state.vectors @ ((trees.flatten(gradient) @ state.vectors) / eigenvalues)
+        # The state holds the eigendecomposition of Σ ggᵀ, and H has the same eigenvectors.
+        eigenvalues = 1 + beta / 2 * (max_gradient_norm**2 + state.values)
+        eigenvectors = state.vectors
+        direction = eigenvectors @ ((trees.flatten(gradient) @ eigenvectors) / eigenvalues)
         unprojected = trees.flatten(state.center) - direction
 
         def project_flat(x: Array) -> Array:
             """Project a flat vector onto the set in the Euclidean norm. The projection ignores its step size 1."""
             return trees.flatten(self.within(trees.unflatten(x, gradient), 1.0))
 
-        projected = project_in_matrix_norm(project_flat, unprojected, eigenvalues, state.vectors)
+        projected = project_in_matrix_norm(project_flat, unprojected, eigenvalues, eigenvectors)
         return trees.unflatten(projected, gradient)
 
 

@@ -89,38 +89,42 @@ class MovingTargetOMD(Learner):
         return jax.tree.map(lambda stacked: jnp.tensordot(weights.astype(stacked.dtype), stacked, 1), state.points)
 
     def learn(self, state: MovingTargetState, gradient: PyTree, hint: PyTree) -> MovingTargetState:
-        """Move all experts along this round's gradient, and from there along the hint for the next round.
+        """Update all experts by an optimistic mirror descent step, and return the next state.
 
-        At the end of the horizon they all restart from the mixture's point, with a horizon that is twice as long.
-        `state.left` counts the rounds until then, and `state.rounds` holds statistics of the gradients so far.
+        Each expert moves its center along this round's `gradient`. The expert's next point is a further step from that
+        center, along the `hint`, which predicts the next gradient.
+
+        At the end of the horizon, all experts restart from the point just played, and the horizon doubles.
         """
-        restarts = state.left <= 1
+        is_last_round = state.left <= 1
 
-        def select(on_restart: PyTree, otherwise: PyTree) -> PyTree:
-            """Return the first value if this round ends the horizon, and else the second."""
-            return jax.tree.map(lambda a, b: jnp.where(restarts, a, b), on_restart, otherwise)
+        def select(*, on_restart: PyTree, otherwise: PyTree) -> PyTree:
+            return jax.tree.map(lambda a, b: jnp.where(is_last_round, a, b), on_restart, otherwise)
 
-        # Step from each expert's center. `hearing` takes this gradient's norm as the bound if there is none yet.
+        # The step sizes need a bound on the gradients. If there is none yet, `hearing` takes this gradient's norm.
         restart_points = _copy_for_experts(self.play(state))
-        stepped_centers = self._take_expert_steps(
-            state.centers, gradient, state.horizon, state.rounds.hearing(gradient)
-        )
-        centers = select(restart_points, stepped_centers)
-        previous_points = select(restart_points, state.points)
-        losses = select(jnp.zeros_like(state.losses), state.losses + self._expert_losses(state, gradient))
+        statistics_with_bound = state.rounds.hearing(gradient)
+        stepped_centers = self._take_expert_steps(state.centers, gradient, state.horizon, statistics_with_bound)
+        centers = select(on_restart=restart_points, otherwise=stepped_centers)
+        previous_points = select(on_restart=restart_points, otherwise=state.points)
 
-        # Add this gradient to the statistics. A restart clears `variation`, the sum of the hints' squared errors.
-        rounds = state.rounds.after(gradient, hint)
-        rounds = eqx.tree_at(lambda rounds: rounds.variation, rounds, select(0.0, rounds.variation))
-        horizon = select(2 * state.horizon, state.horizon)
+        total_losses = state.losses + self._expert_losses(state, gradient)
+        losses = select(on_restart=jnp.zeros_like(state.losses), otherwise=total_losses)
+
+        # Add this gradient to the statistics. A restart clears the variation, the sum of the hints' squared errors.
+        updated_statistics = state.rounds.after(gradient, hint)
+        variation = select(on_restart=0.0, otherwise=updated_statistics.variation)
+        statistics = eqx.tree_at(lambda rounds: rounds.variation, updated_statistics, variation)
+
+        horizon = select(on_restart=2 * state.horizon, otherwise=state.horizon)
         return MovingTargetState(
             centers=centers,
-            points=self._take_expert_steps(centers, hint, horizon, rounds),
+            points=self._take_expert_steps(centers, hint, horizon, statistics),
             last=previous_points,
             losses=losses,
             horizon=horizon,
-            left=select(2 * state.horizon, state.left - 1),
-            rounds=rounds,
+            left=select(on_restart=2 * state.horizon, otherwise=state.left - 1),
+            rounds=statistics,
         )
 
     def _take_expert_steps(self, centers: PyTree, gradient: PyTree, horizon: Array, rounds: Rounds) -> PyTree:

@@ -43,16 +43,24 @@ def init_newton_state(x: PyTree) -> NewtonState:
 def play_newton_round(
     problem: EmpiricalRisk, ball: Ball, x: PyTree, state: NewtonState, row: PyTree
 ) -> tuple[NewtonState, tuple[PyTree, Array]]:
-    """Play one round on a `row` of data, from the state `state`. Return the next state, and the played point and loss.
+    """Play one round of online Newton steps on a `row` of data.
 
-    A loss f ≥ 0 with the gradient g at the played point p is modeled as (2f + ⟨g, y − p⟩)² / 4f. The next point y
-    minimizes the sum of all models so far within the `ball`. That is a least-squares problem in y − x, for the first
-    point `x`. The state holds the flat point, the problem's triangular QR factor, the number of models, and the number
-    of skipped rounds.
+    At the played point p, a loss f ≥ 0 with the gradient g gets the quadratic model
+
+        m(y) = (2f + ⟨g, y − p⟩)² / (4f).
+
+    The next point minimizes the sum of all models so far within the `ball`. This is a least-squares problem in y − x,
+    where `x` is the first point of the run. The state stores the triangular QR factor of that problem.
+
+    Return the next state, and the pair of the played point and its loss.
     """
     point, factor, model_count, skipped = state
     first_point = trees.flatten(x)
-    loss, gradient = jax.value_and_grad(lambda flat: row_loss(problem, trees.unflatten(flat, x), row))(point)
+
+    def compute_loss(flat_point: Array) -> Array:
+        return row_loss(problem, trees.unflatten(flat_point, x), row)
+
+    loss, gradient = jax.value_and_grad(compute_loss)(point)
 
     # The new model is one more row of the least-squares problem, with its right-hand side in the last column.
     residual = jnp.sqrt(2 * loss).astype(first_point.dtype)
@@ -61,15 +69,14 @@ def play_newton_round(
     new_factor = _triangularize(jnp.vstack([factor, model_row]))
     new_point = _minimize_quadratic_models(new_factor, model_count + 1, ball, x)
 
-    # A loss of 0 gives no model and leaves the state as it is. A round counts as skipped only if its loss or its
-    # gradient is not finite.
+    # A loss of 0 gives no model, and leaves the state unchanged.
     is_usable = (loss > 0) & jnp.isfinite(new_point).all()
-    is_finite = jnp.isfinite(loss) & jnp.isfinite(gradient).all()
+    is_skipped = ~(jnp.isfinite(loss) & jnp.isfinite(gradient).all())
     next_state = (
         jnp.where(is_usable, new_point, point),
         jnp.where(is_usable, new_factor, factor),
         jnp.where(is_usable, model_count + 1, model_count),
-        skipped + ~is_finite,
+        skipped + is_skipped,
     )
     return next_state, (trees.unflatten(point, x), loss)
 

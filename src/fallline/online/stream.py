@@ -303,15 +303,15 @@ def _play_in_chunks(
     rounds = problem.size
     chunk_count = min(math.ceil(rounds / _SHORT_STREAM_ROUNDS), _MAX_CHUNKS)
     chunk_length = math.ceil(rounds / chunk_count)
-    play_chunk = (
-        _play_chunk_quick_compile if rounds <= _SHORT_STREAM_ROUNDS and not is_costly else _play_chunk_optimized
-    )
+    needs_fast_code = is_costly or rounds > _SHORT_STREAM_ROUNDS
+    play_chunk = _play_chunk_optimized if needs_fast_code else _play_chunk_quick_compile
     data, play_round = jax.device_put((problem.data, play_round))
 
     def advance(progress: PyTree, end: int) -> PyTree:
         """Play the rounds before `end`, and append their points and losses to the history."""
         state, history = progress
-        start = len(history[1])
+        _, past_losses = history
+        start = len(past_losses)
         indices = np.arange(start, start + chunk_length, dtype=np.int32)
         state, records = play_chunk(play_round, data, state, indices)
 

@@ -69,17 +69,19 @@ class FixedGraph(eqx.Module):
 
 
 def _read_adjacency(graph: str | ArrayLike, agents: int) -> Bool[np.ndarray, "agents agents"]:
-    """Convert the name or the matrix of a graph to booleans, where entry [j, i] says that agent i sees agent j."""
+    """Convert a graph's name or matrix to a boolean matrix, whose entry [j, i] says that agent i sees agent j."""
     if isinstance(graph, str):
         check_choice("graph", graph, FIXED_GRAPH_NAMES)
 
-        # In a named graph each agent sees so many of the agents directly before it.
+        # In a named graph, each agent sees a fixed number of the agents that come directly before it.
         visible_predecessors = {"empty": 0, "line": 1, "complete": agents}[graph]
-        return np.array([[0 < i - j <= visible_predecessors for i in range(agents)] for j in range(agents)])
+        j, i = np.indices((agents, agents))
+        return (j < i) & (i - j <= visible_predecessors)
 
     def as_numbers(leaf: PyTree) -> PyTree:
-        """Convert booleans to integers, which the check for numbers accepts."""
-        return 1 * leaf if np.asarray(leaf).dtype == bool else leaf
+        """Convert booleans to integers, since `as_floats` rejects booleans."""
+        is_boolean = np.asarray(leaf).dtype == bool
+        return 1 * leaf if is_boolean else leaf
 
     expected = f"a name, or a matrix ({agents}, {agents}) of 0 and 1 whose entry [j, i] says that i sees j"
     matrix = np.asarray(as_floats("graph", jax.tree.map(as_numbers, graph), expected, ndim=2))

@@ -447,9 +447,11 @@ def normalized_policy_gradient(
     - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`.
 
     **Returns:** a `Solution` whose `x` is the policy. `history["total_reward"]` is the learning curve, and
-    `calls.environment_step` what it took. A run ends at its step limit, since no test can tell that a policy is the
-    best; without `stop`, one in Gymnasium ends at the environment's `reward_threshold`.
-    It is a `success` if the total reward has risen by more than two standard errors; else it says "no clear gain".
+    `calls.environment_step` counts the steps of the environment.
+
+    A run ends at its step limit, since no test can tell that a policy is the best. Without `stop`, a run in a Gymnasium
+    environment also ends at that environment's `reward_threshold`. The run is a `success` if the total reward has risen
+    by more than two standard errors. Otherwise its status says "no clear gain".
 
     **Raises:** `InputError` for a discount outside [0, 1), a policy that does not fit, or rewards that are not finite
     from the start. A later reward that is not finite ends the run as diverged, with a policy from before it.

@@ -57,16 +57,20 @@ class _EpisodeState(NamedTuple):
 
 
 def roll_out(environment: Environment, act: ChooseAction, noise: PyTree, key: Array) -> Episodes:
-    """Play a batch of episodes side by side, with the policy `act(observation, state, noise) -> (action, notes)`.
+    """Play a batch of episodes in parallel, and return their observations, actions and rewards.
 
-    `noise` has the policy's random numbers for all steps, with the leading axes `(horizon, episodes)`, since drawing
-    them at once is faster. `key` is for the environment. `notes` is whatever else the policy wants to have recorded for
-    each step, such as the log probability of its action. Every array of the result has the same leading axes.
+    **Arguments:**
+    - `act`: the policy, `act(observation, state, noise) -> (action, notes)`. The notes are any further values to be
+      recorded for the step, such as the log-probability of the action.
+    - `noise`: the policy's random numbers for all steps, drawn at once for speed.
+    - `key`: the random key of the environment.
+
+    The arrays of `noise` and of the result have the leading axes `(horizon, episodes)`.
     """
     horizon, episode_count = jax.tree.leaves(noise)[0].shape[:2]
     dtype = trees.real_dtype(noise)
 
-    # The first row of keys is for the reset, and the others for the steps.
+    # The first row of keys is for the reset, and the other rows are for the steps.
     keys = jax.random.split(key, (horizon + 1, episode_count))
     advance = jax.vmap(functools.partial(_advance_episode, environment, act, dtype))
 
@@ -74,20 +78,23 @@ def roll_out(environment: Environment, act: ChooseAction, noise: PyTree, key: Ar
     initial = _EpisodeState(observations.astype(dtype), states, is_alive=jnp.ones(episode_count, bool))
 
     # A step may return wider types than the reset, such as a float for a position that begins as the integer 0. Find
-    # these types first, since the loop's state must keep its own.
+    # these types first, since the state of a scan cannot change its types.
     first_randomness = jax.tree.map(lambda stacked: stacked[0], (keys, noise))
-    running_types, output_types = jax.eval_shape(advance, initial, first_randomness)
+    state_types, output_types = jax.eval_shape(advance, initial, first_randomness)
 
-    def step(running: _EpisodeState, randomness: PyTree) -> tuple[_EpisodeState, Episodes]:
-        """Advance all episodes. Once all have ended, skip the simulator and record zeros."""
-        next_running, (actions, rewards, notes) = jax.lax.cond(
-            jnp.any(running.is_alive),
-            lambda: trees.cast_like(advance(running, randomness), (running_types, output_types)),
-            lambda: (running, jax.tree.map(jnp.zeros_like, output_types)),
-        )
-        return next_running, Episodes(running.observation, actions, rewards, running.is_alive, notes)
+    def step(state: _EpisodeState, randomness: PyTree) -> tuple[_EpisodeState, Episodes]:
+        """Advance all episodes by one step. Once all episodes have ended, skip the simulator and record zeros."""
 
-    _, episodes = jax.lax.scan(step, trees.cast_like(initial, running_types), (keys[1:], noise))
+        def simulate() -> PyTree:
+            return trees.cast_like(advance(state, randomness), (state_types, output_types))
+
+        def skip() -> PyTree:
+            return state, jax.tree.map(jnp.zeros_like, output_types)
+
+        next_state, (actions, rewards, notes) = jax.lax.cond(jnp.any(state.is_alive), simulate, skip)
+        return next_state, Episodes(state.observation, actions, rewards, alive=state.is_alive, notes=notes)
+
+    _, episodes = jax.lax.scan(step, trees.cast_like(initial, state_types), (keys[1:], noise))
     return episodes
 
 

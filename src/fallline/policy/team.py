@@ -91,8 +91,8 @@ class TeamPolicy(eqx.Module):
 
         # An agent embeds its own observation and index, and each parent's observation and action (a message). The head
         # maps the sum of the embeddings to logits.
-        self.own = build_tanh_network(own_key, (features + agents, width), 1.0)
-        self.message = build_tanh_network(message_key, (features + agents * actions, width), 1.0)
+        self.own = build_tanh_network(own_key, (features + agents, width), gain=1.0)
+        self.message = build_tanh_network(message_key, (features + agents * actions, width), gain=1.0)
         self.head = build_tanh_network(head_key, (width, width, actions))
         self.observation_units = measure_observation_scaling(environment) if standardize else None
 

@@ -50,34 +50,39 @@ class Units:
 def measure_observation_scaling(environment: Environment) -> Units | None:
     """Measure a center and a scale for each observed feature, in episodes with random actions.
 
-    The features are those of the flattened observation, or of one agent in a team. Return None if they need no
-    standardization, or cannot be measured.
+    Return None if the features need no standardization, or if they cannot be measured.
     """
     if is_traced(environment):
         return None
-    with jax.core.eval_context():  # a policy may be made inside `jit` or `vmap`
-        observations, _, alive = map(np.asarray, _play_random_episodes(environment))
-
-    # Collect one row of features for each step before an episode's end (and each agent), if it is finite.
-    samples = observations[alive].astype(np.float64)
-    feature_count = samples.shape[-1] if environment.agents else math.prod(samples.shape[1:])
-    samples = samples.reshape(-1, feature_count)
-    samples = samples[np.isfinite(samples).all(axis=1)]
+    samples = _sample_features(environment)
     if samples.size == 0:
         return None
 
-    column_statistics = column_scales(samples)
-    max_deviations = np.max(np.abs(samples - column_statistics.center), axis=0)
-    is_well_scaled = column_statistics.constant | ((max_deviations >= _MIN_RANGE) & (max_deviations <= _MAX_RANGE))
-    is_centered = np.abs(column_statistics.center) <= _MAX_CENTER
+    statistics = column_scales(samples)
+    max_deviations = np.max(np.abs(samples - statistics.center), axis=0)
+    has_moderate_range = (max_deviations >= _MIN_RANGE) & (max_deviations <= _MAX_RANGE)
+    is_well_scaled = statistics.constant | has_moderate_range
+    is_centered = np.abs(statistics.center) <= _MAX_CENTER
     if is_well_scaled.all() and is_centered.all():
         return None
 
-    # Widen the scale of a feature with rare extremes, so that these stay within a few units.
-    scale = np.clip(
-        max_deviations / _MAX_DEVIATIONS, column_statistics.scale, _MAX_DEVIATIONS * column_statistics.scale
-    )
-    return Units(tuple(column_statistics.center.tolist()), tuple(scale.tolist()))
+    # Widen the scale of a feature with rare extremes, so that the standardized extremes stay moderate.
+    scale = np.clip(max_deviations / _MAX_DEVIATIONS, statistics.scale, _MAX_DEVIATIONS * statistics.scale)
+    return Units(center=tuple(statistics.center.tolist()), scale=tuple(scale.tolist()))
+
+
+def _sample_features(environment: Environment) -> np.ndarray:
+    """Play episodes with random actions, and return the finite observations as the rows of a matrix.
+
+    A row is a flattened observation, or in a team the observation of one agent.
+    """
+    with jax.core.eval_context():  # a policy may be made inside `jit` or `vmap`
+        observations, _, alive = map(np.asarray, _play_random_episodes(environment))
+
+    live_observations = observations[alive].astype(np.float64)
+    feature_count = live_observations.shape[-1] if environment.agents else math.prod(live_observations.shape[1:])
+    rows = live_observations.reshape(-1, feature_count)
+    return rows[np.isfinite(rows).all(axis=1)]
 
 
 def measure_reward_offset(environment: Environment) -> float | None:

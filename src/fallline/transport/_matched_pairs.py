@@ -71,7 +71,7 @@ class PairFitting(MapFitting):
     """The mean squared distance of T(x) from y, whose rows belong together."""
 
     def loss(self, network: Perceptron, x: Array, y: Array) -> Float[Array, ""]:
-        return jnp.mean((self._standardize(self.frame.moved(network, x)) - self._standardize(y)) ** 2)
+        return jnp.mean((self._standardize(self.frame.apply_map(network, x)) - self._standardize(y)) ** 2)
 
     def minibatch(self, x: Perceptron, key: Array) -> tuple[Float[Array, ""], Perceptron]:
         rows = jax.random.randint(key, (self.batch_size,), 0, len(self.x))

@@ -78,7 +78,7 @@ def expert_router(
     # Attach derivatives to the weights. `distribute_masses` divides an expert's mass among its tokens by their scores,
     # and the scores γ · weight reproduce the weights. Subtracting a zero with the derivative of the costs gives these
     # scores the derivative of the real ones. Unused slots get the score −1, and so keep the weight 0.
-    chosen_costs = gather_costs(expert_costs, solution.places)
+    chosen_costs = gather_costs(expert_costs, solution.indices)
     zero_with_derivative = chosen_costs - jax.lax.stop_gradient(chosen_costs)
     equivalent_scores = jnp.where(solution.entries > 0, solution.gamma * solution.entries - zero_with_derivative, -1)
     solution = solution._replace(entries=distribute_masses(equivalent_scores, masses, solution.gamma))

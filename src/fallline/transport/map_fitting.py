@@ -96,7 +96,7 @@ class MapFitting(Problem):
         and T(x). Its weight is `strength` over a typical cost, `unit`. The distance is the one that `fit` names,
         between standardized points. Sinkhorn's divergence is W(T(x), y) − W(T(x), T(x))/2, up to a constant.
         """
-        moved = self.frame.moved(network, x)
+        moved = self.frame.apply_map(network, x)
         targets = self._standardize(y)
         images = self._standardize(moved)
         map_cost, gap_costs = _compute_costs(x, moved, self.function)
@@ -134,7 +134,7 @@ class MapFitting(Problem):
     def value(self, x: Perceptron) -> Float[Array, ""]:
         """Compute the energy distance between the first batch of sources, moved by the network x, and of targets."""
         targets = self._standardize(self.y[: self.batch_size])
-        images = self._standardize(self.frame.moved(x, jnp.asarray(self.x[: self.batch_size])))
+        images = self._standardize(self.frame.apply_map(x, jnp.asarray(self.x[: self.batch_size])))
         return _compute_discrepancy(images, targets, "energy") - _compute_discrepancy(targets, targets, "energy") / 2
 
     def measure(self, x: Perceptron) -> dict[str, Float[Array, ""]]:

@@ -248,15 +248,19 @@ def _fit_factors(factors: list[Tensor], v: Tensor, h: Tensor, options: Options) 
 
 
 def _step_factor(q: Tensor, a: Tensor, b: Tensor, options: Options) -> Tensor:
-    """Return a stack of factors Q after one step along the relative gradient G: Q − (step / N) G Q.
+    """Update a stack of triangular or diagonal factors Q by one step along the relative gradient of ‖A‖² + ‖B‖².
 
-    The step lowers ‖A‖² + ‖B‖², where `a` is the preconditioned image Qh and `b` is Q⁻ᵀv for a random vector v, both
-    with this factor's side along their rows. G is the diagonal or the upper triangle of AAᵀ − BBᵀ, as Q is diagonal or
-    triangular. The option `normalizer` chooses N: the largest entry of G ("max"), its spectral norm ("first"), or that
-    of AAᵀ + BBᵀ ("second").
+        Q ← Q − (step / N) G Q,    G = the upper triangle, or the diagonal, of AAᵀ − BBᵀ
+
+    A = Qh and B = Q⁻ᵀv, where v is a random vector and h is the Hessian times v, or a damped gradient.
+
+    The option `normalizer` chooses N:
+    - "max": the largest entry of |G|.
+    - "first": the spectral norm of G.
+    - "second": the spectral norm of AAᵀ + BBᵀ.
     """
-    # A diagonal factor is stored as a column, so its spectral norm is its largest entry.
     if _is_diagonal(q):
+        # A diagonal matrix is stored as a column, and its spectral norm is its largest absolute entry.
         a_gram = a.square().sum(-1, keepdim=True)
         b_gram = b.square().sum(-1, keepdim=True)
         gradient = a_gram - b_gram
@@ -272,7 +276,7 @@ def _step_factor(q: Tensor, a: Tensor, b: Tensor, options: Options) -> Tensor:
         gram_norm = _estimate_spectral_norm(a_gram + b_gram)
     normalizers = {"max": _max_entry(gradient.abs()), "first": gradient_norm, "second": gram_norm}
 
-    # At an exact solution the gradient is a rounding error, whose size must not determine the step.
+    # At an exact solution, G is only a rounding error. A lower bound on N keeps that error from being magnified.
     float_info = torch.finfo(q.dtype)
     min_normalizer = (float_info.eps**0.5 * gram_norm).clamp(min=float_info.tiny)
     normalizer = torch.maximum(normalizers[options["normalizer"]], min_normalizer)

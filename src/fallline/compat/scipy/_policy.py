@@ -355,7 +355,7 @@ def _repair_scipy_failure(stages: MinimizeStages, scipy_result: OptimizeResult) 
     if is_last_point_usable:
         continued_run = stages.run_default_solver(scipy_result.x, stages.steps_left)
         attempts.append(continued_run)
-        should_restart = continued_run.ending not in _FINAL_TERMINATIONS and stages.steps_left
+        should_restart = continued_run.termination not in _FINAL_TERMINATIONS and stages.steps_left
     if should_restart:
         attempts.append(stages.run_default_solver(stages.start, stages.steps_left))
 

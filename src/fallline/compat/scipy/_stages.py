@@ -111,8 +111,7 @@ class MinimizeStages:
         self._tol = tol
         self._check_options()
 
-        # A call is loose if it asks for less accuracy than a certificate needs, which is `MIN_RELATIVE_DECREASE`, or
-        # 1e-6.
+        # A tolerance is loose if it asks for less accuracy than a certificate needs.
         loosest_tolerance = max(tol or 0, *(self.options.get(key, 0) for key in _TOLERANCES))
         self.has_loose_tolerance = loosest_tolerance >= MIN_RELATIVE_DECREASE or "f_target" in self.options
         self.max_steps = self.options.get("maxiter", np.inf)

@@ -262,40 +262,49 @@ def _build_result(solver: DefaultSolver, solver_run: Solved) -> OptimizeResult:
     problem = solver.problem
     objective = problem.objective
     assert isinstance(objective, Squares)
-    x = solver_run.run.x
+    run = solver_run.run
+    x = run.x
     with np.errstate(all="ignore"):
         gradient = objective.gradient(x)
         jacobian = objective.function.jacobian(x)
         if objective.loss is not None:
-            # As in SciPy, the rows are scaled so that JᵀJ is the Gauss-Newton Hessian of the robust loss.
-            squared_residuals = objective.function.values(x) ** 2
-            _, first_derivative, second_derivative = objective.loss(squared_residuals)
-            row_weights = np.maximum(first_derivative + 2 * second_derivative * squared_residuals, np.finfo(float).eps)
-            jacobian = scaled(jacobian, np.sqrt(row_weights))
+            row_scales = _compute_row_scales(objective.loss, objective.function.values(x))
+            jacobian = scaled(jacobian, row_scales)
 
-    # As in SciPy, the mask is −1 at a lower bound, 1 at an upper bound, and 0 between. An entry of the gradient counts
-    # for the optimality unless a bound blocks the descent along it.
+    # As in SciPy, the mask is −1 at a lower bound, 1 at an upper bound, and 0 between the bounds.
     active_mask = (x >= problem.upper).astype(int) - (x <= problem.lower)
-    is_unblocked = active_mask * gradient >= 0
 
-    # A rejected step leaves the value unchanged. SciPy counts one evaluation for each step and one Jacobian for each
-    # accepted step, and one of each at the start.
-    accepted_steps = int(np.count_nonzero(np.diff(solver_run.run.history["value"])))
+    # The optimality is the largest entry of the gradient along which no bound blocks the descent.
+    is_unblocked = active_mask * gradient >= 0
+    optimality = float(np.max(np.abs(gradient[is_unblocked]), initial=0))
+
+    # SciPy counts one Jacobian for each accepted step. A rejected step leaves the value unchanged.
+    accepted_steps = int(np.count_nonzero(np.diff(run.history["value"])))
     return OptimizeResult(
         x=x,
-        cost=solver_run.run.value,
+        cost=run.value,
         fun=objective.function.values(x),
         jac=jacobian,
         grad=gradient,
-        optimality=float(np.max(np.abs(gradient[is_unblocked]), initial=0)),
+        optimality=optimality,
         active_mask=active_mask,
-        nfev=solver_run.run.steps + 1,
+        nfev=run.steps + 1,  # the initial point counts too
         njev=accepted_steps + 1,
         status=_STATUS_BY_TERMINATION.get(solver_run.termination, -1),
         success=solver_run.termination is Ending.CONVERGED,
         message=message(build_solution(solver, solver_run)),
         certificate=solver_run.certificate,
     )
+
+
+def _compute_row_scales(loss: Loss, residuals: np.ndarray) -> np.ndarray:
+    """Return SciPy's factors for the rows of the Jacobian J, with which JᵀJ is the robust loss's Gauss–Newton Hessian.
+
+    For the loss ρ and a residual r, the factor is √(ρ′(r²) + 2r² ρ″(r²)), but at least √ε.
+    """
+    squares = residuals**2
+    _, first_derivative, second_derivative = loss(squares)
+    return np.sqrt(np.maximum(first_derivative + 2 * second_derivative * squares, np.finfo(float).eps))
 
 
 def curve_fit(
