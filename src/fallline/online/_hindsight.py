@@ -75,7 +75,7 @@ def measure_regret(
     regret = float(np.sum(learner_losses[is_finite] - best_losses[is_finite]))
 
     # The gap bounds how far the total loss of the best point found is above the true minimum.
-    gap = float(hindsight.gap)
+    gap = float(hindsight.optimality_gap)
     best_total = abs(float(np.sum(best_losses[is_finite])))
     has_small_gap = gap <= _MAX_GAP_REPORTED_EXACT * min(abs(regret), best_total)
 
