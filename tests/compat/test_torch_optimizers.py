@@ -197,12 +197,21 @@ def test_psgd_beats_the_best_of_three_rates_of_adamw_on_a_character_transformer(
 @pytest.mark.parametrize(("rate", "fraction"), [(1e-3, 1e-4), (0.1, 0.1)])
 def test_the_damping_of_m_fac_follows_the_rate_after_the_warm_up(rate, fraction):
     """The first step is η m g / (m λ + |g|²), here with |g|² = 10,000 and a hundredth of the rate."""
-    weight = nn.Parameter(torch.zeros(10_000, dtype=torch.float64))
+    weight = nn.Parameter(torch.ones(10_000, dtype=torch.float64))
     optimizer = ft.MFAC([weight], rate, m=4)
     torch.optim.lr_scheduler.LinearLR(optimizer, start_factor=0.01)
     weight.grad = torch.ones_like(weight)
     optimizer.step()
-    np.testing.assert_allclose(weight.detach(), -0.01 * rate * 4 / (4 * fraction * 10_000 + 10_000), rtol=1e-10)
+    np.testing.assert_allclose(weight.detach(), 1 - 0.01 * rate * 4 / (4 * fraction * 10_000 + 10_000), rtol=1e-15)
+
+
+def test_the_first_step_of_m_fac_on_a_small_loss_is_short():
+    """With |g| = 0.1 and |x| = 10, λ = η |g| / (0.03 |x|) lies between 1e-4 |g|² and 0.1 |g|²."""
+    weight = nn.Parameter(torch.full((10_000,), 0.1, dtype=torch.float64))
+    weight.grad = torch.full_like(weight, 0.001)
+    ft.MFAC([weight], m=4).step()
+    damping = 1e-3 * 0.1 / 0.3
+    np.testing.assert_allclose(0.1 - weight.detach(), 1e-3 * 4 * 0.001 / (4 * damping + 0.01), rtol=1e-10)
 
 
 def test_m_fac_survives_a_gram_matrix_that_rounding_makes_indefinite():

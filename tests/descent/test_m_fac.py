@@ -99,13 +99,24 @@ def test_the_damping_of_a_network_follows_the_learning_rate(rate, fraction, x64)
 
     def first_step(rate):
         update = m_fac(rate, 4)
-        return update.update(g, update.init(g))[0]
+        return update.update(g, update.init(g), g)[0]
 
     eta = rate(0) if callable(rate) else rate
     expected = -eta * 4 / (4 * fraction * 10_000 + 10_000)
     np.testing.assert_allclose(first_step(rate), expected, rtol=1e-10)
     if not callable(rate):
         np.testing.assert_allclose(jax.jit(first_step)(rate), expected, rtol=1e-10)
+
+
+@pytest.mark.slow
+def test_a_small_loss_of_many_parameters_falls(x32):
+    """Denoising of 10,000 pixels has the gradient 0.005, for which λ = 1e-4 |g|² alone gives far too long a step."""
+    noisy = jnp.asarray(0.5 + 0.1 * np.random.default_rng(0).normal(size=(100, 100)), "float32")
+
+    def loss(u):
+        return jnp.mean((u - noisy) ** 2) + jnp.mean(jnp.diff(u) ** 2) + jnp.mean(jnp.diff(u, axis=0) ** 2)
+
+    assert loss(fl.minimize(loss, noisy, fl.optimizer(m_fac), steps=100).x) < loss(noisy) / 2
 
 
 @pytest.mark.slow

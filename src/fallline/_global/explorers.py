@@ -34,6 +34,15 @@ _MAX_OFFSET = 1e30  # of a CMA-ES whose step size has exploded; its library refu
 _MAX_DISTANCE_FROM_CUBE = 100  # in widths of the cube; a CMA-ES so far out only wanders among mirror images
 _MIN_POPULATION_WIDTH = 1e-15  # of a population; that is the spacing of the numbers
 
+_CHILDREN_PER_VARIABLE = 4  # combinations of two parents that one recombination tries
+_MIN_PARENT_DISTANCE = _POLISH_DEVIATION  # a child that is closer to a parent only repeats that minimum
+
+# When a run of CMA-ES ends.
+_HOPELESS_RANGE_FRACTION = 0.01  # of the distance to the best value: it would need a hundred times its recent progress
+_STAGNATION_WINDOWS = 3  # so many windows of generations without a new lowest value
+_RECORD_RUN_ACCURACY = 1e-9  # the relative range of values at which a run with a new best value has converged
+_OTHER_RUN_ACCURACY = 1e-4  # the same for any other run
+
 
 def latin_hypercube(random: np.random.Generator, count: int, dimension: int) -> Points:
     """Draw points of the unit cube, one in each of `count` slices of every axis."""
@@ -118,22 +127,25 @@ def _run_basin_hopping(objective: CubeObjective, random: np.random.Generator, ep
 
 
 def _run_recombination(objective: CubeObjective, random: np.random.Generator, episode: int) -> None:
-    """Descend from the best of some affine combinations of good local minima, which often lie on lattices or rings.
+    """Combine pairs of the best known local minima (parents) into new points (children), and descend from the best.
 
-    `objective.local_minima` lists pairs (value, point) in the unit cube. `episode` counts the earlier runs of this
-    method. If all combinations repeat known minima, basin hopping runs instead.
+    Local minima often form regular patterns, so such a combination may land near a further minimum. `episode` counts
+    the earlier runs of this method. If all children repeat their parents, basin hopping runs instead.
     """
+    # Each local minimum is a pair (value, point).
     lowest_minima = sorted(objective.local_minima, key=lambda minimum: minimum[0])[:_NUM_PARENTS]
     parents = np.array([point for _, point in lowest_minima])
-    first, second = parents[random.integers(len(parents), size=(2, 4 * objective.dimension))]  # random pairs of parents
+    num_children = _CHILDREN_PER_VARIABLE * objective.dimension
+    first_indices, second_indices = random.integers(len(parents), size=(2, num_children))
+    a, b = parents[first_indices], parents[second_indices]
 
-    # Episodes alternate between midpoints of two parents, and shifts of the best point by their difference.
+    # Episodes alternate between the children (a + b) / 2 and the children best + (a − b).
     uses_midpoints = episode % 2 == 1
-    children = (first + second) / 2 if uses_midpoints else reflect_into_cube(objective.best_point + first - second)
+    children = (a + b) / 2 if uses_midpoints else reflect_into_cube(objective.best_point + a - b)
 
     # Drop the children that are close to a parent, in the maximum norm.
     distance_to_parents = np.abs(children[:, None] - parents).max(axis=2).min(axis=1)
-    new_children = children[distance_to_parents > _POLISH_DEVIATION]
+    new_children = children[distance_to_parents > _MIN_PARENT_DISTANCE]
     if len(new_children) > 0:
         run_local_descent(objective, _find_lowest_point(objective, new_children))
     else:
@@ -207,33 +219,39 @@ class _CMAProgress:
         self._initial_range = 0.0
 
     def record_generation(self, values: Values) -> bool:
-        """Record the lowest of a CMA-ES generation's `values`, and return whether the run should end.
-
-        The run ends if its recent values are all equal, if they vary too little to beat the search's earlier best
-        value, if it has stopped improving, or if it has converged.
-        """
-        window = self._window
+        """Record the lowest of a CMA-ES generation's `values`, and return whether the run should end."""
         minima = self._generation_minima
         minima.append(float(values.min()))
 
-        # Measure the range of the recent minima and this generation's median. The first usable range is the reference.
-        recent_range = np.ptp([*minima[-window // 2 :], np.median(values)])
-        if not 0 < self._initial_range < np.inf:
+        # The recent range spans this generation's median, and the minima of the last half window of generations.
+        num_recent = (self._window + 1) // 2
+        recent_range = np.ptp([*minima[-num_recent:], np.median(values)])
+        has_initial_range = 0 < self._initial_range < np.inf
+        if not has_initial_range:
             self._initial_range = recent_range
-        if len(minima) < window // 2:
+        if len(minima) < self._window // 2:
             return False
 
-        excess = minima[-1] - self._value_to_beat
-        is_flat = not recent_range > 0
-        is_hopeless = recent_range < 0.01 * excess  # it would need a hundred times its recent progress
-        is_stagnant = len(minima) > 4 * window and min(minima[-3 * window :]) >= min(minima[: -3 * window])
+        # A run is hopeless if its values vary far less than their distance from the best value of earlier runs.
+        distance_to_best = minima[-1] - self._value_to_beat
+        is_hopeless = recent_range < _HOPELESS_RANGE_FRACTION * distance_to_best
+        do_values_vary = recent_range > 0
+        if is_hopeless or not do_values_vary or self._is_stagnant():
+            return True
 
-        # A run that beats the earlier best value converges to nine digits, and any other run to four digits. The final
-        # run has no such limit.
-        has_nine_digits = recent_range <= 1e-9 * self._initial_range
-        has_four_digits = recent_range < 1e-4 * self._initial_range
-        has_converged = has_nine_digits or (has_four_digits and excess >= 0)
-        return bool(is_flat or is_hopeless or is_stagnant or (has_converged and not self._is_final))
+        # The search's final run goes on to full accuracy. Other runs need fewer digits unless they set a new record.
+        if self._is_final:
+            return False
+        is_very_accurate = recent_range <= _RECORD_RUN_ACCURACY * self._initial_range
+        is_roughly_accurate = recent_range < _OTHER_RUN_ACCURACY * self._initial_range
+        return bool(is_very_accurate or (is_roughly_accurate and distance_to_best >= 0))
+
+    def _is_stagnant(self) -> bool:
+        """Return whether the last few windows of generations have found nothing lower than the generations before."""
+        minima = self._generation_minima
+        num_recent = _STAGNATION_WINDOWS * self._window
+        has_enough_history = len(minima) > num_recent + self._window
+        return has_enough_history and min(minima[-num_recent:]) >= min(minima[:-num_recent])
 
 
 EXPLORERS: tuple[Explorer, ...] = (

@@ -159,7 +159,7 @@ class Differences(eqx.Module):
         is_uneven = jnp.maximum(sides, jnp.abs(flat_x)).max() > _UNEVEN_RATIO * sides.min()
         return jnp.where(is_box & is_uneven, radii, common_radius)
 
-    def _choose_box_radii(self, flat_x: Array, sides: Array, relative_radius: float | Array) -> Array:
+    def _choose_box_radii(self, flat_x: Array, sides: Array, relative_radius: float | np.floating | Array) -> Array:
         """Choose a radius for each variable, in proportion to the variable's side of a box.
 
         A radius spans many floating-point numbers around x, unless it would then be too large a fraction of its side.

@@ -68,15 +68,17 @@ def certify(
     """Find out what kind of point `x` is: a minimum, a saddle, or not stationary.
 
     **Arguments:**
-    - `problem`, `x`, `lower`, `upper`, `constraints`, `args`, `has_aux`: as for `minimize`, in the same precision.
-      Variables that the objective pushes against a bound are left out; the curvature counts on the others, along the
-      constraints. `x` may be a `torch.nn.Module`, which is not changed; `problem(module, *args)` then returns a scalar
-      tensor. For one of more than 4 million parameters, without bounds or constraints, no minimum is proved.
-    - `key`: a key of `jax.random`, or a seed, for the random initial vector of Lanczos' method. Needed with more than
-      2,000 real variables (or more than `max_hvp`), unless a factorization of the Hessian gives the verdict.
-    - `tolerance`: a point is stationary if the gradient can lower the value by at most `tolerance` · |f|; where f is
-      near 0, if each variable is within √`tolerance` of its minimum. By default 1e-6, or 1e3 times the machine epsilon
-      where that is more (1e-4 in float32).
+    - `problem`, `x`, `lower`, `upper`, `constraints`, `args`, `has_aux`: the same as for `minimize`.
+      The point is examined in the precision that `minimize` would use. Variables that the objective pushes against a
+      bound are held fixed. The curvature is measured in the remaining variables, along the constraints.
+      `x` may be a `torch.nn.Module`, which is not changed. `problem(module, *args)` must then return a scalar tensor.
+      If a module has more than 4 million parameters and no bounds or constraints, a minimum is never proved.
+    - `key`: a key of `jax.random`, or a seed, for the random initial vector of Lanczos' method. That method is
+      used if the number of real variables exceeds 2,000 or `max_hvp`. No key is needed for fewer variables, or if a
+      factorization of the Hessian gives the verdict.
+    - `tolerance`: a point is stationary if the gradient can lower the value by at most `tolerance` · |f|. Where f is
+      near 0, a point is stationary if each variable is within √`tolerance` of its minimum. The default is 1e-6, or 1e3
+      times the machine epsilon if that is more (1e-4 in float32).
     - `curvature_tolerance`: curvature counts as zero up to this times ‖H‖.
     - `failure_probability`: the probability that a lower bound on λ_min from Lanczos' method is wrong.
     - `max_hvp`: the largest number of Hessian–vector products for the spectrum.
@@ -139,9 +141,7 @@ def _certify_function(spec: ProblemSpec, limits: CertificateLimits, start_time: 
     `spec` holds the arguments that state the problem, and the time limit counts from `start_time`. Raise an
     `InputError` if the value is clearly below the declared lower bound.
     """
-    # Integers do not say in which precision to examine the point. `split_parameters` raises the error for them.
-    if all(type(leaf) is int for leaf in jax.tree.leaves(spec.x0)):
-        inputs.split_parameters(spec.x0)
+    _refuse_integer_point(spec.x0)
 
     gradient_certificate = _certify_large_point_by_gradient(spec, limits, start_time)
     if gradient_certificate:
@@ -149,57 +149,74 @@ def _certify_function(spec: ProblemSpec, limits: CertificateLimits, start_time: 
 
     # Convert the problem to functions of one NumPy vector, and run all tests on that vector.
     with open_host_problem(spec) as problem, reraising_callback_errors():
-        x = problem.form.flatten(problem.like).astype(np.float64)
+        point_as_pytree = problem.like
+        x = problem.form.flatten(point_as_pytree).astype(np.float64)
         setup_calls = Calls(hvp=problem.objective.calls["hvp"])  # spent on estimating the sparsity of the Hessian
-        certificate = certify_point(problem, x, None, limits, start_time).certificate
+        certificate = certify_point(problem, x, multipliers=None, limits=limits, start_time=start_time).certificate
         certificate = dataclasses.replace(certificate, calls=certificate.calls + setup_calls)
 
-    # A `value_tolerance` means that the value was compared with a declared lower bound.
-    if certificate.value_tolerance is not None and certificate.verdict is not Verdict.GLOBAL_MINIMUM:
-        check_lower_bound(
-            certificate.value, certificate.lower_bound, certificate.tolerance, certificate.value_tolerance
-        )
+    # The tests record the absolute error of the value only if they have compared the value with a declared lower bound.
+    # If the two did not match, the value may be below the bound.
+    value_error = certificate.value_tolerance
+    if value_error is not None and certificate.verdict is not Verdict.GLOBAL_MINIMUM:
+        check_lower_bound(certificate.value, certificate.lower_bound, certificate.tolerance, errors=value_error)
     return certificate
+
+
+def _refuse_integer_point(x: PyTree) -> None:
+    """Raise an `InputError` if `x` consists of Python integers, which do not say in which precision to examine it."""
+    if all(type(leaf) is int for leaf in jax.tree.leaves(x)):
+        inputs.split_parameters(x)  # This raises the standard error for a point without floating-point numbers.
 
 
 def _certify_large_point_by_gradient(
     spec: ProblemSpec, limits: CertificateLimits, start_time: float
 ) -> Certificate | None:
-    """Return the certificate of a large unconstrained point `spec.x0` if its gradient alone decides, or else None.
+    """Try to show with one gradient that the parameters `spec.x0` of a large network are not stationary.
 
-    The gradient decides if a step against it lowers the value. This spares the full examination, which would hold a
-    dozen copies of the point in memory. The certificate's `x` is left None, for the caller to fill in.
+    It is enough that a step against the gradient lowers the value. This spares the full examination, which would hold
+    a dozen copies of the parameters in memory. The test applies only without bounds and constraints.
+
+    Return the certificate, or None if the full examination is needed. The caller fills in the certificate's `x`.
     """
     parameters = eqx.filter(spec.x0, eqx.is_inexact_array)
-    if not is_large_network(parameters) or not _is_unconstrained(spec) or isinstance(spec.problem, Constrained):
+    if not is_large_network(parameters):
+        return None
+
+    # Constraints can be passed as arguments, or be part of the problem object.
+    has_constraint_arguments = not _is_unconstrained(spec)
+    if has_constraint_arguments or isinstance(spec.problem, Constrained):
         return None
 
     uses_float64 = jax.config.read("jax_enable_x64") or inputs.is_float64(spec.x0)
     with full_precision(), jax.enable_x64(uses_float64):
         try:
             prepared = spec.prepare_for_jax()
-        except InputError:  # the full examination calls the function without tracing, or reports the error
+        except InputError:  # The full examination calls the function without tracing, or reports the error.
             return None
         tolerance = limits.tolerance_for_dtype(trees.real_dtype(prepared.x))
         with reraising_callback_errors():
+            evaluation = evaluate_jax_gradient(prepared)
             return certify_by_gradient_step(
-                evaluate_jax_gradient(prepared), None, tolerance, limits.seconds, start_time
+                evaluation, x=None, tolerance=tolerance, seconds=limits.seconds, start_time=start_time
             )
 
 
 def _certify_module(
     problem: TorchProblem, spec: ProblemSpec, limits: CertificateLimits, start_time: float
 ) -> Certificate:
-    """Certify the parameters `spec.x0` of a PyTorch module, as a rule from the spectrum of the Hessian.
+    """Certify the parameters `spec.x0` of a PyTorch module.
 
-    An unconstrained module first gets the tests that need little memory. The path for functions does not apply: a
-    module's sparsity pattern cannot be detected, and it may be too large for copies in float64.
+    An unconstrained module first gets the tests that need little memory. If they do not decide, the spectrum of the
+    Hessian does. The Hessian is never factorized, because a module's sparsity pattern cannot be detected, and because
+    the module may be too large for copies in float64.
     """
     if _is_unconstrained(spec):
-        certificate = _certify_module_in_place(problem, spec.x0, limits, start_time)
+        certificate = _try_low_memory_tests(problem, spec.x0, limits, start_time)
         if certificate:
             return certificate
 
+    # The first context stops a GPU from rounding matrix products. The second stops JAX from rounding a float64 module.
     with full_precision(), keep_module_precision(problem):
         prepared = spec.prepare_for_jax()
         _, lower, upper = spec.clipped_point_and_bounds(prepared.x)  # as flat vectors, or both None
@@ -215,33 +232,41 @@ def _certify_module(
         return check_module_by_values(prepared, np.asarray(lower, float), np.asarray(upper, float), certificate)
 
 
-def _certify_module_in_place(
+def _try_low_memory_tests(
     problem: TorchProblem, x: PyTree, limits: CertificateLimits, start_time: float
 ) -> Certificate | None:
-    """Certify the parameters `x` of an unconstrained PyTorch module with little memory, in the module's own precision.
+    """Try to certify the parameters `x` of an unconstrained PyTorch module with only a few vectors in memory.
 
-    There is a result if a step against the gradient decides, or if the module is too large for the general tests.
-    Otherwise return None. The certificate's `x` is left None, for the caller to fill in.
+    1. If a dense Hessian is too costly or too inexact, try a step against the gradient. A lower value shows that the
+       point is not stationary.
+    2. If the module has millions of parameters, run a low-memory version of Lanczos' method.
+
+    Return the certificate, or None if the general tests are needed. The caller fills in the certificate's `x`.
     """
     model = problem.model
-    is_too_large_for_spectrum = model.size > min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp)
+    is_dense_hessian_too_costly = model.size > min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp)
     is_half_precision = model.machine_epsilon > np.finfo(np.float32).eps
-    if is_too_large_for_spectrum or is_half_precision:
+    if is_dense_hessian_too_costly or is_half_precision:
         tolerance = limits.tolerance_for_dtype(model.dtype)
         certificate = certify_by_gradient_step(
-            evaluate_module_gradient(problem, x), None, tolerance, limits.seconds, start_time
+            evaluate_module_gradient(problem, x),
+            x=None,
+            tolerance=tolerance,
+            seconds=limits.seconds,
+            start_time=start_time,
         )
         if certificate:
             return certificate
 
-    # A very large module gets Lanczos' method with only a few vectors in memory.
-    if not is_large_module(problem):
+    needs_low_memory_lanczos = is_large_module(problem)
+    if not needs_low_memory_lanczos:
         return None
     if limits.key is None:
         raise InputError(
             "key", got=None, expected=f"a key or a seed: with {model.size} real variables Lanczos starts at random"
         )
-    return certify_module(problem, x, None, limits, limits.random_generator(), start_time)
+    random = limits.random_generator()
+    return certify_module(problem, point=x, x=None, limits=limits, random=random, start_time=start_time)
 
 
 def escape(certificate: Certificate) -> PyTree:

@@ -92,10 +92,10 @@ class ParameterPart:
     def find_peers(self, group: ProcessGroup | None) -> ProcessGroup | None:
         """Return the subgroup of `group` whose processes hold the same shard of the model as this process.
 
-        A worker is one copy of the model, which may be sharded over several processes. Two processes are peers if they
-        have the same position within their workers. All processes in `group` must call this method together.
+        For example, let two copies of a model be sharded over the ranks (0, 1) and (2, 3). Then the ranks 0 and 2 are
+        peers, since both hold the shard at position 0. All processes in `group` must call this method together.
 
-        **Raises:** `InputError` if the workers are not sharded alike.
+        **Raises:** `InputError` if the copies of the model are not sharded alike.
         """
         # If the model is not sharded, all processes are peers.
         if not self.shard_coordinates:
@@ -106,21 +106,22 @@ class ParameterPart:
             rank=distributed.get_rank(),
             position=tuple(self.shard_coordinates),
             size=len(self.read_vector()),
-            group_count=_count_groups(),
+            group_count=_count_groups(),  # needed only by `_make_group_without_outsiders`
         )
-        members = _gather_members(this_process, group)
-        ranks_by_position = _group_by_position(members)
+        all_processes = _gather_members(this_process, group)
+        ranks_by_position = _group_by_position(all_processes)
         if len(ranks_by_position) == 1:
             return group
 
         # PyTorch's usual way to make subgroups needs all processes of the job to take part.
-        has_all_processes = len(members) == distributed.get_world_size()
-        if has_all_processes:
+        spans_whole_job = len(all_processes) == distributed.get_world_size()
+        if spans_whole_job:
             peer_group, _ = distributed.new_subgroups_by_enumeration(list(ranks_by_position.values()))
             return peer_group
 
-        peers = [member for member in members if member.position == this_process.position]
-        return _make_group_alone(peers)
+        # Otherwise the peers make their subgroup among themselves.
+        peers = [process for process in all_processes if process.position == this_process.position]
+        return _make_group_without_outsiders(peers)
 
 
 class ZeroSlice(ParameterPart):
@@ -288,7 +289,7 @@ def _count_groups() -> int:
     return len(import_torch().distributed.distributed_c10d._world.pg_names)
 
 
-def _make_group_alone(members: list[_Member]) -> ProcessGroup:
+def _make_group_without_outsiders(members: list[_Member]) -> ProcessGroup:
     """Make a process group without the help of the processes outside it.
 
     PyTorch names such a group by the number of groups that the caller is in, and members with different names wait for

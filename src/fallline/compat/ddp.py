@@ -89,10 +89,14 @@ class CompressionHook:
         beta: float | None = None,
         key: Array | int = 0,
     ):
-        """Allocate the hook's memories, and register it with the model.
+        """Allocate the state for error feedback or momentum, and register the hook with the model.
 
-        The `uplink` encodes each process's gradient, or its running average with the momentum `beta`. The `aggregator`
-        combines the gradients, and the `downlink`, if there is one, encodes the result. `key` seeds a random codec.
+        **Arguments:**
+        - `uplink`: the codec that compresses each process's gradient.
+        - `aggregator`: combines the gradients of all processes.
+        - `downlink`: the codec that compresses the combined gradient, or None.
+        - `beta`: a momentum. If it is given, each process sends the running average of its gradients.
+        - `key`: the seed for a random codec.
         """
         self._torch = import_torch()
         if not isinstance(model, self._torch.nn.parallel.DistributedDataParallel):
@@ -103,11 +107,14 @@ class CompressionHook:
         self._parameters = _dense_parameters(model)
         self._device = next(model.parameters()).device
 
+        # With this option, DDP does not call the hook for a bucket whose parameters are all unused.
         self._skips_unused_buckets = getattr(model, "skip_all_reduce_unused_params", False)
 
         # The gradient is encoded in segments: fixed ranges of it, each with its own error feedback or momentum.
         sizes = self._plan_segments(model)
-        self._use_segments(self._new_segments(sizes))
+        segments = self._new_segments(sizes)
+        self._install_segments(segments)
+
         self._backward_pass = _BackwardPass()
         self.steps = 0
         self.bytes_sent = 0
@@ -138,16 +145,18 @@ class CompressionHook:
         segments = self._new_segments(self._read_segment_sizes(state))
         self._check_state(state, segments)
 
-        # The state has the memories of all segments side by side: "up" for the encoding of the gradients, with a row
-        # for each block of a segment, and "down" for the encoding of the aggregate.
+        # "up" is the compression error or the momentum of this process's gradient. "down" is the compression error of
+        # the aggregated gradient, or None. Both concatenate the segments along their last axis, with the same widths.
         start = 0
         for segment in segments:
-            stop = start + segment.uplink_memory.shape[1]
-            segment.uplink_memory.copy_(state["up"][:, start:stop])
+            _, width = segment.uplink_memory.shape
+            columns = slice(start, start + width)
+            segment.uplink_memory.copy_(state["up"][:, columns])
             if segment.downlink_memory is not None:
-                segment.downlink_memory.copy_(state["down"][start:stop])
-            start = stop
-        self._use_segments(segments)
+                segment.downlink_memory.copy_(state["down"][columns])
+            start += width
+
+        self._install_segments(segments)
         self.steps = state["steps"]
         self.bytes_sent = state["bytes_sent"]
 
@@ -190,14 +199,14 @@ class CompressionHook:
     def _new_segments(self, sizes: list[int]) -> list[GradientSegment]:
         return [GradientSegment(size, self._method, self._group, self._device) for size in sizes]
 
-    def _use_segments(self, segments: list[GradientSegment]) -> None:
+    def _install_segments(self, segments: list[GradientSegment]) -> None:
         """Store the segments into which the flat gradient is cut, and locate each parameter in them.
 
         A parameter's location is its segment, together with the index of the parameter's first entry in that segment.
         """
         segment_starts = [0, *itertools.accumulate(segment.size for segment in segments)]
         self._segments = segments
-        self._locations = dict["Tensor", tuple[GradientSegment, int]]()
+        self._locations: dict[Tensor, tuple[GradientSegment, int]] = {}
         parameter_start = 0
         for parameter in self._parameters:
             segment_index = bisect.bisect_right(segment_starts, parameter_start) - 1
@@ -205,8 +214,9 @@ class CompressionHook:
             self._locations[parameter] = segments[segment_index], start_in_segment
             parameter_start += parameter.numel()
 
-        # All segments share one work space, which must hold the largest segment.
-        max_size = max((segment.uplink_memory.numel() for segment in segments), default=0)
+        # All segments are decoded into one shared buffer. Decoding pads a segment to the size of its `uplink_memory`.
+        padded_sizes = [segment.uplink_memory.numel() for segment in segments]
+        max_size = max(padded_sizes, default=0)
         self._work_space = self._torch.empty(max_size, dtype=self._torch.float32, device=self._device)
 
     def _join_memories(self, segments: list[GradientSegment]) -> tuple[Tensor, Tensor | None]:
@@ -286,26 +296,24 @@ class CompressionHook:
         If the gradient of any process was not finite, all gradients become NaN, and the error feedback or the momentum
         stays unchanged.
         """
-        # This method may be called twice for one pass. The second call finds no buckets.
+        # Both DDP's last bucket and the end of autograd may trigger this method. The second call finds no buckets.
         finished_pass = self._backward_pass
         if not finished_pass.buckets:
             return
 
-        # Send the segments of the gradient that still wait for unused parameters.
+        # The gradient is sent in segments, each as soon as it is complete. Unused parameters have left some segments
+        # incomplete, so fill these with zeros and send them.
         self._complete_segments()
 
-        # Aggregation lags one segment behind sending, so the last segment is still to be aggregated.
+        # A segment is normally aggregated when the next segment is sent. The last segment has no successor.
         self._aggregate_latest()
         self._backward_pass = _BackwardPass()
 
-        # Receiving writes the aggregates into DDP's buckets, and reports whether the gradients were finite.
-        dense_flags = [self._receive(segment, finished_pass.gradients) for segment in finished_pass.sent_segments]
-        sparse_flags = [self._receive_sparse(work, gradient) for work, gradient in finished_pass.sparse_exchanges]
-        is_finite = all(dense_flags) and all(sparse_flags)
-        if is_finite:
+        are_gradients_finite = self._receive_into_buckets(finished_pass)
+        if are_gradients_finite:
             self.steps += 1
             for segment in finished_pass.sent_segments:
-                segment.commit_memories()
+                segment.commit_memories()  # keep this step's compression error or momentum
         else:
             for _, buffer in finished_pass.buckets:
                 entries = buffer.values() if buffer.is_sparse else buffer
@@ -313,6 +321,18 @@ class CompressionHook:
 
         for future, buffer in finished_pass.buckets:
             future.set_result(buffer)
+
+    def _receive_into_buckets(self, backward_pass: _BackwardPass) -> bool:
+        """Wait for all exchanges of a backward pass, and write the aggregated gradients into DDP's buckets.
+
+        Return whether the gradients of all processes were finite.
+        """
+        finite_flags = []
+        for segment in backward_pass.sent_segments:
+            finite_flags.append(self._receive(segment, backward_pass.gradients))
+        for exchange, sparse_gradient in backward_pass.sparse_exchanges:
+            finite_flags.append(self._receive_sparse(exchange, sparse_gradient))
+        return all(finite_flags)
 
     def _complete_segments(self) -> None:
         """Supply zero gradients for the unused parameters that DDP has skipped, where a segment waits for them."""

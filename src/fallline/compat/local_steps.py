@@ -72,11 +72,17 @@ class CO2:
         lookahead: bool = True,
         group: ProcessGroup | None = None,
     ):
+        """Check the options, give all workers the same parameters, and choose how their models are combined.
+
+        The class docstring describes the arguments. A worker is one copy of the model. By default, the workers average
+        their models after each round of local steps. The paper instead takes an outer step with momentum.
+        """
         torch = import_torch()
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise InputError("optimizer", got=type(optimizer).__name__, expected="a torch.optim.Optimizer")
 
         # `fallline.distributed.co2`, which simulates the method, checks the options and supplies their defaults.
+        # `lookahead` and `codec` stay unbound, since loading a checkpoint may rebuild the method with other values.
         self._make_method = functools.partial(
             co2, local_steps=local_steps, momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip
         )
@@ -90,25 +96,24 @@ class CO2:
         self._codec = Plain() if codec is None else codec
         self._local_steps = method.local_steps
 
-        # `_part` is this process's share of the parameters, as one vector. `_peers` are the processes that hold the
-        # same share in the other workers.
-        self._part = find_parameter_part(optimizer, group)
-        self._peers = PeerGroup(self._part.find_peers(group))
+        # A worker may be sharded over several processes. A process's peers hold the same shard in the other workers.
+        self._shard = find_parameter_part(optimizer, group)
+        self._peers = PeerGroup(self._shard.find_peers(group))
 
         # All workers begin with the first one's parameters. Frozen ones are sent only if they differ.
-        common_start = self._peers.broadcast(self._part.read_vector())
-        self._part.write_vector(common_start)
-        self._peers.broadcast_differing(self._part.frozen_tensors())
+        common_start = self._peers.broadcast(self._shard.read_vector())
+        self._shard.write_vector(common_start)
+        self._peers.broadcast_differing(self._shard.frozen_tensors())
 
-        # Setting any option of the paper's outer step selects it. Otherwise the rounds just average the models.
+        # The outer step is used only if the user has set at least one of its options.
         requested_outer_options = list_outer_step_options(
             momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip, lookahead=lookahead
         )
         self._rounds: AveragingRounds | OuterMomentumRounds
         if requested_outer_options:
-            self._rounds = OuterMomentumRounds(self._part, self._peers, method)
+            self._rounds = OuterMomentumRounds(self._shard, self._peers, method)
         else:
-            self._rounds = AveragingRounds(self._part, self._peers, self._codec)
+            self._rounds = AveragingRounds(self._shard, self._peers, self._codec)
 
     @property
     def param_groups(self) -> list[dict[str, PyTree]]:
@@ -135,7 +140,7 @@ class CO2:
 
         **Raises:** `InputError` for a parameter that was unfrozen or added after this `CO2` was made.
         """
-        self._part.check_covers_parameters()
+        self._shard.check_covers_parameters()
 
         # PyTorch's `GradScaler` sets the attributes `found_inf` and `grad_scale`. A step that overflows is skipped.
         loss = None
@@ -171,28 +176,30 @@ class CO2:
         """Return the state of this process, with the inner optimizer's. It waits for the exchange that is under way."""
         return {
             "outer": self._rounds.save(),
-            "inner": self._part.save_optimizer(),
-            "place": self._part.shard_coordinates,
+            "inner": self._shard.save_optimizer(),
+            "place": self._shard.shard_coordinates,
         }
 
     def load_state_dict(self, state: Mapping[str, PyTree]) -> None:
         """Restore the state that `state_dict` has saved in this process.
 
-        Load this process's own weights into the module after making the `CO2`, since the constructor overwrites the
+        First construct the `CO2`, and only then load the module's weights. The constructor would overwrite the loaded
         weights with those of the first process.
 
-        A run that was saved with the paper's outer step keeps that step and its `lookahead`. All runs up to release 0.5
-        were saved in this way.
+        The saved state decides whether the workers average their models or take the paper's outer step with momentum.
+        It also decides the option `lookahead`. All runs up to release 0.5 were saved with the outer step.
 
         **Raises:** `InputError` for the state of another shard, or of a run with another codec.
         """
         self._peers.wait()
 
-        # The entry "place" identifies the shard of the model that the saving process held.
-        position = self._part.shard_coordinates
-        saved_position = state.get("place", position)
-        if saved_position != position:
-            raise InputError("state", got=f"that of shard {saved_position}", expected=f"this process's own, {position}")
+        # The entry "place" holds the coordinates of the model's shard in the saving process.
+        shard_coordinates = self._shard.shard_coordinates
+        saved_coordinates = state.get("place", shard_coordinates)
+        if saved_coordinates != shard_coordinates:
+            raise InputError(
+                "state", got=f"that of shard {saved_coordinates}", expected=f"this process's own, {shard_coordinates}"
+            )
 
         # "outer" is the state of the exchange between the workers, and "inner" is the state of the wrapped optimizer.
         outer_state = dict(state["outer"])
@@ -203,21 +210,22 @@ class CO2:
             for name, entry in state["outer"].items():
                 is_vector = getattr(entry, "ndim", 0) > 0
                 if is_vector:
-                    outer_state[name] = self._part.select(entry)
+                    outer_state[name] = self._shard.select(entry)
 
-        rounds = self._make_rounds_like(outer_state)
+        # The saved keys tell whether the rounds average the models or take outer steps.
+        rounds = self._make_rounds_for_saved_state(outer_state)
         rounds.load(outer_state)
-        self._part.load_optimizer(state["inner"])
+        self._shard.load_optimizer(state["inner"])
         self._rounds = rounds
 
-    def _make_rounds_like(self, saved: Mapping[str, PyTree]) -> AveragingRounds | OuterMomentumRounds:
+    def _make_rounds_for_saved_state(self, saved: Mapping[str, PyTree]) -> AveragingRounds | OuterMomentumRounds:
         """Make the kind of rounds that has saved this state, which is told by its keys.
 
         **Raises:** `InputError` for the state of the paper's outer step, if this `CO2` has a codec.
         """
         if "codec" in saved:
-            return AveragingRounds(self._part, self._peers, self._codec)
+            return AveragingRounds(self._shard, self._peers, self._codec)
         if type(self._codec) is not Plain:
             raise InputError("state", got="that of a run without a codec", expected="that of one with this CO2's codec")
         has_lookahead = "start" in saved
-        return OuterMomentumRounds(self._part, self._peers, self._make_method(lookahead=has_lookahead))
+        return OuterMomentumRounds(self._shard, self._peers, self._make_method(lookahead=has_lookahead))

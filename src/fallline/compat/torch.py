@@ -145,15 +145,18 @@ def assign(module: Module, x: Mapping[str, npt.ArrayLike]) -> None:
 def keep_pruned(optimizer: Optimizer, pruned: PrunedModel | Pruned) -> RemovableHandle:
     """Set the pruned weights back to 0 after each step of an optimizer, so that a pruned module can train on.
 
-    Adapters such as LoRA on a layer with zeros give a warning, since merging the adapters fills the zeros.
+    A warning is issued if a pruned layer has an adapter such as LoRA. Merging that adapter into the layer would make the
+    pruned weights nonzero again.
 
     **Arguments:**
     - `optimizer`: any `torch.optim.Optimizer` of the pruned module.
-    - `pruned`: the result of `networks.prune` or `descent.m_fac_prune` for a module.
+    - `pruned`: the result of `networks.prune` or `descent.m_fac_prune` for a module. Its type is `PrunedModel` or
+      `Pruned`, respectively.
 
     **Returns:** the handle of a hook on the optimizer. Call `handle.remove()` to let the weights change again.
 
-    **Raises:** `InputError` for other arguments, and for the optimizer of the module before pruning.
+    **Raises:** `InputError` for arguments of other types, or if the optimizer holds the parameters of the original
+    module instead of the pruned module.
     """
     module = _pruned_module(pruned)
     parameters = _optimized_parameters(optimizer, module)

@@ -34,7 +34,10 @@ class MonitorCallback(TrainerCallback):
     """
 
     def __init__(self, trainer: Any, *, share: float = 0.01):
-        """Create the monitor, and wrap the trainer's `training_step` so that the latest batch is known."""
+        """Create the monitor, and wrap the trainer's `training_step` so that the latest batch is known.
+
+        `share` is the largest fraction of the training time that the monitor may spend on its measurements.
+        """
         if not isinstance(trainer, transformers.Trainer):
             raise InputError("trainer", got=type(trainer).__name__, expected="a transformers.Trainer")
         self._trainer = trainer

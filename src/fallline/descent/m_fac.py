@@ -27,8 +27,9 @@ F is divided by m even while some rows are still zero. So the first u is m g/(m�
 learning rate and λ must be tuned together. From 10,000 parameters on, the default λ is 1e-4 of the first gradient's
 square for η up to 1e-3, near the official code's 1e-5 for minibatches of large networks. That diverges at larger rates
 and on small problems. So it rises to a tenth of that square at η = 1e-2, and is a tenth for fewer parameters or a
-schedule; then F hardly acts. On small networks λ = 1e-3 with η = 1e-2 worked well. If the loss is multiplied by c, the
-steps are divided by c, so η depends on the units of the loss.
+schedule; then F hardly acts. It also rises toward that tenth where the first step would change the parameters by more
+than 3% of their norm, as it does for a small loss. On small networks λ = 1e-3 with η = 1e-2 worked well. If the loss is
+multiplied by c, the steps are divided by c, so η depends on the units of the loss.
 
 Use it where a few hundred gradients fit into memory and curvature matters. On two cores the Cholesky factor takes 0.1
 ms for m = 128, 0.4 for 256, 2 for 512 and 10 for 1024. Below about 10⁴ parameters (10⁵ for m = 1024) that is more than
@@ -78,6 +79,11 @@ _MAX_DEFAULT_WINDOW_BYTES = 2**30  # the default must fit beside the model on an
 _SAFE_DAMPING = 0.1
 _SMALL_DAMPING = 1e-4
 _MIN_NETWORK_SIZE = 10_000  # smaller problems often have exact gradients, with which the small λ diverges
+
+# The default λ limits the first step to this length, relative to the parameters. A small loss has small gradients, for
+# which the small λ alone gives steps that ruin a pretrained network.
+_MAX_RELATIVE_STEP = 0.03
+_TINY = 1e-30  # stands for a norm of 0 in a division, and is a normal number in float32
 
 
 class MFacState(NamedTuple):
@@ -147,8 +153,7 @@ def _make_scaling(
 
     def update(updates: PyTree, state: MFacState, params: PyTree | None = None) -> tuple[PyTree, MFacState]:
         """Replace the window's oldest gradient by the new one g, compute F⁻¹ g, and average it with momentum."""
-        del params
-        state = _record_gradient(state, updates, learning_rate)
+        state = _record_gradient(state, updates, params, learning_rate)
         direction = inverse_of_newest(state.window, _choose_damping(state, lam))
         if averaged:
             assert state.average is not None
@@ -226,9 +231,9 @@ def resolve_window_size(m: int | None, d: int, bytes_per_entry: int) -> int:
     return int(m)
 
 
-def relative_damping(learning_rate: Scalar | None, d: int) -> Scalar:
-    """Choose the default λ over the first gradient's squared norm, for d parameters and a rate that may be unknown."""
-    if learning_rate is None or d < _MIN_NETWORK_SIZE:
+def _relative_damping(learning_rate: Scalar, d: int) -> Scalar:
+    """Return the usual ratio of the default λ to the first gradient's squared norm, for d parameters."""
+    if d < _MIN_NETWORK_SIZE:
         return _SAFE_DAMPING
 
     # With the cube, ten times the default rate leads from the small damping to the safe one.
@@ -238,7 +243,22 @@ def relative_damping(learning_rate: Scalar | None, d: int) -> Scalar:
     return float(np.clip(damping, _SMALL_DAMPING, _SAFE_DAMPING))
 
 
-def _record_gradient(state: MFacState, gradient: PyTree, learning_rate: Scalar | None) -> MFacState:
+def default_damping(squared_gradient_norm: Array, parameter_norm: Array, learning_rate: Scalar, d: int) -> Array:
+    """Return the default λ for the first gradient g, at the d parameters x. The norms may be tensors of PyTorch too.
+
+    The first step has a length of at most η |g| / λ. So λ is raised from its usual value until that length is
+    `_MAX_RELATIVE_STEP` · |x|, but not beyond the safe damping.
+    """
+    min_damping = _relative_damping(learning_rate, d) * squared_gradient_norm
+    max_damping = _SAFE_DAMPING * squared_gradient_norm
+    max_step = (_MAX_RELATIVE_STEP * parameter_norm).clip(min=_TINY)
+    limiting_damping = learning_rate * squared_gradient_norm**0.5 / max_step
+    return limiting_damping.clip(min=min_damping, max=max_damping)
+
+
+def _record_gradient(
+    state: MFacState, gradient: PyTree, params: PyTree | None, learning_rate: Scalar | None
+) -> MFacState:
     """Return the state with a gradient written over the oldest one in the window.
 
     Coordinates outside the mask `state.alive` are set to 0 first.
@@ -261,8 +281,11 @@ def _record_gradient(state: MFacState, gradient: PyTree, learning_rate: Scalar |
     damping = state.lam
     if damping is not None:
         squared_norm = jnp.vdot(flat_gradient, flat_gradient, precision="highest")
-        fraction = jnp.asarray(relative_damping(learning_rate, parameter_count), damping.dtype)
-        damping = jnp.where(damping > 0, damping, fraction * squared_norm)
+        if params is None or learning_rate is None:
+            first_damping = _SAFE_DAMPING * squared_norm
+        else:
+            first_damping = default_damping(squared_norm, trees.norm(params), learning_rate, parameter_count)
+        damping = jnp.where(damping > 0, damping, first_damping.astype(damping.dtype))
     return state._replace(window=window, lam=damping)
 
 

@@ -39,15 +39,22 @@ def run_diagnosis_stages(
 ) -> Diagnosis:
     """Diagnose a training in up to three stages, and return the result without its duration.
 
-    First one pass is inspected for signs of bugs. Then their remedies are tested by trials of `steps` steps. Last,
-    noise and curvature are measured and hyperparameters are tried; that stage is skipped if `is_preflight`, or if a
-    fault is already certain and `thorough` is not set. `log` gets each certain fault at once. `eigenvalues` and
-    `layer_curvature` are as in `diagnose`.
+    1. Inspect a forward and backward pass for bugs.
+    2. Test the remedies for those bugs in short trial trainings.
+    3. Measure noise and curvature, and try other hyperparameters.
+
+    **Arguments:**
+    - `steps`: the length of each trial.
+    - `eigenvalues`: how many of the Hessian's largest eigenvalues to compute.
+    - `layer_curvature`: whether to measure the curvature of each layer too.
+    - `thorough`: whether to run stage 3 even if a fault is already certain.
+    - `log`: called with each certain fault as soon as it is found.
+    - `is_preflight`: whether this is only a check before the training, which skips stage 3.
     """
 
-    def log_if_certain(sign: FaultSign) -> None:
-        if sign.is_certain:
-            log(sign.finding)
+    def log_if_certain(fault: FaultSign) -> None:
+        if fault.is_certain:
+            log(fault.finding)
 
     inspection = Inspection(training, log_if_certain)
     remedy_trials: dict[str, Trial] = {}
@@ -58,14 +65,10 @@ def run_diagnosis_stages(
         inspection.run()
         if steps and training.optimizer is not None and inspection.is_finite:
             _try_remedies(inspection, steps, remedy_trials)
+            training.stop_gradient_names = _list_deliberately_frozen_names(inspection)
 
-            # Parameters whose `stop_gradient` proved harmless count as frozen on purpose from here on.
-            uncertain_signs = [sign for sign in inspection.signs if not sign.is_certain]
-            training.stop_gradient_names = frozenset(
-                name for uncertain_sign in uncertain_signs for name in uncertain_sign.frozen
-            )
-
-        if not inspection.is_finite or (inspection.has_certain_sign and not thorough):
+        has_certain_fault = inspection.has_certain_sign
+        if not inspection.is_finite or (has_certain_fault and not thorough):
             diagnosis = dataclasses.replace(diagnosis, complete=True)
         elif is_preflight:
             diagnosis = dataclasses.replace(diagnosis, complete=True, is_preflight=True)
@@ -73,76 +76,93 @@ def run_diagnosis_stages(
             diagnosis = _run_measurements_and_trials(inspection, diagnosis, eigenvalues, layer_curvature)
             _inspect_after_trials(inspection, diagnosis, steps)
 
-    diagnosis = dataclasses.replace(
+    annotated_diagnosis = dataclasses.replace(
         diagnosis,
         remedies=remedy_trials,
         not_measured=inspection.unmeasured_properties,
         is_pytorch=isinstance(training.model, TorchModel),
         example=inspection.example_text,
     )
-    return _merge_signs(diagnosis, inspection)
+    return _merge_signs(annotated_diagnosis, inspection)
+
+
+def _list_deliberately_frozen_names(inspection: Inspection) -> frozenset[str]:
+    """Return the names of the parameters behind a `stop_gradient` that no trial has shown to be harmful.
+
+    The fault report for a `stop_gradient` lists these names as `frozen`. It stays uncertain unless a trial shows harm.
+    """
+    unconfirmed_faults = [fault for fault in inspection.signs if not fault.is_certain]
+    return frozenset(name for fault in unconfirmed_faults for name in fault.frozen)
 
 
 def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: int) -> None:
-    """Run the checks of the inspection that need the trials' results, and add their signs to `inspection`.
+    """Run the checks for bugs that need the results of the trial trainings, and record any faults in `inspection`.
 
-    The unchanged trial continues the training for `steps` steps as it is. Without it nothing is done.
+    The baseline trial has continued the training for `steps` steps with the user's own settings.
     """
-    unchanged_trial = diagnosis.trials.get(evidence.UNCHANGED_TRIAL)
-    if unchanged_trial is None:
+    baseline_trial = diagnosis.trials.get(evidence.UNCHANGED_TRIAL)
+    if baseline_trial is None:
         return
     training = inspection.training
-    scale = evidence.compute_loss_magnitude(diagnosis)
-    has_labels = diagnosis.dependence is not None  # measured only if there are labels to shuffle
+    loss_magnitude = evidence.compute_loss_magnitude(diagnosis)
+    rise_with_shuffled_labels = diagnosis.dependence
+    has_labels = rise_with_shuffled_labels is not None
 
-    if not np.isfinite(unchanged_trial.loss.value):
-        trained_on, _ = trials.split_train_and_held_out(len(training.batches))
-        inspection.record_signs(inspection.explain_nonfinite_trial(steps, trained_on))
+    if not np.isfinite(baseline_trial.loss.value):
+        training_batches, _ = trials.split_train_and_held_out(len(training.batches))
+        inspection.record_signs(inspection.explain_nonfinite_trial(steps, training_batches))
+
+    # Look for bugs whose symptoms resemble those of a wrong hyperparameter.
     if inspection.is_finite:
-        inspection.check_hidden_causes(steps, scale, has_labels=has_labels)
+        inspection.check_hidden_causes(steps, loss_magnitude, has_labels=has_labels)
 
-    # The general properties are checked only for a model that has been trained, and seems free of faults so far.
+    # Look for subtler faults only in a model that has been trained, and seems healthy so far.
     has_fault = bool(diagnosis.findings) or inspection.has_certain_sign
-    if not has_fault and not training.is_fresh:
-        inspection.check_health_properties(steps, scale, has_labels=has_labels)
+    if has_fault:
+        return
+    has_optimizer_stepped = not training.is_fresh
+    if has_optimizer_stepped:
+        inspection.check_health_properties(steps, loss_magnitude, has_labels=has_labels)
 
 
 def _try_remedies(inspection: Inspection, steps: int, remedy_trials: dict[str, Trial]) -> None:
-    """Test the remedies of the first few signs by trials of `steps` steps, those of certain signs first.
+    """Test the remedies for the first few faults of an inspection, in trial trainings of `steps` steps.
 
-    Each tested sign is replaced in `inspection.signs` by one with the outcome, and becomes certain if its remedy helps.
-    The trials of certain signs are added to `remedy_trials` in place, so that an interruption does not lose them.
+    The report of each tested fault is updated with the outcome. The trials for definite faults are added to
+    `remedy_trials` in place, so that an interruption does not lose them.
     """
-    signs = inspection.signs
-    trained_on, held_out = trials.split_train_and_held_out(len(inspection.training.batches))
-    indices_with_remedy = [i for i, sign in enumerate(signs) if sign.remedy]
-    indices_with_remedy.sort(key=lambda i: not signs[i].is_certain)
+    faults = inspection.signs
+    training_batches, held_out_batches = trials.split_train_and_held_out(len(inspection.training.batches))
 
-    for i in indices_with_remedy[:_MAX_TRIED_REMEDIES]:
+    # Definite faults are tested before suspected faults.
+    definite = [(i, fault) for i, fault in enumerate(faults) if fault.remedy and fault.is_certain]
+    suspected = [(i, fault) for i, fault in enumerate(faults) if fault.remedy and not fault.is_certain]
+    for i, fault in (definite + suspected)[:_MAX_TRIED_REMEDIES]:
         try:
-            outcome = run_remedy_trials(inspection.pass_recorder, signs[i], steps, trained_on, held_out)
+            outcome = run_remedy_trials(inspection.pass_recorder, fault, steps, training_batches, held_out_batches)
         except DiagnosisInterrupted:
             raise
-        except Exception:  # the remedy breaks the user's code, so the sign stays untested
+        except Exception:  # the remedy breaks the user's code, so the fault stays untested
             continue
         if outcome is None:
             continue
 
-        # A remedy that changes the model itself, and not the loss, may help without there being a bug.
-        may_be_design = outcome.sign.remedy is not None and outcome.sign.remedy.is_internal
-        is_certain = signs[i].is_certain or (outcome.does_remedy_help and not may_be_design)
-        signs[i] = outcome.sign._replace(is_certain=is_certain)
-        if is_certain:
+        # A helpful remedy confirms the fault. But a change of the architecture may help without there being a bug.
+        changes_architecture = fault.remedy is not None and fault.remedy.is_internal
+        is_definite = fault.is_certain or (outcome.does_remedy_help and not changes_architecture)
+        fault_with_outcome = outcome.sign
+        faults[i] = fault_with_outcome._replace(is_certain=is_definite)
+        if is_definite:
             remedy_trials.update(outcome.trials)
 
 
 def _run_measurements_and_trials(
-    inspection: Inspection, empty_diagnosis: Diagnosis, eigenvalues: int, layer_curvature: bool
+    inspection: Inspection, empty_diagnosis: Diagnosis, num_eigenvalues: int, layer_curvature: bool
 ) -> Diagnosis:
-    """Measure noise and curvature, try other hyperparameters, and return the diagnosis with the findings of the rules.
+    """Measure noise and curvature, try other hyperparameters, and return the diagnosis with the resulting findings.
 
-    If measuring is impossible, the reason is recorded among the signs of `inspection`, and `empty_diagnosis` is
-    returned.
+    If a fault makes measuring impossible, that fault is recorded in `inspection`. The result is then `empty_diagnosis`,
+    marked as complete since nothing is left to do.
     """
     training = inspection.training
     try:
@@ -153,24 +173,26 @@ def _run_measurements_and_trials(
 
     try:
         with contextlib.suppress(DiagnosisInterrupted):
-            examination.run(eigenvalues, layer_curvature)
+            examination.run(num_eigenvalues, layer_curvature)
     except InputError:
-        # The gradient is the same for all batches. If the inspection has a sign, take it as the cause.
-        if not inspection.signs:
+        # The examination raises this error if the gradient ignores the data. Blame the first suspected fault, if any.
+        faults = inspection.signs
+        if not faults:
             raise
-        inspection.signs[0] = inspection.signs[0]._replace(is_certain=True)
+        faults[0] = faults[0]._replace(is_certain=True)
         return dataclasses.replace(empty_diagnosis, complete=True)
 
-    diagnosis = examination.diagnosis
-    if not diagnosis.layers:  # it was interrupted before the rules had anything to judge
-        return diagnosis
-    diagnosis = dataclasses.replace(diagnosis, findings=tuple(derive_findings(diagnosis, training)))
+    # The layers are measured first. If they are missing, an interruption has left nothing to derive findings from.
+    measured = examination.diagnosis
+    if not measured.layers:
+        return measured
+    diagnosis = dataclasses.replace(measured, findings=tuple(derive_findings(measured, training)))
 
-    # If the user's loop seems to accumulate gradients, the trials made other steps than it does. Start over with that.
-    accumulation = _estimate_batches_per_step(diagnosis, training)
-    if accumulation > 1:
-        training.batches_per_step = accumulation
-        return _run_measurements_and_trials(inspection, empty_diagnosis, eigenvalues, layer_curvature)
+    # If the user's loop seems to average several batches in each step, repeat everything with such steps.
+    batches_per_step = _estimate_batches_per_step(diagnosis, training)
+    if batches_per_step > 1:
+        training.batches_per_step = batches_per_step
+        return _run_measurements_and_trials(inspection, empty_diagnosis, num_eigenvalues, layer_curvature)
     return dataclasses.replace(diagnosis, suspicions=tuple(derive_suspicions(diagnosis, training)))
 
 
@@ -197,42 +219,60 @@ def _estimate_batches_per_step(diagnosis: Diagnosis, training: Training) -> int:
 
 
 def _merge_signs(diagnosis: Diagnosis, inspection: Inspection) -> Diagnosis:
-    """Return the diagnosis with the inspection's signs added as findings, suspicions or notes.
+    """Return the diagnosis with the results of the inspection added to its three lists of messages.
 
-    A certain sign becomes a finding. An uncertain sign becomes a finding if it explains a stalled or slow training.
-    Otherwise it becomes a suspicion if `is_doubt` is set, or else a note. A sign without `is_note` is not shown as
-    either.
+    - `findings` are the faults that the diagnosis names as causes.
+    - `suspicions` are unconfirmed warnings, which prevent the verdict "nothing wrong".
+    - `notes` are only for information.
     """
-    signs = inspection.signs
-    certain = [sign.finding for sign in signs if sign.is_certain]
-    uncertain = [sign.finding for sign in signs if not sign.is_certain]
-    speed_notes = [] if diagnosis.findings else suggest_higher_rate(diagnosis)
+    speed_hints: list[Finding] = []
+    if not diagnosis.findings:
+        speed_hints = suggest_higher_rate(diagnosis)
+    causes = _select_causes(diagnosis, inspection, is_slow=bool(speed_hints))
 
-    is_stalled_or_slow = bool(diagnosis.findings or speed_notes)
-    faults = _select_likely_causes(uncertain, diagnosis, inspection) if is_stalled_or_slow and not certain else certain
+    remarks = _list_remarks(inspection, causes)
+    if not causes:
+        remarks += speed_hints
 
-    hidden = [sign.finding for sign in signs if not sign.is_note]
-    notes = [finding for finding in uncertain if finding not in faults and finding not in hidden]
-    if not faults:
-        notes += speed_notes
-
+    # The verdict "nothing wrong" is possible only after trials, so only then are warnings listed as suspicions.
     checked = list(inspection.completed_checks)
     suspicions: list[Finding] = []
     if diagnosis.trials:
         checked.append("learning rate, batch size, weight decay and new weights")
+        warnings = [report.finding for report in inspection.signs if report.is_doubt]
+        suspicions = [warning for warning in warnings if warning in remarks]
 
-        # Suspicions serve to prevent the verdict "nothing wrong", which is possible only after trials.
-        suspicions = [sign.finding for sign in signs if sign.is_doubt and sign.finding in notes]
-
-    fault_names = {fault.name for fault in faults}
-    other_findings = [finding for finding in diagnosis.findings if finding.name not in fault_names]
+    cause_names = {cause.name for cause in causes}
+    other_findings = [finding for finding in diagnosis.findings if finding.name not in cause_names]
     return dataclasses.replace(
         diagnosis,
-        findings=(*faults, *other_findings),
+        findings=(*causes, *other_findings),
         suspicions=(*diagnosis.suspicions, *suspicions),
-        notes=tuple(note for note in notes if note not in suspicions),
+        notes=tuple(remark for remark in remarks if remark not in suspicions),
         checked=tuple(checked),
     )
+
+
+def _select_causes(diagnosis: Diagnosis, inspection: Inspection, *, is_slow: bool) -> list[Finding]:
+    """Return the inspection's definite faults. If there are none, return the suspected faults that explain a problem.
+
+    The training has a problem if the diagnosis has findings, or if the training `is_slow`.
+    """
+    definite = [report.finding for report in inspection.signs if report.is_certain]
+    if definite:
+        return definite
+    if diagnosis.findings or is_slow:
+        suspected = [report.finding for report in inspection.signs]
+        return _select_likely_causes(suspected, diagnosis, inspection)
+    return []
+
+
+def _list_remarks(inspection: Inspection, causes: list[Finding]) -> list[Finding]:
+    """Return the inspection's suspected faults that are not among the `causes`, but are worth a note to the user."""
+    suspected = [report.finding for report in inspection.signs if not report.is_certain]
+    not_worth_a_note = [report.finding for report in inspection.signs if not report.is_note]
+    excluded = causes + not_worth_a_note
+    return [finding for finding in suspected if finding not in excluded]
 
 
 def _select_likely_causes(uncertain: list[Finding], diagnosis: Diagnosis, inspection: Inspection) -> list[Finding]:

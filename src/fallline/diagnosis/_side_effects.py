@@ -5,11 +5,10 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
-import itertools
 import operator
 import random
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import CellType, FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
@@ -38,22 +37,16 @@ class SideEffectRestorer(contextlib.ExitStack):
     """
 
     def __init__(self, *roots: object):
-        """Search the objects reachable from `roots`, and register a callback that restores the state of each."""
+        """Save the state of the objects that are reachable from `roots`, so that leaving this context restores them."""
         super().__init__()
 
-        # The addresses of tensor storages that need no saving: they are saved already, or were created while recording.
-        self._safe_addresses: set[int] = set()
+        # Tensors and PyTorch's generators are saved later, when a call is about to change them. These two sets record
+        # which of them need no further saving.
+        self._handled_storage_addresses: set[int] = set()
         self._saved_generator_ids: set[int] = set()
 
-        # The search is breadth first, and the queue grows while it is read.
-        queue = list(roots)
-        visited_ids = set(map(id, roots))
-        for item in itertools.islice(queue, _MAX_SEARCHED_OBJECTS):
+        for item in _walk_reachable_objects(roots):
             self._save_state(item)
-            for referent in _list_referents(item):
-                if id(referent) not in visited_ids:
-                    visited_ids.add(id(referent))
-                    queue.append(referent)
 
     def _save_state(self, item: Any) -> None:
         """Register a callback that restores `item` to its present state on exit, if it is of a supported type.
@@ -62,7 +55,7 @@ class SideEffectRestorer(contextlib.ExitStack):
         global variables are restored. Types are compared exactly, since a subclass may have state that is unknown here.
         """
         kind: Any = type(item)
-        if _is_copied_container(item):
+        if _is_restorable_container(item):
             self.callback(_restore_container, item, _list_entries(item))
         elif kind is np.random.Generator:
             self.callback(setattr, item.bit_generator, "state", item.bit_generator.state)
@@ -93,10 +86,9 @@ class SideEffectRestorer(contextlib.ExitStack):
         return wrapper
 
     def _save_and_call(self, function: Callable[..., object], args: tuple[Any, ...], kwargs: dict[str, Any]) -> object:
-        """Make an intercepted PyTorch call, after saving the state that it is about to change.
+        """Make an intercepted PyTorch call, after saving the random generators and the tensors that it will change.
 
-        That is the random generators among its arguments, and the storages that it writes to in place. Each is saved
-        only once, by an exit callback. `_safe_addresses` has the storages that need no further saving.
+        This class is an `ExitStack`. Saving an object registers a callback that restores the object on exit.
         """
         arguments = (*args, *kwargs.values())
         for argument in arguments:
@@ -104,51 +96,83 @@ class SideEffectRestorer(contextlib.ExitStack):
                 self._saved_generator_ids.add(id(argument))
                 self.callback(argument.set_state, argument.get_state())
 
-        for address, storage in _find_storages(_list_written_arguments(function, arguments, kwargs)).items():
-            if address not in self._safe_addresses:
-                self._safe_addresses.add(address)
-                self.callback(storage.copy_, storage.clone())
+        written_storages = _find_storages(_list_written_arguments(function, arguments, kwargs))
+        for address, storage in written_storages.items():
+            if address not in self._handled_storage_addresses:
+                self._handled_storage_addresses.add(address)
+                backup = storage.clone()
+                self.callback(storage.copy_, backup)
 
         result = function(*args, **kwargs)
-
-        # Storage that this call has allocated never needs restoring. A view of an argument is not newly allocated.
-        unknown_addresses = _find_storages([result]).keys() - self._safe_addresses
-        if unknown_addresses:
-            self._safe_addresses |= unknown_addresses - _find_storages(arguments).keys()
+        self._exempt_new_storages(result, arguments)
         return result
 
+    def _exempt_new_storages(self, result: object, arguments: tuple[object, ...]) -> None:
+        """Mark the tensor storages that a call has allocated for its `result`, since they never need to be restored."""
+        unhandled_addresses = set(_find_storages([result])) - self._handled_storage_addresses
+        if not unhandled_addresses:
+            return
 
-def _is_copied_container(item: Any) -> bool:
+        # A result that is a view of an argument shares that argument's storage, which is not new.
+        argument_addresses = set(_find_storages(arguments))
+        self._handled_storage_addresses.update(unhandled_addresses - argument_addresses)
+
+
+def _is_restorable_container(item: Any) -> bool:
     return type(item) in (*_MAPPING_TYPES, list, set, collections.deque) and len(item) <= _MAX_COPIED_ITEMS
 
 
 def _list_referents(item: Any) -> Iterable[object]:
-    """Return the objects that `item` refers to and that may hold state, for the search to continue with.
+    """Return the objects that `item` refers to and that may hold mutable state.
 
-    Long containers are searched only at their ends. Objects of other libraries are not entered, except PyTorch modules.
+    Of a long container only a part is returned. Objects of other libraries are not entered, except PyTorch modules.
     """
     kind: Any = type(item)
-    if _is_copied_container(item):
+    if _is_restorable_container(item):
         entries = _list_entries(item)
         return entries[:_MAX_SEARCHED_ITEMS] + entries[-_MAX_SEARCHED_ITEMS:]
     if kind is tuple:
         return item[:_MAX_SEARCHED_ITEMS]
     if kind is MethodType:
-        return item.__self__, item.__func__
+        return [item.__self__, item.__func__]
     if kind is functools.partial:
-        return item.func, item.args, item.keywords
+        return [item.func, item.args, item.keywords]
     if kind is CellType:
-        with contextlib.suppress(ValueError):  # a variable without a value
-            return (item.cell_contents,)
+        try:
+            return [item.cell_contents]
+        except ValueError:  # the closure variable has no value yet
+            return []
     if kind is FunctionType:
-        if not is_user_file(item.__code__.co_filename):  # a library's decorator may wrap a function of the user's
-            return (getattr(item, "__wrapped__", None),)
-        return *_read_globals(item).values(), item.__closure__, item.__defaults__
+        return _list_function_referents(item)
     if kind is SimpleNamespace or is_torch_module(item) or _is_user_class(kind):
-        # For an object, follow its attributes and those of its user-defined classes.
-        members = [member for base in kind.__mro__ if _is_user_class(base) for member in vars(base).values()]
-        return getattr(item, "__dict__", None), *members
-    return ()
+        instance_attributes = getattr(item, "__dict__", None)
+        user_classes = [base for base in kind.__mro__ if _is_user_class(base)]
+        class_attributes = [value for base in user_classes for value in vars(base).values()]
+        return [instance_attributes, *class_attributes]
+    return []
+
+
+def _list_function_referents(function: FunctionType) -> list[object]:
+    """Return the globals, the closure and the defaults of a user's function, or what a library's decorator wraps."""
+    if not is_user_file(function.__code__.co_filename):
+        return [getattr(function, "__wrapped__", None)]
+    global_values = _read_globals(function).values()
+    return [*global_values, function.__closure__, function.__defaults__]
+
+
+def _walk_reachable_objects(roots: Sequence[object]) -> Iterator[object]:
+    """Yield the `roots` and the objects that are reachable from them, breadth first, up to a maximal number."""
+    found = list(roots)  # this list also keeps the objects alive, so that their ids stay unique
+    found_ids = set(map(id, roots))
+    position = 0
+    while position < min(len(found), _MAX_SEARCHED_OBJECTS):
+        item = found[position]
+        position += 1
+        yield item
+        for referent in _list_referents(item):
+            if id(referent) not in found_ids:
+                found_ids.add(id(referent))
+                found.append(referent)
 
 
 def _read_globals(function: FunctionType) -> dict[str, object]:

@@ -45,6 +45,8 @@ _NUM_SAMPLED_ENTRIES = 10**5  # of a large input in each batch, which give its s
 _LABEL_PATTERN = re.compile(r"label|target|(start|end)_positions|[.'](y|class(es)?)\b", re.IGNORECASE)
 _EXPECTED_BATCHES = "a sequence of batches, or a loader"
 
+_MIN_USABLE_BATCHES = 3  # that a diagnosis needs
+
 
 def read_batches(
     batches: object, model: Model, max_batches: int = 512, is_out_of_time: Callable[[], bool] = lambda: False
@@ -53,35 +55,49 @@ def read_batches(
 
     Reading ends once there are 64 batches and 2,048 examples, or `max_batches` batches. From three batches on, it also
     ends at 1 GB, or when `is_out_of_time()` reports the time limit. A last batch that is smaller than all others is
-    dropped.
+    dropped, provided that three batches remain.
 
-    **Raises:** `InputError` for what is no iterable of batches, and for a batch on which the loss fails.
+    **Raises:** `InputError` if `batches` is not an iterable of batches, or if the loss fails on a batch.
     """
-    if isinstance(batches, str | Mapping) or not isinstance(batches, Iterable) or getattr(batches, "ndim", 1) == 0:
+    is_scalar_array = getattr(batches, "ndim", None) == 0
+    if not isinstance(batches, Iterable) or isinstance(batches, str | Mapping) or is_scalar_array:
         raise InputError("batches", got=trees.describe_array(batches), expected=_EXPECTED_BATCHES)
 
+    copies = _copy_first_batches(batches, model, max_batches, is_out_of_time)
+    if not copies:
+        raise InputError("batches", got="no batch", expected=_EXPECTED_BATCHES)
+
+    *earlier_batches, last_batch = copies
+    can_spare_last_batch = len(earlier_batches) >= _MIN_USABLE_BATCHES
+    if can_spare_last_batch and count_batch_examples(last_batch) < min(map(count_batch_examples, earlier_batches)):
+        copies.pop()
+
+    for i, batch in enumerate(copies):
+        model.check(batch, f"batches[{i}]")
+    return copies
+
+
+def _copy_first_batches(
+    loader: Iterable[PyTree], model: Model, max_batches: int, is_out_of_time: Callable[[], bool]
+) -> list[PyTree]:
+    """Copy batches from `loader` until there are enough, or until the memory or the time for them is used up."""
+    copy_batch, preserving_random_state = model.kept, model.random_state_kept
     copies: list[PyTree] = []
     byte_count = 0
     example_count = 0
 
-    # Iterating over a shuffling loader would advance the user's random generators, so their state is restored.
-    with model.random_state_kept(batches):
-        for i, original in enumerate(itertools.islice(iter(batches), max_batches)):
-            batch = model.kept(original, f"batches[{i}]")
+    # Iterating over a shuffling loader would advance the user's random generators.
+    with preserving_random_state(loader):
+        for i, original in enumerate(itertools.islice(iter(loader), max_batches)):
+            batch = copy_batch(original, f"batches[{i}]")
             copies.append(batch)
             byte_count += sum(array.nbytes for array in _dense_arrays_by_path(batch).values())
             example_count += count_batch_examples(batch)
 
-            has_enough = len(copies) >= _MIN_BATCHES and example_count >= _MIN_EXAMPLES
-            if has_enough or (len(copies) >= 3 and (byte_count > _MAX_BYTES or is_out_of_time())):
+            if len(copies) >= _MIN_BATCHES and example_count >= _MIN_EXAMPLES:
                 break
-    if not copies:
-        raise InputError("batches", got="no batch", expected=_EXPECTED_BATCHES)
-
-    if len(copies) > 3 and count_batch_examples(copies[-1]) < min(map(count_batch_examples, copies[:-1])):
-        copies.pop()
-    for i, batch in enumerate(copies):
-        model.check(batch, f"batches[{i}]")
+            if len(copies) >= _MIN_USABLE_BATCHES and (byte_count > _MAX_BYTES or is_out_of_time()):
+                break
     return copies
 
 
@@ -132,10 +148,10 @@ def find_label_paths(batch: PyTree) -> list[str]:
 
 
 def shuffle_labels(batch: PyTree, seed: int) -> PyTree | None:
-    """Return the batch with its labels shuffled against its inputs, or None if no shuffle changes the batch.
+    """Return the batch with its labels shuffled and its inputs unchanged, or None if no shuffle changes the batch.
 
-    The labels are found by their names or their position. A batch without labels may be a matrix of tokens that serve
-    as their own labels. Then each column of that matrix is shuffled separately.
+    The labels are found by their names or their position. The batch of a language model may be only a matrix of tokens,
+    in which the next token is the label. Then each column of that matrix is shuffled separately.
     """
     arrays = _dense_arrays_by_path(batch)
     label_paths = find_label_paths(batch)
@@ -147,11 +163,9 @@ def shuffle_labels(batch: PyTree, seed: int) -> PyTree | None:
         row_counts = {len(arrays[path]) for path in label_paths}
         if len(row_counts) > 1:
             return None
-
-        # Arrange the rows in a random cycle. Each row gets the label of its predecessor, so no row keeps its own label.
-        cycle = generator.permutation(row_counts.pop())
-        predecessors = np.roll(cycle, 1)[np.argsort(cycle)]
-        shuffled = {path: batch_array_to_numpy(arrays[path])[predecessors] for path in label_paths}
+        (row_count,) = row_counts
+        new_order = _draw_derangement(row_count, generator)
+        shuffled = {path: batch_array_to_numpy(arrays[path])[new_order] for path in label_paths}
     else:
         if not arrays:
             return None
@@ -164,28 +178,48 @@ def shuffle_labels(batch: PyTree, seed: int) -> PyTree | None:
     return None if is_unchanged else _replace_arrays(batch, shuffled)
 
 
+def _draw_derangement(size: int, generator: np.random.Generator) -> np.ndarray:
+    """Return a random permutation of `range(size)` that moves every index, if there are at least two."""
+    # Arrange the indices in a random cycle, and map each index to the one before it.
+    cycle = generator.permutation(size)
+    predecessors = np.empty_like(cycle)
+    predecessors[cycle] = np.roll(cycle, 1)
+    return predecessors
+
+
 def _concatenate_inputs(batches: Sequence[PyTree]) -> dict[str, np.ndarray]:
     """Concatenate each floating-point input over all batches, and return the results by their paths in a batch.
 
     A table of shape (examples, columns) keeps its columns. Any other array becomes a vector with a sample of its
-    entries. Labels are left out, and so are inputs that are complex, not finite, or only 0 and 1, which have no unit.
+    entries. Labels are left out, and so are inputs whose scale is meaningless.
     """
     arrays_by_batch = [_dense_arrays_by_path(batch) for batch in batches]
-    labels = find_label_paths(batches[0])
+    label_paths = find_label_paths(batches[0])
     inputs: dict[str, np.ndarray] = {}
     for path, first_array in arrays_by_batch[0].items():
-        if path in labels or not _is_floating(first_array):
+        if path in label_paths or not _is_floating(first_array):
             continue
         parts = [batch_array_to_numpy(arrays[path]) for arrays in arrays_by_batch if path in arrays]
         is_table = first_array.ndim == 2 and len({part.shape[1:] for part in parts}) == 1
-        if not is_table:
-            # The stride is odd, so that the sample does not stay in one column.
-            parts = [part.ravel()[:: (part.size // _NUM_SAMPLED_ENTRIES) | 1] for part in parts]
-
-        values = np.concatenate(parts)
-        if np.isrealobj(values) and np.isfinite(values).all() and np.any((values != 0) & (values != 1)):
+        values = np.concatenate(parts if is_table else [_sample_entries(part) for part in parts])
+        if _has_meaningful_scale(values):
             inputs[path] = values.astype(np.float64)
     return inputs
+
+
+def _sample_entries(array: np.ndarray) -> np.ndarray:
+    """Return a vector of evenly spaced entries of a large array, or of all entries of a small array."""
+    stride = array.size // _NUM_SAMPLED_ENTRIES
+    if stride % 2 == 0:  # rows often have an even length, so an even stride would miss many columns
+        stride += 1
+    return array.ravel()[::stride]
+
+
+def _has_meaningful_scale(values: np.ndarray) -> bool:
+    """Return whether an input is real and finite, and is not just a binary indicator of zeros and ones."""
+    if not np.isrealobj(values) or not np.isfinite(values).all():
+        return False
+    return bool(np.any((values != 0) & (values != 1)))
 
 
 def measure_input_scale_ratio(batches: Sequence[PyTree]) -> tuple[float, str]:

@@ -27,6 +27,13 @@ __all__ = [
 
 LAYER_LANCZOS_STEPS = 12  # of Lanczos' method, for each layer
 
+# The settings of Lanczos' method for the preconditioned sharpness.
+_SHARPNESS_TOLERANCE = 0.05
+_MAX_SHARPNESS_PRODUCTS_SMALL_MODEL = 40
+_MAX_SHARPNESS_PRODUCTS_LARGE_MODEL = 20
+
+_NUM_STEP_LENGTHS = 8  # that are tried along a direction of negative curvature
+
 
 def _choose_start_vector(training: Training, batch: int, sqrt_rates: Vector | None) -> Vector:
     """Return a start vector for Lanczos' method: a random vector plus a multiple of the gradient.
@@ -136,30 +143,37 @@ def estimate_layer_curvature_range(
     """Estimate the largest and the smallest curvature of the loss within one layer's block of the Hessian.
 
     A few Lanczos steps on `batches` give the two extreme directions, and the curvature along them is measured on
-    `held_out_batches`. `layer.place` is the layer's slice of the flat parameter vector.
+    `held_out_batches`.
     """
+    layer_slice = layer.place
+    to_device = training.own
 
     def pad_with_zeros(layer_vector: Vector) -> Vector:
-        v = training.zeros()
-        v[layer.place] = layer_vector
-        return v
+        full_vector = training.zeros()
+        full_vector[layer_slice] = layer_vector
+        return full_vector
 
-    # Multiplying by 1 copies the slice, in NumPy and PyTorch alike, so that the full-length vector can be freed.
-    start = 1 * training.random(0)[layer.place]
-    in_place = isinstance(training.model, TorchModel)
+    def extract_layer(full_vector: Vector) -> Vector:
+        """Copy the layer's entries, so that the full vector can be freed. `1 *` copies both arrays and tensors."""
+        return 1 * full_vector[layer_slice]
+
+    start = extract_layer(training.random(seed=0))
+    are_vectors_mutable = isinstance(training.model, TorchModel)
     with training.hessian(batches) as product:
 
         def block_product(layer_vector: Vector) -> Vector:
             """Multiply by the layer's diagonal block of the Hessian."""
-            return 1 * training.own(product(pad_with_zeros(layer_vector)))[layer.place]
+            return extract_layer(to_device(product(pad_with_zeros(layer_vector))))
 
+        # Compute the largest and the smallest eigenpair, with at most `LAYER_LANCZOS_STEPS` products.
         spectrum = extreme_eigenvalues(
-            block_product, start, smallest=1, most=LAYER_LANCZOS_STEPS, vectors=True, in_place=in_place
+            block_product, start, smallest=1, most=LAYER_LANCZOS_STEPS, vectors=True, in_place=are_vectors_mutable
         )
 
     assert spectrum.vectors is not None
-    largest = _measure_curvature_along(training, pad_with_zeros(spectrum.vectors[0]), held_out_batches)
-    smallest = _measure_curvature_along(training, pad_with_zeros(spectrum.vectors[1]), held_out_batches)
+    top_eigenvector, bottom_eigenvector = spectrum.vectors
+    largest = _measure_curvature_along(training, pad_with_zeros(top_eigenvector), held_out_batches)
+    smallest = _measure_curvature_along(training, pad_with_zeros(bottom_eigenvector), held_out_batches)
     return largest, smallest
 
 
@@ -184,28 +198,31 @@ def estimate_preconditioned_sharpness(
 ) -> Estimate:
     """Estimate the largest eigenvalue of the preconditioned Hessian S H S on `batches`, with S = diag(sqrt_rates).
 
+    `sqrt_rates` holds the square roots of the optimizer's learning rates, one for each coordinate.
+
     For a large model, the error of the estimate is the error bound of Lanczos' method. For a small model, the
     eigenvector is computed too. The error then comes from how the curvature along it varies between `held_out_batches`.
     """
     if not sqrt_rates.any():
         return Estimate(value=0.0, error=0.0)
-    wants_eigenvectors = training.budget.computes_eigenvectors
-    max_products = 40 if wants_eigenvectors else 20
-    spectrum = compute_hessian_extremes(
-        training, batches, sqrt_rates, tolerance=0.05, max_steps=max_products, with_vectors=wants_eigenvectors
-    )
-    eigenvalue = float(spectrum.largest[0])
-    if spectrum.vectors is None:
-        return Estimate(eigenvalue, error=float(spectrum.largest_errors[0]))
 
-    top_eigenvector, _ = spectrum.vectors
-    held_out_curvature = _measure_curvature_along(
-        training, sqrt_rates * training.own(top_eigenvector), held_out_batches
+    is_small_model = training.budget.computes_eigenvectors
+    max_steps = _MAX_SHARPNESS_PRODUCTS_SMALL_MODEL if is_small_model else _MAX_SHARPNESS_PRODUCTS_LARGE_MODEL
+    spectrum = compute_hessian_extremes(
+        training, batches, sqrt_rates, tolerance=_SHARPNESS_TOLERANCE, max_steps=max_steps, with_vectors=is_small_model
     )
+    top_eigenvalue = float(spectrum.largest[0])
+    if spectrum.vectors is None:
+        return Estimate(top_eigenvalue, error=float(spectrum.largest_errors[0]))
+
+    to_device = training.own
+    top_eigenvector, _bottom_eigenvector = spectrum.vectors
+    direction = sqrt_rates * to_device(top_eigenvector)
+    held_out_curvature = _measure_curvature_along(training, direction, held_out_batches)
 
     # Convert the standard error of a mean over `held_out_batches` to that of a mean over `batches`.
     error = held_out_curvature.error * (len(held_out_batches) / len(batches)) ** 0.5
-    return Estimate(eigenvalue, error)
+    return Estimate(top_eigenvalue, error)
 
 
 def estimate_curvature_decrease(
@@ -219,16 +236,19 @@ def estimate_curvature_decrease(
 
     The step length t is chosen on `batches`, and the decrease is measured on `held_out_batches`.
     """
+    add_to_parameters, to_device = training.moved, training.own
 
     def average_both_sides(length: float, indices: Sequence[int]) -> np.ndarray:
-        """Return (L(x + t d) + L(x − t d)) / 2 for each of the indexed batches, with t = `length`."""
-        points = (training.moved(training.x, step * training.own(direction)) for step in (length, -length))
+        """Return (L(x + t d) + L(x − t d)) / 2 for each of the indexed batches, with t = `length`. NaN becomes inf."""
+        points = (add_to_parameters(training.x, step * to_device(direction)) for step in (length, -length))
         with np.errstate(invalid="ignore"):
             mean_losses = np.mean([compute_batch_losses(training, x, indices) for x in points], axis=0)
-            return np.nan_to_num(mean_losses, nan=np.inf, posinf=np.inf)
+            return np.nan_to_num(mean_losses, nan=np.inf, posinf=np.inf)  # by default, inf would become finite
 
-    # The longest step changes each parameter by about 1. Each further length is a quarter of the previous length.
-    lengths = [training.size**0.5 * 2.0**-k for k in range(0, 16, 2)]
+    # With n parameters, a step of length √n changes each parameter by about 1.
+    parameter_count = training.size
+    longest_length = parameter_count**0.5
+    lengths = [longest_length / 4**k for k in range(_NUM_STEP_LENGTHS)]
     best_length = min(lengths, key=lambda length: average_both_sides(length, batches).mean())
 
     current_losses = compute_batch_losses(training, training.x, held_out_batches)

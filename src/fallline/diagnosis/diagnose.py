@@ -176,27 +176,33 @@ def diagnose_training(
     thorough: bool = False,
     log: Callable[[Finding], object] | None = None,
 ) -> Diagnosis:
-    """Diagnose a training under a progress bar, a time limit and Ctrl-C. The options are those of `diagnose`.
+    """Diagnose a training while showing a progress bar, and stop early at a time limit or at Ctrl-C.
 
-    `clock` is the value of `time.perf_counter` from which the time limit counts; by default the present one.
+    **Arguments:**
+    - `steps`: the length of each trial training. 0 means no trials, and None means a default length.
+    - `eigenvalues`: how many of the Hessian's largest eigenvalues to compute.
+    - `seconds`: the time limit, or None.
+    - `progress`: whether to show the bar; `"auto"` shows it only in a terminal.
+    - `layer_curvature`: whether to measure the curvature of each layer too.
+    - `clock`: the start time for the time limit, from `time.perf_counter`. By default it is now.
+    - `thorough`: whether to measure everything even after a bug has been found.
+    - `log`: called with each bug as soon as it is found.
     """
     start_time = time.perf_counter() if clock is None else clock
     _check_options(steps, eigenvalues, seconds, progress)
-    if any(not is_tensor(leaf) and jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(training.x)):
-        raise InputError("model", got="complex parameters", expected="real ones")
-    if len(training.batches) < 3:
-        expected = "at least 3, and better 20: the noise is measured between them"
-        raise InputError("batches", got=f"only {len(training.batches)}", expected=expected)
+    _check_diagnosable(training)
 
-    # Asking for curvature, or for no trials, implies the full measurements. A model that is about to be fine-tuned gets
-    # only the inspection (a preflight check), unless the user asks for more.
-    thorough = thorough or steps == 0 or layer_curvature or eigenvalues > 1
-    is_preflight = steps is None and not thorough and _awaits_fine_tuning(training)
-    steps = training.budget.trial_steps if steps is None else int(steps)
-    log = log or _make_finding_printer(progress)
+    # A user who turns the trials off, or asks for more curvature, evidently wants the measurements.
+    wants_more_curvature = layer_curvature or eigenvalues > 1
+    measures_everything = thorough or steps == 0 or wants_more_curvature
+
+    # By default, a model that is about to be fine-tuned is only inspected for bugs.
+    is_preflight = steps is None and not measures_everything and _awaits_fine_tuning(training)
+    trial_steps = training.budget.trial_steps if steps is None else int(steps)
+    report = log or _make_finding_printer(progress)
 
     pass_numbers = itertools.count(1)
-    expected_passes = _estimate_passes(training, steps, layer_curvature)
+    expected_passes = _estimate_passes(training, trial_steps, layer_curvature)
     with (
         deferring_interrupts() as interrupted,
         contextlib.closing(ProgressBar("diagnose", expected_passes, progress)) as bar,
@@ -208,12 +214,26 @@ def diagnose_training(
             if interrupted() or (seconds is not None and time.perf_counter() - start_time > seconds):
                 raise DiagnosisInterrupted
 
-        # `training` calls this before each pass, product and step.
         training.before_each_pass = tick
         diagnosis = run_diagnosis_stages(
-            training, steps, int(eigenvalues), layer_curvature, thorough, log, is_preflight=is_preflight
+            training,
+            trial_steps,
+            int(eigenvalues),
+            layer_curvature,
+            thorough=measures_everything,
+            log=report,
+            is_preflight=is_preflight,
         )
     return dataclasses.replace(diagnosis, seconds=time.perf_counter() - start_time)
+
+
+def _check_diagnosable(training: Training) -> None:
+    """Raise `InputError` if the model has complex parameters, or if there are too few batches to measure the noise."""
+    if any(not is_tensor(leaf) and jnp.iscomplexobj(leaf) for leaf in jax.tree.leaves(training.x)):
+        raise InputError("model", got="complex parameters", expected="real ones")
+    if len(training.batches) < 3:
+        expected = "at least 3, and better 20: the noise is measured between them"
+        raise InputError("batches", got=f"only {len(training.batches)}", expected=expected)
 
 
 def _estimate_passes(training: Training, steps: int, layer_curvature: bool) -> int:

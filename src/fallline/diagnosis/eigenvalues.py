@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from ..core.errors import InputError, check_count, check_positive
+from ..core.models.model import Vector
 from .curvature import compute_hessian_extremes
 from .extreme_eigenvalues import Extremes
 from .training import Training
@@ -29,20 +30,25 @@ def top_eigenvalues(
 ) -> Extremes:
     """The largest eigenvalues of the Hessian H of the mean loss over some batches, by Lanczos' method.
 
-    With an optimizer they are those of the preconditioned Hessian R^½ H R^½, where R is the step for a unit of the
-    newest gradient: the learning rate η for SGD, and η (1 − β₁) / ((1 − β₁ᵗ)(√v̂ + ε)) for Adam.
+    With an optimizer, the eigenvalues are those of the preconditioned Hessian R^½ H R^½. The diagonal matrix R holds
+    the factor by which the optimizer multiplies each entry of the newest gradient. That factor is the learning rate η
+    for SGD, and η (1 − β₁) / ((1 − β₁ᵗ)(√v̂ + ε)) for Adam.
 
     **Arguments:**
-    - `loss`, `model`, `batches`, `optimizer`, `optimizer_state`, `key`: as for `diagnose`. One batch is enough, in a
-      list, and is fastest.
+    - `loss`: `loss(model, batch)` returns the mean loss over a batch.
+    - `model`: a `torch.nn.Module`, an Equinox or Flax NNX model, or any pytree of parameters.
+    - `batches`: a loader or a sequence of batches. A list with a single batch is enough, and is fastest.
+    - `optimizer`, `optimizer_state`: a PyTorch or Flax NNX optimizer, or an Optax transformation and its state.
     - `count`: how many eigenvalues.
     - `tolerance`: the bound on the relative error of each. The true error is usually far smaller.
     - `max_hvp`: the largest number of Hessian–vector products with each batch.
+    - `key`: a JAX PRNG key or an integer seed, for dropout.
 
     **Returns:** `Extremes`: `largest` has the eigenvalues in descending order, `largest_errors` bounds their errors,
     and `products` counts the products. Equal eigenvalues appear once.
 
-    **Raises:** `InputError` as `diagnose` does, and for an optimizer without a diagonal preconditioner or a state.
+    **Raises:** `InputError` as `diagnose` does. It is also raised if the optimizer has no diagonal preconditioner, or
+    has not yet made the step that creates its state.
 
     **Example:**
 
@@ -60,16 +66,7 @@ def top_eigenvalues(
     check_positive("tolerance", tolerance)
     check_count("max_hvp", max_hvp, count)
     training = Training(loss, model, batches, optimizer, optimizer_state, key)
-
-    # With an optimizer, precondition by R^½. Its `response` has the rates R, if its step is linear in the gradient.
-    root_rates = None
-    response = training.response()
-    if response is not None:
-        if not response.is_linear:
-            expected = "one with a rate for each coordinate, such as SGD or Adam, after at least one step"
-            raise InputError("optimizer", got=type(optimizer).__name__, expected=expected)
-        root_rates = training.own(response.rates) ** 0.5
-        del response  # it is as large as the model
+    sqrt_rates = _compute_sqrt_rates(training, optimizer_name=type(optimizer).__name__)
 
     indices = range(len(training.batches))
     for i in indices:
@@ -79,5 +76,17 @@ def top_eigenvalues(
                 "loss", got=f"{value} for batches[{i}]", expected="a finite number; `diagnose` finds the cause"
             )
     return compute_hessian_extremes(
-        training, indices, root_rates, num_largest=int(count), tolerance=float(tolerance), max_steps=int(max_hvp)
+        training, indices, sqrt_rates, num_largest=int(count), tolerance=float(tolerance), max_steps=int(max_hvp)
     )
+
+
+def _compute_sqrt_rates(training: Training, optimizer_name: str) -> Vector | None:
+    """Return the square roots of the optimizer's per-coordinate learning rates, or None if there is no optimizer."""
+    step_model = training.response()  # describes the optimizer's step as a linear function of the gradients
+    if step_model is None:
+        return None
+    if not step_model.is_linear:
+        expected = "one with a rate for each coordinate, such as SGD or Adam, after at least one step"
+        raise InputError("optimizer", got=optimizer_name, expected=expected)
+    to_device = training.own
+    return to_device(step_model.rates) ** 0.5

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 
 from ..core.models import is_weight
 from .measurements import Estimate
-from .result import Diagnosis, LayerReport, Trial
+from .result import Diagnosis, Finding, LayerReport, Trial
 
+ZERO_STEP_TRIAL = "now"  # makes no step, and so holds the loss at which the other trials start
 UNCHANGED_TRIAL = "as it is"
 LOWER_RATE_TRIAL = "a tenth of the rate"
 HIGHER_RATE_TRIAL = "ten times the rate"
@@ -104,26 +105,33 @@ def has_learned(diagnosis: Diagnosis, loss: Estimate, input_dependence: Estimate
 
 
 def has_learned_in_trial(diagnosis: Diagnosis, trial: Trial) -> bool:
-    """Return whether the model has learned by the end of a trial, or has at least begun to learn from its inputs."""
-    # The input dependence is how much shuffled labels raise the loss. It is None if there are no labels.
-    input_dependence = trial.dependence
-    if has_learned(diagnosis, trial.loss, input_dependence):
+    """Return whether the model has learned by the end of a trial training, or has at least begun to learn.
+
+    A model has begun to learn if its loss has fallen, and it uses its inputs, so that shuffled labels raise the loss.
+    """
+    rise_with_shuffled_labels = trial.dependence  # None if there are no labels
+    is_good_at_end = has_learned(diagnosis, trial.loss, rise_with_shuffled_labels)
+    if is_good_at_end:
         return True
 
-    decrease = diagnosis.trials["now"].loss.value - trial.loss.value
+    start_loss = diagnosis.trials[ZERO_STEP_TRIAL].loss.value
+    decrease = start_loss - trial.loss.value
     if decrease < MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
         return False
-    if input_dependence is None:
-        return True
-    if is_significant_change(diagnosis, input_dependence, MIN_INPUT_DEPENDENCE, num_standard_errors=3):
+    if rise_with_shuffled_labels is None or is_significant_dependence(diagnosis, rise_with_shuffled_labels):
         return True
 
-    # On few batches the input dependence may not be significant. Then the loss must fall clearly below both its start
-    # and the loss of an all-zero network, and shuffling the labels must undo the whole decrease.
-    lead_over_zero_network = diagnosis.uninformed - trial.loss.value
-    smaller_lead = Estimate(value=min(decrease, lead_over_zero_network), error=trial.loss.error)
-    has_fallen_clearly = is_significant_change(diagnosis, smaller_lead, MIN_CLEAR_GAIN, num_standard_errors=3)
-    return has_fallen_clearly and input_dependence.value >= decrease
+    # On few batches the rise may be real but not significant. Then it must be as large as the decrease, and the loss
+    # must end clearly below both its start and the loss of an all-zero network.
+    is_rise_large = rise_with_shuffled_labels.value >= decrease
+    zero_network_loss = diagnosis.uninformed
+    margin_below_both = Estimate(value=min(decrease, zero_network_loss - trial.loss.value), error=trial.loss.error)
+    return is_rise_large and is_significant_change(diagnosis, margin_below_both, MIN_CLEAR_GAIN, num_standard_errors=3)
+
+
+def is_significant_dependence(diagnosis: Diagnosis, rise_with_shuffled_labels: Estimate) -> bool:
+    """Return whether shuffled labels raise the loss by enough to show that the model uses its inputs at all."""
+    return is_significant_change(diagnosis, rise_with_shuffled_labels, MIN_INPUT_DEPENDENCE, num_standard_errors=3)
 
 
 def is_learning(diagnosis: Diagnosis) -> bool:
@@ -143,6 +151,11 @@ def is_stuck(diagnosis: Diagnosis) -> bool:
     decrease_in_trial = diagnosis.trials["now"].loss.value - diagnosis.trials[UNCHANGED_TRIAL].loss.value
     gained_so_far = diagnosis.uninformed - diagnosis.loss.value
     return decrease_in_trial < MIN_RELEVANT_GAIN * scale and gained_so_far < SMALL_PROGRESS_FRACTION * scale
+
+
+def make_finding(name: str, sentence: str, advice: str, *, value: float, threshold: float) -> Finding:
+    """Return a finding whose `value` has passed a `threshold` that was calibrated on trainings with known faults."""
+    return Finding(name, sentence, advice, value=value, threshold=threshold, source=EMPIRICAL_THRESHOLD_SOURCE)
 
 
 def select_weight_layers(layers: Sequence[LayerReport]) -> Sequence[LayerReport]:

@@ -11,6 +11,7 @@ from jaxtyping import PyTree
 
 from ..core.errors import InputError
 from ..core.models import is_weight
+from ..core.models.model import Vector
 from . import curvature, evidence, layers, measurements, trials
 from .batches import MAX_INPUT_SCALE_RATIO, measure_input_scale_ratio, standardize_uneven_inputs
 from .evidence import HIGHER_RATE_TRIAL, LARGER_BATCH_TRIAL, LOWER_RATE_TRIAL, MIN_RELEVANT_GAIN, UNCHANGED_TRIAL
@@ -32,6 +33,36 @@ _MAX_CURVATURE_BATCHES = 16
 
 _TrialField = Literal["trials", "revived"]  # of a `Diagnosis`: the trials from the present weights, and from new ones
 
+_FROM_CURRENT_WEIGHTS: _TrialField = "trials"
+_FROM_NEW_WEIGHTS: _TrialField = "revived"
+
+
+def _may_steps_have_done_damage(diagnosis: Diagnosis) -> bool:
+    """Return whether the weights have grown very large, a lower learning rate has helped, or the rate is unstable."""
+    weight_scales = [layer.size for layer in diagnosis.layers if layer.size is not None]  # 1 for a usual initialization
+    return (
+        any(scale > evidence.MAX_USUAL_WEIGHT_SIZE for scale in weight_scales)
+        or evidence.has_trial_helped(diagnosis, LOWER_RATE_TRIAL)
+        or bool(find_unstable_rate(diagnosis))
+    )
+
+
+def _start_diagnosis(training: Training, statistics: measurements.GradientStatistics, trial_steps: int) -> Diagnosis:
+    """Return a diagnosis with the training's settings and gradient statistics. All else is still unmeasured."""
+    # The loss of an all-zero network is measured later. The current loss stands in, in case of an interruption.
+    provisional_zero_network_loss = statistics.loss.value
+    return Diagnosis.unmeasured(
+        loss=statistics.loss,
+        uninformed=provisional_zero_network_loss,
+        signal=statistics.signal,  # the squared norm of the mean gradient
+        noise=statistics.noise,  # the variance of the gradient
+        batch_size=training.batch_size,
+        steps=trial_steps,
+        frozen=training.model.frozen,
+        restarted=training.is_schedule_restarted,
+        accumulation=training.batches_per_step,
+    )
+
 
 class Examination:
     """`diagnosis` is the diagnosis so far, without findings. After the constructor each stage may raise `Stopped`.
@@ -42,31 +73,20 @@ class Examination:
     def __init__(self, training: Training, steps: int):
         """Start a diagnosis by measuring the loss and the gradient statistics on all batches.
 
-        `steps` is the length of each later trial.
+        `steps` is the length of each later trial training.
         """
         self.training = training
         self.trial_steps = steps
         self.training_batches, self.held_out_batches = trials.split_train_and_held_out(len(training.batches))
 
-        gradients = measurements.compute_gradient_statistics(training)
-        self._gradient_statistics: measurements.GradientStatistics | None = gradients
-        self._data_dependent_mask = gradients.data_dependent_mask
+        statistics = measurements.compute_gradient_statistics(training)
+        self._gradient_statistics: measurements.GradientStatistics | None = statistics
+        self._data_dependent_mask = statistics.data_dependent_mask
+        self.diagnosis = _start_diagnosis(training, statistics, steps)
 
         # These two arrays are filled later.
-        self._packed_dead_mask = np.zeros(0, bool)  # marks the parameters of dead units, with one bit for each
-        self._unchanged_trial_losses = np.zeros(0)  # the held-out losses after the trial without any change
-
-        self.diagnosis = Diagnosis.unmeasured(
-            loss=gradients.loss,
-            uninformed=gradients.loss.value,  # a placeholder for the loss of an all-zero network
-            signal=gradients.signal,
-            noise=gradients.noise,
-            batch_size=training.batch_size,
-            steps=steps,
-            frozen=training.model.frozen,
-            restarted=training.is_schedule_restarted,
-            accumulation=training.batches_per_step,
-        )
+        self._dead_parameter_bits = np.zeros(0, bool)  # the mask of the dead units' parameters, from `np.packbits`
+        self._unchanged_trial_losses = np.zeros(0)  # the held-out losses after the trial with the user's own settings
 
     def _update_diagnosis(self, **fields: object) -> None:
         self.diagnosis = dataclasses.replace(self.diagnosis, **fields)
@@ -93,62 +113,84 @@ class Examination:
     def _examine_optimizer(self) -> None:
         """Measure the optimizer's weight decay and stability, and run trials with other hyperparameters."""
         training = self.training
-        assert training.optimizer is not None
 
         # An optimizer that has made no step has no running averages yet, so fill them first.
         if training.is_fresh:
             trials.warm_up_optimizer(training, self.training_batches[: training.budget.trial_steps // 2])
 
-        # The response models the optimizer's step as a linear function of the gradients. The response is as large as
-        # the model, so it is popped from a list, which leaves no reference here and lets the callee free it.
-        response_holder = [training.optimizer.compute_response()]
-        is_linear = bool(response_holder[0].is_linear)
-        penalty = trials.estimate_decay_penalty(training, response_holder.pop()) if is_linear else None
-        self._update_diagnosis(penalty=penalty)
-
+        is_step_linear = self._measure_weight_decay()
         if self.trial_steps:
-            self._unchanged_trial_losses = self._try_lower_rate_or_larger_batch(training.run, field="trials")
-            self._evaluate_and_add_trial(HIGHER_RATE_TRIAL, self._run_trial(training.run, rate_factor=10.0))
-            self._try_suspected_remedies()
-            self._try_remedies_for_stall()
-        if is_linear:
+            self._run_hyperparameter_trials()
+        if is_step_linear:
             with contextlib.suppress(InputError):  # the second derivatives are not finite
                 self._measure_stability_ratio()
 
-    def _measure_layers(self) -> None:
-        """Measure whether the model uses its inputs, and which units of each layer are dead, copied or blocked.
+    def _measure_weight_decay(self) -> bool:
+        """Record the L2 penalty that the optimizer's weight decay amounts to, and return whether that was possible.
 
-        The results are recorded in the diagnosis, in `_data_dependent_mask` and in `_packed_dead_mask`.
+        It is possible only if the optimizer's step is a linear function of the gradients, as for SGD and Adam.
+        """
+        assert self.training.optimizer is not None
+
+        # The description of the step is as large as the model. `pop` hands over the only reference to it, so that the
+        # callee can free it early.
+        holder = [self.training.optimizer.compute_response()]
+        is_step_linear = bool(holder[0].is_linear)
+        penalty = trials.estimate_decay_penalty(self.training, holder.pop()) if is_step_linear else None
+        self._update_diagnosis(penalty=penalty)
+        return is_step_linear
+
+    def _run_hyperparameter_trials(self) -> None:
+        """Continue the training with the user's own settings as a baseline, and then with each change that may help."""
+        current_state = self.training.run
+        self._unchanged_trial_losses = self._run_baseline_and_less_noisy_trials(current_state, _FROM_CURRENT_WEIGHTS)
+        self._evaluate_and_add_trial(HIGHER_RATE_TRIAL, self._run_trial(current_state, rate_factor=10.0))
+        self._try_suspected_remedies()
+        self._try_remedies_for_stall()
+
+    def _measure_layers(self) -> None:
+        """Measure whether the model uses its inputs, and which units of each layer can learn.
+
+        The results are recorded in the diagnosis, in `_data_dependent_mask` and in `_dead_parameter_bits`.
         """
         training = self.training
-        gradients = self._gradient_statistics
+        statistics = self._gradient_statistics
         self._gradient_statistics = None  # no later step needs them, so their memory is freed on return
-        assert gradients is not None
-
-        # Measure the loss of an all-zero network, and how much shuffled labels raise the current loss.
-        self._update_diagnosis(uninformed=measurements.compute_uninformed_loss(training, self.held_out_batches))
-        if measurements.is_loss_label_dependent(training):
-            losses = gradients.batch_losses[:_MAX_LABEL_SHUFFLE_BATCHES]
-            dependence = measurements.estimate_input_dependence(training, training.x, range(len(losses)), losses)
-            self._update_diagnosis(dependence=dependence)
+        assert statistics is not None
+        self._measure_reference_losses(statistics.batch_losses)
 
         # A parameter is dead if its gradient does not depend on the data now, but would with other weights.
-        self._data_dependent_mask = layers.mark_data_dependent_parameters(training, gradients)
-        revivable_mask = layers.mark_revivable_parameters(training, self._data_dependent_mask)
-        if not revivable_mask.any():
+        self._data_dependent_mask = layers.mark_data_dependent_parameters(training, statistics)
+        potentially_dependent_mask = layers.mark_revivable_parameters(training, self._data_dependent_mask)
+        if not potentially_dependent_mask.any():
             expected = (
                 "a loss of the model on the batch that can be differentiated (no accuracy), and different batches"
             )
             raise InputError("loss", got="one whose gradient is the same for all batches", expected=expected)
-        self._packed_dead_mask = np.packbits(revivable_mask & ~self._data_dependent_mask)
+        self._dead_parameter_bits = np.packbits(potentially_dependent_mask & ~self._data_dependent_mask)
 
-        # Record the reports before the test for blocked layers, since the user may interrupt that test.
         reports = layers.build_layer_reports(
-            training, gradients.mean_gradient, revivable_mask, self._data_dependent_mask
+            training, statistics.mean_gradient, potentially_dependent_mask, self._data_dependent_mask
         )
         self._update_diagnosis(layers=tuple(reports))
-        flagged_reports = layers.flag_blocked_layers(training, self.diagnosis.layers, revivable_mask)
+
+        # Flag the layers that affect the loss but never get a gradient. If the user interrupts this slow test, the
+        # reports above are already recorded.
+        flagged_reports = layers.flag_blocked_layers(training, reports, potentially_dependent_mask)
         self._update_diagnosis(layers=tuple(flagged_reports))
+
+    def _measure_reference_losses(self, batch_losses: np.ndarray) -> None:
+        """Record the loss of an all-zero network, and how much shuffled labels raise the current `batch_losses`."""
+        training = self.training
+        zero_network_loss = measurements.compute_uninformed_loss(training, self.held_out_batches)
+        self._update_diagnosis(uninformed=zero_network_loss)
+        if not measurements.is_loss_label_dependent(training):
+            return
+
+        true_label_losses = batch_losses[:_MAX_LABEL_SHUFFLE_BATCHES]
+        batch_indices = range(len(true_label_losses))
+        rise = measurements.estimate_input_dependence(training, training.x, batch_indices, true_label_losses)
+        self._update_diagnosis(dependence=rise)
 
     # ---- trials ------------------------------------------------------------------------------------
 
@@ -177,13 +219,15 @@ class Examination:
         trial, _ = self._evaluate_trial(x, self._unchanged_trial_losses, self.trial_steps)
         self._add_trial(name, trial)
 
-    def _try_lower_rate_or_larger_batch(
+    def _run_baseline_and_less_noisy_trials(
         self, start: Run, field: _TrialField, *, tries_larger_batch: bool = True
     ) -> np.ndarray:
-        """Run a baseline trial from `start`, and compare it with a lower learning rate and with a larger batch.
+        """Run a baseline trial training, and compare it with a lower learning rate and with a larger batch.
 
-        The trials are stored in the diagnosis under `field`, which is "trials" for the current weights and "revived"
-        for new weights. The larger batch is tried only if `tries_larger_batch` is true and the lower rate has helped.
+        **Arguments:**
+        - `start`: the weights and the optimizer state at which each trial starts.
+        - `field`: the name of the diagnosis's field that stores the trials.
+        - `tries_larger_batch`: whether to try a larger batch, provided that the lower rate has helped.
 
         Return the held-out losses after the baseline trial.
         """
@@ -191,8 +235,8 @@ class Examination:
 
         def try_change(name: str, *, rate_factor: float = 1, batch_factor: int = 1) -> Trial:
             """Run and store a trial with a multiple of the learning rate and of the batch size."""
-            x = self._run_trial(start, rate_factor=rate_factor, batch_factor=batch_factor)
-            trial, _ = self._evaluate_trial(x, baseline_losses, self.trial_steps)
+            final_weights = self._run_trial(start, rate_factor=rate_factor, batch_factor=batch_factor)
+            trial, _ = self._evaluate_trial(final_weights, baseline_losses, self.trial_steps)
             self._add_trial(name, trial, field)
             return trial
 
@@ -204,11 +248,13 @@ class Examination:
                 if np.isfinite(lowest_rate_trial.loss.value):
                     break
 
-        if tries_larger_batch and evidence.is_significant_change(
-            self.diagnosis, lower_rate_trial.gain, MIN_RELEVANT_GAIN / 2, num_standard_errors=1
-        ):
+        if tries_larger_batch and self._has_helped_slightly(lower_rate_trial):
             try_change(LARGER_BATCH_TRIAL, batch_factor=8)
         return baseline_losses
+
+    def _has_helped_slightly(self, trial: Trial) -> bool:
+        """Return whether a trial has lowered the loss by half the usual thresholds, which justifies another trial."""
+        return evidence.is_significant_change(self.diagnosis, trial.gain, MIN_RELEVANT_GAIN / 2, num_standard_errors=1)
 
     def _run_baseline_trial(self, start: Run, field: _TrialField) -> np.ndarray:
         """Train from `start` with the user's own settings, and return the held-out losses at the end.
@@ -244,32 +290,48 @@ class Examination:
             self._try_standardizing()
 
     def _try_remedies_for_stall(self) -> None:
-        """Run trials of stronger remedies if the training stalls for no confirmed cause, or if units are dead.
+        """Try stronger remedies for a training that makes no progress, or that has many dead units.
 
         The remedies are a hundred times the learning rate, new weights, and training on a single batch.
         """
-        training = self.training
-        lacks_cause = not find_confirmed_causes(self.diagnosis, training)
+        if not self._has_confirmed_cause() and not evidence.is_learning(self.diagnosis):
+            self._evaluate_and_add_trial(
+                evidence.HIGHEST_RATE_TRIAL, self._run_trial(self.training.run, rate_factor=100.0)
+            )
 
-        # On a plateau, the earlier trial with ten times the rate may have been too weak.
-        if lacks_cause and not evidence.is_learning(self.diagnosis):
-            self._evaluate_and_add_trial(evidence.HIGHEST_RATE_TRIAL, self._run_trial(training.run, rate_factor=100.0))
-            lacks_cause = not find_confirmed_causes(self.diagnosis, training)
+        if self._has_confirmed_cause():
+            # Dead units are still worth a trial if they cut off the rest of the network.
+            if find_blocking_dead_layer(self.diagnosis):
+                self._try_reinitializing_dead_units()
+        elif evidence.is_stuck(self.diagnosis):
+            self._try_remedies_for_stuck_model()
+        elif find_blocking_dead_layer(self.diagnosis) or self._has_many_dead_units():
+            self._try_reinitializing_dead_units()
 
-        is_stuck = lacks_cause and evidence.is_stuck(self.diagnosis)
-        deadest_layer = evidence.find_deadest_layer(self.diagnosis.layers)
-        has_many_dead_units = deadest_layer.dead >= evidence.KILLED_UNIT_FRACTION * max(deadest_layer.units, 1)
-        suspects_dead_units = lacks_cause and not is_stuck and has_many_dead_units
-
-        # Reinitialize only the dead units if they are the likely cause. Reinitialize everything if the model is stuck.
-        if find_blocking_dead_layer(self.diagnosis) or suspects_dead_units:
-            is_dead = np.unpackbits(self._packed_dead_mask)[: training.size].view(bool)
-            self._try_new_weights(layers.reinitialize_parameters(training, is_dead))
-        elif is_stuck:
-            self._try_new_weights(layers.reinitialize_parameters(training))
-
-        if is_stuck and not evidence.is_learning(self.diagnosis):
+    def _try_remedies_for_stuck_model(self) -> None:
+        """Try new weights for a model whose loss rests at a high level. If it learns nothing, try one batch alone."""
+        if find_blocking_dead_layer(self.diagnosis):
+            self._try_reinitializing_dead_units()
+        else:
+            self._try_new_weights(layers.reinitialize_parameters(self.training))
+        if not evidence.is_learning(self.diagnosis):
             self._try_memorizing_one_batch()
+
+    def _has_confirmed_cause(self) -> bool:
+        """Return whether the trials so far have confirmed some cause of the training's trouble."""
+        return bool(find_confirmed_causes(self.diagnosis, self.training))
+
+    def _has_many_dead_units(self) -> bool:
+        """Return whether some layer has a large fraction of dead units, whose gradient does not depend on the data."""
+        layer = evidence.find_deadest_layer(self.diagnosis.layers)
+        dead_count, unit_count = layer.dead, layer.units
+        return dead_count >= evidence.KILLED_UNIT_FRACTION * max(unit_count, 1)
+
+    def _try_reinitializing_dead_units(self) -> None:
+        """Run trials in which the dead units get new weights, while all other weights stay as they are."""
+        parameter_count = self.training.size
+        is_dead = np.unpackbits(self._dead_parameter_bits, count=parameter_count).view(bool)
+        self._try_new_weights(layers.reinitialize_parameters(self.training, is_dead))
 
     def _try_memorizing_one_batch(self) -> None:
         """Record a trial that trains on the first batch alone, and is evaluated on that same batch."""
@@ -285,7 +347,7 @@ class Examination:
     def _try_new_weights(self, x: PyTree) -> None:
         """Train from the new weights x. If they do not learn either, try without decay, which may shrink them first."""
         start = self.training.begun(x)
-        usual_losses = self._try_lower_rate_or_larger_batch(start, "revived")
+        usual_losses = self._run_baseline_and_less_noisy_trials(start, "revived")
         if (self.diagnosis.penalty or 0) > 0 and not evidence.has_learned_in_trial(
             self.diagnosis, self.diagnosis.revived[UNCHANGED_TRIAL]
         ):
@@ -295,34 +357,36 @@ class Examination:
             self._add_trial(evidence.NO_DECAY_TRIAL, trial, "revived")
 
     def _try_last_remedies(self) -> None:
-        """Run the last trials if no cause is confirmed yet, and record them in the diagnosis."""
-        training = self.training
+        """If no cause is confirmed yet, try noise on the weights, a lower rate from new weights, and a fresh start."""
         diagnosis = self.diagnosis
-        if find_confirmed_causes(diagnosis, training):
+        if self._has_confirmed_cause():
             return
 
-        # Noise on the weights may move the model off a saddle point.
-        if find_saddle_signs(diagnosis, training):
-            perturbed_run = training.run._replace(x=layers.perturb_weights(training, diagnosis.layers))
-            self._evaluate_and_add_trial(evidence.PERTURBED_WEIGHTS_TRIAL, self._run_trial(perturbed_run))
-            del perturbed_run
+        if find_saddle_signs(diagnosis, self.training):
+            self._try_perturbing_weights()
 
         # Large steps may have done lasting damage. Then a lower rate helps only together with new weights.
-        have_weights_grown = any((layer.size or 0) > evidence.MAX_USUAL_WEIGHT_SIZE for layer in diagnosis.layers)
-        may_be_damaged = (
-            have_weights_grown
-            or evidence.has_trial_helped(diagnosis, LOWER_RATE_TRIAL)
-            or find_unstable_rate(diagnosis)
-        )
-        has_tried_new_weights = bool(diagnosis.revived)
-        if may_be_damaged and not has_tried_new_weights:
-            self._try_lower_rate_or_larger_batch(
-                training.begun(layers.reinitialize_parameters(training)), field="revived", tries_larger_batch=False
+        trials_from_new_weights = diagnosis.revived
+        if _may_steps_have_done_damage(diagnosis) and not trials_from_new_weights:
+            self._run_baseline_and_less_noisy_trials(
+                self._make_fresh_start(), _FROM_NEW_WEIGHTS, tries_larger_batch=False
             )
 
         # A trained model should beat a short training from scratch. A loss near 0 needs no such comparison.
         if abs(diagnosis.loss.value) > MIN_RELEVANT_GAIN * evidence.compute_loss_magnitude(diagnosis):
             self._try_training_from_scratch()
+
+    def _try_perturbing_weights(self) -> None:
+        """Run a trial that starts with noise on the weights, which may move the model off a saddle point."""
+        current_state = self.training.run
+        noisy_weights = layers.perturb_weights(self.training, self.diagnosis.layers)
+        noisy_start = current_state._replace(x=noisy_weights)
+        self._evaluate_and_add_trial(evidence.PERTURBED_WEIGHTS_TRIAL, self._run_trial(noisy_start))
+
+    def _make_fresh_start(self) -> Run:
+        """Return the start of a training from scratch: newly initialized weights, and a new optimizer state."""
+        start_new_run = self.training.begun
+        return start_new_run(layers.reinitialize_parameters(self.training))
 
     def _try_training_from_scratch(self) -> None:
         """Train from new weights with the user's settings, and record the gain over the current model as `anew`."""
@@ -372,51 +436,70 @@ class Examination:
 
         Both runs start from the same new weights, since the present ones are fitted to the raw inputs.
         """
-        training = self.training
-        standardized_training = training.with_batches(standardize_uneven_inputs(training.batches))
-        start = training.begun(layers.reinitialize_parameters(training))
-        raw_losses = measurements.compute_batch_losses(training, self._run_trial(start), self.held_out_batches)
-        x = trials.run_trial(standardized_training, start, self.trial_steps, self.training_batches)
-        standardized_losses = measurements.compute_batch_losses(standardized_training, x, self.held_out_batches)
+        standardized_training = self.training.with_batches(standardize_uneven_inputs(self.training.batches))
+        start = self._make_fresh_start()
 
-        # If the inputs are also the targets, standardizing changes the unit of the loss. Convert back by the ratio of
-        # the losses of an uninformed (all-zero) model.
-        if self.diagnosis.uninformed > 0:
-            new_uninformed_loss = measurements.compute_uninformed_loss(standardized_training, self.held_out_batches)
-            if new_uninformed_loss > 0:
-                standardized_losses *= self.diagnosis.uninformed / new_uninformed_loss
+        def train_and_evaluate(training: Training) -> np.ndarray:
+            final_weights = trials.run_trial(training, start, self.trial_steps, self.training_batches)
+            return measurements.compute_batch_losses(training, final_weights, self.held_out_batches)
+
+        raw_losses = train_and_evaluate(self.training)
+        standardized_losses = train_and_evaluate(standardized_training)
+        standardized_losses *= self._estimate_loss_unit_ratio(standardized_training)
+
         trial = Trial(
             self.trial_steps,
-            measurements.estimate_mean(standardized_losses),
-            measurements.estimate_loss_gain(standardized_losses, raw_losses),
+            loss=measurements.estimate_mean(standardized_losses),
+            gain=measurements.estimate_loss_gain(standardized_losses, raw_losses),
         )
         self._add_trial(evidence.STANDARDIZED_INPUTS_TRIAL, trial)
+
+    def _estimate_loss_unit_ratio(self, standardized_training: Training) -> float:
+        """Return the factor that converts losses on standardized inputs to the unit of the original loss.
+
+        The units differ if the inputs are also the targets, as in an autoencoder. The factor is the ratio of the two
+        losses of an all-zero network. That ratio needs positive losses, and otherwise the factor is 1.
+        """
+        raw_zero_network_loss = self.diagnosis.uninformed
+        if raw_zero_network_loss > 0:
+            new_zero_network_loss = measurements.compute_uninformed_loss(standardized_training, self.held_out_batches)
+            if new_zero_network_loss > 0:
+                return raw_zero_network_loss / new_zero_network_loss
+        return 1.0
 
     # ---- curvature ---------------------------------------------------------------------------------
 
     def _measure_stability_ratio(self) -> None:
-        """Measure the ratio of the learning rate to the largest stable rate, and record it as `edge`.
+        """Measure the ratio of the learning rate to the largest stable rate, and record it in the diagnosis.
 
         The sharpness is the largest eigenvalue of the Hessian, preconditioned by the optimizer's per-coordinate rates.
         The steps are stable as long as
 
-            edge = sharpness · momentum_factor / 2 ≤ 1.
+            stability_ratio = sharpness · momentum_factor / 2 ≤ 1.
         """
         training = self.training
-        assert training.optimizer is not None
-        rates, momentum_factor, *_ = training.optimizer.compute_response()
-
-        # Only parameters whose gradient depends on the data count. `own` converts to the model's array type.
-        sqrt_rates = training.own(rates) ** 0.5 * training.own(self._data_dependent_mask)
-        del rates
-
+        sqrt_rates, momentum_factor = self._compute_sqrt_rates_and_momentum_factor()
         batches = self.training_batches[: training.budget.num_curvature_batches]
         held_out_batches = self.held_out_batches[:_MAX_CURVATURE_BATCHES]
         sharpness = curvature.estimate_preconditioned_sharpness(training, sqrt_rates, batches, held_out_batches)
-        edge = Estimate(
-            value=sharpness.value * float(momentum_factor) / 2, error=sharpness.error * float(momentum_factor) / 2
+
+        stability_ratio = Estimate(
+            value=sharpness.value * momentum_factor / 2, error=sharpness.error * momentum_factor / 2
         )
-        self._update_diagnosis(preconditioned=sharpness, edge=edge)
+        # The diagnosis names these two after the preconditioned Hessian and the edge of stability.
+        self._update_diagnosis(preconditioned=sharpness, edge=stability_ratio)
+
+    def _compute_sqrt_rates_and_momentum_factor(self) -> tuple[Vector, float]:
+        """Return the square roots of the optimizer's per-coordinate learning rates, and its momentum factor.
+
+        The rate is set to 0 wherever the gradient does not depend on the data. The momentum factor is the alternating
+        sum of the weights that the optimizer gives to past gradients, which is 1 / (1 + β) for the momentum β.
+        """
+        assert self.training.optimizer is not None
+        step_model = self.training.optimizer.compute_response()
+        to_device = self.training.own
+        sqrt_rates = to_device(step_model.rates) ** 0.5 * to_device(self._data_dependent_mask)
+        return sqrt_rates, float(step_model.alternating)
 
     def _measure_curvature(self, eigenvalue_count: int) -> None:
         """Measure the Hessian at the current point, and record the results in the diagnosis."""

@@ -35,8 +35,8 @@ _MIN_STEPS_FOR_SMALLEST = 12  # before it is trusted: at first the many zeros of
 
 # A spurious copy of an eigenvalue is told by its distance, or by its small component in the first vector.
 _EQUALITY_TOLERANCE_IN_EPS = 100  # rounding errors up to which two eigenvalues are one
-_NEW_COPY_COMPONENT = 1e-3  # relative to a usual component: that of a copy is below this at first
-_FORMING_COPY_RATIO = 0.03  # and later it is still below this fraction of its original's
+_MIN_GENUINE_OVERLAP = 1e-3  # relative to a usual component: that of a copy is below this at first
+_MAX_COPY_OVERLAP_RATIO = 0.03  # and later it is still below this fraction of its original's
 
 _lanczos_step = jax.jit(follow_lanczos)
 _lanczos_step_in_place = jax.jit(follow_lanczos, donate_argnames="run")
@@ -66,7 +66,7 @@ def extreme_eigenvalues(
     vectors: bool = False,
     in_place: bool = False,
 ) -> Extremes:
-    """Compute the extreme eigenvalues of a symmetric matrix H by Lanczos' method.
+    """Compute the extreme eigenvalues of a symmetric matrix H, usually the Hessian of a loss, by Lanczos' method.
 
     **Arguments:**
     - `product`: v ↦ Hv for one vector of shape `(n,)`. It is not traced.
@@ -80,53 +80,67 @@ def extreme_eigenvalues(
 
     **Raises:** `InputError` for a product that is not finite.
     """
+    num_largest, num_smallest = largest, smallest
     max_steps = min(most, len(start))
-    min_steps = _MIN_STEPS_FOR_SMALLEST if smallest else _CHECK_INTERVAL
-    check_interval = 1 if len(start) >= _MIN_COSTLY_PRODUCT_SIZE else _CHECK_INTERVAL
     stores_basis = vectors and max_steps * len(start) * start.itemsize <= _MAX_BASIS_BYTES
-    begin, follow = _choose_recurrence(in_place=in_place, stores_basis=stores_basis)
+    start_run, take_step = _choose_recurrence(in_place=in_place, stores_basis=stores_basis)
 
     # The eigenvectors need the Lanczos basis. If it is too large to store, keep the start, to compute it again later.
-    run = begin(start, max_steps)
+    run = start_run(start, max_steps)
     basis: list[Array] = []
     kept_start = start if vectors and not stores_basis else None
-    del start  # it is as large as the model
+    del start  # it is as large as the vectors of the run
 
-    # `run` holds the tridiagonal matrix so far, and the `current` Lanczos vector.
     while True:
         if stores_basis:
             basis.append(run.current)
-        run = follow(run, product(run.current))
-        steps = int(run.steps)
-        if not np.isfinite(np.asarray(run.diagonal)[steps - 1]):
-            expected = "finite ones: look for square roots at 0"
-            raise InputError("loss", got="one whose second derivatives are not finite", expected=expected)
+        run = take_step(run, product(run.current))
+        _check_last_step_finite(run)
 
-        # A run that is no longer `alive` has exhausted its Krylov space. `_compute_distinct_ritz_values` returns the
-        # Ritz values, ascending, with their error bounds and their vectors as coefficients in the Lanczos basis.
-        has_ended = steps == max_steps or not bool(run.alive)
-        if has_ended or (steps >= min_steps and steps % check_interval == 0):
-            values, errors, coefficients = _compute_distinct_ritz_values(run)
-            if has_ended or _has_converged(values, errors, largest, smallest, tolerance):
+        steps = int(run.steps)
+        is_krylov_space_exhausted = not bool(run.alive)
+        must_stop = steps == max_steps or is_krylov_space_exhausted
+        if must_stop or _is_convergence_test_due(steps, len(run.current), wants_smallest=num_smallest > 0):
+            ascending_values, errors, coefficients = _compute_distinct_ritz_values(run)
+            if must_stop or _has_converged(ascending_values, errors, num_largest, num_smallest, tolerance):
                 break
 
+    # Each column of `coefficients` expresses an eigenvector in the Lanczos basis.
     eigenvectors = None
     if vectors:
         extreme_coefficients = np.stack([coefficients[:, -1], coefficients[:, 0]]).astype(run.diagonal.dtype)
         if kept_start is None:
             top, bottom = _combine_basis(basis, extreme_coefficients, in_place=in_place)
         else:
-            top, bottom = _combine_by_second_run(product, begin(kept_start, steps), follow, extreme_coefficients)
+            top, bottom = _combine_by_second_run(product, start_run(kept_start, steps), take_step, extreme_coefficients)
         eigenvectors = _normalize(top, in_place=in_place), _normalize(bottom, in_place=in_place)
 
     return Extremes(
-        largest=values[::-1][:largest],
-        largest_errors=errors[::-1][:largest],
-        smallest=values[:smallest],
-        smallest_errors=errors[:smallest],
+        largest=ascending_values[::-1][:num_largest],
+        largest_errors=errors[::-1][:num_largest],
+        smallest=ascending_values[:num_smallest],
+        smallest_errors=errors[:num_smallest],
         vectors=eigenvectors,
         products=steps,
     )
+
+
+def _check_last_step_finite(run: Lanczos) -> None:
+    """Raise `InputError` if the last Hessian–vector product of a Lanczos run was not finite."""
+    last_diagonal_entry = np.asarray(run.diagonal)[int(run.steps) - 1]
+    if not np.isfinite(last_diagonal_entry):
+        expected = "finite ones: look for square roots at 0"
+        raise InputError("loss", got="one whose second derivatives are not finite", expected=expected)
+
+
+def _is_convergence_test_due(steps: int, dimension: int, *, wants_smallest: bool) -> bool:
+    """Return whether to test for convergence after so many Lanczos steps on a matrix of the given `dimension`."""
+    # The first few steps are never tested. The smallest eigenvalue needs more steps before it can be trusted.
+    if steps < _CHECK_INTERVAL or (wants_smallest and steps < _MIN_STEPS_FOR_SMALLEST):
+        return False
+
+    # For a large matrix, a test costs far less than another product, so every step is tested.
+    return dimension >= _MIN_COSTLY_PRODUCT_SIZE or steps % _CHECK_INTERVAL == 0
 
 
 def _choose_recurrence(*, in_place: bool, stores_basis: bool) -> tuple[Callable[..., Lanczos], Callable[..., Lanczos]]:
@@ -154,10 +168,10 @@ def _has_converged(
 
 
 def _compute_distinct_ritz_values(run: Lanczos) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the Ritz values of a Lanczos run, ascending and without spurious copies, their error bounds, and vectors.
+    """Return (values, error bounds, vectors) for the distinct Ritz values of a Lanczos run, in ascending order.
 
-    Without reorthogonalization, converged eigenvalues reappear as copies. Each vector is a column of coefficients in
-    the Lanczos basis.
+    Without reorthogonalization, converged eigenvalues reappear as spurious copies, which are dropped here. Each vector
+    is a column of coefficients in the Lanczos basis.
     """
     import scipy.linalg  # here, because the import takes a quarter of a second
 
@@ -169,16 +183,19 @@ def _compute_distinct_ritz_values(run: Lanczos) -> tuple[np.ndarray, np.ndarray,
     # The residual ‖Hv − θv‖ of a Ritz pair is the last off-diagonal entry times the vector's last coefficient.
     residuals = np.abs(offdiagonal[steps - 1] * coefficients[-1])
 
-    # A copy has hardly any component along the start vector, whereas a true eigenvector has about 1/√n. Measure it in
-    # that unit, capped at 1, so that a multiple eigenvalue does not make its neighbor look like a copy.
-    start_components = np.minimum(np.abs(coefficients[0]) * np.sqrt(len(run.current)), 1)
-    resolution = _EQUALITY_TOLERANCE_IN_EPS * float(jnp.finfo(run.diagonal.dtype).eps) * np.max(np.abs(all_values))
-    genuine_indices = _drop_spurious_copies(all_values, residuals, start_components, resolution)
+    # The overlap √n |⟨v, start⟩| is about 1 for a true eigenvector v, and tiny for a copy. A multiple eigenvalue can
+    # have a far larger overlap. That is capped at 1, or else the overlaps of its neighbors would look tiny.
+    dimension = len(run.current)
+    overlaps = np.minimum(np.abs(coefficients[0]) * np.sqrt(dimension), 1)
 
-    # An eigenvalue lies within the residual of each Ritz value. The spectrum also reaches at least as far as any
-    # dropped Ritz value, so widen the errors at both ends accordingly.
+    machine_epsilon = float(jnp.finfo(run.diagonal.dtype).eps)
+    rounding_error = _EQUALITY_TOLERANCE_IN_EPS * machine_epsilon * np.max(np.abs(all_values))
+    genuine_indices = _drop_spurious_copies(all_values, residuals, overlaps, rounding_error)
     values = all_values[genuine_indices]
     errors = residuals[genuine_indices]
+
+    # Every Ritz value lies between the extreme eigenvalues. So the two outer error bounds must also cover any dropped
+    # values that lie further out.
     lowest_error = max(errors[0], values[0] - all_values[0])
     highest_error = max(errors[-1], all_values[-1] - values[-1])
     errors[0] = lowest_error
@@ -187,30 +204,37 @@ def _compute_distinct_ritz_values(run: Lanczos) -> tuple[np.ndarray, np.ndarray,
 
 
 def _drop_spurious_copies(
-    values: np.ndarray, residuals: np.ndarray, components: np.ndarray, resolution: float
+    values: np.ndarray, residuals: np.ndarray, overlaps: np.ndarray, rounding_error: float
 ) -> list[int]:
     """Return the indices of the ascending Ritz `values` that are not spurious copies.
 
-    Of a value and its copy, the one with the smaller residual stays. `components` are the Ritz vectors' components
-    along the start vector, relative to a usual one; they are tiny for a copy. Values closer than `resolution` are
-    equal.
+    `overlaps` has the scaled inner product of each Ritz vector with the start vector. It is about 1 for a true
+    eigenvector, and tiny for a copy. Of a value and its copy, the one with the smaller residual stays.
     """
-    # Drop the values with a negligible component, but keep at least one. Then compare each with the last one kept.
-    candidates = np.flatnonzero(components >= min(_NEW_COPY_COMPONENT, np.max(components)))
-    genuine = [int(candidates[0])]
-    for i in map(int, candidates[1:]):
-        previous = genuine[-1]
-        pair = [previous, i]
-        gap = values[i] - values[previous]
 
-        # A copy that is still converging lies within its residual of the original, and has a much smaller component.
-        has_weak_member = np.min(components[pair]) < _FORMING_COPY_RATIO * np.max(components[pair])
-        is_forming_copy = gap <= np.max(residuals[pair]) and has_weak_member
-        if not (gap <= resolution or is_forming_copy):
-            genuine.append(i)
-        elif residuals[i] < residuals[previous]:
-            genuine[-1] = i
-    return genuine
+    def are_duplicates(lower: int, upper: int) -> bool:
+        """Return whether the Ritz values with these two indices approximate the same eigenvalue."""
+        gap = values[upper] - values[lower]
+        if gap <= rounding_error:
+            return True
+
+        # A copy that has not converged yet lies within its residual of the original, and has a much smaller overlap.
+        pair = [lower, upper]
+        do_overlaps_differ = np.min(overlaps[pair]) < _MAX_COPY_OVERLAP_RATIO * np.max(overlaps[pair])
+        return bool(gap <= np.max(residuals[pair]) and do_overlaps_differ)
+
+    # Drop the values with a negligible overlap, but keep at least one value.
+    min_overlap = min(_MIN_GENUINE_OVERLAP, np.max(overlaps))
+    candidates = [int(i) for i in np.flatnonzero(overlaps >= min_overlap)]
+
+    kept = [candidates[0]]
+    for i in candidates[1:]:
+        previous = kept[-1]
+        if are_duplicates(previous, i):
+            kept[-1] = i if residuals[i] < residuals[previous] else previous
+        else:
+            kept.append(i)
+    return kept
 
 
 def _combine_basis(basis: list[Array], coefficients: np.ndarray, *, in_place: bool) -> Sequence[Vector]:

@@ -74,10 +74,15 @@ def compute_relative_weight_size(layer: Layer, values: np.ndarray) -> float | No
 # ---- other weights -----------------------------------------------------------------------------------
 
 
+def _get_neutral_value(layer: Layer) -> float:
+    """Return the usual initial value of an array that is no weight matrix: 1 for a normalization's scale, else 0."""
+    return 1.0 if layer.name.endswith(_NORM_SCALE_NAMES) else 0.0
+
+
 def _draw_initial_values(layer: Layer, rng: np.random.Generator, gain: float) -> np.ndarray | float:
     """Return normal weights with the standard deviation gain/√fan-in; or 1 for a scale, and 0 for a bias."""
     if not _is_matrix(layer):
-        return 1.0 if layer.name.endswith(_NORM_SCALE_NAMES) else 0.0
+        return _get_neutral_value(layer)
     return gain / layer.fan_in**0.5 * rng.standard_normal(layer.place.stop - layer.place.start, np.float32)
 
 
@@ -101,33 +106,39 @@ def reinitialize_parameters(training: Training, coordinate_mask: np.ndarray | No
     return training.model.point(parameters)
 
 
-def _rescale_to_flat_vector(training: Training) -> np.ndarray:
-    """Return a copy of the parameters as a flat vector, with each array of an unusual size reset to a usual one.
+def _copy_with_usual_scales(training: Training) -> np.ndarray:
+    """Return a copy of the parameters as a flat vector, in which each array has a usual magnitude.
 
-    Weights that are too large or too small are scaled to PyTorch's default size, and all-zero weights are drawn anew.
-    Biases far from 0 and normalization scales far from 1 are reset. `compute_relative_weight_size` measures weights
-    relative to 1/√fan-in.
+    Weights that are too large or too small are scaled to PyTorch's default, and all-zero weights are drawn anew. Biases
+    far from 0 and normalization scales far from 1 are reset.
     """
-    parameters = training.model.flat(training.x).copy()
+    flatten = training.model.flat
+    parameters = flatten(training.x).copy()
     generator = np.random.default_rng(0)
+    min_usual_scale, max_usual_scale = _USUAL_WEIGHT_SIZE_RANGE
     for layer in training.layers:
-        values = parameters[layer.place]  # a view
-        relative_size = compute_relative_weight_size(layer, values)
-        if relative_size is None:  # a bias or a scale
-            initial_value = _draw_initial_values(layer, generator, gain=0)
-            if _rms(values - initial_value) > _MAX_USUAL_OFFSET:
-                values[:] = initial_value
-        elif relative_size == 0:  # zeros cannot be rescaled
+        layer_slice = layer.place
+        values = parameters[layer_slice]  # a view, so changes go into `parameters`
+
+        if not _is_matrix(layer):
+            neutral_value = _get_neutral_value(layer)
+            if _rms(values - neutral_value) > _MAX_USUAL_OFFSET:
+                values[:] = neutral_value
+            continue
+
+        scale = compute_relative_weight_size(layer, values)  # the root mean square, in units of 1/√fan-in
+        assert scale is not None
+        if scale == 0:  # zeros cannot be rescaled
             values[:] = _draw_initial_values(layer, generator, _DEFAULT_GAIN)
-        elif not _USUAL_WEIGHT_SIZE_RANGE[0] <= relative_size <= _USUAL_WEIGHT_SIZE_RANGE[1]:
-            default_rms = (3 * layer.fan_in) ** -0.5
+        elif not min_usual_scale <= scale <= max_usual_scale:
+            default_rms = (3 * layer.fan_in) ** -0.5  # as in `torch.nn.Linear`
             values *= default_rms / _rms(values)
     return parameters
 
 
 def rescale_unusual_weights(training: Training) -> PyTree:
     """Return the parameters with arrays of an unusual size scaled to the usual one, or new where that cannot help."""
-    return training.model.point(_rescale_to_flat_vector(training))
+    return training.model.point(_copy_with_usual_scales(training))
 
 
 def perturb_weights(training: Training, reports: Sequence[LayerReport]) -> PyTree:
@@ -149,46 +160,66 @@ def perturb_weights(training: Training, reports: Sequence[LayerReport]) -> PyTre
 def mark_data_dependent_parameters(training: Training, gradients: GradientStatistics) -> np.ndarray:
     """Return a flat mask of the parameters whose gradient differs between batches.
 
-    `gradients` already has this mask for the current point. But a layer that is initialized to 0 passes no gradient to
-    the layers before it. So if a whole layer is unmarked, the gradients at a random nearby point are tested too.
+    The statistics in `gradients` already have this mask for the current point. But a layer that is initialized to 0
+    passes no gradient to the layers before it. So if the mask is False for a whole layer, a random nearby point is
+    tested too.
     """
     current_mask = gradients.data_dependent_mask
-    if all(current_mask[layer.place].any() for layer in training.layers):
+    layer_slices = [layer.place for layer in training.layers]
+    if all(current_mask[layer_slice].any() for layer_slice in layer_slices):
         return current_mask
 
-    # Take the typical size of a weight from a sample. The median ignores the few huge weights of a diverging run.
-    odd_stride = (training.size // _NUM_SAMPLED_WEIGHTS) | 1
-    sizes = np.abs(training.model.flat(training.x)[::odd_stride])
-    typical_size = float(np.median(sizes[sizes > 0])) if sizes.any() else 0.0
+    draw_normal_vector, add_to_parameters = training.random, training.moved
+    distance = _NEARBY_DISTANCE * _estimate_typical_magnitude(training)
+    offset = draw_normal_vector(seed=2)
+    offset *= distance
+    nearby_point = add_to_parameters(training.x, offset)
 
-    offset = training.random(seed=2)
-    offset *= _NEARBY_DISTANCE * typical_size
-    batches = range(min(_NUM_NEARBY_POINT_BATCHES, len(training.batches)))
-    nearby_mask = mark_varying_gradient_entries(training, training.moved(training.x, offset), batches)
-    return current_mask | nearby_mask
+    batch_indices = range(min(_NUM_NEARBY_POINT_BATCHES, len(training.batches)))
+    return current_mask | mark_varying_gradient_entries(training, nearby_point, batch_indices)
+
+
+def _estimate_typical_magnitude(training: Training) -> float:
+    """Return the median magnitude in a sample of the nonzero parameters, or 0 if the sample has only zeros."""
+    parameters = training.model.flat(training.x)
+    stride = len(parameters) // _NUM_SAMPLED_WEIGHTS
+    if stride % 2 == 0:  # rows often have an even length, so an even stride would miss many columns
+        stride += 1
+    magnitudes = np.abs(parameters[::stride])
+    return float(np.median(magnitudes[magnitudes > 0])) if magnitudes.any() else 0.0
 
 
 def mark_revivable_parameters(training: Training, data_dependent_mask: np.ndarray) -> np.ndarray:
     """Return a flat mask of the parameters whose gradient depends on the data, now or with other weights.
 
     `data_dependent_mask` is the mask for the current weights. Two more points are tested: weights of the usual size
-    with random signs, and their negatives. Changing the signs revives a dead ReLU. Parameters that stay unmarked belong
-    to inputs that are always 0, to tokens that no batch has, or to unused parts of the model.
+    with random signs, and their negatives. Changing the signs revives a dead ReLU. The mask stays False for parameters
+    that belong to inputs that are always 0, to tokens that no batch has, or to unused parts of the model.
     """
-    # Nothing needs reviving if all units are alive. In an embedding one unit suffices, since batches lack most tokens.
-    living_units = zip(training.layers, _mark_units(training.layers, data_dependent_mask), strict=True)
-    if all(alive.any() if layer.role == "embedding" else alive.all() for layer, alive in living_units):
+    if _are_all_units_alive(training.layers, data_dependent_mask):
         return data_dependent_mask
 
-    test_parameters = _rescale_to_flat_vector(training)
-    is_flipped = np.random.default_rng(0).integers(0, 2, size=training.size, dtype=bool)
-    np.negative(test_parameters, out=test_parameters, where=is_flipped)
+    test_weights = _copy_with_usual_scales(training)
+    unflatten = training.model.point
 
-    revivable_mask = data_dependent_mask.copy()
-    for _ in range(2):
-        test_parameters = -test_parameters
-        revivable_mask |= mark_varying_gradient_entries(training, training.model.point(test_parameters), _TEST_BATCHES)
-    return revivable_mask
+    # Flip a random half of the signs. This is done in place, to save memory.
+    keeps_sign = np.random.default_rng(0).integers(0, 2, size=training.size, dtype=bool)
+    np.negative(test_weights, out=test_weights, where=~keeps_sign)
+    mask = data_dependent_mask | mark_varying_gradient_entries(training, unflatten(test_weights), _TEST_BATCHES)
+
+    # Then flip all signs.
+    test_weights = -test_weights
+    return mask | mark_varying_gradient_entries(training, unflatten(test_weights), _TEST_BATCHES)
+
+
+def _are_all_units_alive(layers: Sequence[Layer], data_dependent_mask: np.ndarray) -> bool:
+    """Return whether every unit of every layer has a parameter whose gradient depends on the data."""
+    for layer, is_unit_alive in zip(layers, _mark_units(layers, data_dependent_mask), strict=True):
+        # An embedding has a unit for each token, and most tokens occur in no batch. So one living unit is enough there.
+        is_layer_alive = is_unit_alive.any() if layer.role == "embedding" else is_unit_alive.all()
+        if not is_layer_alive:
+            return False
+    return True
 
 
 def build_layer_reports(
@@ -225,26 +256,44 @@ def build_layer_reports(
 def flag_blocked_layers(
     training: Training, reports: Sequence[LayerReport], revivable_mask: np.ndarray
 ) -> list[LayerReport]:
-    """Return the reports with `blocked` set for each layer that affects the loss but can never get a gradient.
+    """Return the reports with `blocked` set for each array that affects the loss but can never get a gradient.
 
-    `revivable_mask` marks the parameters whose gradient can depend on the data. A layer without such parameters is
-    blocked if adding noise to the layer changes the loss.
+    `revivable_mask` marks the parameters that get a gradient from the data, at least with other weights. An array
+    without such parameters is blocked if adding noise to the array changes the loss.
     """
-    without_gradient = [layer for layer in training.layers if not revivable_mask[layer.place].any()]
-    if not without_gradient:
-        return list(reports)
-    current_losses = compute_batch_losses(training, training.x, _TEST_BATCHES)
 
-    # Test all these layers together first. Only if the loss changes is each module tested separately.
-    blocked_names: set[str] = set()
-    if _does_noise_change_losses(training, without_gradient, current_losses):
-        layers_by_module: dict[str, list[Layer]] = {}
-        for layer in without_gradient:
-            layers_by_module.setdefault(_module_name(layer), []).append(layer)
-        for layers in layers_by_module.values():
-            if len(layers_by_module) == 1 or _does_noise_change_losses(training, layers, current_losses):
-                blocked_names.update(layer.name for layer in layers)
+    def can_get_gradient(array: Layer) -> bool:
+        array_slice = array.place
+        return bool(revivable_mask[array_slice].any())
+
+    arrays_without_gradient = [array for array in training.layers if not can_get_gradient(array)]
+    if not arrays_without_gradient:
+        return list(reports)
+    blocked_names = _find_arrays_affecting_loss(training, arrays_without_gradient)
     return [dataclasses.replace(report, blocked=report.name in blocked_names) for report in reports]
+
+
+def _find_arrays_affecting_loss(training: Training, arrays: Sequence[Layer]) -> set[str]:
+    """Return the names of those parameter `arrays` for which added noise changes the loss.
+
+    The arrays of one module, such as its weight and its bias, are tested together.
+    """
+    # One test of all arrays together often settles the question.
+    current_losses = compute_batch_losses(training, training.x, _TEST_BATCHES)
+    if not _does_noise_change_losses(training, arrays, current_losses):
+        return set()
+
+    arrays_by_module: dict[str, list[Layer]] = {}
+    for array in arrays:
+        arrays_by_module.setdefault(_module_name(array), []).append(array)
+    if len(arrays_by_module) == 1:
+        return {array.name for array in arrays}
+
+    names: set[str] = set()
+    for module_arrays in arrays_by_module.values():
+        if _does_noise_change_losses(training, module_arrays, current_losses):
+            names.update(array.name for array in module_arrays)
+    return names
 
 
 def _does_noise_change_losses(training: Training, layers: Sequence[Layer], current_losses: np.ndarray) -> bool:

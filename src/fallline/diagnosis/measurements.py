@@ -38,6 +38,8 @@ _SMALL_SAMPLE_ERROR_FACTORS = {
 _TINY_WEIGHT = 1e-3  # that a normalization can divide by, also in 16 bits
 _SKETCH_SIZE = 8191  # entries of the sketch of a gradient; a prime, so that the rows of no matrix line up
 
+_MIN_BATCHES_FOR_VARIANCE = 2
+
 
 class NonFiniteBatchError(Exception):
     """The loss or the gradient of one `batch_index` is not finite."""
@@ -104,57 +106,72 @@ def compute_gradient_statistics(training: Training) -> GradientStatistics:
 
     These are the mean gradient, the signal ‖∇L‖², the noise (the variance of a step's gradient), and a mask of the
     coordinates whose gradient differs between batches. To save memory, only a short random sketch of each gradient is
-    kept, for the standard errors. If the diagnosis is stopped, the batches so far are used, but at least two.
+    kept, for the standard errors. If the diagnosis is interrupted, the batches so far are used.
 
     **Raises:** `NonFiniteBatchError` for a loss or a gradient that is not finite.
     """
-    block_count = training.size // _SKETCH_SIZE
-    sketch_signs = training.own(np.random.default_rng(0).choice(np.array([-1, 1], training.dtype), block_count))
+    to_device, to_numpy = training.own, training.host
+    sketch_signs = to_device(_draw_sketch_signs(training))
     gradient_sum = training.zeros()
+    differs_from_first = gradient_sum != 0  # all False, and on the same device as the gradients
+    first_gradient: Vector = None
 
-    # An all-False mask of the model's array type, and a placeholder until batch 0.
-    varies = gradient_sum != 0
-    first_gradient = gradient_sum
     batch_losses: list[float] = []
     squared_norms: list[float] = []
     sketches: list[np.ndarray] = []
-
-    for i, batch in enumerate(training.batches):
+    for i in range(len(training.batches)):
         try:
-            loss, gradient = training.gradient(training.x, i)
+            loss, gradient = _compute_batch_gradient(training, i)
         except DiagnosisInterrupted:
-            if i >= 2:
-                break
-
-            # The model's own method does not check for a stop.
-            loss, gradient = training.model.gradient(training.x, batch, i)
-        gradient = training.own(gradient)
+            break
         with np.errstate(over="ignore", invalid="ignore"):
-            batch_losses.append(float(loss))
-            squared_norms.append(float(gradient @ gradient))
-        if not np.isfinite(batch_losses[-1] + squared_norms[-1]):
+            squared_norm = float(gradient @ gradient)
+        if not np.isfinite(loss + squared_norm):
             raise NonFiniteBatchError(i)
 
         if i == 0:
             first_gradient = gradient
-        varies |= gradient != first_gradient
+        differs_from_first |= gradient != first_gradient
         gradient_sum += gradient
-        sketches.append(training.host(_compute_count_sketch(gradient, sketch_signs)))
+        batch_losses.append(loss)
+        squared_norms.append(squared_norm)
+        sketches.append(to_numpy(_compute_count_sketch(gradient, sketch_signs)))
 
-    gradient_sum /= len(batch_losses)  # in place, which makes it the mean
-    signal, noise = _separate_signal_and_noise(
-        float(gradient_sum @ gradient_sum), np.array(squared_norms), np.array(sketches, np.float64)
+    mean_gradient = gradient_sum
+    mean_gradient /= len(batch_losses)  # in place, to save memory
+    signal, batch_noise = _separate_signal_and_noise(
+        float(mean_gradient @ mean_gradient), np.array(squared_norms), np.array(sketches, np.float64)
     )
 
     # A step that averages several batches has proportionally less noise.
+    step_noise = Estimate(batch_noise.value / training.batches_per_step, batch_noise.error / training.batches_per_step)
     return GradientStatistics(
         loss=estimate_mean(batch_losses),
         signal=signal,
-        noise=Estimate(noise.value / training.batches_per_step, noise.error / training.batches_per_step),
-        mean_gradient=training.host(gradient_sum),
-        data_dependent_mask=training.host(varies),
+        noise=step_noise,
+        mean_gradient=to_numpy(mean_gradient),
+        data_dependent_mask=to_numpy(differs_from_first),
         batch_losses=np.array(batch_losses),
     )
+
+
+def _compute_batch_gradient(training: Training, batch_index: int) -> tuple[float, Vector]:
+    """Return the loss and the gradient of one batch. The first two batches are computed even after an interruption."""
+    try:
+        loss, gradient = training.gradient(training.x, batch_index)
+    except DiagnosisInterrupted:
+        if batch_index >= _MIN_BATCHES_FOR_VARIANCE:
+            raise
+        # Unlike `training.gradient`, the model's own method does not check for an interruption.
+        loss, gradient = training.model.gradient(training.x, training.batches[batch_index], batch_index)
+    to_device = training.own
+    return float(loss), to_device(gradient)
+
+
+def _draw_sketch_signs(training: Training) -> np.ndarray:
+    """Draw a random ±1 for each whole block of a gradient. A count sketch is the sum of the blocks with these signs."""
+    block_count = training.size // _SKETCH_SIZE
+    return np.random.default_rng(0).choice(np.array([-1, 1], training.dtype), block_count)
 
 
 def _compute_count_sketch(vector: Vector, signs: Vector) -> Vector:
@@ -211,7 +228,7 @@ def compute_uninformed_loss(training: Training, batches: Sequence[int]) -> float
     """Return the loss of a model that knows nothing: the same network with all parameters 0.
 
     If that loss is not finite, take the smaller of two substitutes: the loss with equal, tiny weights, and the present
-    model's loss with shuffled labels. If these are unavailable too, return the present loss.
+    model's loss with shuffled labels. If either substitute is unavailable, return the present loss.
     """
     with_zeros = _compute_mean_loss(training, training.zeros(), batches)
     if np.isfinite(with_zeros):
@@ -219,12 +236,15 @@ def compute_uninformed_loss(training: Training, batches: Sequence[int]) -> float
 
     present_losses = compute_batch_losses(training, training.x, batches)
     rise_from_shuffling = estimate_input_dependence(training, training.x, batches, present_losses)
+    present_loss = present_losses.mean()
     if rise_from_shuffling is None:
-        return float(present_losses.mean())
+        return float(present_loss)
+
+    with_shuffled_labels = present_loss + rise_from_shuffling.value
     with_tiny_weights = _compute_mean_loss(training, training.zeros() + _TINY_WEIGHT, batches)
-    if not np.isfinite(with_tiny_weights + rise_from_shuffling.value):
-        return float(present_losses.mean())
-    return float(min(with_tiny_weights, present_losses.mean() + rise_from_shuffling.value))
+    if np.isfinite(with_tiny_weights) and np.isfinite(rise_from_shuffling.value):
+        return float(min(with_tiny_weights, with_shuffled_labels))
+    return float(present_loss)
 
 
 def is_loss_label_dependent(training: Training) -> bool:
@@ -256,24 +276,33 @@ def estimate_input_dependence(
     `batches` are indices, and `true_label_losses` has their losses with the true labels. Return None if too few of them
     have labels that can be shuffled.
     """
-    candidates = {i: shuffle_labels(training.batches[i], seed=i) for i in batches}
-    shuffled = {i: batch for i, batch in candidates.items() if batch is not None}
-    if len(shuffled) < min(2, len(batches)):
+    batch_indices = batches
+    candidates = {i: shuffle_labels(training.batches[i], seed=i) for i in batch_indices}
+    shuffled_by_index = {i: batch for i, batch in candidates.items() if batch is not None}
+    shuffled_indices = list(shuffled_by_index)
+
+    # A standard error needs two batches, but the caller may have asked for a single batch.
+    required_count = min(_MIN_BATCHES_FOR_VARIANCE, len(batch_indices))
+    if len(shuffled_indices) < required_count:
         return None
 
-    # Each batch keeps its index, which is the seed of dropout.
-    shuffled_training = training.with_batches([shuffled.get(i) for i in range(len(training.batches))])
+    # Each shuffled batch takes the place of its original, since a batch's index is its seed for dropout.
+    all_batches = [shuffled_by_index.get(i, original) for i, original in enumerate(training.batches)]
     try:
-        shuffled_losses = compute_batch_losses(shuffled_training, x, list(shuffled))
-    except InputError:
+        shuffled_losses = compute_batch_losses(training.with_batches(all_batches), x, shuffled_indices)
+    except InputError:  # the user's loss rejects labels that do not match their inputs
         return None
+
+    # A model that has diverged shows no use of its inputs.
     if not np.isfinite(true_label_losses).all():
-        return Estimate(0.0, 0.0)
+        return Estimate(value=0.0, error=0.0)
+
+    was_shuffled = np.isin(batch_indices, shuffled_indices)
+    rise = estimate_mean(shuffled_losses - true_label_losses[was_shuffled])
 
     # With only a few batches, widen the standard error by Student's t.
-    matched_losses = true_label_losses[[i in shuffled for i in batches]]
-    rise = estimate_mean(shuffled_losses - matched_losses)
-    return Estimate(rise.value, rise.error * _SMALL_SAMPLE_ERROR_FACTORS.get(len(shuffled), 1.0))
+    error_factor = _SMALL_SAMPLE_ERROR_FACTORS.get(len(shuffled_indices), 1.0)
+    return Estimate(rise.value, rise.error * error_factor)
 
 
 serve_old_names(__name__)

@@ -82,6 +82,11 @@ class Monitor:
         steps: int = 0,
         accumulation: int = 1,
     ):
+        """Check the options, and start the clock.
+
+        `share` is the largest fraction of the training's time to spend on measurements. `steps` is the number of steps
+        that were made before, and `accumulation` is the number of batches in each step.
+        """
         check_positive("share", share)
         check_fraction("share", share)
         check_count("steps", steps, 0)
@@ -91,27 +96,30 @@ class Monitor:
                 raise InputError(name, got=repr(function), expected="a function")
 
         self._loss = loss
-        # The transformation is made once, since each new one would be compiled again.
+        # The Optax transformation is made once, since each new one would be compiled again.
         self._optimizer = optimizer.transformation() if isinstance(optimizer, Optimizer) else optimizer
-        self._accumulation = int(accumulation)
+        self._batches_per_step = int(accumulation)
         self._log = log
         self._step_count = int(steps)
         self._previous_batch = None
-        self._failed_parts: set[str] = set()
+        self._parts_warned_about: set[str] = set()  # each failing part of a measurement causes only one warning
         self.rows: list[dict[str, float]] = []
 
-        # The account of the time, in seconds.
+        # These times decide when the next measurement is due.
         self._share = float(share)
-        self._start_time = time.perf_counter()
+        self._creation_time = time.perf_counter()
         self._measuring_seconds = 0.0
-        self._last_seconds = 0.0
-        self.compiling = 0.0
+        self._last_measurement_seconds = 0.0
+        self.compiling = 0.0  # the seconds that the first measurement took, which are mostly compilation
 
-        # Recent pairs of signal and noise, and the state of the power method for "curvature" and for "edge".
+        # Each recent measurement gives a pair: the squared norm of the mean gradient, and the gradient's variance.
         self._noise_samples: deque[tuple[float, float]] = deque(maxlen=_NOISE_WINDOW)
-        self._directions: dict[str, Vector] = {}
-        self._shifts: dict[str, float] = {}
-        self._peak_magnitudes: dict[str, float] = {}
+
+        # Two power iterations continue between measurements, on the plain and on the preconditioned Hessian. These
+        # dictionaries have an entry for each iteration.
+        self._eigenvector_estimates: dict[str, Vector] = {}
+        self._spectral_shifts: dict[str, float] = {}
+        self._peak_eigenvalue_magnitudes: dict[str, float] = {}
 
     @property
     def overhead(self) -> float:
@@ -119,50 +127,65 @@ class Monitor:
         return self._measuring_seconds / max(self._measure_elapsed_seconds(), 1e-9)
 
     def __call__(self, model: PyTree, optimizer_state: PyTree = None, batch: PyTree = None) -> None:
-        """Count a step, and measure if that is due.
+        """Count a step, and take a measurement if one is due.
 
-        Pass the model and the optimizer's state after the step, and its batch. `minimize` passes its `Progress`.
+        In your own loop, pass the model and the optimizer's state after the step, and the batch of that step. If the
+        monitor is a callback of `minimize`, its only argument is the `Progress` of the run.
         """
-        # As a callback of `minimize`, the first argument is the run's `Progress`, which knows loss and optimizer.
         if isinstance(model, Progress):
+            progress = model
+
+            def make_training_from_run(_cleanup: contextlib.ExitStack) -> Training:
+                """Build the training to measure. A run of `minimize` has no side effects to clean up."""
+                return self._make_training_from_run(progress)
+
             if self._is_measurement_due():
-                self._record_measurement(self._step_count + model.step, lambda _: self._make_training_from_run(model))
+                steps_before_run = self._step_count
+                self._record_measurement(steps_before_run + progress.step, make_training_from_run)
             return
+
+        batches = self._count_loop_step(batch)
+        if batches is None:
+            return
+
+        def make_training_from_loop(cleanup: contextlib.ExitStack) -> Training | None:
+            """Build the training to measure. `cleanup` undoes the side effects of the measurement afterward."""
+            return self._make_training_from_loop(model, optimizer_state, batches, cleanup)
+
+        # JAX runs asynchronously. Wait for the training step, so that its time does not count as measuring time.
+        if not is_torch_module(model):
+            jax.block_until_ready(model)
+        self._record_measurement(self._step_count, make_training_from_loop)
+
+    def _count_loop_step(self, batch: PyTree) -> list[PyTree] | None:
+        """Count a step of the user's own loop. Return the last two batches if a measurement is due, or else None."""
         if self._loss is None:
-            raise InputError(
-                "loss", got=None, expected="a function of the model and a batch; only `minimize` knows its own"
-            )
+            # As a callback of `minimize` a monitor needs no loss, so the constructor could not check this.
+            expected = "a function of the model and a batch; only `minimize` knows its own"
+            raise InputError("loss", got=None, expected=expected)
         if batch is None:
-            raise InputError(
-                "batch", got=None, expected="the batch of the step: monitor(model, optimizer_state, batch)"
-            )
+            expected = "the batch of the step: monitor(model, optimizer_state, batch)"
+            raise InputError("batch", got=None, expected=expected)
 
         # The gradient noise is measured between this batch and the previous batch.
         self._step_count += 1
         previous_batch = self._previous_batch
         self._previous_batch = batch
         if previous_batch is None or not self._is_measurement_due():
-            return
+            return None
 
         # Skip the short last batch of an epoch, whose gradient has more noise.
         batches = [previous_batch, batch]
         sizes = [count_batch_examples(each) for each in batches]
-        if 2 * min(sizes) < max(sizes):
-            return
-
-        # JAX runs asynchronously. Wait for the training step, so that its time does not count as measuring time.
-        if not is_torch_module(model):
-            jax.block_until_ready(model)
-        self._record_measurement(
-            self._step_count, lambda cleanup: self._make_training_from_loop(model, optimizer_state, batches, cleanup)
-        )
+        has_short_batch = 2 * min(sizes) < max(sizes)
+        return None if has_short_batch else batches
 
     def _measure_elapsed_seconds(self) -> float:
-        return time.perf_counter() - self._start_time - self.compiling
+        return time.perf_counter() - self._creation_time - self.compiling
 
     def _is_measurement_due(self) -> bool:
         """Return whether another measurement as long as the last one stays within the share."""
-        return self._measuring_seconds + self._last_seconds <= self._share * self._measure_elapsed_seconds()
+        return self._measuring_seconds + self._last_measurement_seconds <= self._share * self._measure_elapsed_seconds()
 
     def _record_measurement(self, step: int, make_training: Callable[[contextlib.ExitStack], Training | None]) -> None:
         """Take a measurement at `step`, store it, and add its duration to the monitor's total time.
@@ -170,31 +193,33 @@ class Monitor:
         `make_training(cleanup)` builds the `Training` to measure, or returns None if the training has diverged. It
         registers its cleanup on the exit stack `cleanup`.
         """
-        start_time = time.perf_counter()
+        measurement_start = time.perf_counter()
         row: dict[str, float] = {}
+
+        # Collective operations are forbidden here, since the other processes may not be measuring at the same time.
         with self._warning_on_failure("a measurement"), without_collectives(), contextlib.ExitStack() as cleanup:
             training = make_training(cleanup)
             if training is None:
                 row["loss"] = math.inf
             else:
                 self._measure_into_row(training, row)
+        measurement_end = time.perf_counter()
 
-        # The first measurement is mostly compilation. Its duration is kept in `compiling`, which is 0 until then.
-        end_time = time.perf_counter()
-        is_first = not self.compiling
-        if is_first:
-            self.compiling = end_time - start_time
+        # The first measurement is mostly compilation. So its duration is stored separately, and is not counted below.
+        compilation_seconds = self.compiling
+        is_first_measurement = compilation_seconds == 0
+        if is_first_measurement:
+            self.compiling = measurement_end - measurement_start
 
         if row:
-            self.rows.append({"step": step, "seconds": start_time - self._start_time, **row})
+            self.rows.append({"step": step, "seconds": measurement_start - self._creation_time, **row})
             if self._log is not None:
                 with self._warning_on_failure("`log`"):
                     self._log(self.rows[-1])
 
-        # Compilation does not count as measuring time, so the first measurement is charged only for its logging.
-        charged_since = end_time if is_first else start_time
-        self._last_seconds = time.perf_counter() - charged_since
-        self._measuring_seconds += self._last_seconds
+        counted_start = measurement_end if is_first_measurement else measurement_start
+        self._last_measurement_seconds = time.perf_counter() - counted_start
+        self._measuring_seconds += self._last_measurement_seconds
 
     @contextlib.contextmanager
     def _warning_on_failure(self, part: str) -> Generator[None]:
@@ -202,9 +227,9 @@ class Monitor:
         try:
             yield
         except Exception as error:
-            self._directions.clear()
-            if part not in self._failed_parts:
-                self._failed_parts.add(part)
+            self._eigenvector_estimates.clear()
+            if part not in self._parts_warned_about:
+                self._parts_warned_about.add(part)
                 message = f"Monitor goes on without {part}, which fails with {summarize_error(error)}"
                 with contextlib.suppress(Warning):  # where warnings are errors
                     warnings.warn(message, stacklevel=5)
@@ -243,8 +268,8 @@ class Monitor:
     def _measure_into_row(self, training: Training, row: dict[str, float]) -> None:
         """Measure the loss, the gradient noise and the curvature on two batches, and write the results into `row`.
 
-        The keys are "loss", "noise", "curvature" and "edge", which is the learning rate over the largest stable rate.
-        The cheap results are written first, so that they survive if a later measurement fails.
+        The key "edge" gets the ratio of the learning rate to the largest stable rate, the edge of stability. The cheap
+        results are written first, so that they survive if a later measurement fails.
         """
         _, first_gradient = training.gradient(training.x, 0)
         loss, second_gradient = training.gradient(training.x, 1)
@@ -252,24 +277,36 @@ class Monitor:
             row["loss"] = math.inf
             return
         row["loss"] = float(loss)
-
-        # Two gradients estimate the squared mean gradient (signal) and its variance (noise). Pool recent estimates.
-        estimate_signal_and_noise = _jit_if_jax_vector(_estimate_signal_and_noise, first_gradient)
-        signal, noise = estimate_signal_and_noise(first_gradient, second_gradient)
-        self._noise_samples.append((float(signal), float(noise)))
-        del first_gradient, second_gradient
-        total_signal, total_noise = map(sum, zip(*self._noise_samples, strict=True))
-        row["noise"] = total_noise / total_signal / self._accumulation if total_signal > 0 else math.inf
+        row["noise"] = self._update_noise_ratio(first_gradient, second_gradient)
+        del first_gradient, second_gradient  # each is as large as the model
 
         with self._warning_on_failure("the curvature"), training.hessian(batches=[1]) as product:
             row["curvature"] = self._track_eigenvalue("curvature", training, product, scale=1.0)
-            response = training.response()
-            if response is not None and bool(response.is_linear):
-                # The sharpness is the top eigenvalue of the Hessian, preconditioned by the optimizer's rates.
-                # The steps are stable if sharpness · momentum_factor ≤ 2.
-                sharpness = self._track_eigenvalue("edge", training, product, scale=response.rates**0.5)
-                momentum_factor = float(response.alternating)
+
+            # The largest stable rate is known only if the optimizer's step is a linear function of the gradients.
+            step_model = training.response()
+            if step_model is not None and bool(step_model.is_linear):
+                # The sharpness is the top eigenvalue of the Hessian, preconditioned by the per-coordinate rates. The
+                # steps are stable if sharpness · momentum_factor ≤ 2.
+                sharpness = self._track_eigenvalue("edge", training, product, scale=step_model.rates**0.5)
+                momentum_factor = float(step_model.alternating)  # 1 / (1 + β) for the momentum β
                 row["edge"] = max(sharpness, 0.0) * momentum_factor / 2
+
+    def _update_noise_ratio(self, first_gradient: Vector, second_gradient: Vector) -> float:
+        """Return the variance of a step's gradient (noise), divided by the squared norm of its mean (signal).
+
+        The gradients of two batches give one rough estimate of each. It is stored, and pooled with recent estimates.
+        """
+        # JAX arrays get a compiled version of the function, and PyTorch tensors the plain version.
+        estimate_signal_and_noise = _jit_if_jax_vector(_estimate_signal_and_noise, first_gradient)
+        new_signal, new_noise = estimate_signal_and_noise(first_gradient, second_gradient)
+        self._noise_samples.append((float(new_signal), float(new_noise)))
+
+        total_signal = sum(signal for signal, _ in self._noise_samples)
+        total_noise = sum(noise for _, noise in self._noise_samples)
+
+        # A step that averages several batches has proportionally less noise.
+        return total_noise / total_signal / self._batches_per_step if total_signal > 0 else math.inf
 
     def _track_eigenvalue(
         self, name: str, training: Training, product: Callable[[Vector], Vector], scale: Vector
@@ -279,15 +316,15 @@ class Monitor:
         `product` applies the Hessian H, and S = diag(scale). The first call makes several steps from a random vector.
         The state of the iteration is stored under `name`, so each later call needs only one step.
         """
-        v = self._directions.get(name)
+        v = self._eigenvector_estimates.get(name)
         step_count = 1
-        shift = self._shifts.get(name, 0.0)
+        shift = self._spectral_shifts.get(name, 0.0)
         if v is None or len(v) != training.size:  # the size changes if layers are unfrozen
             v = training.random(seed=0)
             v /= float(v @ v) ** 0.5
             step_count = _INITIAL_POWER_STEPS
             shift = 0.0
-            self._peak_magnitudes[name] = 0.0
+            self._peak_eigenvalue_magnitudes[name] = 0.0
 
         eigenvalue = 0.0
         for _ in range(step_count):
@@ -303,13 +340,13 @@ class Monitor:
         # If the eigenvalue has fallen far below its peak, as after Adam's first steps, the old shift would slow the
         # iteration down. Restart from a random vector.
         is_warm_start = step_count == 1
-        if is_warm_start and _STALE_CURVATURE_FACTOR * abs(eigenvalue) < self._peak_magnitudes[name]:
-            del self._directions[name], v
+        if is_warm_start and _STALE_CURVATURE_FACTOR * abs(eigenvalue) < self._peak_eigenvalue_magnitudes[name]:
+            del self._eigenvector_estimates[name], v
             return self._track_eigenvalue(name, training, product, scale)
 
-        self._directions[name] = v
-        self._shifts[name] = shift
-        self._peak_magnitudes[name] = max(self._peak_magnitudes[name], abs(eigenvalue))
+        self._eigenvector_estimates[name] = v
+        self._spectral_shifts[name] = shift
+        self._peak_eigenvalue_magnitudes[name] = max(self._peak_eigenvalue_magnitudes[name], abs(eigenvalue))
         return eigenvalue
 
 

@@ -83,27 +83,26 @@ def _fit_linear_filter(
 ) -> Response:
     """Fit a linear filter with geometric momentum to an optimizer's impulse responses.
 
-    With a rate R for each coordinate, the filter is
+    With a rate R(t) for each coordinate, the filter is
 
-        update(t) = −R Σₖ cₖ gradient(t − k),  where c₀ = 1 and cₖ = c₁ ρᵏ⁻¹ for k ≥ 1.
+        update(t) = −R(t) Σₖ cₖ gradient(t − k),  where c₀ = 1 and cₖ = c₁ ρᵏ⁻¹ for k ≥ 1.
 
-    `response_to_impulse_j[t]` is the update of step t after a gradient of ones at step j. `response_to_signs` is the
-    update of step 0 after a gradient of alternating signs at step 0.
+    `response_to_impulse_j` lists the updates of the steps 0, 1 and 2 after a gradient of ones at step j.
+    `response_to_signs` is the update of step 0 after a gradient of alternating signs at step 0.
 
-    The result has R as `rates`, Σ (−1)ᵏ cₖ as `alternating`, and Σ cₖ as `total`.
+    The result has the current R as `rates`. Its `alternating` sum Σ (−1)ᵏ cₖ determines the largest stable rate, and
+    its `total` Σ cₖ is the gain for a constant gradient.
     """
-    # The response in the step of the impulse is −R. R drifts between steps, since averages of squares decay.
-    immediate_0 = response_to_impulse_0[0]
-    immediate_1 = response_to_impulse_1[1]
-    immediate_2 = response_to_impulse_2[2]
+    immediate_0, delayed_by_1, delayed_by_2 = response_to_impulse_0  # −R(0), −R(1) c₁ and −R(2) c₂
+    _, immediate_1, _ = response_to_impulse_1  # −R(1)
+    _, _, immediate_2 = response_to_impulse_2  # −R(2)
 
-    # Dividing a delayed response by the immediate response of the same step cancels R.
-    measured_c1 = _finite_median(response_to_impulse_0[1] / immediate_1)
-    c2 = _finite_median(response_to_impulse_0[2] / immediate_2)
+    measured_c1 = _finite_median(delayed_by_1 / immediate_1)
+    c2 = _finite_median(delayed_by_2 / immediate_2)
     c1 = jnp.where(jnp.abs(measured_c1) < _MIN_MOMENTUM, 0, measured_c1)
     rho = jnp.where(c1 == 0, 0, c2 / jnp.where(c1 == 0, 1, c1))
 
-    # Extrapolate R geometrically from the steps 1 and 0 back to the current state.
+    # R changes by about the same factor in each step. So the current rate, before step 0, is R(−1) = R(0)² / R(1).
     rates = -(immediate_0**2) / immediate_1
     is_valid = jnp.isfinite(rates) & (rates > 0)
 

@@ -18,6 +18,10 @@ __all__ = ["Diagnosis", "Finding", "LayerReport", "Trial", "format_name_list", "
 
 _NOT_CHECKED_TEXT = "your loop itself{hint}, the batches that were not read, your evaluation, and overfitting"
 
+_UNCHANGED_TRIAL = (
+    "as it is"  # the trial with the user's own settings; `evidence`, which imports this module, has it too
+)
+
 
 def format_name_list(names: Sequence[str]) -> str:
     """Join the first few names for a message, and say how many more there are."""
@@ -254,98 +258,127 @@ class Diagnosis:
 
     def _describe_omissions(self) -> list[tuple[str, str]]:
         """Return the table's (name, text) rows that say what was not measured, and what no diagnosis can see."""
-        hint = " (use `watch`)" if self.is_pytorch or self.is_preflight else ""
-        out_of_sight = ("cannot be seen", _NOT_CHECKED_TEXT.format(hint=hint))
         if not self.complete:
             return [("interrupted", "not everything was measured")]
-        if self.is_preflight:
-            omitted = "noise, curvature and hyperparameters, before training: pass thorough=True"
-            return [("not measured", omitted), out_of_sight]
-        if not self.findings:
-            unmeasured = [("not measured", "; ".join(self.not_measured))] if self.not_measured else []
-            return [*unmeasured, out_of_sight]
 
-        # Without reports on the layers, the diagnosis ended early, at a fault that the inspection found.
-        if not self.layers:
-            return [("not measured", "noise, curvature and hyperparameters: mend this, and diagnose again")]
-        return []
+        rows: list[tuple[str, str]] = []
+        unmeasured_text = self._describe_unmeasured()
+        if unmeasured_text:
+            rows.append(("not measured", unmeasured_text))
+
+        # The general limits of a diagnosis matter if it gives the impression that all is well.
+        is_check_before_training = self.is_preflight
+        if is_check_before_training or not self.findings:
+            hint = " (use `watch`)" if self.is_pytorch or is_check_before_training else ""
+            rows.append(("cannot be seen", _NOT_CHECKED_TEXT.format(hint=hint)))
+        return rows
+
+    def _describe_unmeasured(self) -> str:
+        """Return the text on what a completed diagnosis has left unmeasured, or "" if there is nothing to say."""
+        is_check_before_training = self.is_preflight
+        if is_check_before_training:
+            return "noise, curvature and hyperparameters, before training: pass thorough=True"
+        if not self.findings:
+            return "; ".join(self.not_measured)
+
+        # A bug ends the diagnosis before the layers are measured. The message asks the user to fix that bug first.
+        has_ended_at_bug = not self.layers
+        return "noise, curvature and hyperparameters: mend this, and diagnose again" if has_ended_at_bug else ""
 
     def _describe_gradients(self) -> list[tuple[str, str]]:
-        """Return (name, text) rows on the loss, the noise of its gradient, and the arrays that do not learn.
-
-        `dependence` is how much shuffled labels raise the loss. A layer without `units` can get no gradient from the
-        data, and an `idle` one gets a gradient but is not moved by the optimizer.
-        """
+        """Return the table's (name, text) rows on the loss, the gradient noise, and the arrays that do not learn."""
         rows = [("loss", str(self.loss))]
-        if self.dependence is not None:
-            rows.append(("with shuffled labels", f"{self.dependence} higher"))
+        rise_with_shuffled_labels = self.dependence
+        if rise_with_shuffled_labels is not None:
+            rows.append(("with shuffled labels", f"{rise_with_shuffled_labels} higher"))
 
         ratio = self.noise_ratio
-        noise = "no gradient left above it" if np.isinf(ratio) else f"{ratio:.3g} times the squared gradient"
+        does_noise_hide_gradient = np.isinf(ratio)
+        noise = "no gradient left above it" if does_noise_hide_gradient else f"{ratio:.3g} times the squared gradient"
         rows.append((f"noise of a batch of {self.batch_size}", noise))
 
-        not_learning = {
+        # `units` counts only the units that can get a gradient. An `idle` array gets a gradient, but no update.
+        names_by_label = {
             "frozen": self.frozen,
-            "without a gradient": [layer.name for layer in self.layers if not layer.units],
+            "without a gradient": [layer.name for layer in self.layers if layer.units == 0],
             "without an update": [layer.name for layer in self.layers if layer.idle],
         }
-        return rows + [(label, format_name_list(names)) for label, names in not_learning.items() if names]
+        return rows + [(label, format_name_list(names)) for label, names in names_by_label.items() if names]
 
     def _describe_curvature(self) -> list[tuple[str, str]]:
-        """Return the table's (name, text) rows on the learning rate, the weight decay, and the Hessian.
+        """Return the table's (name, text) rows on the optimizer and the Hessian. What was not measured gets no row."""
+        rows = self._describe_optimizer() + self._describe_spectrum()
 
-        `edge` is the learning rate over the largest stable one, `descent` the fall of the loss along the most negative
-        curvature, and `kinks` the number of activations at a kink. What was not measured is None, and gets no row.
-        """
+        loss_decrease = self.descent
+        if loss_decrease is not None:
+            is_significant = loss_decrease.value > 2 * loss_decrease.error
+            decrease_text = f"the loss falls by {loss_decrease}" if is_significant else "no gain"
+            rows.append(("along negative curvature", decrease_text))
+
+        # A kink is a point at which an activation is not differentiable, such as 0 for a ReLU.
+        kink_count = self.kinks
+        if kink_count == 0:
+            rows.append(("units on their kink", "none: the curvature is valid"))
+        elif kink_count is not None:
+            kink_text = f"{kink_count:,}, each counted once for each example: the curvature does not describe them"
+            rows.append(("units on their kink", kink_text))
+        return rows
+
+    def _describe_optimizer(self) -> list[tuple[str, str]]:
+        """Return the table's (name, text) rows on the schedule, the stability of the steps, and the weight decay."""
         rows: list[tuple[str, str]] = []
-        if self.restarted:
+        was_schedule_restarted = self.restarted
+        if was_schedule_restarted:
             rows.append(("schedule", "its rate is 0 now: half of its peak rate is used below"))
-        if self.edge is not None:
-            rows.append(("learning rate", f"{self.edge} of the largest stable one"))
-            rows.append(("curvature for the optimizer", f"{self.preconditioned}, with its rate for each weight"))
+
+        stability_ratio, preconditioned_sharpness = self.edge, self.preconditioned
+        if stability_ratio is not None:
+            rows.append(("learning rate", f"{stability_ratio} of the largest stable one"))
+            rows.append(("curvature for the optimizer", f"{preconditioned_sharpness}, with its rate for each weight"))
         if self.penalty:
             rows.append(("weight decay", f"a penalty of {self.penalty:.2g}"))
+        return rows
 
+    def _describe_spectrum(self) -> list[tuple[str, str]]:
+        """Return the table's (name, text) rows on the extreme curvatures and on the trace of the Hessian."""
+        rows: list[tuple[str, str]] = []
+        was_interrupted = not self.complete
         if self.largest is not None and self.smallest is not None:
             rows.append(("curvature", f"from {self.smallest} to {self.largest}"))
 
-            # If `descent` was measured, `largest` is a curvature on held-out batches, which can be far below the
-            # eigenvalue.
-            if self.descent is not None:
+            # Eigenvectors are computed only for small models. The curvatures are then measured along them on held-out
+            # batches, and can be far below the eigenvalue, which therefore gets a row of its own.
+            were_eigenvectors_used = self.descent is not None
+            if were_eigenvectors_used:
                 rows.append(("largest eigenvalue", f"{self.eigenvalues[0]:.3g}, on the first batches"))
-        elif self.complete:
+        elif not was_interrupted:
             rows.append(("curvature", "none: the second derivatives are not finite"))
         if self.trace is not None:
             rows.append(("trace of the Hessian", str(self.trace)))
-        if self.descent is not None:
-            falls = self.descent.value > 2 * self.descent.error
-            rows.append(("along negative curvature", f"the loss falls by {self.descent}" if falls else "no gain"))
-
-        if self.kinks is not None:
-            count = f"{self.kinks:,}, each counted once for each example: the curvature does not describe them"
-            rows.append(("units on their kink", count if self.kinks else "none: the curvature is valid"))
         return rows
 
     def _describe_trials(self) -> list[tuple[str, str]]:
-        """Return the table's (name, text) rows with the final loss of each trial, and with remarks on the trials.
-
-        `trials` started at the present weights; the one without steps is the present loss. `revived` and `anew` started
-        at new weights, and `anew` is left out if `revived` has the same, unchanged trial.
-        """
+        """Return the table's (name, text) rows with the final loss of each trial training, and with remarks on them."""
         rows: list[tuple[str, str]] = []
         for name, trial in self.trials.items():
-            label = f"{trial.steps} steps, {name}" if trial.steps else f"loss {name}"
+            # The trial named "now" makes no steps, and so gets the label "loss now".
+            label = f"{trial.steps} steps, {name}" if trial.steps > 0 else f"loss {name}"
             rows.append((label, str(trial.loss)))
-        for name, trial in self.revived.items():
+
+        # The training from scratch is listed with the trials from new weights, unless they already have a baseline.
+        trials_from_new_weights = dict(self.revived)
+        training_from_scratch = self.anew
+        if training_from_scratch is not None:
+            trials_from_new_weights.setdefault(_UNCHANGED_TRIAL, training_from_scratch)
+        for name, trial in trials_from_new_weights.items():
             rows.append((f"from new weights, {name}", str(trial.loss)))
-        if self.anew is not None and "as it is" not in self.revived:
-            rows.append(("from new weights, as it is", str(self.anew.loss)))
 
         if self.accumulation > 1:
             rows.append(("accumulation", f"each step takes the mean gradient of {self.accumulation} batches"))
+        do_steps_change_nothing = self.stands_still
         if not self.trials:
             rows.append(("trials", "none were made: pass the optimizer, and steps above 0"))
-        elif self.stands_still:
+        elif do_steps_change_nothing:
             rows.append(("trials", "the steps change nothing: set the learning rate that the training had"))
         return rows
 

@@ -33,6 +33,7 @@ from .evidence import (
     STANDARDIZED_INPUTS_TRIAL,
     UNCHANGED_TRIAL,
     UPDATE_ALL_WEIGHTS_TRIAL,
+    ZERO_STEP_TRIAL,
     compute_loss_magnitude,
     find_deadest_layer,
     find_unusually_sized_weights,
@@ -41,9 +42,11 @@ from .evidence import (
     has_trial_helped,
     is_learning,
     is_significant_change,
+    is_significant_dependence,
+    make_finding,
 )
 from .measurements import Estimate
-from .result import Diagnosis, Finding, format_name_list
+from .result import Diagnosis, Finding, LayerReport, Trial, format_name_list
 from .step_rules import (
     confirm_dead_layer,
     describe_dead_layer,
@@ -65,6 +68,8 @@ __all__ = [
     "find_saddle_signs",
 ]
 
+_MIN_LOSS_CHANGE = MIN_INPUT_DEPENDENCE  # as a fraction of the loss's magnitude; smaller changes count as none
+
 
 def derive_findings(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     """Return the findings on what is wrong with a training, with causes before their effects.
@@ -76,52 +81,74 @@ def derive_findings(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     were_trials_made = UNCHANGED_TRIAL in diagnosis.trials
     if confirmed or not were_trials_made:
         return confirmed
+    if is_learning(diagnosis):
+        return _explain_poor_progress(diagnosis, training)
 
-    # If the model does not learn, blame its initialization or its labels, or else report only the symptom.
-    if not is_learning(diagnosis):
-        explanation = _find_bad_initialization(diagnosis, MIN_RELEVANT_GAIN) or _find_unrelated_labels(diagnosis)
-        return explanation or [_describe_not_learning(diagnosis)]
+    # The model does not learn. Blame its initialization or its labels, or else report only the symptom.
+    return (
+        _find_bad_initialization(diagnosis, min_gain_fraction=MIN_RELEVANT_GAIN)
+        or _find_unrelated_labels(diagnosis)
+        or [_describe_not_learning(diagnosis)]
+    )
 
-    # The model learns. But it may lag far behind new weights, or its schedule may have reached 0 too early.
-    explanation = _find_bad_initialization(diagnosis, SMALL_PROGRESS_FRACTION)
-    if not explanation and _is_untrained(diagnosis):
-        explanation = _find_lag_behind_new_weights(diagnosis, training)
-    if not explanation and diagnosis.restarted and training.has_schedule_ended:
-        explanation = find_schedule_ended_early(diagnosis)
-    return explanation
+
+def _explain_poor_progress(diagnosis: Diagnosis, training: Training) -> list[Finding]:
+    """Return a finding if a model is able to learn, but has got much less far than it should have."""
+    # Since the model does learn, its initialization is blamed only if new weights do far better.
+    bad_initialization = _find_bad_initialization(diagnosis, min_gain_fraction=SMALL_PROGRESS_FRACTION)
+    if bad_initialization:
+        return bad_initialization
+
+    # The user's loop may hardly have trained the model.
+    if _has_made_little_progress(diagnosis):
+        not_trained = _find_worse_than_fresh_start(diagnosis, training)
+        if not_trained:
+            return not_trained
+
+    # If the schedule has decayed to 0, the trials have used half of its peak rate, and show whether it ended too early.
+    did_trials_restart_schedule = diagnosis.restarted
+    if did_trials_restart_schedule and training.has_schedule_ended:
+        return find_schedule_ended_early(diagnosis)
+    return []
 
 
 def derive_suspicions(diagnosis: Diagnosis, training: Training) -> list[Finding]:
-    """Return the suspected faults that no trial has confirmed.
-
-    Copied or dead units are always listed. Faults that a trial would have tested are listed only if no trials were
-    made. A fault that is already among the diagnosis's findings is left out.
-    """
+    """Return the suspected faults that no trial training has confirmed, and that are not among the findings."""
     suspicions = _find_duplicate_units(diagnosis, training)
     dead_layer = find_blocking_dead_layer(diagnosis)
     if dead_layer is not None:
         suspicions.append(describe_dead_layer(dead_layer))
 
+    # Trials would confirm or refute these three faults. Without trials they remain suspicions.
     if not diagnosis.trials:
         suspicions += _find_uneven_inputs(training)
         suspicions += find_unstable_rate(diagnosis)
         suspicions += _find_negative_curvature(diagnosis)
-    elif not diagnosis.findings and not np.isfinite(diagnosis.trials[UNCHANGED_TRIAL].loss.value):
-        # The training diverges when it is simply continued, and no remedy has explained the divergence.
-        divergence = Finding(
-            name="divergence",
-            sentence="the unchanged trial ends with a loss that is not finite",
-            advice="look for logarithms and quotients at 0",
-            value=np.inf,
-            threshold=np.inf,
-            source="no smaller rate kept the loss finite",
-        )
-        suspicions.append(divergence)
+
+    # These two symptoms are worth a mention only if no finding explains them.
     if not diagnosis.findings:
-        suspicions += _find_lag_behind_new_weights(diagnosis, training)
+        suspicions += _find_divergence(diagnosis)
+        suspicions += _find_worse_than_fresh_start(diagnosis, training)
 
     confirmed_names = {finding.name for finding in diagnosis.findings}
     return [suspicion for suspicion in suspicions if suspicion.name not in confirmed_names]
+
+
+def _find_divergence(diagnosis: Diagnosis) -> list[Finding]:
+    """Return a finding if the loss becomes NaN or inf when the training continues with the user's own settings."""
+    if not diagnosis.trials or np.isfinite(diagnosis.trials[UNCHANGED_TRIAL].loss.value):
+        return []
+
+    # This finding has no numerical threshold. So both numbers are infinite, and `source` gives the evidence instead.
+    divergence = Finding(
+        name="divergence",
+        sentence="the unchanged trial ends with a loss that is not finite",
+        advice="look for logarithms and quotients at 0",
+        value=np.inf,
+        threshold=np.inf,
+        source="no smaller rate kept the loss finite",
+    )
+    return [divergence]
 
 
 def find_confirmed_causes(diagnosis: Diagnosis, training: Training) -> list[Finding]:
@@ -138,27 +165,32 @@ def find_confirmed_causes(diagnosis: Diagnosis, training: Training) -> list[Find
     if dead_layer_findings:
         return [*setup_faults, *bad_weight_size, *dead_layer_findings]
 
-    # Decay shrinks the weights, so that steps look large. Conversely, large steps inflate the weights and their decay.
-    # So list the steps as the cause only if the model shows damage.
+    # Strong decay and large steps can each cause the symptoms of the other. The steps come first if they did damage.
     strong_decay = find_harmful_decay(diagnosis)
     large_steps = find_excessive_step_noise(diagnosis)
-    harmful_steps = large_steps + strong_decay if _shows_damage(diagnosis) else strong_decay + large_steps
+    steps_and_decay = large_steps + strong_decay if _shows_damage(diagnosis) else strong_decay + large_steps
 
     # A model that large steps have damaged may improve faster with even larger steps, but that would be bad advice.
-    small_steps = [] if large_steps else find_rate_too_low(diagnosis)
+    slow_progress = [] if large_steps else _explain_slow_progress(diagnosis, training)
 
-    # In front of a normalization, shrinking the weights acts like a higher rate. If raising the rate helps as much,
-    # prefer that remedy, which keeps pretrained weights.
-    if bad_weight_size and (small_steps or is_learning(diagnosis)) and _is_higher_rate_as_good(diagnosis):
+    # Rescaling the weights before a normalization has the same effect as changing the learning rate. If a higher rate
+    # helps as much as rescaling, the weights are not blamed, since rescaling would spoil pretrained weights.
+    if bad_weight_size and (slow_progress or is_learning(diagnosis)) and _is_higher_rate_as_good(diagnosis):
         bad_weight_size = []
-
-    # Any rate looks too low for a model whose training has not begun, so that explanation takes precedence.
-    if small_steps:
-        small_steps = _find_unstarted_training(diagnosis, training) or small_steps
 
     missing_updates = _find_missing_updates(diagnosis, training)
     saddle = _confirm_saddle(diagnosis, training)
-    return [*setup_faults, *missing_updates, *bad_weight_size, *harmful_steps, *small_steps, *saddle]
+    return [*setup_faults, *missing_updates, *bad_weight_size, *steps_and_decay, *slow_progress, *saddle]
+
+
+def _explain_slow_progress(diagnosis: Diagnosis, training: Training) -> list[Finding]:
+    """If a higher learning rate helps, return the reason: the rate is too low, or the model is still untrained."""
+    rate_too_low = find_rate_too_low(diagnosis)
+    if not rate_too_low:
+        return []
+
+    # A higher rate helps almost any untrained model, so the lack of training is the better explanation.
+    return _find_unstarted_training(diagnosis, training) or rate_too_low
 
 
 def _shows_damage(diagnosis: Diagnosis) -> bool:
@@ -192,19 +224,24 @@ def _find_blocked_gradients(diagnosis: Diagnosis, training: Training) -> list[Fi
 
 def _find_missing_updates(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     """Return a finding if some layers get a gradient but no update, and a trial that trains them lowers the loss."""
-    if diagnosis.stands_still or not has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL):
+    # If no parameter moves at all, the learning rate is to blame, and another rule reports that.
+    does_nothing_move = diagnosis.stands_still
+    if does_nothing_move or not has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL):
         return []
-    names = [layer.name for layer in diagnosis.layers if layer.idle]
+    names_without_update = [layer.name for layer in diagnosis.layers if layer.idle]
     gain = diagnosis.trials[UPDATE_ALL_WEIGHTS_TRIAL].gain
     sentence = (
-        f"{format_name_list(names)} get a gradient but no update; if they are trained too, the loss is {gain} lower"
+        f"{format_name_list(names_without_update)} get a gradient but no update; "
+        f"if they are trained too, the loss is {gain} lower"
     )
-    if training.optimizer is not None and training.optimizer.unoptimized_names & set(names):
+
+    names_outside_optimizer = () if training.optimizer is None else training.optimizer.unoptimized_names
+    if any(name in names_outside_optimizer for name in names_without_update):
         advice = "add them to the optimizer; freeze them if this is intended"
     else:
         advice = "check their learning rate and mask, and keep them in float32: in 16 bits small steps are rounded away"
     threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
-    return [Finding("no update", sentence, advice, gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
+    return [make_finding("no update", sentence, advice, value=gain.value, threshold=threshold)]
 
 
 def _find_uneven_inputs(training: Training) -> list[Finding]:
@@ -230,64 +267,76 @@ def _confirm_uneven_inputs(diagnosis: Diagnosis, training: Training) -> list[Fin
 
 
 def _find_bad_weight_size(diagnosis: Diagnosis, training: Training) -> list[Finding]:
-    """Return a finding if weights were initialized far too large or too small, and a trial with rescaling helps.
-
-    A layer's `size` is the root mean square of its weights times √fan-in. A usual initialization has a size near 1.
-    """
+    """Return a finding if weights were initialized far too large or too small, and a trial with rescaling helps."""
     unusual_layers = find_unusually_sized_weights(diagnosis.layers)
     if not unusual_layers or RESCALED_WEIGHTS_TRIAL not in diagnosis.trials:
         return []
     trial = diagnosis.trials[RESCALED_WEIGHTS_TRIAL]
-    min_gain = MIN_CLEAR_GAIN if is_learning(diagnosis) else MIN_RELEVANT_GAIN  # as a fraction of the loss's magnitude
+
+    # A model that learns anyway needs stronger evidence. The gain is a fraction of the loss's magnitude.
+    min_gain = MIN_CLEAR_GAIN if is_learning(diagnosis) else MIN_RELEVANT_GAIN
     if not has_trial_helped(diagnosis, RESCALED_WEIGHTS_TRIAL, min_gain) or not has_learned_in_trial(diagnosis, trial):
         return []
 
     # The initialization is not to blame if the steps have made the weights large, or weight decay has made them small.
-    size = unusual_layers[0].size or 0.0
-    if size > 1:
-        # A drift is how far a layer has moved in the unchanged trial, relative to the size of its weights.
-        fan_ins = {layer.name: layer.fan_in for layer in training.layers}
-        drifts = [
-            (layer.moved or 0) * fan_ins[layer.name] ** 0.5 / layer.size for layer in unusual_layers if layer.size
-        ]
-        if np.median(drifts) > MAX_RELATIVE_WEIGHT_DRIFT:
-            return []
-    elif find_harmful_decay(diagnosis):
+    largest_scale = max(layer.size or 0.0 for layer in unusual_layers)  # relative to a usual initialization
+    are_too_large = largest_scale > 1
+    if are_too_large and _do_steps_explain_weights(unusual_layers, training):
+        return []
+    if not are_too_large and find_harmful_decay(diagnosis):
         return []
 
+    loss_without_rescaling = diagnosis.trials[UNCHANGED_TRIAL].loss
     sentence = (
         f"the weights of {format_name_list([layer.name for layer in unusual_layers])} "
-        f"have up to {size:.2g} times the usual size; "
-        f"rescaled, the loss is {trial.loss} after {diagnosis.steps} steps, "
-        f"and not {diagnosis.trials[UNCHANGED_TRIAL].loss}"
+        f"have up to {largest_scale:.2g} times the usual size; "
+        f"rescaled, the loss is {trial.loss} after {diagnosis.steps} steps, and not {loss_without_rescaling}"
     )
     advice = "initialize them with a standard deviation of about 1/√(inputs of a unit), or with the library's default"
     threshold = min_gain * compute_loss_magnitude(diagnosis)
-    return [Finding("bad initialization", sentence, advice, trial.gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
+    return [make_finding("bad initialization", sentence, advice, value=trial.gain.value, threshold=threshold)]
 
 
-def _find_bad_initialization(diagnosis: Diagnosis, fraction: float) -> list[Finding]:
+def _do_steps_explain_weights(reports: Sequence[LayerReport], training: Training) -> bool:
+    """Return whether a short trial moves these layers by a sizable part of their weights' magnitude.
+
+    In that case the magnitude comes from the steps, and not from the initialization.
+    """
+    fan_in_by_name = {layer.name: layer.fan_in for layer in training.layers}
+    relative_distances: list[float] = []
+    for report in reports:
+        weight_scale = report.size  # the root mean square of the weights, times √fan-in
+        if weight_scale:
+            rms_distance = report.moved or 0
+            scaled_distance = rms_distance * fan_in_by_name[report.name] ** 0.5
+            relative_distances.append(scaled_distance / weight_scale)
+    return bool(np.median(relative_distances) > MAX_RELATIVE_WEIGHT_DRIFT)
+
+
+def _find_bad_initialization(diagnosis: Diagnosis, min_gain_fraction: float) -> list[Finding]:
     """Return the finding "bad initialization" if a short trial from new weights beats one from the present weights.
 
-    Its lead must be at least `fraction` of the loss's scale, and two standard errors. `diagnosis.revived` has the
-    trials from new weights, and `UNCHANGED_TRIAL` names the trial with the user's own settings.
+    Both trials use the user's own hyperparameters. The difference of their losses must be at least `min_gain_fraction`
+    of the loss's magnitude, and at least two standard errors.
     """
-    from_new_weights = diagnosis.revived.get(UNCHANGED_TRIAL)
-    if from_new_weights is None or not has_learned_in_trial(diagnosis, from_new_weights):
+    trials_from_new_weights = diagnosis.revived
+    new_weights_trial = trials_from_new_weights.get(UNCHANGED_TRIAL)  # "unchanged" refers to the hyperparameters
+    if new_weights_trial is None or not has_learned_in_trial(diagnosis, new_weights_trial):
         return []
 
-    usual_loss = diagnosis.trials[UNCHANGED_TRIAL].loss
-    new_loss = from_new_weights.loss
-    lead = usual_loss.value - new_loss.value
-    threshold = fraction * compute_loss_magnitude(diagnosis)
-    if lead < max(threshold, 2 * new_loss.error):
+    loss_from_present = diagnosis.trials[UNCHANGED_TRIAL].loss
+    loss_from_new = new_weights_trial.loss
+    gain = loss_from_present.value - loss_from_new.value
+    threshold = min_gain_fraction * compute_loss_magnitude(diagnosis)
+    if gain < max(threshold, 2 * loss_from_new.error):
         return []
-    sentence = f"after {diagnosis.steps} steps the loss is {usual_loss}, and from new weights {new_loss}"
+
+    sentence = f"after {diagnosis.steps} steps the loss is {loss_from_present}, and from new weights {loss_from_new}"
     advice = "initialize it again; if it had learned before, look for the step at which the loss jumped"
-    return [Finding("bad initialization", sentence, advice, lead, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
+    return [make_finding("bad initialization", sentence, advice, value=gain, threshold=threshold)]
 
 
-def _is_untrained(diagnosis: Diagnosis) -> bool:
+def _has_made_little_progress(diagnosis: Diagnosis) -> bool:
     """Return whether the model has gained less than half of what new weights gain within a trial."""
     if diagnosis.anew is None:
         return False
@@ -296,7 +345,7 @@ def _is_untrained(diagnosis: Diagnosis) -> bool:
     return gained_so_far < gained_by_new_weights / 2
 
 
-def _find_lag_behind_new_weights(diagnosis: Diagnosis, training: Training) -> list[Finding]:
+def _find_worse_than_fresh_start(diagnosis: Diagnosis, training: Training) -> list[Finding]:
     """Find a model that is worse than new weights after one trial: its training was shorter, or was another one."""
     trial = diagnosis.anew
     if trial is None or not is_significant_change(diagnosis, trial.gain, MIN_RELEVANT_GAIN):
@@ -319,99 +368,119 @@ def _find_unstarted_training(diagnosis: Diagnosis, training: Training) -> list[F
 def _describe_not_trained(diagnosis: Diagnosis, training: Training, outcome_text: str, gain: float) -> Finding:
     """Return the finding for a model that seems untrained, with advice on the likely reason.
 
-    A short trial has beaten the model's loss by `gain`. `outcome_text` describes the result of that trial.
+    A short trial has beaten the model's loss by `gain`. `outcome_text` is a clause such as "new weights reach 0.3".
     """
-    name = "not trained"
-    current_loss = diagnosis.trials["now"].loss
-    sentence = f"the loss is {current_loss}, but {outcome_text} in {diagnosis.steps} steps"
-    is_torch = isinstance(training.model, TorchModel)
+    current_loss = diagnosis.trials[ZERO_STEP_TRIAL].loss
+    evidence = f"the loss is {current_loss}, but {outcome_text} in {diagnosis.steps} steps"
+    threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
 
-    if training.has_schedule_ended:
-        name = "scheduler not stepped"
-        sentence = f"the rate is 0, and {sentence} at half of its peak"
+    # A scheduled rate of 0 may also be the start of a warm-up. The trial has then used half of the peak rate.
+    is_scheduled_rate_zero = training.has_schedule_ended
+    if is_scheduled_rate_zero:
+        sentence = f"the rate is 0, and {evidence} at half of its peak"
         advice = "call scheduler.step() after each step: a warm-up has not begun, or the schedule ended far too early"
-    elif training.is_fresh and is_torch:
-        sentence += ", and the optimizer has never made a step"
+        return make_finding("scheduler not stepped", sentence, advice, value=gain, threshold=threshold)
+
+    is_torch = isinstance(training.model, TorchModel)
+    has_optimizer_never_stepped = training.is_fresh
+    if is_torch and has_optimizer_never_stepped:
+        sentence = f"{evidence}, and the optimizer has never made a step"
         advice = (
             "before training this is as it should be; after it, your loop lacks loss.backward() or optimizer.step()"
         )
-    else:
-        remedy = "run it under `watch`" if is_torch else "see that it keeps the new parameters and optimizer state"
-        advice = f"if it has trained for longer, your loop does something else than these steps: {remedy}"
-    threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
-    return Finding(name, sentence, advice, gain, threshold, EMPIRICAL_THRESHOLD_SOURCE)
+        return make_finding("not trained", sentence, advice, value=gain, threshold=threshold)
+
+    # The trial's steps work, so the steps of the user's own loop must differ from them.
+    next_step = "run it under `watch`" if is_torch else "see that it keeps the new parameters and optimizer state"
+    advice = f"if it has trained for longer, your loop does something else than these steps: {next_step}"
+    return make_finding("not trained", evidence, advice, value=gain, threshold=threshold)
 
 
-def _has_shown_input_dependence(diagnosis: Diagnosis, current_dependence: Estimate) -> bool:
-    """Return whether the model predicts its labels from its inputs, either now or after some trial.
+def _has_shown_input_dependence(diagnosis: Diagnosis, current_rise: Estimate) -> bool:
+    """Return whether the model predicts its labels from its inputs, either now or after some trial training.
 
-    The evidence is the dependence, which is how much shuffled labels raise the loss. `current_dependence` is its value
-    at the current weights. The trial on a single batch does not count.
+    If the model does, shuffled labels raise its loss. `current_rise` is that rise at the current weights.
     """
-    # If further training raises the loss and the dependence is small, the model has only memorized some labels.
-    rise_in_unchanged_trial = diagnosis.trials["now"].gain
-    does_loss_rise = is_significant_change(diagnosis, rise_in_unchanged_trial, MIN_INPUT_DEPENDENCE)
-    is_memorized = does_loss_rise and not is_significant_change(diagnosis, current_dependence, MIN_CLEAR_GAIN)
-    depends_now = is_significant_change(diagnosis, current_dependence, MIN_INPUT_DEPENDENCE, num_standard_errors=3)
-    if depends_now and not is_memorized:
+    if is_significant_dependence(diagnosis, current_rise) and not _has_only_memorized(diagnosis, current_rise):
         return True
 
-    current_loss = diagnosis.trials["now"].loss.value
-    for name, trial in (*diagnosis.trials.items(), *diagnosis.revived.items()):
-        # On the few held-out batches a dependence may appear by chance. A true dependence comes with a lower loss.
-        has_lower_loss = trial.loss.value < current_loss - MIN_INPUT_DEPENDENCE * compute_loss_magnitude(diagnosis)
-        if name == SINGLE_BATCH_TRIAL or trial.dependence is None or not has_lower_loss:
-            continue
+    # The trial on a single batch does not count, since any labels can be memorized there.
+    trials_from_new_weights = diagnosis.revived
+    named_trials = [*diagnosis.trials.items(), *trials_from_new_weights.items()]
+    return any(_uses_inputs_after(diagnosis, trial) for name, trial in named_trials if name != SINGLE_BATCH_TRIAL)
 
-        # A large dependence counts even if it is not significant.
-        is_large = is_significant_change(diagnosis, trial.dependence, MIN_RELEVANT_GAIN, num_standard_errors=0)
-        if is_large or is_significant_change(diagnosis, trial.dependence, MIN_INPUT_DEPENDENCE, num_standard_errors=3):
-            return True
-    return False
+
+def _has_only_memorized(diagnosis: Diagnosis, rise_with_shuffled_labels: Estimate) -> bool:
+    """Return whether the model seems to have only memorized some labels.
+
+    In that case shuffled labels raise the loss only a little, and further training makes the held-out loss worse.
+    """
+    # Gains are relative to further training. So the gain of making no step is the harm that further training does.
+    harm_from_training = diagnosis.trials[ZERO_STEP_TRIAL].gain
+    does_training_harm = is_significant_change(diagnosis, harm_from_training, _MIN_LOSS_CHANGE)
+    is_rise_large = is_significant_change(diagnosis, rise_with_shuffled_labels, MIN_CLEAR_GAIN)
+    return does_training_harm and not is_rise_large
+
+
+def _uses_inputs_after(diagnosis: Diagnosis, trial: Trial) -> bool:
+    """Return whether a trial training has lowered the loss, and shuffled labels raise the loss at its end."""
+    rise_with_shuffled_labels = trial.dependence
+    loss_magnitude = compute_loss_magnitude(diagnosis)
+
+    # On the few held-out batches a rise may appear by chance. A real use of the inputs comes with a lower loss.
+    start_loss = diagnosis.trials[ZERO_STEP_TRIAL].loss.value
+    has_lower_loss = trial.loss.value < start_loss - _MIN_LOSS_CHANGE * loss_magnitude
+    if rise_with_shuffled_labels is None or not has_lower_loss:
+        return False
+
+    # A large rise counts whatever its standard error is.
+    is_large = is_significant_change(diagnosis, rise_with_shuffled_labels, MIN_RELEVANT_GAIN, num_standard_errors=0)
+    return is_large or is_significant_dependence(diagnosis, rise_with_shuffled_labels)
 
 
 def _find_unrelated_labels(diagnosis: Diagnosis) -> list[Finding]:
-    """Return a finding if the model can memorize one batch, but cannot predict the labels from the inputs.
-
-    A `dependence` is how much shuffled labels raise the loss. It is None if there are no labels.
-    """
-    if diagnosis.dependence is None or not has_trial_helped(diagnosis, SINGLE_BATCH_TRIAL, MIN_CLEAR_GAIN):
+    """Return a finding if the model can memorize one batch, but cannot predict the labels from the inputs."""
+    rise_with_shuffled_labels = diagnosis.dependence  # None if there are no labels
+    if rise_with_shuffled_labels is None or not _has_memorized_one_batch(diagnosis):
         return []
-    if _has_shown_input_dependence(diagnosis, diagnosis.dependence):
+    if _has_shown_input_dependence(diagnosis, current_rise=rise_with_shuffled_labels):
         return []
 
-    # On the single batch, the model must have lowered the loss by using the inputs.
-    trial = diagnosis.trials[SINGLE_BATCH_TRIAL]
-    if trial.dependence is None or not is_significant_change(diagnosis, trial.dependence, MIN_CLEAR_GAIN):
-        return []
-
-    gain = trial.gain.value
+    gain = diagnosis.trials[SINGLE_BATCH_TRIAL].gain.value
     sentence = (
         f"the loss is about the same with shuffled labels, now and after trials, while on one batch alone it falls by "
         f"{gain:.2g}: the training works, but finds nothing in the inputs that predicts the labels"
     )
     advice = "print some examples with their labels, and check that both are shuffled, filtered and shifted together"
     threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
-    return [Finding("labels unrelated to inputs", sentence, advice, gain, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
+    return [make_finding("labels unrelated to inputs", sentence, advice, value=gain, threshold=threshold)]
+
+
+def _has_memorized_one_batch(diagnosis: Diagnosis) -> bool:
+    """Return whether training on a single batch has clearly lowered its loss, by linking its inputs to its labels."""
+    if not has_trial_helped(diagnosis, SINGLE_BATCH_TRIAL, MIN_CLEAR_GAIN):
+        return False
+    rise_with_shuffled_labels = diagnosis.trials[SINGLE_BATCH_TRIAL].dependence
+    if rise_with_shuffled_labels is None:
+        return False
+    return is_significant_change(diagnosis, rise_with_shuffled_labels, MIN_CLEAR_GAIN)
 
 
 def _describe_not_learning(diagnosis: Diagnosis) -> Finding:
     """Return the finding for a model that fails to learn for no known cause, with the remedies that were tried."""
+    zero_network_loss = diagnosis.uninformed
+    rise_with_shuffled_labels = diagnosis.dependence  # None if there are no labels
+
     # Progress is measured by how much shuffled labels raise the loss, or else by the lead over an all-zero network.
-    sentence = f"the loss is {diagnosis.loss}, against {diagnosis.uninformed:.3g} for a network of zeros"
-    if diagnosis.dependence is None:
-        progress = diagnosis.uninformed - diagnosis.loss.value
+    sentence = f"the loss is {diagnosis.loss}, against {zero_network_loss:.3g} for a network of zeros"
+    if rise_with_shuffled_labels is None:
+        progress = zero_network_loss - diagnosis.loss.value
     else:
-        progress = diagnosis.dependence.value
-        sentence += f", and {diagnosis.dependence} higher with shuffled labels"
+        progress = rise_with_shuffled_labels.value
+        sentence += f", and {rise_with_shuffled_labels} higher with shuffled labels"
     sentence += f"; {diagnosis.steps} more steps do not change that"
 
-    # Each trial is named after its remedy, except for the control trials.
-    controls = ("now", UNCHANGED_TRIAL, SINGLE_BATCH_TRIAL)
-    remedies = [name for name in diagnosis.trials if name not in controls]
-    has_tried_new_weights = LOWER_RATE_TRIAL in diagnosis.revived
-    if has_tried_new_weights:
-        remedies.append("new weights")
+    remedies = _list_tried_remedies(diagnosis)
     if remedies:
         sentence += f". Tried without finding a cause: {'; '.join(remedies)}"
 
@@ -419,7 +488,19 @@ def _describe_not_learning(diagnosis: Diagnosis) -> Finding:
     if diagnosis.frozen:
         advice = f"check whether {format_name_list(diagnosis.frozen)} should be frozen; {advice}"
     threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
-    return Finding("not learning", sentence, advice, progress, threshold, EMPIRICAL_THRESHOLD_SOURCE)
+    return make_finding("not learning", sentence, advice, value=progress, threshold=threshold)
+
+
+def _list_tried_remedies(diagnosis: Diagnosis) -> list[str]:
+    """Return the names of the remedies that trial trainings have tested, such as "ten times the rate"."""
+    control_trials = (ZERO_STEP_TRIAL, UNCHANGED_TRIAL, SINGLE_BATCH_TRIAL)
+    remedies = [name for name in diagnosis.trials if name not in control_trials]
+
+    # New weights count as tested only if a lower rate was tried with them too.
+    trials_from_new_weights = diagnosis.revived
+    if LOWER_RATE_TRIAL in trials_from_new_weights:
+        remedies.append("new weights")
+    return remedies
 
 
 def find_saddle_signs(diagnosis: Diagnosis, training: Training) -> list[Finding]:

@@ -41,6 +41,7 @@ from .evidence import (
     is_learning,
     is_significant_change,
     is_stuck,
+    make_finding,
     select_weight_layers,
 )
 from .result import Diagnosis, Finding, LayerReport, Trial
@@ -59,30 +60,44 @@ __all__ = [
 
 _MIN_CONCLUSIVE_STEPS = 25  # in a shorter trial, a sound training too hardly advances, and is linear in the step
 
+_MIN_GAIN_WITHOUT_DECAY = MIN_RELEVANT_GAIN / 2  # as a fraction of the loss's magnitude
+_MIN_GAIN_OVER_STANDSTILL = MIN_INPUT_DEPENDENCE  # in the same unit, for an optimizer that moves nothing
+_MAX_LINEAR_SPEEDUP = 100 / LINEAR_SPEEDUP  # as far above 10, by ratio, as `LINEAR_SPEEDUP` is below 10
+
 
 def find_blocking_dead_layer(diagnosis: Diagnosis) -> LayerReport | None:
     """Return a layer whose units are nearly all dead, if that keeps the model from learning; otherwise None.
 
-    A unit is dead if its gradient does not depend on the data. `diagnosis.revived` has the trials with new weights, and
-    `uninformed` is the loss of an all-zero network.
+    A unit is dead if its gradient does not depend on the data.
     """
     layer = find_deadest_layer(diagnosis.layers)
-    if not (layer.dead > 0 and layer.dead >= DEAD_LAYER_UNIT_FRACTION * layer.units):
+    dead_count, unit_count = layer.dead, layer.units
+    is_nearly_dead = dead_count > 0 and dead_count >= DEAD_LAYER_UNIT_FRACTION * unit_count
+    if not is_nearly_dead:
         return None
 
-    with_new_units = diagnosis.revived.get(UNCHANGED_TRIAL)
-    if layer.dead < layer.units and with_new_units is not None and diagnosis.loss.value <= with_new_units.loss.value:
-        return None  # the few units that live do better than new ones
+    # The layer does no harm if its few living units do better than a trial with reinitialized units.
+    is_entirely_dead = dead_count == unit_count
+    trials_with_new_units = diagnosis.revived
+    trial = trials_with_new_units.get(UNCHANGED_TRIAL)
+    if not is_entirely_dead and trial is not None and diagnosis.loss.value <= trial.loss.value:
+        return None
 
-    # Three symptoms of a block: no gradient above the noise, no weights that react to the data, or a useless model.
-    has_no_gradient = diagnosis.noise_ratio == np.inf
-    ignores_data = not any(weights.learns for weights in select_weight_layers(diagnosis.layers))
+    # Learning has stopped if noise hides the gradient, or if no weight's gradient depends on the data.
+    does_noise_hide_gradient = diagnosis.noise_ratio == np.inf
+    does_any_weight_learn = any(report.learns for report in select_weight_layers(diagnosis.layers))
+    if does_noise_hide_gradient or not does_any_weight_learn:
+        return layer
 
-    # Parameters after a dead layer, such as biases, still get gradients. Then only the high loss shows the block.
-    gained_so_far = diagnosis.uninformed - diagnosis.loss.value
-    has_gained_little = gained_so_far < DECISIVE_GAIN_FRACTION * compute_loss_magnitude(diagnosis)
-    is_useless = layer.dead == layer.units and has_gained_little
-    return layer if has_no_gradient or ignores_data or is_useless else None
+    # Parameters after an entirely dead layer still get gradients. Then only a high loss shows the harm.
+    has_gained_little = _compute_gain_so_far(diagnosis) < DECISIVE_GAIN_FRACTION * compute_loss_magnitude(diagnosis)
+    return layer if is_entirely_dead and has_gained_little else None
+
+
+def _compute_gain_so_far(diagnosis: Diagnosis) -> float:
+    """Return how far the current loss is below the loss of a network whose weights are all 0."""
+    zero_network_loss = diagnosis.uninformed
+    return zero_network_loss - diagnosis.loss.value
 
 
 def describe_dead_layer(layer: LayerReport) -> Finding:
@@ -97,33 +112,46 @@ def describe_dead_layer(layer: LayerReport) -> Finding:
 
 
 def confirm_dead_layer(diagnosis: Diagnosis, layer: LayerReport) -> list[Finding]:
-    """Return a finding for the dead `layer`, if a trial with reinitialized units beats the unchanged trial.
+    """Return a finding for the dead `layer`, if a trial with reinitialized units beats the trial with the dead units.
 
     If the trials also show that large steps or weight decay killed the layer, those findings come first in the list.
     """
     trials_with_new_units = diagnosis.revived
     if LOWER_RATE_TRIAL not in trials_with_new_units:
         return []
-    best_loss = min(trial.loss for trial in trials_with_new_units.values() if trial.steps)
+
+    # One entry has made no steps and only records the starting loss, so it is left out.
+    best_loss = min(trial.loss for trial in trials_with_new_units.values() if trial.steps > 0)
     gain = diagnosis.trials[UNCHANGED_TRIAL].loss.value - best_loss.value
     if gain < MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
         return []
 
-    # A larger batch also speeds up a healthy start. So blame the steps only if a lower rate does no harm.
-    may_blame_steps = trials_with_new_units[LOWER_RATE_TRIAL].gain.value >= 0
-    causes = _find_large_steps(diagnosis, trials_with_new_units, from_new_weights=True) if may_blame_steps else []
-    causes += _find_lasting_decay_damage(diagnosis)
-
+    causes = _find_causes_of_dead_layer(diagnosis, trials_with_new_units)
     finding = describe_dead_layer(layer)
+    weight_scale = layer.size or 0  # relative to a usual initialization
     if causes:
         advice = "initialize this layer again, after the change above"
-    elif (layer.size or 0) < GROWN_WEIGHT_SIZE:
+    elif weight_scale < GROWN_WEIGHT_SIZE:
+        # Nothing points to the steps, so the layer's initial weights or its inputs are the likely cause.
         advice = "initialize this layer again: neither rate nor batch kills it, so see its first weights and its inputs"
     else:
         # Weights that have grown point to large steps, which the default advice addresses.
         advice = finding.advice
-    sentence = f"{finding.sentence}; with new ones the loss is {best_loss} after {diagnosis.steps} steps"
+
+    outcome_with_new_units = f"with new ones the loss is {best_loss} after {diagnosis.steps} steps"
+    sentence = f"{finding.sentence}; {outcome_with_new_units}"
     return [*causes, dataclasses.replace(finding, sentence=sentence, advice=advice)]
+
+
+def _find_causes_of_dead_layer(diagnosis: Diagnosis, trials_with_new_units: Mapping[str, Trial]) -> list[Finding]:
+    """Return the findings on what has killed a layer: steps that are too large, or too much weight decay."""
+    # A gain from a larger batch alone does not show that the steps are too large, since healthy trainings gain too.
+    # So the steps are blamed only if a lower learning rate does at least no harm.
+    is_lower_rate_harmless = trials_with_new_units[LOWER_RATE_TRIAL].gain.value >= 0
+    causes: list[Finding] = []
+    if is_lower_rate_harmless:
+        causes += _find_large_steps(diagnosis, trials_with_new_units, from_new_weights=True)
+    return causes + _find_lasting_decay_damage(diagnosis)
 
 
 def find_unstable_rate(diagnosis: Diagnosis) -> list[Finding]:
@@ -152,54 +180,64 @@ def find_excessive_step_noise(diagnosis: Diagnosis) -> list[Finding]:
 
 
 def _find_units_killed_by_steps(diagnosis: Diagnosis) -> list[Finding]:
-    """Return a finding if a lower rate or a larger batch gives some gain, and a layer has many dead units."""
-    gains = _measure_rate_and_batch_gains(diagnosis, diagnosis.trials)
-    best_gain = max(gains.values())
+    """Return a finding if a lower rate or a larger batch gives some gain, and a layer has many dead units.
+
+    Steps that are too large can kill units, so the dead units support a gain that is too small to count by itself.
+    """
+    gain_by_trial = _measure_rate_and_batch_gains(diagnosis, trials=diagnosis.trials)  # 0 for no significant gain
+    blames_batch = _is_batch_to_blame(diagnosis) and gain_by_trial[LARGER_BATCH_TRIAL] != 0
+    trial_name = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL  # a phrase such as "a tenth of the rate"
+    if gain_by_trial[trial_name] == 0:
+        return []
 
     # A larger gain needs fewer dead units as evidence. The required fraction falls linearly to 0 at a clear gain.
-    min_dead_fraction = KILLED_UNIT_FRACTION
-    if best_gain:
-        clear_gain = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
-        min_dead_fraction = KILLED_UNIT_FRACTION * (1 - best_gain / clear_gain)
-
-    blames_batch = bool(_is_batch_to_blame(diagnosis) and gains[LARGER_BATCH_TRIAL])
-    remedy = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL
+    clear_gain = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
+    min_dead_fraction = KILLED_UNIT_FRACTION * (1 - max(gain_by_trial.values()) / clear_gain)
     layer = find_deadest_layer(diagnosis.layers)
-    if not gains[remedy] or not layer.dead or layer.dead < min_dead_fraction * layer.units:
+    dead_count, unit_count = layer.dead, layer.units
+    if dead_count == 0 or dead_count < min_dead_fraction * unit_count:
         return []
 
     sentence = (
-        f"{layer.dead} of {layer.units} units of {layer.name} are dead, as steps that are too large leave them; "
-        f"with {remedy} the loss is {diagnosis.trials[remedy].gain} lower"
+        f"{dead_count} of {unit_count} units of {layer.name} are dead, as steps that are too large leave them; "
+        f"with {trial_name} the loss is {diagnosis.trials[trial_name].gain} lower"
     )
-    dead_fraction = layer.dead / layer.units
-    return [_blame_rate_or_batch(diagnosis, sentence, dead_fraction, min_dead_fraction, blames_batch=blames_batch)]
+    finding = _blame_rate_or_batch(
+        diagnosis, sentence, value=dead_count / unit_count, threshold=min_dead_fraction, blames_batch=blames_batch
+    )
+    return [finding]
 
 
 def _find_lasting_damage(diagnosis: Diagnosis) -> list[Finding]:
-    """Return a finding if a high learning rate has done lasting damage, so that a lower rate helps only new weights.
+    """Return a finding if a high learning rate has damaged the weights, so that the training must start again.
 
-    The evidence is a trial from new weights at a lower rate. That trial must learn. It must also beat the usual rate,
-    both from the current weights and from new weights.
+    The evidence is a trial that restarts from new weights at a lower rate. That trial must learn, and must beat two
+    trials at the usual rate: one that continues from the current weights, and one that also restarts.
     """
-    new_weight_trials = diagnosis.revived
-    if LOWER_RATE_TRIAL not in new_weight_trials:
+    restarted_trials = diagnosis.revived
+    if LOWER_RATE_TRIAL not in restarted_trials:
         return []
-    trial = new_weight_trials[LOWER_RATE_TRIAL]
-    lead_over_current_weights = diagnosis.trials[UNCHANGED_TRIAL].loss.value - trial.loss.value
+    restart_at_lower_rate = restarted_trials[LOWER_RATE_TRIAL]
+    restart_at_usual_rate = restarted_trials[UNCHANGED_TRIAL]
+    continuation = diagnosis.trials[UNCHANGED_TRIAL]
+
+    gain_over_continuation = continuation.loss.value - restart_at_lower_rate.loss.value
     threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
-    if not has_learned_in_trial(diagnosis, trial) or lead_over_current_weights < threshold:
+    if not has_learned_in_trial(diagnosis, restart_at_lower_rate) or gain_over_continuation < threshold:
         return []
-    lead_over_usual_rate = trial.gain
-    if not is_significant_change(diagnosis, lead_over_usual_rate, MIN_RELEVANT_GAIN):
+
+    # A trial's `gain` is measured against the trial with the same start and the usual settings.
+    gain_over_usual_restart = restart_at_lower_rate.gain
+    if not is_significant_change(diagnosis, gain_over_usual_restart, MIN_RELEVANT_GAIN):
         return []
 
     sentence = (
-        f"from new weights the loss is {new_weight_trials[UNCHANGED_TRIAL].loss} after {diagnosis.steps} steps, "
-        f"and with {LOWER_RATE_TRIAL} {trial.loss}"
+        f"from new weights the loss is {restart_at_usual_rate.loss} after {diagnosis.steps} steps, "
+        f"and with {LOWER_RATE_TRIAL} {restart_at_lower_rate.loss}"
     )
-    finding = _blame_rate_or_batch(diagnosis, sentence, lead_over_usual_rate.value, threshold)
-    return [dataclasses.replace(finding, advice="lower the learning rate, three to ten times, and start again")]
+    advice = "lower the learning rate, three to ten times, and start again"
+    gain = gain_over_usual_restart.value
+    return [make_finding("learning rate too high", sentence, advice, value=gain, threshold=threshold)]
 
 
 def _is_batch_to_blame(diagnosis: Diagnosis) -> bool:
@@ -237,35 +275,57 @@ def _find_large_steps(
     if LOWER_RATE_TRIAL not in trials:
         return []
     prefix = "from new weights, " if from_new_weights else ""
-    usual_loss = trials[UNCHANGED_TRIAL].loss
-    threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
+    divergence = _find_divergent_rate(diagnosis, trials, prefix)
+    if divergence:
+        return divergence
 
-    # The training may diverge unless the rate is far smaller.
-    is_lowest_rate_finite = LOWEST_RATE_TRIAL in trials and np.isfinite(trials[LOWEST_RATE_TRIAL].loss.value)
-    if is_lowest_rate_finite and not np.isfinite(usual_loss.value):
-        sentence = (
-            f"{prefix}the loss diverges, also with {LOWER_RATE_TRIAL}; "
-            f"with {LOWEST_RATE_TRIAL} it is {trials[LOWEST_RATE_TRIAL].loss}"
-        )
-        finding = _blame_rate_or_batch(diagnosis, sentence, value=np.inf, threshold=threshold)
-        return [dataclasses.replace(finding, advice="lower the learning rate, a hundred times or more")]
-
-    # Halving the loss also counts as a clear gain, unless the loss is near 0, where it can double by chance.
-    if diagnosis.loss.value > MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
-        threshold = min(threshold, DECISIVE_GAIN_FRACTION * abs(usual_loss.value))
-    gains = _measure_rate_and_batch_gains(diagnosis, trials)
-    best_gain = max(gains.values())
+    baseline_loss = trials[UNCHANGED_TRIAL].loss  # after as many steps with the user's own settings
+    threshold = _compute_clear_gain(diagnosis, baseline_loss.value)
+    gain_by_trial = _measure_rate_and_batch_gains(diagnosis, trials)  # 0 for no significant gain
+    best_gain = max(gain_by_trial.values())
     if best_gain <= threshold:
         return []
 
-    blames_batch = _prefers_larger_batch(diagnosis, trials, gains, from_new_weights=from_new_weights)
-    remedy = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL
-    if not gains[remedy]:
+    # The remedy that is recommended must itself have helped, even if the other remedy has the best gain.
+    blames_batch = _prefers_larger_batch(diagnosis, trials, gain_by_trial, from_new_weights=from_new_weights)
+    trial_name = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL
+    if gain_by_trial[trial_name] == 0:
         return []
     sentence = (
-        f"{prefix}after {diagnosis.steps} steps the loss is {usual_loss}, and with {remedy} it is {trials[remedy].loss}"
+        f"{prefix}after {diagnosis.steps} steps the loss is {baseline_loss}, "
+        f"and with {trial_name} it is {trials[trial_name].loss}"
     )
-    return [_blame_rate_or_batch(diagnosis, sentence, best_gain, threshold, blames_batch=blames_batch)]
+    return [_blame_rate_or_batch(diagnosis, sentence, value=best_gain, threshold=threshold, blames_batch=blames_batch)]
+
+
+def _find_divergent_rate(diagnosis: Diagnosis, trials: Mapping[str, Trial], prefix: str) -> list[Finding]:
+    """Return a finding if the training diverges unless its rate is far smaller. `prefix` begins the message."""
+    # This trial exists only if a tenth of the rate has diverged too.
+    tiny_rate_trial = trials.get(LOWEST_RATE_TRIAL)
+    does_usual_rate_diverge = not np.isfinite(trials[UNCHANGED_TRIAL].loss.value)
+    if tiny_rate_trial is None or not np.isfinite(tiny_rate_trial.loss.value) or not does_usual_rate_diverge:
+        return []
+
+    sentence = (
+        f"{prefix}the loss diverges, also with {LOWER_RATE_TRIAL}; "
+        f"with {LOWEST_RATE_TRIAL} it is {tiny_rate_trial.loss}"
+    )
+    advice = "lower the learning rate, a hundred times or more"
+    threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
+    return [make_finding("learning rate too high", sentence, advice, value=np.inf, threshold=threshold)]
+
+
+def _compute_clear_gain(diagnosis: Diagnosis, baseline_loss: float) -> float:
+    """Return how far a trial must end below `baseline_loss` to count as clearly better.
+
+    A fixed fraction of the loss's general magnitude is enough. Halving `baseline_loss` is enough too, unless the
+    current loss is near 0, where it can halve by chance.
+    """
+    loss_magnitude = compute_loss_magnitude(diagnosis)
+    fixed_gain = MIN_CLEAR_GAIN * loss_magnitude
+    halving_gain = DECISIVE_GAIN_FRACTION * abs(baseline_loss)
+    is_loss_well_above_zero = diagnosis.loss.value > MIN_RELEVANT_GAIN * loss_magnitude
+    return min(fixed_gain, halving_gain) if is_loss_well_above_zero else fixed_gain
 
 
 def _prefers_larger_batch(
@@ -314,65 +374,68 @@ def _blame_rate_or_batch(
 def has_heavy_decay(diagnosis: Diagnosis) -> bool:
     """Return whether weight decay may be strong enough to justify a trial without it.
 
-    `diagnosis.penalty` is the penalty ½λ‖x‖² that the decay amounts to, and `uninformed` the loss of an all-zero
-    network.
+    The strength is measured by the penalty ½λ‖x‖² that the decay amounts to.
     """
-    scale = compute_loss_magnitude(diagnosis)
-    has_nothing_to_gain = abs(diagnosis.loss.value) < MIN_RELEVANT_GAIN * scale
-    if has_nothing_to_gain or not diagnosis.penalty or diagnosis.penalty < 0:
+    penalty = diagnosis.penalty  # None if it could not be measured
+    if penalty is None or penalty <= 0:
+        return False
+    negligible_loss = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
+    has_nothing_to_gain = abs(diagnosis.loss.value) < negligible_loss
+    if has_nothing_to_gain:
         return False
 
-    # Compare the penalty with the loss. On noisy data most of the loss is irreducible, so for a model that has learned,
-    # and whose rate is not too low (`find_rate_too_low`), also compare it with the gain so far.
-    threshold = HEAVY_DECAY_FRACTION * abs(diagnosis.loss.value)
-    gained_so_far = diagnosis.uninformed - diagnosis.loss.value
-    if diagnosis.trials and gained_so_far > MIN_CLEAR_GAIN * scale and not find_rate_too_low(diagnosis):
-        threshold = min(threshold, COSTLY_DECAY_FRACTION * gained_so_far)
-
     # If decay has already shrunk the weights, the penalty is small too, but the training is stuck.
-    return diagnosis.penalty > max(threshold, MIN_RELEVANT_GAIN * scale) or is_stuck(diagnosis)
+    is_penalty_large = penalty > max(_compute_tolerable_penalty(diagnosis), negligible_loss)
+    return is_penalty_large or is_stuck(diagnosis)
+
+
+def _compute_tolerable_penalty(diagnosis: Diagnosis) -> float:
+    """Return the largest weight decay penalty that is unsuspicious, which is normally a fraction of the loss.
+
+    On noisy data most of the loss cannot be removed. So once a training has made clear progress, the penalty must also
+    be small compared with that progress. This does not apply if a low learning rate has limited the progress.
+    """
+    fraction_of_loss = HEAVY_DECAY_FRACTION * abs(diagnosis.loss.value)
+    progress = _compute_gain_so_far(diagnosis)
+    has_clear_progress = progress > MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
+    was_rate_tested = bool(diagnosis.trials)
+    if has_clear_progress and was_rate_tested and not find_rate_too_low(diagnosis):
+        return min(fraction_of_loss, COSTLY_DECAY_FRACTION * progress)
+    return fraction_of_loss
 
 
 def find_harmful_decay(diagnosis: Diagnosis) -> list[Finding]:
     """Blame weight decay, if the training does better without it."""
-    return _find_reversible_decay_harm(diagnosis) or _find_lasting_decay_damage(diagnosis)
+    return _find_gain_without_decay(diagnosis) or _find_lasting_decay_damage(diagnosis)
 
 
 def _find_lasting_decay_damage(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if weight decay has shrunk the weights beyond recovery.
 
-    The evidence is a trial from new weights without decay. That trial must learn, and must clearly beat the trial from
-    new weights with decay.
+    The evidence is two trials from new weights. The trial without decay must learn, and must clearly beat the trial
+    with decay.
     """
-    new_weight_trials = diagnosis.revived
-    trial = new_weight_trials.get(NO_DECAY_TRIAL)
-    if trial is None or not has_learned_in_trial(diagnosis, trial):
+    trials_from_new_weights = diagnosis.revived
+    without_decay = trials_from_new_weights.get(NO_DECAY_TRIAL)
+    if without_decay is None or not has_learned_in_trial(diagnosis, without_decay):
         return []
-    if not is_significant_change(diagnosis, trial.gain, MIN_CLEAR_GAIN):
+    with_decay = trials_from_new_weights[UNCHANGED_TRIAL]
+    gain_over_decay = without_decay.gain  # how much lower its loss is than that of `with_decay`
+    if not is_significant_change(diagnosis, gain_over_decay, MIN_CLEAR_GAIN):
         return []
-    sentence = (
-        f"from new weights the loss is {new_weight_trials[UNCHANGED_TRIAL].loss}, and {NO_DECAY_TRIAL} {trial.loss}"
-    )
+
+    sentence = f"from new weights the loss is {with_decay.loss}, and without weight decay {without_decay.loss}"
     advice = "lower the weight decay, ten times, and start again"
     threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
-    return [Finding("too much weight decay", sentence, advice, trial.gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
+    return [make_finding("too much weight decay", sentence, advice, value=gain_over_decay.value, threshold=threshold)]
 
 
-def _find_reversible_decay_harm(diagnosis: Diagnosis) -> list[Finding]:
-    """Return a finding if a trial without weight decay, from the present weights, ends significantly lower.
-
-    `diagnosis.penalty` is the penalty that the decay amounts to.
-    """
-    if not has_trial_helped(diagnosis, NO_DECAY_TRIAL, MIN_RELEVANT_GAIN / 2):
+def _find_gain_without_decay(diagnosis: Diagnosis) -> list[Finding]:
+    """Return a finding if the loss ends significantly lower when the training continues without weight decay."""
+    if not has_trial_helped(diagnosis, NO_DECAY_TRIAL, _MIN_GAIN_WITHOUT_DECAY):
         return []
     gain = diagnosis.trials[NO_DECAY_TRIAL].gain
-    scale = compute_loss_magnitude(diagnosis)
-
-    # If the steps are too large, any change moves the loss by chance. So with a small penalty, the gain must be
-    # relevant by itself, and at least that of a lower rate or a larger batch.
-    calming_gains = _measure_rate_and_batch_gains(diagnosis, diagnosis.trials).values()
-    is_penalty_small = (diagnosis.penalty or 0) < MIN_RELEVANT_GAIN * scale
-    if is_penalty_small and gain.value < max(MIN_RELEVANT_GAIN * scale, *calming_gains):
+    if _may_gain_be_chance(diagnosis, gain.value):
         return []
 
     sentence = (
@@ -380,16 +443,20 @@ def _find_reversible_decay_harm(diagnosis: Diagnosis) -> list[Finding]:
         f"without it the loss is {gain} lower after {diagnosis.steps} steps"
     )
     advice = "lower the weight decay, ten times"
-    return [
-        Finding(
-            "too much weight decay",
-            sentence,
-            advice,
-            gain.value,
-            MIN_RELEVANT_GAIN / 2 * scale,
-            EMPIRICAL_THRESHOLD_SOURCE,
-        )
-    ]
+    threshold = _MIN_GAIN_WITHOUT_DECAY * compute_loss_magnitude(diagnosis)
+    return [make_finding("too much weight decay", sentence, advice, value=gain.value, threshold=threshold)]
+
+
+def _may_gain_be_chance(diagnosis: Diagnosis, gain_without_decay: float) -> bool:
+    """Return whether the gain from turning off weight decay may be mere noise of the steps.
+
+    That is possible only if the decay amounts to a small penalty. The gain is then distrusted if it is small too, or if
+    a lower learning rate or a larger batch gains more.
+    """
+    small_change = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
+    is_penalty_small = (diagnosis.penalty or 0) < small_change
+    rate_and_batch_gains = _measure_rate_and_batch_gains(diagnosis, diagnosis.trials).values()
+    return is_penalty_small and gain_without_decay < max(small_change, *rate_and_batch_gains)
 
 
 def _compute_trial_decrease(diagnosis: Diagnosis, trial_name: str) -> float:
@@ -447,28 +514,36 @@ def find_rate_too_low(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if the trials with other learning rates show that the rate is too low."""
     if HIGHER_RATE_TRIAL not in diagnosis.trials:
         return []
-    name = "learning rate too low"
-    loss_magnitude = compute_loss_magnitude(diagnosis)
+    return _find_zero_rate(diagnosis) or _find_far_too_low_rate(diagnosis) or _find_moderately_low_rate(diagnosis)
 
-    # Case 1: The optimizer moves nothing, but a trial in which Adam updates all weights lowers the loss.
-    if diagnosis.stands_still and has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL, MIN_INPUT_DEPENDENCE):
-        gain = diagnosis.trials[UPDATE_ALL_WEIGHTS_TRIAL].gain
-        sentence = (
-            f"the rate is 0 or next to it, as at the end of a schedule; small steps of Adam lower the loss by {gain}"
-        )
-        threshold = MIN_INPUT_DEPENDENCE * loss_magnitude
-        return [Finding(name, sentence, "raise the learning rate", gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
 
-    # Case 2: Only a hundred times the rate gets the model off a plateau.
-    has_highest_rate_helped = has_trial_helped(diagnosis, HIGHEST_RATE_TRIAL)
-    if has_highest_rate_helped and has_learned_in_trial(diagnosis, diagnosis.trials[HIGHEST_RATE_TRIAL]):
-        gain = diagnosis.trials[HIGHEST_RATE_TRIAL].gain
-        sentence = f"the model begins to learn only with {HIGHEST_RATE_TRIAL}: the loss is then {gain} lower"
-        advice = "raise the learning rate, thirty to a hundred times"
-        threshold = MIN_RELEVANT_GAIN * loss_magnitude
-        return [Finding(name, sentence, advice, gain.value, threshold, EMPIRICAL_THRESHOLD_SOURCE)]
+def _find_zero_rate(diagnosis: Diagnosis) -> list[Finding]:
+    """Return a finding if the optimizer moves nothing, but a trial with Adam on all weights lowers the loss."""
+    does_nothing_move = diagnosis.stands_still
+    if not does_nothing_move or not has_trial_helped(diagnosis, UPDATE_ALL_WEIGHTS_TRIAL, _MIN_GAIN_OVER_STANDSTILL):
+        return []
+    gain = diagnosis.trials[UPDATE_ALL_WEIGHTS_TRIAL].gain
+    sentence = f"the rate is 0 or next to it, as at the end of a schedule; small steps of Adam lower the loss by {gain}"
+    advice = "raise the learning rate"
+    threshold = _MIN_GAIN_OVER_STANDSTILL * compute_loss_magnitude(diagnosis)
+    return [make_finding("learning rate too low", sentence, advice, value=gain.value, threshold=threshold)]
 
-    # Case 3: Ten times the rate makes the loss fall several times as far.
+
+def _find_far_too_low_rate(diagnosis: Diagnosis) -> list[Finding]:
+    """Return a finding if the model begins to learn in the trial with a hundred times the learning rate."""
+    if not has_trial_helped(diagnosis, HIGHEST_RATE_TRIAL):
+        return []
+    trial = diagnosis.trials[HIGHEST_RATE_TRIAL]
+    if not has_learned_in_trial(diagnosis, trial):
+        return []
+    sentence = f"the model begins to learn only with a hundred times the rate: the loss is then {trial.gain} lower"
+    advice = "raise the learning rate, thirty to a hundred times"
+    threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
+    return [make_finding("learning rate too low", sentence, advice, value=trial.gain.value, threshold=threshold)]
+
+
+def _find_moderately_low_rate(diagnosis: Diagnosis) -> list[Finding]:
+    """Return a finding if ten times the learning rate makes the loss fall several times as far."""
     if not _is_held_back_by_rate(diagnosis):
         return []
     speedup = _measure_higher_rate_speedup(diagnosis)
@@ -477,36 +552,54 @@ def find_rate_too_low(diagnosis: Diagnosis) -> list[Finding]:
     else:
         sentence = f"with ten times the rate the loss falls {speedup:.2g} times as far in {diagnosis.steps} steps"
     advice = "raise the learning rate, three to ten times"
-    return [Finding(name, sentence, advice, speedup, MIN_SPEEDUP, source="10 where the loss is linear in the step")]
+
+    # `source` explains the threshold: for very small steps, ten times the rate would give a speedup of exactly 10.
+    source = "10 where the loss is linear in the step"
+    return [Finding("learning rate too low", sentence, advice, value=speedup, threshold=MIN_SPEEDUP, source=source)]
 
 
 def _is_held_back_by_rate(diagnosis: Diagnosis) -> bool:
-    """Return whether the trial with ten times the learning rate shows that the current rate is too low."""
-    trial = diagnosis.trials[HIGHER_RATE_TRIAL]
-    gain = trial.gain  # how much lower the trial ends than the unchanged trial
-    decrease = _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL)  # how much lower it ends than it starts
-    speedup = _measure_higher_rate_speedup(diagnosis)  # `decrease` over the decrease in the unchanged trial
+    """Return whether the trial with ten times the learning rate shows that the current rate is too low.
 
-    # The gain must be significant. The test is stricter if the gradient cannot be told from its noise.
-    min_standard_errors = 2 if diagnosis.noise_ratio < np.inf else 3
-    is_within_noise = gain.value <= min_standard_errors * gain.error or decrease <= gain.error
-    if is_within_noise or speedup < MIN_SPEEDUP or _is_rate_adequate(diagnosis):
+    The speedup is how many times as far the loss falls in that trial as at the current rate.
+    """
+    speedup = _measure_higher_rate_speedup(diagnosis)
+    if _is_higher_rate_gain_within_noise(diagnosis) or speedup < MIN_SPEEDUP:
+        return False
+    if _is_rate_adequate(diagnosis) or not _does_higher_rate_make_real_progress(diagnosis):
         return False
 
-    # A higher rate takes any model faster to the loss of guessing. So the model must really learn, or else a hundred
-    # times the rate must lower the loss much further.
-    falls_further = (
-        HIGHEST_RATE_TRIAL in diagnosis.trials
-        and _compute_trial_decrease(diagnosis, HIGHEST_RATE_TRIAL) >= MIN_SPEEDUP * decrease
-    )
-    is_real_progress = is_learning(diagnosis) or has_learned_in_trial(diagnosis, trial) or falls_further
-    if not is_real_progress:
-        return False
+    # Either the gain must be large, whatever its standard error, or the speedup must be near 10. Such a speedup shows
+    # that the steps are so small that the loss falls in proportion to the rate.
+    gain = diagnosis.trials[HIGHER_RATE_TRIAL].gain
+    is_gain_large = is_significant_change(diagnosis, gain, MIN_RELEVANT_GAIN, num_standard_errors=0)
+    return is_gain_large or LINEAR_SPEEDUP <= speedup <= _MAX_LINEAR_SPEEDUP
 
-    # A small gain counts only if the loss falls in proportion to the rate, which means a speedup of about 10.
-    is_gain_relevant = is_significant_change(diagnosis, gain, MIN_RELEVANT_GAIN, num_standard_errors=0)
-    is_proportional_to_rate = LINEAR_SPEEDUP <= speedup <= 100 / LINEAR_SPEEDUP
-    return is_gain_relevant or is_proportional_to_rate
+
+def _is_higher_rate_gain_within_noise(diagnosis: Diagnosis) -> bool:
+    """Return whether chance could explain the result of the trial with ten times the learning rate."""
+    gain_over_usual_rate = diagnosis.trials[HIGHER_RATE_TRIAL].gain
+    decrease_from_start = _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL)
+    standard_error = gain_over_usual_rate.error
+
+    # The noise ratio is infinite if noise hides the gradient. Then the test is stricter.
+    is_gradient_measurable = diagnosis.noise_ratio < np.inf
+    min_standard_errors = 2 if is_gradient_measurable else 3
+    return gain_over_usual_rate.value <= min_standard_errors * standard_error or decrease_from_start <= standard_error
+
+
+def _does_higher_rate_make_real_progress(diagnosis: Diagnosis) -> bool:
+    """Return whether a higher learning rate does more than to reach the loss of a constant prediction sooner.
+
+    Either the model learns from its inputs, or a hundred times the rate lowers the loss much further than ten times.
+    """
+    if is_learning(diagnosis) or has_learned_in_trial(diagnosis, diagnosis.trials[HIGHER_RATE_TRIAL]):
+        return True
+    if HIGHEST_RATE_TRIAL not in diagnosis.trials:
+        return False
+    decrease_at_10_times = _compute_trial_decrease(diagnosis, HIGHER_RATE_TRIAL)
+    decrease_at_100_times = _compute_trial_decrease(diagnosis, HIGHEST_RATE_TRIAL)
+    return decrease_at_100_times >= MIN_SPEEDUP * decrease_at_10_times
 
 
 def find_schedule_ended_early(diagnosis: Diagnosis) -> list[Finding]:

@@ -6,7 +6,7 @@ import collections
 import copy
 import inspect
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias, cast
 
 import numpy as np
 
@@ -21,6 +21,7 @@ from .optimizer_response import Response
 from .steps import Run
 
 if TYPE_CHECKING:
+    from jaxtyping import Array
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim import Optimizer  # pyright: ignore[reportMissingImports]
 
@@ -35,7 +36,25 @@ class _TorchOptimizerState(NamedTuple):
     optimizer: Optimizer
     parameters: list[Tensor]
     x: Vector = None  # the flat vector of which the parameters of a copy are views; None for the user's own optimizer
-    forgets: bool = False  # whether a copy begins without the momentum and the averages
+    resets_averages: bool = False  # whether a copy begins without the momentum and the averages
+
+
+def _copy_optimizer(original: Optimizer, replacement_by_id: Mapping[int, object]) -> Optimizer:
+    """Return a deep copy of an optimizer, without its hooks and its scheduler.
+
+    An object whose `id` is in `replacement_by_id` is not copied, but replaced by the given object.
+    """
+    duplicate = object.__new__(type(original))
+
+    # `deepcopy` treats the entries of its memo as copies that it has already made.
+    memo = {**replacement_by_id, id(original): duplicate}
+    for name, value in vars(original).items():
+        if name.endswith("_hooks"):
+            empty_collection = type(value)()
+            vars(duplicate)[name] = empty_collection
+        elif name != "step":  # a scheduler puts a wrapper there, which is bound to the original
+            vars(duplicate)[name] = copy.deepcopy(value, memo)
+    return duplicate
 
 
 class TorchOptimizerAdapter:
@@ -84,7 +103,7 @@ class TorchOptimizerAdapter:
 
     def start_new_run(self, x: Vector) -> Run:
         """Return the start of a new training at `x`. The optimizer is copied at its first step."""
-        return Run(x, self.current_run.state._replace(x=None, forgets=True))
+        return Run(x, self.current_run.state._replace(x=None, resets_averages=True))
 
     def with_extra_parameters(self, extra_parameters: Sequence[Tensor]) -> Optimizer:
         """Return an optimizer with the same state that holds `extra_parameters`, with its first group's options."""
@@ -127,22 +146,34 @@ class TorchOptimizerAdapter:
         The step uses `scale` times the learning rate, and applies weight decay only if `decays` is true. A copy of the
         user's optimizer makes the step. Later steps from the returned run update that copy in place.
         """
-        # The user's optimizer, which has no flat vector `x`, and the state of `current_run` must stay unchanged.
-        must_copy = run.state.x is None or run.state is self.current_run.state
-        state = self._copy_state(run.state) if must_copy else run.state
-        x = state.x
-        if run.x is not x:
-            x[:] = run.x
-        self._load_into_parameters(state, x, gradient)
+        state = self._get_writable_state(run)
+        weights = state.x  # the flat vector that the copied optimizer updates in place
+        self._load_into_parameters(state, weights, gradient)
 
-        # An optimizer without a learning rate makes its usual step, which is scaled afterwards.
-        has_rates = all(group.get("lr") is not None for group in state.optimizer.param_groups)
-        x_before = None if has_rates or scale == 1 else x.clone()
-        self._apply_scaled_step(state.optimizer, rate_factor=scale if has_rates else 1, use_weight_decay=decays)
-        self._unload_parameters(state, x)
-        if x_before is not None:
-            x.copy_(x_before.lerp_(x, scale))
-        return Run(x, state)
+        has_learning_rate = all(group.get("lr") is not None for group in state.optimizer.param_groups)
+        if has_learning_rate or scale == 1:
+            self._apply_scaled_step(state.optimizer, rate_factor=scale, use_weight_decay=decays)
+            self._unload_parameters(state, weights)
+        else:
+            # Without a learning rate, make the usual step and scale it afterward: old + scale · (new − old).
+            old_weights = weights.clone()
+            self._apply_scaled_step(state.optimizer, rate_factor=1, use_weight_decay=decays)
+            self._unload_parameters(state, weights)
+            scaled_weights = old_weights.lerp_(weights, scale)
+            weights.copy_(scaled_weights)
+        return Run(weights, state)
+
+    def _get_writable_state(self, run: Run) -> _TorchOptimizerState:
+        """Return an optimizer state that a step may overwrite, with the weights of `run` in its flat vector `x`."""
+        # Two states must stay unchanged: the user's own optimizer, and the state from which all trials start.
+        is_users_optimizer = run.state.x is None  # only copies have a flat vector
+        is_start_of_trials = run.state is self.current_run.state
+        state = self._copy_state(run.state) if is_users_optimizer or is_start_of_trials else run.state
+
+        # After a previous step, the run's weights already are this very vector.
+        if run.x is not state.x:
+            state.x[:] = run.x
+        return state
 
     def _load_into_parameters(self, state: _TorchOptimizerState, x: Vector, gradient: Vector) -> None:
         """Give each parameter of the copied optimizer its part of the flat vectors `x` and `gradient`."""
@@ -169,61 +200,65 @@ class TorchOptimizerAdapter:
     def _apply_scaled_step(self, optimizer: Optimizer, rate_factor: float, use_weight_decay: bool) -> None:
         """Call `optimizer.step()` with `rate_factor` times the rate, with weight decay only if `use_weight_decay`.
 
-        The options of the parameter groups are changed for this step, and restored after it. `_get_group_rate` is a
-        group's present rate, or half of its peak if the schedule was restarted.
+        The options of the parameter groups are changed for this step, and restored after it.
         """
-        original_options: list[dict[str, object]] = []
+        groups_with_original_options: list[tuple[dict[str, object], dict[str, object]]] = []
         for group in optimizer.param_groups:
-            changes: dict[str, float] = {}
-            if rate_factor != 1 or self.is_schedule_restarted:
-                changes["lr"] = self._get_group_rate(group) * rate_factor
-            if not use_weight_decay and "weight_decay" in group:
-                changes["weight_decay"] = 0.0
-            original_options.append({name: group[name] for name in changes})
+            changes = self._choose_option_changes(group, rate_factor, use_weight_decay=use_weight_decay)
+            original_options = {name: group[name] for name in changes}
+            groups_with_original_options.append((group, original_options))
             group.update(changes)
 
-        groups = list(optimizer.param_groups)
         try:
             with preserving_random_state():
                 optimizer.step()
         except Exception as error:
             description = f"{type(optimizer).__name__}, whose step fails with {summarize_error(error)}"
             raise InputError("optimizer", got=description, expected="one whose steps need only gradients") from error
-        for group, options in zip(groups, original_options, strict=True):
-            group.update(options)
+
+        for group, original_options in groups_with_original_options:
+            group.update(original_options)
+
+    def _choose_option_changes(
+        self, group: _Options, rate_factor: float, *, use_weight_decay: bool
+    ) -> dict[str, float]:
+        """Return the options of a parameter group that must change for one step, with their new values."""
+        changes: dict[str, float] = {}
+
+        # If a schedule has decayed to 0, a substitute rate is used, so that the steps still move the weights.
+        uses_substitute_rate = self.is_schedule_restarted
+        if rate_factor != 1 or uses_substitute_rate:
+            changes["lr"] = self._get_group_rate(group) * rate_factor
+        if not use_weight_decay and "weight_decay" in group:
+            changes["weight_decay"] = 0.0
+        return changes
 
     def _copy_state(self, state: _TorchOptimizerState) -> _TorchOptimizerState:
-        """Return a deep copy of an optimizer, without its hooks and scheduler, that works on new parameters.
+        """Copy an optimizer together with its parameters, but without its hooks and its scheduler.
 
-        The new parameters are views of one uninitialized flat vector, which the caller fills. If `state.forgets`, the
-        copy starts without momentum and averages.
+        The new parameters are views of one uninitialized flat vector, which the caller fills. If
+        `state.resets_averages` is set, the copy starts without momentum and running averages.
         """
         torch = self._torch
         original = state.optimizer
-        optimizer = object.__new__(type(original))
         x = torch.empty_like(self._model.x)
-        parameters = [torch.nn.Parameter(piece) for piece in self._model.split_into_tensors(x)]
+        new_parameters = [torch.nn.Parameter(view) for view in self._model.split_into_tensors(x)]
 
-        # `deepcopy` substitutes the entries of its memo for the objects with these ids: the model's parameters become
-        # the new ones, and any other parameters in the optimizer are only detached, not copied.
-        memo: dict[int, object] = {id(p): p.detach() for p in list_optimized_parameters(original)}
-        memo |= {id(old): new for old, new in zip(state.parameters, parameters, strict=True)}
-        memo[id(original)] = optimizer
-        if state.forgets and not isinstance(original, torch.optim.Adagrad):
-            memo[id(original.state)] = collections.defaultdict(dict)
+        # The model's parameters are replaced by the new ones. Other parameters are only detached, which saves memory.
+        replacement_by_id: dict[int, object] = {id(p): p.detach() for p in list_optimized_parameters(original)}
+        replacement_by_id |= {id(old): new for old, new in zip(state.parameters, new_parameters, strict=True)}
 
-        for name, value in vars(original).items():
-            if name.endswith("_hooks"):
-                vars(optimizer)[name] = type(value)()
-            elif name != "step":  # a scheduler puts a wrapper there, which is bound to the original
-                vars(optimizer)[name] = copy.deepcopy(value, memo)
-
-        # Only Adagrad still has a state here. It creates that in its constructor, so it is kept and set to 0.
-        if state.forgets:
-            for parameter_state in optimizer.state.values():
-                for tensor in parameter_state.values():
+        # Most optimizers create their averages at the first step, so these can simply be dropped. Adagrad creates its
+        # sums in its constructor, so they must be copied and then set to 0.
+        is_adagrad = isinstance(original, torch.optim.Adagrad)
+        if state.resets_averages and not is_adagrad:
+            replacement_by_id[id(original.state)] = collections.defaultdict(dict)
+        optimizer = _copy_optimizer(original, replacement_by_id)
+        if state.resets_averages:
+            for tensors_of_parameter in optimizer.state.values():
+                for tensor in tensors_of_parameter.values():
                     tensor.zero_()
-        return _TorchOptimizerState(optimizer, parameters, x)
+        return _TorchOptimizerState(optimizer, new_parameters, x)
 
     def compute_response(self) -> Response:
         """Model the optimizer's step as a linear filter of its current and past gradients.
@@ -232,34 +267,50 @@ class TorchOptimizerAdapter:
 
             update(t) = −R Σₖ cₖ gradient(t − k),  where c₀ = 1 and cₖ = c₁ βᵏ⁻¹ for k ≥ 1.
 
-        The formulas cover SGD, Adam, Adagrad and RMSprop. Other optimizers get the rate 0, and so do coordinates that
-        never had a gradient. Of several parameter groups, the last group determines β.
+        The formulas cover SGD, Adam, Adagrad and RMSprop. Other optimizers get the rate 0.
 
         The result holds R, the sums Σ (−1)ᵏ cₖ and Σ cₖ, and whether the filter applies to any coordinate.
         """
-        optimizer, parameters, *_ = self.current_run.state
-        slice_by_id = {id(p): layer.place for p, layer in zip(parameters, self._model.layers, strict=True)}
+        rates, momentum, is_nesterov = self._collect_rates_and_momentum()
+
+        # Plain momentum weights the last two gradients by 1 and β. Nesterov's momentum weights them by 1 + β and β².
+        c1 = momentum**2 / (1 + momentum) if is_nesterov else momentum
+
+        # Both sums are geometric series.
+        alternating_sum = 1 - c1 / (1 + momentum)
+        total = 1 + c1 / (1 - momentum)
+        is_any_rate_known = bool(rates.any())
+
+        # `Response` is annotated for JAX arrays, but here it holds a tensor and NumPy scalars.
+        return Response(
+            rates=rates,
+            alternating=cast("Array", np.float32(alternating_sum)),
+            total=cast("Array", np.float32(total)),
+            is_linear=cast("Array", is_any_rate_known),
+        )
+
+    def _collect_rates_and_momentum(self) -> tuple[Vector, float, bool]:
+        """Return a flat vector of per-coordinate learning rates, the momentum, and whether it is Nesterov's momentum.
+
+        The rate is 0 where it is unknown. Of several parameter groups, the last group determines the momentum.
+        """
+        state = self.current_run.state
+        optimizer = state.optimizer
+        slice_by_id = {id(p): layer.place for p, layer in zip(state.parameters, self._model.layers, strict=True)}
         rates = self._model.zeros()
         momentum = 0.0
         is_nesterov = False
         for group in optimizer.param_groups:
-            for p in group["params"]:
-                if id(p) not in slice_by_id:
-                    continue
+            model_parameters = [p for p in group["params"] if id(p) in slice_by_id]
+            for p in model_parameters:
                 rate_and_momentum = self._compute_rate_and_momentum(optimizer, group, optimizer.state.get(p, {}))
-                if rate_and_momentum is not None:
-                    rates[slice_by_id[id(p)]], momentum = rate_and_momentum
-                    is_nesterov = bool(group.get("nesterov"))
-
-        # Both sums are geometric series.
-        c1 = momentum**2 / (1 + momentum) if is_nesterov else momentum
-        alternating_sum = 1 - c1 / (1 + momentum)
-        total = 1 + c1 / (1 - momentum)
-        is_linear = bool(rates.any())
-
-        # `Response` is annotated for JAX arrays, so the fields are passed without types.
-        fields: Any = (rates, np.float32(alternating_sum), np.float32(total), is_linear)
-        return Response(*fields)
+                if rate_and_momentum is None:
+                    continue
+                rate, momentum = rate_and_momentum
+                parameter_slice = slice_by_id[id(p)]
+                rates[parameter_slice] = rate
+                is_nesterov = bool(group.get("nesterov"))
+        return rates, momentum, is_nesterov
 
     def _compute_rate_and_momentum(
         self, optimizer: Optimizer, group: _Options, state: _Options

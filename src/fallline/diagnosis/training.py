@@ -84,9 +84,13 @@ class Training:
     ):
         """Wrap the user's loss, model and optimizer in a common interface for PyTorch and JAX, and read some batches.
 
-        `key` seeds dropout, and `is_late()` ends the reading of batches at a time limit. `max_grad_norm` and `restarts`
-        are described in the class's docstring.
+        **Arguments:**
+        - `key`: the seed for dropout.
+        - `max_grad_norm`: the norm to which gradients are clipped before each step.
+        - `is_late`: returns True once a time limit has passed, which ends the reading of batches.
+        - `restarts`: whether a PyTorch schedule whose rate is 0 should continue at half of its peak rate.
         """
+        # For PyTorch, `DeviceModel` keeps all vectors on the model's device.
         is_pytorch = is_torch_module(model) and callable(loss)
         adapter = DeviceModel(model, loss, key) if is_pytorch else adapt(model, loss, key)
         self.model = adapter
@@ -97,25 +101,28 @@ class Training:
         self.layers = adapter.layers
         self.size = adapter.size
         self.dtype = adapter.dtype
-        self.stop_gradient_names = frozenset[str]()  # the parameters behind a `stop_gradient` that does no harm
         self.budget = _FULL_BUDGET if adapter.size <= _MAX_SMALL_MODEL_PARAMETERS else _REDUCED_BUDGET
-        self.before_each_pass: Callable[[], None] = lambda: None  # called before each pass; a caller may replace it
 
-        # What a PyTorch data loader reveals about itself.
+        # A caller may replace these three defaults.
+        self.stop_gradient_names = frozenset[str]()  # the parameters that a `stop_gradient` freezes on purpose
+        self.before_each_pass: Callable[[], None] = lambda: None
+        self.batches_per_step = 1
+
+        # A PyTorch data loader reveals its batch size, whether it shuffles, and sometimes a tokenizer.
         self.loader_batch_size: int | None = getattr(batches, "batch_size", None)
         self.is_shuffled = "Random" in type(getattr(batches, "sampler", None)).__name__
         self.tokenizer = find_tokenizer(batches)
-        self.batches = read_batches(batches, adapter, self.budget.max_batches, is_late)
+        self.batches = read_batches(batches, adapter, self.budget.max_batches, is_out_of_time=is_late)
 
         self.optimizer = _adapt_optimizer(adapter, optimizer, optimizer_state, restarts)
-        self.batches_per_step = 1
         self._max_grad_norm = max_grad_norm
+
+        # A schedule is restarted if its rate is 0. That is the start of a warm-up if the optimizer has made no step
+        # yet, and otherwise it is taken for the end of the schedule.
         self.is_schedule_restarted = (
             isinstance(self.optimizer, TorchOptimizerAdapter) and self.optimizer.is_schedule_restarted
         )
-        self.has_schedule_ended = (
-            self.is_schedule_restarted and not self.is_fresh
-        )  # its schedule has come to the rate 0
+        self.has_schedule_ended = self.is_schedule_restarted and not self.is_fresh
 
     def with_batches(self, batches: list[PyTree]) -> Training:
         """Return the same training on other batches."""
@@ -134,27 +141,28 @@ class Training:
         return self.with_model(adapt(self.user_model, loss, self._key))
 
     def with_parameters(self, more: Sequence[Tensor]) -> Training | None:
-        """Return a training in which a copy of the PyTorch optimizer trains `more` tensors as well; None in JAX."""
+        """Return a copy of a PyTorch training whose optimizer also trains the tensors in the list `more`.
+
+        These are tensors that the model uses, but has not registered as parameters. Return None for a JAX training.
+        """
+        extra_tensors = more
         model = self.model
         if not isinstance(model, TorchModel) or not isinstance(self.optimizer, TorchOptimizerAdapter):
             return None
 
-        # Register the extra tensors in a wrapper module, so that the user's own module stays unchanged.
-        holder = import_torch().nn.ModuleDict({"model": model.module})
-        holder._parameters.update({f"more_{i}": tensor for i, tensor in enumerate(more)})
-
-        def loss(_holder: nn.Module, batch: PyTree) -> Tensor:
+        def loss(_wrapper: nn.Module, batch: PyTree) -> Tensor:
+            """Compute the user's loss. The wrapper only lists the parameters, so the user's own module is called."""
             return model.loss_function(model.module, batch)
 
         training = Training(
             loss,
-            holder,
+            _wrap_with_extra_parameters(model.module, extra_tensors),
             self.batches,
-            self.optimizer.with_extra_parameters(more),
+            self.optimizer.with_extra_parameters(extra_tensors),
             optimizer_state=None,
             key=self._key,
             max_grad_norm=self._max_grad_norm,
-            restarts=self.is_schedule_restarted,
+            restarts=self.is_schedule_restarted,  # so that the copy uses the same learning rate
         )
         training.before_each_pass = self.before_each_pass
         training.batches_per_step = self.batches_per_step
@@ -303,6 +311,15 @@ def average_vectors_in_place(vectors: Generator[Vector]) -> Vector:
     if count > 1:
         total /= count
     return total
+
+
+def _wrap_with_extra_parameters(module: nn.Module, extra_tensors: Sequence[Tensor]) -> nn.Module:
+    """Return a new module whose parameters are those of `module` and the `extra_tensors`. `module` stays unchanged."""
+    wrapper = import_torch().nn.ModuleDict({"model": module})
+
+    # The public `register_parameter` rejects plain tensors, so they are entered directly.
+    wrapper._parameters.update({f"more_{i}": tensor for i, tensor in enumerate(extra_tensors)})
+    return wrapper
 
 
 def _adapt_optimizer(model: Model, optimizer: object, state: PyTree, restarts: bool) -> OptimizerAdapter | None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Sequence
+from typing import SupportsFloat
 
 import numpy as np
 from jaxtyping import PyTree
@@ -12,7 +14,7 @@ from ..core.models.model import Vector
 from .measurements import compute_batch_losses, estimate_input_dependence, estimate_loss_gain, estimate_mean
 from .optimizer_response import Response
 from .result import Trial
-from .training import Run, Training, average_vectors_in_place
+from .training import Run, Training
 
 __all__ = [
     "estimate_decay_penalty",
@@ -62,58 +64,75 @@ def run_trial(
     batch_factor: int = 1,
     use_weight_decay: bool = True,
 ) -> PyTree:
-    """Continue the optimizer's `run` for `steps` steps, and return the final parameters.
+    """Train for `steps` steps from the parameters and the optimizer state in `run`, and return the final parameters.
 
-    The steps cycle through the batch indices `batches`. Each step uses `rate_factor` times the usual learning rate, and
-    averages `batch_factor` times the usual number of batches. A NaN loss ends the trial early.
+    The steps cycle through the batch indices in `batches`. Each step uses `rate_factor` times the usual learning rate,
+    and averages `batch_factor` times the usual number of batches. A NaN loss ends the trial early.
     """
+    take_step = training.follow
     batches_per_step = batch_factor * training.batches_per_step
-    last_loss = 0.0
+    batch_indices = itertools.cycle(batches)
 
-    def compute_gradient(i: int) -> Vector:
-        """Return the gradient of batch i at the current point, and keep its loss in `last_loss`."""
-        nonlocal last_loss
-        last_loss, gradient = training.gradient(run.x, i)
-        return gradient
-
-    for step in range(steps):
-        indices = [batches[(step * batches_per_step + k) % len(batches)] for k in range(batches_per_step)]
-        gradients = (compute_gradient(i) for i in indices)
+    for _ in range(steps):
+        indices_of_step = list(itertools.islice(batch_indices, batches_per_step))
         with np.errstate(over="ignore", invalid="ignore"):
-            # `follow` makes one optimizer step.
-            run = training.follow(run, average_vectors_in_place(gradients), rate_factor, use_weight_decay)
+            last_loss, mean_gradient = _average_gradients(training, run.x, indices_of_step)
+            run = take_step(run, mean_gradient, rate_factor, use_weight_decay)
+        del mean_gradient  # it is as large as the model
         if np.isnan(float(last_loss)):
             break
     return run.x
 
 
+def _average_gradients(training: Training, x: PyTree, batch_indices: Sequence[int]) -> tuple[SupportsFloat, Vector]:
+    """Return the loss of the last of these batches at `x`, and their mean gradient. It is summed in place."""
+    first_index, *other_indices = batch_indices
+    loss, total = training.gradient(x, first_index)
+    for i in other_indices:
+        loss, gradient = training.gradient(x, i)
+        total += gradient
+    if other_indices:
+        total /= len(batch_indices)
+    return loss, total
+
+
 def run_trial_updating_idle(
     training: Training, steps: int, batches: Sequence[int], idle_mask: np.ndarray, adam_rate: float
 ) -> PyTree:
-    """Train for `steps` more steps, while a separate Adam at `adam_rate` trains the coordinates in `idle_mask`.
+    """Continue the training, while a separate Adam trains the idle coordinates, which the user's optimizer never moves.
 
-    `idle_mask` masks the coordinates that the user's optimizer does not move. Adam's progress is kept as an offset from
-    that optimizer's parameters; gradients are taken at their sum, which is returned. `batches` are indices to cycle
-    through.
+    Adam's progress is kept as an offset, so that the effective parameters are
+
+        parameters of the user's optimizer + offset.
+
+    `idle_mask` marks the idle coordinates, and the steps cycle through the batch indices in `batches`. Return the
+    effective parameters after `steps` steps.
     """
-    run = training.run
-    is_idle = training.own(idle_mask)
+    take_step, add_to_parameters, to_device = training.follow, training.moved, training.own
+    state = training.run
+    is_idle = to_device(idle_mask)
     offset = training.zeros()
     first_moment = training.zeros()
     second_moment = training.zeros()
 
     for step in range(steps):
-        _, gradient = training.gradient(training.moved(run.x, offset), batches[step % len(batches)])
+        batch_index = batches[step % len(batches)]
+        _, gradient = training.gradient(add_to_parameters(state.x, offset), batch_index)
         with np.errstate(over="ignore", invalid="ignore"):
-            idle_gradient = training.own(gradient) * is_idle
+            idle_gradient = to_device(gradient) * is_idle
             first_moment += (1 - _BETA1) * (idle_gradient - first_moment)
             second_moment += (1 - _BETA2) * (idle_gradient * idle_gradient - second_moment)
+            offset -= _compute_adam_step(first_moment, second_moment, adam_rate, step_number=step + 1)
+        state = take_step(state, gradient)
+    return add_to_parameters(state.x, offset)
 
-            mean_correction = 1 - _BETA1 ** (step + 1)
-            square_correction = 1 - _BETA2 ** (step + 1)
-            offset -= adam_rate / mean_correction * first_moment / ((second_moment / square_correction) ** 0.5 + _EPS)
-        run = training.follow(run, gradient)
-    return training.moved(run.x, offset)
+
+def _compute_adam_step(first_moment: Vector, second_moment: Vector, rate: float, *, step_number: int) -> Vector:
+    """Return the vector that Adam subtracts from the parameters, with bias correction. `step_number` counts from 1."""
+    corrected_rate = rate / (1 - _BETA1**step_number)
+    root_mean_square = (second_moment / (1 - _BETA2**step_number)) ** 0.5
+    root_mean_square += _EPS
+    return corrected_rate * first_moment / root_mean_square
 
 
 def evaluate_trial(
@@ -156,32 +175,45 @@ def estimate_decay_penalty(training: Training, response: Response) -> float:
 
     The step d is measured as the difference between steps with and without weight decay.
     """
-    x = training.vector(training.x)
-    x_over_rates = _divide_by_rates(training, x, training.own(response.rates))
-    momentum_sum = float(response.total)
+    flatten, to_device = training.vector, training.own
+    x = flatten(training.x)
+    x_over_rates = _divide_by_rates(training, x, to_device(response.rates))
+    momentum_coefficient_sum = float(response.total)
     del response  # it is as large as the model
 
-    def project_steps(count: int, *, decays: bool) -> np.ndarray:
-        """Return ⟨step, x / R⟩ for `count` steps with a gradient of 0, each of which starts at x."""
-        run = training.run
-        projections: list[float] = []
-        for _ in range(count):
-            run = training.follow(run, training.zeros(), decays=decays)
-            end = training.vector(run.x)
-            layer_slices = (layer.place for layer in training.layers)
-            projections.append(sum(float((end[part] - x[part]) @ x_over_rates[part]) for part in layer_slices))
-            run = Run(training.x, run.state)
-        return np.array(projections)
-
-    def measure_decay_effects(count: int) -> np.ndarray:
-        """Return −⟨d, x / R⟩ for each of `count` consecutive steps."""
-        return project_steps(count, decays=False) - project_steps(count, decays=True)
+    def measure_decay_effects(step_count: int) -> np.ndarray:
+        """Return −⟨d, x / R⟩ for each of the first `step_count` steps."""
+        without_decay = _measure_zero_gradient_steps(training, x, x_over_rates, step_count, use_weight_decay=False)
+        with_decay = _measure_zero_gradient_steps(training, x, x_over_rates, step_count, use_weight_decay=True)
+        return without_decay - with_decay
 
     # Decoupled decay has its full effect at once. Decay that passes through the momentum needs many steps to settle.
-    *_, previous_effect, effect = measure_decay_effects(_DECOUPLED_DECAY_STEPS)
-    is_still_changing = abs(effect - previous_effect) > _SETTLED_DECAY_TOLERANCE * abs(effect)
-    settled_effect = measure_decay_effects(_COUPLED_DECAY_STEPS)[-1] if is_still_changing else effect
-    return float(settled_effect) / (2 * momentum_sum)
+    early_effects = measure_decay_effects(_DECOUPLED_DECAY_STEPS)
+    last_change = early_effects[-1] - early_effects[-2]
+    is_still_changing = abs(last_change) > _SETTLED_DECAY_TOLERANCE * abs(early_effects[-1])
+    effects = measure_decay_effects(_COUPLED_DECAY_STEPS) if is_still_changing else early_effects
+    return float(effects[-1]) / (2 * momentum_coefficient_sum)
+
+
+def _measure_zero_gradient_steps(
+    training: Training, x: Vector, direction: Vector, step_count: int, *, use_weight_decay: bool
+) -> np.ndarray:
+    """Make optimizer steps with a gradient of 0, and return the inner product of each step with `direction`.
+
+    After each step the parameters are reset to their current flat values `x`, while the optimizer keeps its new state.
+    """
+    take_step, flatten = training.follow, training.vector
+    layer_slices = [layer.place for layer in training.layers]
+    run = training.run
+    inner_products: list[float] = []
+    for _ in range(step_count):
+        run = take_step(run, training.zeros(), decays=use_weight_decay)
+        new_x = flatten(run.x)
+
+        # Summing layer by layer avoids a temporary vector of the model's size.
+        inner_products.append(sum(float((new_x[part] - x[part]) @ direction[part]) for part in layer_slices))
+        run = Run(training.x, run.state)
+    return np.array(inner_products)
 
 
 serve_old_names(__name__)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-
 import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
@@ -21,10 +19,11 @@ __all__ = ["compact"]
 
 
 def compact(model: PyTree, x: Batch) -> PyTree:
-    """Return the same function with smaller arrays: without the hidden units that nothing enters or leaves.
+    """Return a model that computes the same function with smaller arrays, by removing its idle hidden units.
 
-    A unit that nothing enters returns a constant. It moves into the biases of the next layer; where a layer has none,
-    such units stay, unless their constant is 0. Each layer keeps at least one unit.
+    A unit is idle if all its outgoing weights are 0, or if all its incoming weights are 0. In the second case its
+    output is a constant, which is added to the biases of the next layer. If that layer has no biases, the unit stays
+    unless its constant is 0. Each layer keeps at least one unit.
 
     **Arguments:**
     - `model`: a `torch.nn.Module`, whose units are those of `prune(pattern="units")`; an Equinox or Flax NNX model of
@@ -37,11 +36,8 @@ def compact(model: PyTree, x: Batch) -> PyTree:
         return compact_module(model, x)
     x = jnp.asarray(inputs.as_floats("x", x, "one input of the model"))
 
-    # A list is compacted as a network object. Each layer is (weights, bias), and keeps any further entries.
     if isinstance(model, list | tuple):
-        smaller = compact(as_network(model), x)
-        pairs = zip(smaller.weights, smaller.biases, strict=True)
-        return [(*pair, *layer[2:]) for pair, layer in zip(pairs, model, strict=True)]
+        return _compact_layer_list(model, x)
 
     # Read the model as plain dense layers. For each hidden layer, `unit_axes` finds along which axis of each of the
     # model's arrays its units lie.
@@ -49,19 +45,31 @@ def compact(model: PyTree, x: Batch) -> PyTree:
     parameters, rebuild = inputs.split_parameters(model, name="model")
     axes_by_layer = [unit_axes(model, x, layer) for layer in range(len(layers.weights) - 1)]
 
-    # The first attempt moves constant outputs into the next biases. It fails if such a layer has none.
+    # The first attempt moves constant outputs into biases. If the model lacks such a bias, the second attempt does not.
     for move_constants in (True, False):
-        smaller_layers, kept_units = _remove_idle_units(layers, move_constants=move_constants)
+        compact_layers, kept_units = _remove_idle_units(layers, move_constants=move_constants)
 
         # Cut the model's own arrays down to the kept units, and then write the new weights into them.
-        smaller = parameters
+        cut_parameters = parameters
         for units, layer_axes in zip(kept_units, axes_by_layer, strict=True):
-            smaller = take_units(smaller, layer_axes, jnp.asarray(units))
-        with contextlib.suppress(InputError):
-            return with_layers(rebuild(smaller), x, smaller_layers)
+            cut_parameters = take_units(cut_parameters, layer_axes, jnp.asarray(units))
+        try:
+            return with_layers(rebuild(cut_parameters), x, compact_layers)
+        except InputError:  # The model cannot hold these weights.
+            continue
     raise InputError(
         "model", got="a model that cannot have fewer units", expected="dense layers without normalization or shifts"
     )
+
+
+def _compact_layer_list(layers: PyTree, x: Batch) -> PyTree:
+    """Compact a network that is a list of `(weights, bias)`. Any further entries of a layer are kept as they are."""
+    network = compact(as_network(layers), x)
+    compact_layers = []
+    for weights, bias, old_layer in zip(network.weights, network.biases, layers, strict=True):
+        further_entries = old_layer[2:]
+        compact_layers.append((weights, bias, *further_entries))
+    return compact_layers
 
 
 def _remove_idle_units(layers: DenseNetwork, *, move_constants: bool) -> tuple[DenseNetwork, list[np.ndarray]]:

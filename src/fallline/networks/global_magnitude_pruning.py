@@ -260,14 +260,23 @@ class _Gradual(NamedTuple):
 def gradual_pruning(
     sparsity: float, steps: int, *, every: int = 100, minimum: int = 0, where: Callable[[str], bool] | None = None
 ) -> optax.GradientTransformation:
-    """An Optax transformation, chained last, that prunes while the model trains.
+    """Build an Optax transformation that prunes a model gradually while it trains.
 
-    After step t the fraction κ (1 − (1 − t/steps)³) of the weights is removed, the smallest of all layers together;
-    after `steps` the fraction κ, for good. `every` says how often the weights are chosen anew. Other arguments are
-    those of `prune`.
+    Put it last in the chain, as in `optax.chain(optax.adam(1e-3), gradual_pruning(0.9, 1000))`. After step t, the
+    fraction of the weights that are 0 is
 
-    **Raises:** `InputError` for numbers out of range; in `init`, for a `minimum` that needs more weights than are to
-    be left.
+        sparsity · (1 − (1 − t/steps)³).
+
+    The smallest weights of all layers together are removed.
+
+    **Arguments:**
+    - `sparsity`: the final fraction of zeros.
+    - `steps`: the step at which that fraction is reached. Afterward the same weights stay 0.
+    - `every`: the number of steps after which the removed weights are chosen anew.
+    - `minimum`: the least number of weights that each array keeps.
+    - `where`: selects the arrays to prune by their path, as in `prune`.
+
+    **Raises:** `InputError` for numbers out of range. `init` raises it if `minimum` needs more weights than are left.
     """
     check_fraction("sparsity", sparsity)
     check_count("steps", steps, 1)
@@ -277,8 +286,9 @@ def gradual_pruning(
 
     def init(params: PyTree) -> _Gradual:
         """Begin with all weights, after checking that the final sparsity leaves each layer its minimum."""
-        count_kept_weights(select_prunable_arrays(params, where), sparsity, minimum)
-        return _Gradual(jnp.zeros((), jnp.int32), jax.tree.map(lambda a: jnp.ones(jnp.shape(a), bool), params))
+        count_kept_weights(select_prunable_arrays(params, where), sparsity, minimum)  # This raises the error if not.
+        keep_all = jax.tree.map(lambda a: jnp.ones(jnp.shape(a), bool), params)
+        return _Gradual(taken=jnp.zeros((), jnp.int32), mask=keep_all)
 
     def update(updates: PyTree, state: optax.OptState, params: PyTree | None = None) -> tuple[PyTree, optax.OptState]:
         """Change the updates so that they also set the pruned weights to 0, and choose these anew when that is due."""
@@ -290,9 +300,9 @@ def gradual_pruning(
 
         state = cast(_Gradual, state)
 
-        # Apply the step. Pruned weights are set to 0, and so rank last when the mask is chosen anew.
-        taken = state.taken + 1
-        updated = jax.tree.map(lambda x, step, is_kept: jnp.where(is_kept, x + step, 0), params, updates, state.mask)
+        # Apply the updates. Pruned weights are set to 0, and so rank last when the mask is chosen anew.
+        step_number = state.taken + 1
+        updated = jax.tree.map(lambda x, dx, is_kept: jnp.where(is_kept, x + dx, 0), params, updates, state.mask)
 
         def choose_mask(mask: PyTree) -> PyTree:
             """Keep the largest updated weights, as many as the cubic schedule allows after this step.
@@ -302,20 +312,21 @@ def gradual_pruning(
             """
             total = sum(array.values.size for array in arrays.values())
             final_count = count_kept_weights(arrays, sparsity, minimum)
-            surplus = (total - final_count) * (1 - jnp.minimum(1, taken / steps)) ** 3
+            surplus = (total - final_count) * (1 - jnp.minimum(1, step_number / steps)) ** 3
             count = final_count + jnp.round(surplus).astype(jnp.int32)
 
             leaves = jax.tree.leaves(updated)
             weights = [leaves[array.leaf_index] for array in arrays.values()]
-            return build_full_mask(mask, arrays, mark_largest(weights, count, minimum or None))
+            quota = minimum or None  # None turns the minimum off.
+            return build_full_mask(mask, arrays, mark_largest(weights, count, quota))
 
         # The mask is chosen anew every `every` steps, and for the last time at step `steps`.
-        is_due = ((taken % every == 0) & (taken < steps)) | (taken == steps)
+        is_due = ((step_number % every == 0) & (step_number < steps)) | (step_number == steps)
         mask = jax.lax.cond(is_due, choose_mask, lambda mask: mask, state.mask)
 
         # Optax adds the updates to the parameters, so return the difference to the masked weights.
         masked_updates = jax.tree.map(lambda x, new, is_kept: jnp.where(is_kept, new, 0) - x, params, updated, mask)
-        return masked_updates, _Gradual(taken, mask)
+        return masked_updates, _Gradual(step_number, mask)
 
     return optax.GradientTransformation(init, update)
 

@@ -52,28 +52,40 @@ def count_jax_multiplications(rebuild: Callable[[PyTree], PyTree], point: PyTree
         layer_sums: list[Array] = []
 
         def record(operation: Operation, operands: list[Array], marks: list[bool | None]) -> tuple[None, bool]:
-            """Append the sum of a layer's products to `layer_sums`, and ignore other operations.
+            """Append the sum of an operation's products with weights, if it has any, to `layer_sums`."""
+            depends_on_x = [mark is not None for mark in marks]
+            layer_sum = _sum_products_with_ones(operation, operands, depends_on_x)
+            if layer_sum is not None:
+                layer_sums.append(layer_sum)
+            return None, True  # Let the operation run as usual, and mark its result as depending on x.
 
-            `follow` calls this for each operation that depends on x. An operand is marked True if it depends on x, and
-            None otherwise. The result (None, True) lets the operation run as usual, and marks its output.
-            """
-            name = operation.name
-            if name in ("scan", "while", "cond"):
-                raise InputError(
-                    "model", got=f"a network with the operation {name!r}", expected="no loops or branches, or no `x`"
-                )
-            has_weights = None in marks
-            if name in ("dot_general", "conv_general_dilated", "mul") and has_weights:
-                ones_and_weights = [
-                    jnp.ones_like(operand) if mark else operand for operand, mark in zip(operands, marks, strict=True)
-                ]
-                layer_sums.append(jnp.sum(operation.apply(ones_and_weights)[0], dtype=float))
-            return None, True
-
-        follow(as_network(rebuild(point)), example, True, record)
+        # `follow` runs the network. It marks each value that depends on x, and calls `record` for each use of one.
+        follow(as_network(rebuild(point)), example, mark=True, rule=record)
         return sum(layer_sums, start=jnp.zeros(()))
 
     return jax.jit(jax.grad(sum_products))(point)
+
+
+def _sum_products_with_ones(operation: Operation, operands: list[Array], is_data: list[bool]) -> Array | None:
+    """If an operation multiplies data by weights, replace the data by ones and return the sum of its result.
+
+    `is_data` tells for each operand whether it depends on the network's input. Return None for any other operation.
+    """
+    name = operation.name
+    if name in ("scan", "while", "cond"):
+        raise InputError(
+            "model", got=f"a network with the operation {name!r}", expected="no loops or branches, or no `x`"
+        )
+
+    is_product = name in ("dot_general", "conv_general_dilated", "mul")
+    has_weights = not all(is_data)
+    if not (is_product and has_weights):
+        return None
+    ones_and_weights = [
+        jnp.ones_like(operand) if is_replaced else operand
+        for operand, is_replaced in zip(operands, is_data, strict=True)
+    ]
+    return jnp.sum(operation.apply(ones_and_weights)[0], dtype=float)
 
 
 def count_torch_multiplications(module: Module, x: PyTree, names: Collection[str]) -> dict[str, float]:

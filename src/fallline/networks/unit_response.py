@@ -90,26 +90,28 @@ def _ascend_on_sphere(
 ) -> Array:
     """Maximize `merit_function` on the unit sphere by normalized gradient ascent from each row of `starts`.
 
-    `merit_function` gives one nonnegative number for each row. The step length falls geometrically from
-    `first_step_length` by the factor `_STEP_DECAY` in all. Return the single best point that any of the ascents has
-    visited.
+    `merit_function` gives one nonnegative number for each row. Step t has the length
+
+        first_step_length · _STEP_DECAY^(t / steps).
+
+    Return the single best point that any of the ascents has visited.
     """
 
     def step(t: Array, carry: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-        units, best_units, best_merits = carry
-        current_merits, pullback = jax.vjp(merit_function, units)
-        best_units = jnp.where((current_merits > best_merits)[:, None], units, best_units)
+        points, best_points, best_merits = carry
+        current_merits, pullback = jax.vjp(merit_function, points)
+        best_points = jnp.where((current_merits > best_merits)[:, None], points, best_points)
         best_merits = jnp.fmax(current_merits, best_merits)
 
         # The rows are independent, so the gradient of the sum of the merits has each row's own gradient.
         (gradients,) = pullback(jnp.ones_like(current_merits))
         step_length = first_step_length * _STEP_DECAY ** (t / steps)
-        return _normalize_rows(units + step_length * _normalize_rows(gradients)), best_units, best_merits
+        return _normalize_rows(points + step_length * _normalize_rows(gradients)), best_points, best_merits
 
-    units = _normalize_rows(starts)
-    initial_carry = (units, units, jnp.zeros_like(units[:, 0]))
-    _, best_units, best_merits = jax.lax.fori_loop(0, steps, step, initial_carry)
-    return best_units[jnp.argmax(best_merits)]
+    points = _normalize_rows(starts)
+    initial_carry = (points, points, jnp.zeros_like(points[:, 0]))
+    _, best_points, best_merits = jax.lax.fori_loop(0, steps, step, initial_carry)
+    return best_points[jnp.argmax(best_merits)]
 
 
 def _compute_whitening(inputs: Float[Array, "n d"]) -> Float[Array, "k d"]:

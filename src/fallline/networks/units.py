@@ -25,6 +25,8 @@ from ..parts.layers import dense_layers
 
 __all__ = ["Outgoing", "axes_like", "check_axes", "count_units", "take_units", "unit_axes", "unit_potentials"]
 
+_NO_UNIT_AXIS = -1  # stands for the axis of an array that has no hidden units
+
 
 class Outgoing(int):
     """The axis of the units in the weights by which the next layer reads them.
@@ -41,12 +43,15 @@ class Outgoing(int):
 
 
 def unit_axes(model: PyTree, x: npt.ArrayLike, layer: int = 0) -> PyTree:
-    """For each array of a model, find the axis along which the units of a hidden layer lie, or -1.
+    """For each array of a model, find the axis along which the units of a hidden layer lie, or -1 if there is none.
 
-    The weights by which the next layer reads the units have an `Outgoing` axis.
+    For example, a weight matrix of shape (hidden, inputs) has the axis 0. The next layer's matrix, of shape
+    (outputs, hidden), gets `Outgoing(1)`. That is the integer 1, marked to say that these weights read the units.
 
-    **Arguments:** `model` — an Equinox or Flax NNX model, or a list of `(weights, bias)`; `x` — an input such as it
-    takes; `layer` — 0 is the first hidden one.
+    **Arguments:**
+    - `model`: an Equinox or Flax NNX model, or a list of `(weights, bias)`.
+    - `x`: an example input of the model.
+    - `layer`: the index of the hidden layer, counted from 0.
 
     **Raises:** `InputError` for a model without such layers.
     """
@@ -55,15 +60,16 @@ def unit_axes(model: PyTree, x: npt.ArrayLike, layer: int = 0) -> PyTree:
     _as_callable(model)  # refuses a list of anything but layers
     params, rebuild = inputs.split_parameters(model, name="model")
 
-    # The dense layers are a rearrangement of the parameters, so its transpose maps their entries back to these.
+    # Read the model as plain weight matrices and biases. Each of their entries is a copy of one parameter. So the
+    # pullback of this reading carries a marker on an entry back to the place where the model stores that entry.
     layers, pullback = jax.vjp(lambda params: dense_layers(_as_callable(rebuild(params)), example), params)
     hidden_count = len(layers.weights) - 1
     if layer >= hidden_count:
         raise InputError("layer", got=layer, expected=f"the number of one of the {hidden_count} hidden layers")
 
-    def find_entries(indicator: DenseNetwork) -> list[np.ndarray]:
-        """Return for each of the model's arrays a mask of the entries that are 1 in the dense layers `indicator`."""
-        return [np.asarray(leaf) != 0 for leaf in jax.tree.leaves(pullback(indicator))]
+    def find_entries(markers: DenseNetwork) -> list[np.ndarray]:
+        """Given layers of zeros and ones, return for each of the model's arrays a mask of the entries marked by 1."""
+        return [np.asarray(leaf) != 0 for leaf in jax.tree.leaves(pullback(markers))]
 
     # `choices` lists the possible axes of each array, and each combination of them is a candidate.
     choices = _list_axis_choices(layers, layer, find_entries)
@@ -71,15 +77,18 @@ def unit_axes(model: PyTree, x: npt.ArrayLike, layer: int = 0) -> PyTree:
     if len(candidates) == 1:
         return candidates[0]
 
-    # A layer of a single unit is ambiguous, as in a 1 × 1 matrix. The right axes are those along which taking unit 0
-    # twice gives a valid network in which this layer has two units.
-    doubled_widths = [2 if index == layer else len(weights) for index, weights in enumerate(layers.weights)]
+    # A layer with a single unit can have several candidates, as for a 1 × 1 matrix. Try to duplicate that unit along
+    # each candidate's axes. Only the right axes give a valid network in which this layer has two units.
+    expected_widths = [2 if index == layer else len(weights) for index, weights in enumerate(layers.weights)]
+    unit_zero_twice = jnp.zeros(2, int)
     for axes in candidates:
         with contextlib.suppress(InputError):
-            doubled = _as_callable(rebuild(take_units(params, axes, jnp.zeros(2, int))))
-            doubled_layers = eqx.filter_eval_shape(dense_layers, doubled, example)
-            if [len(weights) for weights in doubled_layers.weights] == doubled_widths:
+            widened_model = _as_callable(rebuild(take_units(params, axes, unit_zero_twice)))
+            widened_layers = eqx.filter_eval_shape(dense_layers, widened_model, example)
+            if [len(weights) for weights in widened_layers.weights] == expected_widths:
                 return axes
+
+    # No candidate has worked, so the model's width cannot be changed by resizing its arrays.
     raise InputError(
         "model", got="a layer with one unit that cannot have more", expected="layers that are as wide as their arrays"
     )
@@ -90,26 +99,30 @@ def _as_callable(model: PyTree) -> PyTree:
 
 
 def _list_axis_choices(
-    layers: DenseNetwork, layer: int, find_entries: Callable[[DenseNetwork], list[np.ndarray]]
+    network: DenseNetwork, layer_index: int, locate_in_model: Callable[[DenseNetwork], list[np.ndarray]]
 ) -> list[list[int]]:
-    """For each array of a model, list the axes along which the units of hidden layer number `layer` may lie.
+    """For each array of a model, list the axes along which the units of one hidden layer may lie.
 
-    An array without such an axis gets [-1], and the axes of the next layer's weights are marked as `Outgoing`. `layers`
-    is the model as plain dense layers. `find_entries` takes such layers filled with zeros and ones, and returns for
-    each of the model's arrays a mask of where the ones are stored.
+    **Arguments:**
+    - `network`: the model as plain weight matrices and biases.
+    - `layer_index`: the index of the hidden layer.
+    - `locate_in_model`: takes a copy of `network` in which some weights are marked by 1 and all others are 0. It
+      returns a mask for each of the model's arrays, which shows where the marked weights are stored.
+
+    The axes of the next layer's weights get the type `Outgoing`. An array without any such axis gets `[_NO_UNIT_AXIS]`.
     """
-    width = len(layers.weights[layer])
+    width = len(network.weights[layer_index])
 
     # Locate the entries of the first and of the last unit. Along the right axis they are the first and last slice.
-    first_masks = find_entries(_mark_unit_weights(layers, layer, 0))
-    last_masks = find_entries(_mark_unit_weights(layers, layer, width - 1))
-    outgoing_masks = find_entries(_mark_unit_weights(layers, layer, 0, only_outgoing=True))
+    first_masks = locate_in_model(_mark_unit_weights(network, layer_index, 0))
+    last_masks = locate_in_model(_mark_unit_weights(network, layer_index, width - 1))
+    outgoing_masks = locate_in_model(_mark_unit_weights(network, layer_index, 0, only_outgoing=True))
 
     choices = []
     for first_mask, last_mask, outgoing_mask in zip(first_masks, last_masks, outgoing_masks, strict=True):
         axes = [axis for axis in range(first_mask.ndim) if _is_unit_axis(axis, first_mask, last_mask, width)]
 
-        # An array of more than two axes that the unit uses, but not as a slice of its own, is a convolution's kernel.
+        # In a convolution's kernel, which has more than two axes, the units share their weights. So no axis fits.
         is_shared_kernel = first_mask.ndim > 2 and first_mask.any() and not axes
         if is_shared_kernel:
             raise InputError(
@@ -117,7 +130,7 @@ def _list_axis_choices(
             )
         if outgoing_mask.any():
             axes = [Outgoing(axis) for axis in axes]
-        choices.append(axes or [-1])
+        choices.append(axes or [_NO_UNIT_AXIS])
     return choices
 
 

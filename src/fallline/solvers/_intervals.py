@@ -70,11 +70,10 @@ def confidence_interval(
     """Return the confidence interval of parameter `i` that corresponds to `quantile` standard errors on each side.
 
     The `method` "normal" uses the standard error itself. The method "profile" minimizes over the other parameters, and
-    finds the two points where the objective has risen by
+    finds the two points where the objective has increased by quantile² · Δ.
 
-        quantile² · (rise at one standard error).
-
-    `default_rise` is the rise at one standard error for a parameter whose standard error is not finite.
+    Δ is the increase at a distance of one standard error, such as ½ for a negative log-likelihood. `default_rise`
+    supplies Δ for a parameter that has no finite standard error.
     """
     x = uncertainty.values
     error = uncertainty.standard_errors[i]
@@ -86,24 +85,41 @@ def confidence_interval(
         return x[i], x[i]
 
     assert uncertainty.rise is not None
-    rise_at_one_error = uncertainty.rise[i] if 0 < error < np.inf else default_rise
-    rise = quantile**2 * rise_at_one_error
+    has_usable_error = np.isfinite(error) and error > 0
+    delta = uncertainty.rise[i] if has_usable_error else default_rise
+    rise = quantile**2 * delta
 
-    # Choose a first step toward the interval's end. `determined` is the covariance without the undetermined directions.
-    # The error is NaN at a bound, and infinite if undetermined: then only parameter `i` moves.
     with jax.enable_x64(problem.dtype == np.float64), full_precision(), np.errstate(all="ignore"):
-        if error < np.inf:
-            # Along this step the other parameters follow as their covariances predict.
-            step = quantile * np.nan_to_num(uncertainty.determined[i]) / error
-        else:
-            step = np.zeros(len(x))
-            step[i] = _estimate_profile_step(problem, x, i, rise) or _FALLBACK_RELATIVE_STEP * (abs(x[i]) or 1)
-
-        min_value = problem.objective.uncounted_value(x)
-        refit_problem = functools.partial(refit_with_fixed_variable, problem)
-        lower_end = find_profile_endpoint(refit_problem, x, min_value, i, -step, rise, problem.lower[i])
-        upper_end = find_profile_endpoint(refit_problem, x, min_value, i, step, rise, problem.upper[i])
+        step = _first_profile_step(problem, uncertainty, i, quantile, rise)
+        min_value = problem.objective.uncounted_value(x)  # This adds nothing to the run's count of calls.
+        refit = functools.partial(refit_with_fixed_variable, problem)
+        lower_end = find_profile_endpoint(refit, x, min_value, i, step=-step, rise=rise, bound=problem.lower[i])
+        upper_end = find_profile_endpoint(refit, x, min_value, i, step=step, rise=rise, bound=problem.upper[i])
     return float(lower_end), float(upper_end)
+
+
+def _first_profile_step(
+    problem: HostProblem, uncertainty: Uncertainty, i: int, quantile: float, rise: float
+) -> np.ndarray:
+    """Guess the step from the minimum to the upper end of parameter `i`'s confidence interval.
+
+    That end is `quantile` standard errors away, or where the objective has increased by `rise`.
+    """
+    x = uncertainty.values
+    error = uncertainty.standard_errors[i]
+    if np.isfinite(error):
+        # The other parameters follow as their covariances with parameter `i` predict.
+        finite_covariance = uncertainty.determined
+        return quantile * np.nan_to_num(finite_covariance[i]) / error
+
+    # The parameter is at a bound, or the data do not determine it. Then it moves alone.
+    length = _estimate_profile_step(problem, x, i, rise)
+    if length == 0:  # The derivatives suggest no length.
+        parameter_size = abs(x[i]) if x[i] != 0 else 1
+        length = _FALLBACK_RELATIVE_STEP * parameter_size
+    step = np.zeros(len(x))
+    step[i] = length
+    return step
 
 
 def _estimate_profile_step(problem: HostProblem, x: np.ndarray, i: int, rise: float) -> float:

@@ -10,11 +10,13 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
-from .._engine.loop import HostState
+from .._engine.loop import HostState, Run
 from .._engine.problem.active_set import ActiveSetModel
 from .._engine.problem.differences import Numerical
 from .._engine.problem.problem import HostProblem
 from .._engine.solver import DefaultSolver, Solved
+from ..core.algorithms.solver import State
+from ..core.results.calls import Calls
 from ..core.results.certificate import Certificate
 from ..core.results.solution import Solution
 from ..core.results.status import Ending
@@ -28,9 +30,7 @@ __all__ = ["build_solution", "finalize_solution"]
 def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certificate, ...] = ()) -> Solution:
     """Build the user's `Solution` from a finished run of the default solver, with standard errors and warnings.
 
-    `solved` has the run, whose point is a flat vector, and its certificate. `minima` are the certificates of the
-    distinct minima of a multistart. `problem.tree` turns a flat point into a pytree of arrays, and `problem.rebuild`
-    gives that the user's form.
+    `solved` has the run and its certificate. `minima` are the certificates of the distinct minima of a multistart.
     """
     problem = solver.problem
     run = solved.run
@@ -38,30 +38,44 @@ def build_solution(solver: DefaultSolver, solved: Solved, minima: tuple[Certific
         parameter_uncertainty, warnings = _estimate_uncertainty(problem, solved)
         warnings += _noise_warnings(problem, run.x)
 
-    point = problem.tree(run.x)
-    calls = problem.calls()
-    scalars = {name: run.scalars.get(name) for name in ("radius", "barrier")}
-    is_recorded = run.history["step"] % (solver.options.every or 1) == 0
+    def to_user_form(flat_x: np.ndarray) -> PyTree:
+        """Give a flat vector the structure and the types of the user's initial point."""
+        return problem.rebuild(problem.tree(flat_x))
 
-    # This ordered set describes how the derivatives were computed.
-    derivative_sources = dict.fromkeys(source for function in problem.functions for source in function.derivatives)
+    calls = problem.calls()
+    is_recorded = run.history["step"] % (solver.options.every or 1) == 0
     return Solution(
-        x=problem.rebuild(point),
+        x=to_user_form(run.x),
         measures=run.measures,
         status=run.status,
         steps=np.int32(run.steps),
         history={name: records[is_recorded] for name, records in run.history.items()},
         calls=calls,
-        # Only a run that the compiled solver has continued from an old checkpoint has a state of its own.
-        state=run.state or HostState(point, calls, run.multipliers, **run.measures, **scalars),
+        state=_final_state(problem, run, calls),
         aux=problem.aux(run.x),
         certificate=solved.certificate,
         uncertainty=parameter_uncertainty,
         minima=minima,
         warnings=warnings,
-        derivatives="; ".join(derivative_sources),
-        x64=problem.rebuild(problem.tree(run.x)) if problem.dtype == np.float64 else None,
+        derivatives=_describe_derivatives(problem),
+        # `x` will later be converted to JAX's precision, which may be float32. This copy keeps all digits.
+        x64=to_user_form(run.x) if problem.dtype == np.float64 else None,
     )
+
+
+def _final_state(problem: HostProblem, run: Run, calls: Calls) -> State:
+    """Return the solver's state at the end of a run, with its point as a pytree of arrays."""
+    # Only a run that the compiled solver has continued from an old checkpoint has a state of its own.
+    if run.state is not None:
+        return run.state
+    scalars = {name: run.scalars.get(name) for name in ("radius", "barrier")}
+    return HostState(x=problem.tree(run.x), calls=calls, multipliers=run.multipliers, **run.measures, **scalars)
+
+
+def _describe_derivatives(problem: HostProblem) -> str:
+    """Say in words how the derivatives of the problem's functions were computed. Each method is named once."""
+    descriptions = [description for function in problem.functions for description in function.derivatives]
+    return "; ".join(dict.fromkeys(descriptions))
 
 
 def _estimate_uncertainty(problem: HostProblem, solved: Solved) -> tuple[Uncertainty | None, tuple[str, ...]]:

@@ -11,6 +11,7 @@ profile instead, and ends where the value has risen as much as at one standard e
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Callable
 from typing import Literal, NamedTuple, cast
 
@@ -53,6 +54,8 @@ _MAX_INVERSE_DIAGONAL = 1e13
 
 _MIN_FLAT_COMPONENT = 1e-6  # a parameter with a smaller component in the flat directions is determined
 _MAX_COUPLING = 0.03  # the most that inexact derivatives may add to that threshold
+
+_JACOBIAN_ERROR_MARGIN = 3  # a singular value counts as 0 up to this many times the estimated error of the Jacobian
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -109,26 +112,31 @@ class Uncertainty:
         return self.profiler(self, self.names.index(name), level, method)
 
     def times(self, units: np.ndarray) -> Uncertainty:
-        """Return the uncertainty of the parameters after each parameter is multiplied by its positive entry of `units`.
+        """Return the uncertainty of rescaled parameters, where parameter i is multiplied by `units[i]` > 0.
 
-        The undetermined directions (`flat`) and the covariance orthogonal to them (`rest`) are scaled too. The standard
-        errors are stored explicitly, because their squares may overflow or underflow. The profiler is dropped, because
-        it works in the old units.
+        The result cannot compute new profile intervals, because those would need the problem in the new units.
         """
-        row_units = units[:, None]
-        unit_of = dict(zip(self.names, units.tolist(), strict=True))
+        factors = units
+        factor_by_name = dict(zip(self.names, factors.tolist(), strict=True))
+
+        def scale_covariance(covariance: np.ndarray) -> np.ndarray:
+            return covariance * factors[:, None] * factors
+
+        undetermined_directions, determined_covariance = self.flat, self.rest
         with np.errstate(all="ignore"):
             intervals = {
-                name: (lower * unit_of[name], upper * unit_of[name]) for name, (lower, upper) in self.intervals.items()
+                name: (lower * factor_by_name[name], upper * factor_by_name[name])
+                for name, (lower, upper) in self.intervals.items()
             }
             return dataclasses.replace(
                 self,
-                values=self.values * units,
-                covariance=self.covariance * row_units * units,
+                values=self.values * factors,
+                covariance=scale_covariance(self.covariance),
                 intervals=intervals,
-                flat=None if self.flat is None else self.flat * units,
-                rest=None if self.rest is None else self.rest * row_units * units,
-                errors=self.standard_errors * units,
+                flat=None if undetermined_directions is None else undetermined_directions * factors,
+                rest=None if determined_covariance is None else scale_covariance(determined_covariance),
+                # The standard errors are stored explicitly, because the scaled variances may overflow or underflow.
+                errors=self.standard_errors * factors,
                 profiler=None,
             )
 
@@ -156,25 +164,29 @@ class Uncertainty:
         return "\n".join(f"  {name:{width}}  {text}" for name, text in zip(self.names, self.in_words(), strict=True))
 
     def in_words(self) -> list[str]:
-        """Return a line for each parameter: its value with its standard error, its interval, or why it has neither.
-
-        A standard error of NaN means that the parameter is fixed or at a bound, and an infinite one that it is
-        undetermined. `format_to_error(number, error)` formats a number to two significant digits of the error.
-        """
+        """Return a line of text for each parameter, with its value and its uncertainty, such as "1.234  ± 0.056"."""
         lines = []
         for name, value, error in zip(self.names, self.values, self.standard_errors, strict=True):
-            if name in self.intervals:
-                lower, upper = (format_to_error(end, abs(end - value)) for end in self.intervals[name])
-                reason = "at a bound" if np.isnan(error) else "the objective is no parabola here"
-                error_text = f"from {lower} to {upper}: {reason}"
-            elif np.isnan(error):
-                error_text = "held"
-            elif np.isinf(error):
-                error_text = "not determined by the data"
-            else:
-                error_text = f"± {format_to_error(error, error)}"
-            lines.append(f"{format_to_error(value, error)}  {error_text}")
+            lines.append(f"{format_to_error(value, error)}  {self._describe_error(name, value, error)}")
         return lines
+
+    def _describe_error(self, name: str, value: float, error: float) -> str:
+        """Describe the uncertainty of the parameter with this name, value and standard error."""
+        is_fixed_or_at_bound = np.isnan(error)
+
+        # A parameter has a profile interval if it is at a bound, or if the objective is far from quadratic in it.
+        if name in self.intervals:
+            # Each end is rounded to two significant digits of its distance from the value.
+            lower, upper = (format_to_error(end, error=abs(end - value)) for end in self.intervals[name])
+            reason = "at a bound" if is_fixed_or_at_bound else "the objective is no parabola here"
+            return f"from {lower} to {upper}: {reason}"
+
+        if is_fixed_or_at_bound:
+            return "held"
+        if np.isinf(error):
+            return "not determined by the data"
+        two_digit_error = format_to_error(error, error)
+        return f"± {two_digit_error}"
 
 
 def format_to_error(number: float, error: float) -> str:
@@ -203,41 +215,46 @@ class _InverseCurvature(NamedTuple):
 def estimate_uncertainty(model: ActiveSetModel, refit: Refit) -> tuple[Uncertainty | None, tuple[str, ...]]:
     """Estimate the uncertainty of the parameters at a minimum. Return it, or None if it is unknown, with warnings.
 
-    `model` is the quadratic model at the minimum, in the variables that no bound holds (`num_free`). `refit` minimizes
-    with one parameter fixed, for the profile intervals of parameters whose standard errors would mislead.
+    `model` is the quadratic model at the minimum, in the parameters that are neither fixed nor at a bound. `refit`
+    minimizes with one parameter fixed, for the profile intervals of parameters whose standard errors would mislead.
     """
     problem = model.problem
-    objective = problem.objective
+    objective, statistics = problem.objective, problem.statistics
     n = len(model.x)
-    if problem.statistics is None or not model.is_finite:  # neither a fit nor a likelihood, or no derivatives
+    if statistics is None or not model.is_finite:  # neither a fit nor a likelihood, or no derivatives
         return None, ()
     if n > _MAX_PARAMETERS:
         return None, (f"no standard errors: they are computed for at most {_MAX_PARAMETERS} parameters",)
-    if not model.num_free:
-        return Uncertainty(problem.names, model.x, np.full((n, n), np.nan), intervals={}, rise=np.full(n, np.nan)), ()
+    if model.num_free == 0:
+        return _uncertainty_without_free_parameters(model), ()
 
-    # The covariance of a likelihood is its inverse Hessian. That of a least-squares fit also needs the residuals, and
-    # uses JᵀJ unless its loss is robust.
-    squares = objective if isinstance(objective, Squares) and not problem.statistics.is_likelihood else None
-    inverse = invert_curvature(model, uses_gauss_newton=squares is not None and squares.loss is None)
+    # Plain least squares uses JᵀJ as its curvature. A robust loss and a likelihood use the Hessian.
+    is_plain_least_squares = isinstance(objective, Squares) and not statistics.is_likelihood and objective.loss is None
+    inverse = invert_curvature(model, uses_gauss_newton=is_plain_least_squares)
     if inverse is None:
         return None, ("no standard errors: the data do not determine all parameters",)
 
-    if squares is None:
-        estimate = _expand_to_all_parameters(model, inverse, inverse.matrix)
+    if isinstance(objective, Squares) and not statistics.is_likelihood:
+        are_data_errors_known = statistics.is_absolute
+        uncertainty = _least_squares_uncertainty(model, objective, inverse, has_absolute_errors=are_data_errors_known)
     else:
-        estimate = _least_squares_uncertainty(
-            model, squares, inverse, has_absolute_errors=problem.statistics.is_absolute
-        )
-    if estimate is None:
+        # The covariance of a likelihood is its inverse Hessian itself.
+        uncertainty = _expand_to_all_parameters(model, inverse, free_covariance=inverse.matrix)
+    if uncertainty is None:
         return None, ()
 
-    # Only a small problem gets profile intervals. `flat` has the directions that the data do not determine, if any.
-    if n <= MAX_DENSE_VARIABLES:
-        estimate = dataclasses.replace(estimate, intervals=_profile_intervals(model, estimate, inverse.matrix, refit))
-    if estimate.flat is None:
-        return estimate, _rounding_warnings(model)
-    return estimate, (_describe_undetermined(model, inverse),)
+    if n <= MAX_DENSE_VARIABLES:  # Only a small problem gets profile intervals.
+        intervals = _profile_intervals(model, uncertainty, inverse.matrix, refit)
+        uncertainty = dataclasses.replace(uncertainty, intervals=intervals)
+    has_undetermined_directions = uncertainty.flat is not None
+    warnings = (_describe_undetermined(model, inverse),) if has_undetermined_directions else _rounding_warnings(model)
+    return uncertainty, warnings
+
+
+def _uncertainty_without_free_parameters(model: ActiveSetModel) -> Uncertainty:
+    """Return the uncertainty if all parameters are fixed or at a bound. All of its numbers are NaN."""
+    n = len(model.x)
+    return Uncertainty(model.problem.names, model.x, np.full((n, n), np.nan), intervals={}, rise=np.full(n, np.nan))
 
 
 def _least_squares_uncertainty(
@@ -249,25 +266,29 @@ def _least_squares_uncertainty(
 
     Return None if the errors must be estimated from the residuals, but no degree of freedom is left.
     """
-    has_notable_rounding_errors = bool(_rounding_warnings(model))
-    residuals = _averaged_residuals(model) if has_notable_rounding_errors else objective.function.values(model.x)
+    # A solver ends where rounding errors happen to lower the residuals, which would understate their variance.
+    # Averaging the residuals over nearby points removes most of those errors.
+    residuals = _averaged_residuals(model) if _has_notable_cancellation(model) else objective.function.values(model.x)
 
-    degrees_of_freedom = len(residuals) - _count_fitted_directions(model, inverse)
+    num_fitted_parameters = _count_fitted_directions(model, inverse)  # net of constraints and of redundancies
+    degrees_of_freedom = len(residuals) - num_fitted_parameters
     if degrees_of_freedom < 1 and not has_absolute_errors:
         return None
     divisor = max(degrees_of_freedom, 1)
     variance = float(residuals @ residuals) / divisor
 
-    if objective.loss is None:
-        covariance = inverse.matrix * (1 if has_absolute_errors else variance)
-    else:
-        # A robust loss gets Huber's sandwich estimate. Row i of `scores` is the gradient of the loss of residual i.
+    has_robust_loss = objective.loss is not None
+    if has_robust_loss:
+        # This is Huber's sandwich estimate. Row i of `scores` is the gradient of the loss of residual i.
         jacobian = submatrix(objective.function.jacobian(model.x), rows=None, columns=model.is_free)
-        scores = scaled(jacobian, objective.forces(model.x))
+        loss_derivatives = objective.forces(model.x)
+        scores = scaled(jacobian, left=loss_derivatives)
         covariance = inverse.matrix @ (scores.T @ scores @ inverse.matrix) * (len(residuals) / divisor)
+    else:
+        covariance = inverse.matrix * (1 if has_absolute_errors else variance)
 
-    estimate = _expand_to_all_parameters(model, inverse, covariance)
-    return dataclasses.replace(estimate, freedom=degrees_of_freedom, variance=variance)
+    uncertainty = _expand_to_all_parameters(model, inverse, covariance)
+    return dataclasses.replace(uncertainty, freedom=degrees_of_freedom, variance=variance)
 
 
 def _count_fitted_directions(model: ActiveSetModel, inverse: _InverseCurvature) -> int:
@@ -285,8 +306,8 @@ def _expand_to_all_parameters(
     A parameter that is fixed or at a bound gets the variance NaN. A parameter that takes part in a direction of zero
     curvature gets an infinite variance.
 
-    `model` is the quadratic model at the minimum. `inverse` holds the pseudoinverse of its curvature, and the
-    directions of zero curvature.
+    `model` is the quadratic model at the minimum. `inverse` holds the pseudoinverse of its Hessian H, and the
+    directions of zero curvature. The covariance equals H⁻¹ only for a likelihood.
     """
     n = len(model.x)
     free = np.flatnonzero(model.is_free)
@@ -296,21 +317,24 @@ def _expand_to_all_parameters(
         covariance = np.full((n, n), np.nan)
         covariance[np.ix_(free, free)] = free_covariance
 
-    # At a distance σᵢ, the profile of a quadratic with the Hessian H has risen by σᵢ² / (2 (H⁻¹)ᵢᵢ).
+    # If parameter i moves by its standard error and the others are fitted again, the objective rises by
+    # ½ · varianceᵢ / (H⁻¹)ᵢᵢ. Profile intervals later need this rise.
+    variances = np.diagonal(free_covariance)
+    inverse_hessian_diagonal = np.diagonal(inverse.matrix)
     rise = np.full(n, np.nan)
-    rise[free] = 0.5 * np.diagonal(free_covariance) / np.diagonal(inverse.matrix)
+    rise[free] = 0.5 * variances / inverse_hessian_diagonal
+    uncertainty = Uncertainty(model.problem.names, model.x, covariance, intervals={}, rise=rise)
 
     undetermined = free[inverse.flat_directions.any(axis=0)]
-    if not len(undetermined):
-        return Uncertainty(model.problem.names, model.x, covariance, intervals={}, rise=rise)
+    if len(undetermined) == 0:
+        return uncertainty
 
-    flat = np.zeros((len(inverse.flat_directions), n))
-    flat[:, free] = inverse.flat_directions
-    finite_covariance = covariance.copy()
-    covariance[undetermined, undetermined] = np.inf  # only these diagonal entries
-    return Uncertainty(
-        model.problem.names, model.x, covariance, intervals={}, rise=rise, flat=flat, rest=finite_covariance
-    )
+    # The field `rest` keeps the finite covariance, which is valid orthogonally to the flat directions.
+    flat_directions = np.zeros((len(inverse.flat_directions), n))
+    flat_directions[:, free] = inverse.flat_directions
+    with_infinite_variances = covariance.copy()
+    with_infinite_variances[undetermined, undetermined] = np.inf  # only these diagonal entries
+    return dataclasses.replace(uncertainty, covariance=with_infinite_variances, flat=flat_directions, rest=covariance)
 
 
 def _describe_undetermined(model: ActiveSetModel, inverse: _InverseCurvature) -> str:
@@ -348,26 +372,36 @@ def _averaged_residuals(model: ActiveSetModel) -> np.ndarray:
 
 
 def _rounding_warnings(model: ActiveSetModel) -> tuple[str, ...]:
-    """Return a warning if cancellation in a fit's model makes rounding errors a notable part of the residuals.
+    """Return a warning if cancellation in the fitted function makes rounding errors a notable part of the residuals.
 
-    `model` is the quadratic model at the minimum, whose value is half the squared norm of the residuals.
-
-    The result is a tuple with one message, or an empty tuple.
+    `model` is the quadratic model at the minimum. The result is a tuple with one message, or an empty tuple.
     """
-    residual_norm = np.sqrt(2 * abs(model.value))
-    rounding_error = _cancellation_error(model)
-    data_magnitude = getattr(model.problem.objective, "magnitude", 0)  # the norm of the targets
-
-    # The errors must far exceed the rounding of the data itself, and be a notable fraction of residuals that are not
-    # those of an exact fit.
-    is_from_cancellation = 0 < _MIN_DATA_ROUNDINGS * model.problem.rounding * data_magnitude < rounding_error
-    is_notable = rounding_error > _MIN_ROUNDING_FRACTION * residual_norm > _EXACT_FIT_FRACTION * data_magnitude
-    if not (is_from_cancellation and is_notable):
+    if not _has_notable_cancellation(model):
         return ()
-
-    fraction = min(rounding_error / residual_norm, 1)
+    fraction = min(_cancellation_error(model) / _residual_norm(model), 1)
     advice = "subtract an origin from inputs that are far from 0"
     return (f"rounding errors of the model are about {fraction:.0%} of the residuals: {advice}",)
+
+
+def _has_notable_cancellation(model: ActiveSetModel) -> bool:
+    """Return whether cancellation in the fitted function makes rounding errors a notable part of the residuals."""
+    rounding_error = _cancellation_error(model)
+    data_norm = getattr(model.problem.objective, "magnitude", 0)  # It is 0 if the objective has no data.
+    eps = model.problem.rounding
+
+    # An error that comes from cancellation far exceeds the rounding error of the data itself.
+    min_cancellation_error = _MIN_DATA_ROUNDINGS * eps * data_norm
+    is_from_cancellation = min_cancellation_error > 0 and rounding_error > min_cancellation_error
+
+    # The residuals of an exact fit are nothing but rounding errors, which is no reason for concern.
+    min_notable_error = _MIN_ROUNDING_FRACTION * _residual_norm(model)
+    is_inexact_fit = min_notable_error > _EXACT_FIT_FRACTION * data_norm
+    return bool(is_from_cancellation and is_inexact_fit and rounding_error > min_notable_error)
+
+
+def _residual_norm(model: ActiveSetModel) -> float:
+    """Return ‖r‖ at the minimum of a least-squares fit, whose value is ½‖r‖²."""
+    return np.sqrt(2 * abs(model.value))
 
 
 def invert_curvature(model: ActiveSetModel, *, uses_gauss_newton: bool) -> _InverseCurvature | None:
@@ -375,24 +409,27 @@ def invert_curvature(model: ActiveSetModel, *, uses_gauss_newton: bool) -> _Inve
 
     The curvature is the Gauss–Newton matrix JᵀJ if `uses_gauss_newton`, and otherwise the Hessian.
 
-    Return the pseudoinverse with the directions of zero curvature, or None if a large problem has a singular matrix.
+    Return its pseudoinverse and its null space. Return None if a large problem has a singular matrix.
     """
     if len(model.x) > MAX_DENSE_VARIABLES:
         return _invert_by_factorization(model, uses_gauss_newton=uses_gauss_newton)
 
     # A small matrix is inverted from a factor R for which RᵀR equals the matrix.
-    rounding_error = model.num_free * model.problem.rounding
+    eps = model.problem.rounding
+    rounding_error = model.num_free * eps
     if uses_gauss_newton:
         assert model.gram_factor is not None
-        return _invert_from_gram_factor(model, model.gram_factor, tolerance=rounding_error + 3 * model.jacobian_error)
+        tolerance = rounding_error + _JACOBIAN_ERROR_MARGIN * model.jacobian_error
+        return _invert_from_gram_factor(model, model.gram_factor, tolerance=tolerance)
     hessian_factor = _factor_hessian(model, rounding_error)
 
-    # Finite differences may hide a small curvature c in one direction. That direction can then be coupled to the other
-    # directions by up to √c.
-    coupling = 0.0
-    if model.problem.objective.function.is_approximate:
-        coupling = min(model.eigenvalue_error**0.5, _MAX_COUPLING)
-    return _invert_from_gram_factor(model, hessian_factor, tolerance=rounding_error, coupling=coupling)
+    # With finite differences, an eigenvalue up to its error c counts as 0. The entries of the null vectors are then
+    # uncertain by up to √c, so such small entries must not mark a parameter as undetermined.
+    uses_finite_differences = model.problem.objective.function.is_approximate
+    null_vector_error = min(model.eigenvalue_error**0.5, _MAX_COUPLING) if uses_finite_differences else 0.0
+    return _invert_from_gram_factor(
+        model, hessian_factor, tolerance=rounding_error, null_vector_error=null_vector_error
+    )
 
 
 def _factor_hessian(model: ActiveSetModel, rounding_error: float) -> np.ndarray:
@@ -442,32 +479,41 @@ def _invert_by_factorization(model: ActiveSetModel, *, uses_gauss_newton: bool) 
 
 
 def _invert_from_gram_factor(
-    model: ActiveSetModel, gram_factor: np.ndarray, tolerance: float, coupling: float = 0.0
+    model: ActiveSetModel, gram_factor: np.ndarray, tolerance: float, null_vector_error: float = 0.0
 ) -> _InverseCurvature:
-    """Compute the pseudoinverse of RᵀR along the active constraints, from the SVD of R = `gram_factor`.
+    """Compute the pseudoinverse and the null space of RᵀR along the active constraints, from the SVD of R.
 
-    Singular values below `tolerance` times the largest count as zero, and their directions are flat. A parameter is
-    still determined if its component in these directions is below about `tolerance` + `coupling`.
+    **Arguments:**
+    - `gram_factor`: the matrix R.
+    - `tolerance`: singular values below this fraction of the largest one count as zero.
+    - `null_vector_error`: the error in the entries of the null vectors that comes from inexact derivatives.
     """
+    # The SVD works in scaled parameters that have comparable effects. Both results are scaled back at the end.
+    parameter_scales = model.balanced_sizes
     tangents = model.tangent_basis if model.num_active else np.eye(model.num_free)
-    _, singular_values, right_vectors = np.linalg.svd(
-        (gram_factor * model.balanced_sizes) @ tangents, full_matrices=True
-    )
-    singular_values = np.concatenate([singular_values, np.zeros(len(right_vectors) - len(singular_values))])
-    is_curved = singular_values > tolerance * np.max(singular_values, initial=0)
-
+    _, computed_values, right_vectors = np.linalg.svd((gram_factor * parameter_scales) @ tangents, full_matrices=True)
     directions = right_vectors @ tangents.T
-    inverse_root = directions[is_curved].T / singular_values[is_curved] * model.balanced_sizes[:, None]
-    flat_directions = directions[~is_curved]
-    is_undetermined = np.linalg.norm(flat_directions, axis=0) > _MIN_FLAT_COMPONENT + tolerance + coupling
+
+    # If R has fewer rows than columns, the further right vectors have the singular value 0.
+    singular_values = np.concatenate([computed_values, np.zeros(len(right_vectors) - len(computed_values))])
+    is_nonzero = singular_values > tolerance * np.max(singular_values, initial=0)
+
+    # For R = UΣVᵀ, the pseudoinverse of RᵀR is (VΣ⁻¹)(VΣ⁻¹)ᵀ.
+    scaled_inverse_root = directions[is_nonzero].T / singular_values[is_nonzero]
+    inverse_root = scaled_inverse_root * parameter_scales[:, None]
+
+    # A parameter is undetermined only if its entries in the null vectors exceed all of their errors.
+    null_vectors = directions[~is_nonzero]
+    negligible_entry = _MIN_FLAT_COMPONENT + tolerance + null_vector_error
+    is_undetermined = np.linalg.norm(null_vectors, axis=0) > negligible_entry
     return _InverseCurvature(
         matrix=inverse_root @ inverse_root.T,
-        flat_directions=np.where(is_undetermined, flat_directions, 0) * model.balanced_sizes,
+        flat_directions=np.where(is_undetermined, null_vectors, 0) * parameter_scales,
     )
 
 
 def _profile_intervals(
-    model: ActiveSetModel, estimate: Uncertainty, inverse: np.ndarray, refit: Refit
+    model: ActiveSetModel, uncertainty: Uncertainty, inverse_hessian: np.ndarray, refit: Refit
 ) -> dict[str, tuple[float, float]]:
     """Return 68% profile intervals, by name, for the parameters whose standard errors would mislead.
 
@@ -475,30 +521,34 @@ def _profile_intervals(
 
     **Arguments:**
     - `model`: the quadratic model at the minimum.
-    - `inverse`: the inverse curvature of the model's free variables.
+    - `inverse_hessian`: has rows and columns only for the parameters that are neither fixed nor at a bound.
     - `refit`: minimizes the objective with one parameter fixed.
     """
-    assert estimate.rise is not None
-    problem = model.problem
-    errors = estimate.standard_errors
-    noise = _objective_noise(model, estimate.freedom)
+    expected_rises = uncertainty.rise  # of a parabola, at a distance of one standard error
+    assert expected_rises is not None
+    errors = uncertainty.standard_errors
+    noise = _objective_noise(model, degrees_of_freedom=uncertainty.freedom)
+
+    # The test for a parabola uses the Lagrangian, because a straight step may leave curved constraints.
     min_lagrangian = model.lagrangian(model.x)
 
     intervals = {}
-    for free_index, i in enumerate(np.flatnonzero(model.is_free).tolist()):
-        rise = float(estimate.rise[i])  # A parabola would rise by this much at one standard error.
+    for row, i in enumerate(np.flatnonzero(model.is_free).tolist()):  # Parameter i has this row of the inverse Hessian.
+        rise = float(expected_rises[i])
         has_usable_error = _MIN_RELATIVE_ERROR * abs(model.x[i]) < errors[i] < np.inf
         is_measurable = has_usable_error and rise > _MIN_RISE_TO_NOISE * noise
         if len(intervals) == MAX_PROFILED_PARAMETERS or not is_measurable:
             continue
 
-        # Step by one standard error, while the other parameters follow as the quadratic model predicts.
+        # Parameter i moves by its standard error. In a quadratic model, parameter j then follows by (H⁻¹)ᵢⱼ / (H⁻¹)ᵢᵢ
+        # times as much.
         step = np.zeros(len(model.x))
-        step[model.is_free] = errors[i] * inverse[free_index] / inverse[free_index, free_index]
+        step[model.is_free] = errors[i] * inverse_hessian[row] / inverse_hessian[row, row]
         if not _rises_like_parabola(model, step, min_lagrangian, rise):
-            lower_end = find_profile_endpoint(refit, model.x, model.value, i, -step, rise, problem.lower[i])
-            upper_end = find_profile_endpoint(refit, model.x, model.value, i, step, rise, problem.upper[i])
-            intervals[estimate.names[i]] = lower_end, upper_end
+            find_end = functools.partial(find_profile_endpoint, refit, model.x, min_value=model.value, i=i, rise=rise)
+            lower_end = find_end(step=-step, bound=model.problem.lower[i])
+            upper_end = find_end(step=step, bound=model.problem.upper[i])
+            intervals[uncertainty.names[i]] = lower_end, upper_end
     return intervals
 
 

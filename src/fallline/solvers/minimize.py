@@ -202,35 +202,50 @@ def _run_given_solver(
     `spec` holds the arguments of `minimize` that state the problem. The solution's time counts from `start_time`. With
     `throw`, a run that has not converged raises a `RunError`.
     """
-    needs = solver.needs  # the names of the oracles that it calls
+    prepared = _trace_problem_for(solver, spec)
 
-    def prepare_with(args: tuple) -> PreparedProblem:
+    # Some solvers measure default settings, such as a step size, on the problem.
+    tuned_solver = _tune_solver(solver, prepared, steps, options, checkpoint)
+
+    # Inside a JAX transformation only the loop itself can raise. Elsewhere the error must wait for the final tests,
+    # which may change the status.
+    raises_in_loop = throw and is_inside_jax_transform()
+    raises_at_end = throw and not raises_in_loop
+    solution = loop.run(
+        prepared, prepared.x, tuned_solver, steps=steps, checkpoint=checkpoint, throw=raises_in_loop, **vars(options)
+    )
+
+    is_stop_auto = isinstance(options.stop, str)  # "auto" is the only string that the loop accepts.
+    reviewed_solution = review_final_point(solution, prepared, spec.args, uses_solver_stopping_rule=is_stop_auto)
+    timed_solution = _record_time(reviewed_solution, start_time)
+    return timed_solution.raise_for_status() if raises_at_end else timed_solution
+
+
+def _trace_problem_for(solver: Solver, spec: ProblemSpec) -> PreparedProblem:
+    """Trace the user's problem with JAX, and check that the `solver` can use it and that the trace is faithful."""
+    required_oracles = solver.needs  # names such as "gradient"
+
+    def trace(args: tuple) -> PreparedProblem:
         return prepare_problem(
-            spec.problem, spec.x0, args=args, has_aux=spec.has_aux, constraints=spec.constraints, required_oracles=needs
+            spec.problem,
+            spec.x0,
+            args=args,
+            has_aux=spec.has_aux,
+            constraints=spec.constraints,
+            required_oracles=required_oracles,
         )
 
-    # Trace the problem, with SciPy's sparse matrices among the arguments converted where that is needed.
-    prepared = trace_with_sparse(prepare_with, spec.args)
+    # This calls `trace(spec.args)`, and converts SciPy's sparse matrices among the arguments where that is needed.
+    prepared = trace_with_sparse(trace, spec.args)
+
     has_constraints = spec.constraints is not None and isinstance(prepared.problem, Constrained)
-    if has_constraints and "constraint" not in needs:
+    solver_supports_constraints = "constraint" in required_oracles
+    if has_constraints and not solver_supports_constraints:
         raise InputError("solver", got=solver.name, expected="None with constraints, or a solver that asks for them")
 
     # Refuse a function whose trace gives other values than a plain call.
     check_against_plain_call(prepared.declared, prepared.problem, prepared.x, prepared.rebuild)
-
-    # Outside of JAX's transformations, the error must wait for the final tests, which may change the status.
-    throws_in_loop = throw and is_inside_jax_transform()
-    solver = _tune_solver(solver, prepared, steps, options, checkpoint)
-    solution = loop.run(
-        prepared, prepared.x, solver, steps=steps, checkpoint=checkpoint, throw=throws_in_loop, **vars(options)
-    )
-
-    # The final tests run only with `stop="auto"`, the one string that it can be.
-    solution = review_final_point(
-        solution, prepared, spec.args, uses_solver_stopping_rule=isinstance(options.stop, str)
-    )
-    solution = _record_time(solution, start_time)
-    return solution.raise_for_status() if throw and not throws_in_loop else solution
+    return prepared
 
 
 def _run_default_on_host(
@@ -249,27 +264,36 @@ def _run_default_on_host(
     """
     compile_seconds_before = compile_clock.seconds
     with (
-        open_host_problem(spec, may_use_float64=not _is_float32_checkpoint(checkpoint)) as host,
+        open_host_problem(spec, may_use_float64=not _is_float32_checkpoint(checkpoint)) as problem,
         suppress_divergence_warnings(),
     ):
-        solver = DefaultSolver(host, steps, options)
+        solver = DefaultSolver(problem, steps, options)
         if starts is None:
-            flat_x0 = host.form.flatten(host.like).astype(np.float64)  # `like` is the initial point
-            solution = build_solution(solver, solver.solve(flat_x0, checkpoint))
+            initial_point = problem.like
+            flat_initial_point = problem.form.flatten(initial_point).astype(np.float64)
+            solution = build_solution(solver, solver.solve(flat_initial_point, checkpoint))
         else:
-            best, minima = solve_from_starts(solver, _initial_points(host, starts, options.key))
+            best, minima = solve_from_starts(solver, _initial_points(problem, starts, options.key))
             solution = build_solution(solver, best, minima)
 
-        # If JAX's debugging of NaN is on, this evaluation raises at the operation that made the first one.
         if solution.status.ending is Ending.DIVERGED:
-            prepared = host.traced()
-            if prepared is not None:
-                rerun_with_nan_debugging(
-                    lambda: host.like, lambda x: prepared.declared.value_and_gradient(host.rebuild(x))
-                )
+            _raise_at_first_nan_if_debugging(problem)
 
     # Outside of the block, the arrays get the precision that the user has set for JAX.
-    return finalize_solution(mark_if_stopped(solution), host, start_time, compile_seconds_before)
+    return finalize_solution(mark_if_stopped(solution), problem, start_time, compile_seconds_before)
+
+
+def _raise_at_first_nan_if_debugging(problem: HostProblem) -> None:
+    """If the user has turned on `jax.debug_nans`, evaluate the initial point again so that JAX can locate a NaN."""
+    prepared = problem.traced()
+    if prepared is None:  # The function is not written in JAX.
+        return
+    user_problem, initial_point = prepared.declared, problem.like
+
+    def evaluate(x: PyTree) -> object:
+        return user_problem.value_and_gradient(problem.rebuild(x))
+
+    rerun_with_nan_debugging(lambda: initial_point, evaluate)
 
 
 def _initial_points(host_problem: HostProblem, starts: PyTree, key: Array | int | None) -> np.ndarray:
@@ -286,38 +310,57 @@ def _tune_solver(
     options: RunOptions,
     checkpoint: Checkpoint | str | Path | None,
 ) -> Solver:
-    """Return the solver with default settings that it has measured on the problem, if it can measure them.
+    """Let the solver choose its default settings, such as a step size, from measurements on the problem.
 
-    That needs a problem that is not traced, not a stream, and on one device. Otherwise the solver is returned as it is.
-    A run that continues from a checkpoint keeps the settings with which it began.
+    The solver stays as it is if it cannot measure. A run that continues from a checkpoint keeps the settings with which
+    it began.
     """
-    # A solver overrides `as_released` if its defaults have changed since a release whose runs may be continued.
-    has_older_defaults = type(solver).as_released is not Solver.as_released
-    if has_older_defaults and is_legacy_checkpoint(checkpoint):
-        solver = solver.as_released()
-
-    problem = prepared.problem
-    x = prepared.x
-    is_tunable = type(solver).tuned is not Solver.tuned
-    if not is_tunable or is_inside_jax_transform() or isinstance(problem, Stream):
-        return solver
-    if jax.process_count() > 1 or any(map(is_sharded, jax.tree.leaves((problem, x)))):
-        return solver
+    base_solver = _with_defaults_of_checkpoint(solver, checkpoint)
+    if not _can_tune(base_solver, prepared):
+        return base_solver
 
     # This call only checks the arguments, so that bad ones raise before the measurement compiles anything.
-    prepare_run(prepared, x, solver, (), False, steps, options.stop, options.key, options.record, options.every)
+    prepare_run(
+        prepared,
+        prepared.x,
+        base_solver,
+        args=(),
+        has_aux=False,
+        steps=steps,
+        stop=options.stop,
+        key=options.key,
+        record=options.record,
+        every=options.every,
+    )
     try:
-        tuned_solver = solver.tuned(problem, x)
+        tuned_solver = base_solver.tuned(prepared.problem, prepared.x)
     except InputError:
         raise
-    except NO_DERIVATIVE_ERRORS:  # if the method needs that derivative too, the run says so
-        return solver
+    except NO_DERIVATIVE_ERRORS:  # If the method itself needs that derivative too, the run will report it.
+        return base_solver
 
-    # Take the earlier measurements from the checkpoint, if there is a usable one.
+    # A solver of the class `Tuned` holds measurements. Those in a readable checkpoint replace the new ones.
     if checkpoint is not None and isinstance(tuned_solver, Tuned):
         with contextlib.suppress(CheckpointError, InputError):
             return tuned_solver.continuing(read_checkpoint(checkpoint).arrays)
     return tuned_solver
+
+
+def _with_defaults_of_checkpoint(solver: Solver, checkpoint: Checkpoint | str | Path | None) -> Solver:
+    """Return the solver with the defaults of an older release of this library, if that release wrote the checkpoint."""
+    # Only a solver whose defaults have changed since then overrides the method `as_released`.
+    overrides_as_released = type(solver).as_released is not Solver.as_released
+    return solver.as_released() if overrides_as_released and is_legacy_checkpoint(checkpoint) else solver
+
+
+def _can_tune(solver: Solver, prepared: PreparedProblem) -> bool:
+    """Return whether the solver measures its settings, and the problem has concrete, fixed data on one device."""
+    overrides_tuned = type(solver).tuned is not Solver.tuned  # The base class's method measures nothing.
+    if not overrides_tuned or is_inside_jax_transform() or isinstance(prepared.problem, Stream):
+        return False
+    if jax.process_count() > 1:
+        return False
+    return not any(map(is_sharded, jax.tree.leaves((prepared.problem, prepared.x))))
 
 
 def _is_float32_checkpoint(checkpoint: Checkpoint | str | Path | None) -> bool:

@@ -29,6 +29,9 @@ _MIN_CURVATURE = 1e-6  # limits Newton's step along a flat axis, in a Hessian wi
 _SIMPLEX_EVALUATIONS_PER_VARIABLE = 200
 _SIMPLEX_TOLERANCE = 0.01  # the size of the final simplex, in steps of the basis
 
+_NEWTON_STEP_FRACTIONS = (1.0, 0.25)  # the points that are tried along Newton's step
+_MIN_SCALE = 1e-300  # keeps the scale of a direction without curvature positive
+
 
 class _AxisProbe(NamedTuple):
     """A step, and how much the function rises along it and against it."""
@@ -68,35 +71,52 @@ class NearbySearch:
     def _search_with_adapted_basis(self) -> bool:
         """Search around `x` for a lower point, in a basis that is adapted until the function is well conditioned.
 
-        The rows of the basis are steps from `x`. Each round scales the steps, fits a quadratic model by finite
-        differences, and takes the model's axes as the next basis. Every evaluation updates `_has_found_lower`.
+        Each round fits a quadratic model by finite differences, tries the model's minimum, and takes the model's
+        eigenvectors as the next basis. Every evaluation of the function updates `_has_found_lower`.
 
         Return True if the adaptation succeeds and no lower point is found.
         """
-        basis = np.diag(_INITIAL_RELATIVE_STEP * np.where(self._x == 0, 1, np.abs(self._x)))
+        basis = np.diag(_INITIAL_RELATIVE_STEP * np.where(self._x == 0, 1, np.abs(self._x)))  # with vectors as rows
         with np.errstate(all="ignore"):
             for _ in range(_MAX_BASES):
-                attempts = [self._scale_step_to_target_rise(step) for step in basis if not self._has_found_lower]
+                probes = self._probe_basis(basis)
                 if self._has_found_lower:
                     return False
-
-                # A step that could not be sized is None, and its direction is dropped as flat.
-                probes = [probe for probe in attempts if probe is not None]
-                self.has_flat_direction |= len(probes) < len(attempts)
-                if not probes:
+                if not probes:  # The function is flat in all directions.
                     return True
 
                 hessian = self._difference_hessian(probes)
                 if not np.isfinite(hessian).all():
                     return False
+                curvatures, eigenvectors, gradient = self._diagonalize_model(probes, hessian)
+                self._try_newton_step(curvatures, eigenvectors, gradient)
 
-                curvatures, axes = self._try_newton_steps(probes, hessian)
-                basis = axes * np.sqrt(self._target_rise)
+                # The eigenvectors have curvatures of order 1. With this factor, the function rises along them by about
+                # the amount that the finite differences aim at.
+                basis = eigenvectors * np.sqrt(self._target_rise)
 
                 # With similar curvatures, no narrow valley hides in the basis. A simplex search then decides.
                 if curvatures[0] > _MIN_CURVATURE_RATIO * curvatures[-1]:
                     return not self._has_found_lower and self._survives_simplex_search(basis)
         return False
+
+    def _probe_basis(self, basis: np.ndarray) -> list[_AxisProbe]:
+        """Scale each row of `basis` to a step for finite differences, and measure the function on both sides of `x`.
+
+        A direction in which the function does not rise is left out, and sets `has_flat_direction`. If a lower point
+        turns up, the work stops and the list is empty.
+        """
+        probes = []
+        for step in basis:
+            if self._has_found_lower:
+                break
+            probe = self._scale_step_to_target_rise(step)
+            if probe is not None:
+                probes.append(probe)
+        if self._has_found_lower:
+            return []
+        self.has_flat_direction |= len(probes) < len(basis)
+        return probes
 
     def _difference_hessian(self, probes: list[_AxisProbe]) -> np.ndarray:
         """Estimate the Hessian in the basis of the probes' steps, by central second differences."""
@@ -107,26 +127,35 @@ class NearbySearch:
             hessian[i, j] = hessian[j, i] = (second_difference - hessian[i, i] - hessian[j, j]) / 2
         return hessian
 
-    def _try_newton_steps(self, probes: list[_AxisProbe], hessian: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Evaluate the function along Newton's step of the quadratic model. Return the model's curvatures and axes.
+    def _diagonalize_model(
+        self, probes: list[_AxisProbe], hessian: np.ndarray
+    ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Diagonalize the quadratic model at `x`, after scaling its Hessian to a unit diagonal.
 
-        Each probe has a step and the rises along and against it, and `hessian` is in the basis of these steps. The
-        curvatures are its ascending eigenvalues after scaling to a unit diagonal. The axes are the eigenvectors, as
-        rows in the space of `x`.
+        Each probe holds a step s, and the rises f(x + s) − f(x) and f(x − s) − f(x). `hessian` is in the basis of these
+        steps.
+
+        Return the ascending eigenvalues, the eigenvectors as rows in the space of `x`, and the gradient in their basis.
         """
         steps = np.array([probe.step for probe in probes])
-        first_differences = np.array([probe.forward_rise - probe.backward_rise for probe in probes])
+        central_differences = np.array([probe.forward_rise - probe.backward_rise for probe in probes])
 
-        scales = np.sqrt(np.abs(np.diag(hessian))) + 1e-300  # never zero
-        curvatures, eigenvectors = np.linalg.eigh(hessian / np.outer(scales, scales))
-        change_of_basis = eigenvectors.T / scales
-        axes = change_of_basis @ steps
-        gradient = change_of_basis @ first_differences / 2
+        scales = np.sqrt(np.abs(np.diag(hessian))) + _MIN_SCALE
+        eigenvalues, scaled_eigenvectors = np.linalg.eigh(hessian / np.outer(scales, scales))
+        change_of_basis = scaled_eigenvectors.T / scales
+        eigenvectors = change_of_basis @ steps
+        gradient = (change_of_basis @ central_differences) / 2
+        return eigenvalues, eigenvectors, gradient
 
-        # The results are not needed here: `_measure_rise` itself records whether a point is lower.
-        for fraction in (1.0, 0.25):
-            self._measure_rise(-fraction * gradient / np.maximum(np.abs(curvatures), _MIN_CURVATURE) @ axes)
-        return curvatures, axes
+    def _try_newton_step(self, curvatures: np.ndarray, eigenvectors: np.ndarray, gradient: np.ndarray) -> None:
+        """Evaluate the function along Newton's step of a diagonalized model, which updates `_has_found_lower`.
+
+        `gradient` is in the basis of the `eigenvectors`, which are rows in the space of `x`.
+        """
+        positive_curvatures = np.maximum(np.abs(curvatures), _MIN_CURVATURE)
+        for fraction in _NEWTON_STEP_FRACTIONS:
+            coordinates = -fraction * gradient / positive_curvatures
+            self._measure_rise(coordinates @ eigenvectors)
 
     def _survives_simplex_search(self, basis: np.ndarray) -> bool:
         """Return whether Nelder and Mead's method finds no point that is lower than `x` by more than the tolerance.

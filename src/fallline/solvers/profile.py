@@ -109,28 +109,33 @@ def _next_distance(
 
 
 def _predict_starts(
-    x: np.ndarray, start: np.ndarray, step: np.ndarray, distance: float, i: int, parameter: float
+    minimizer: np.ndarray, last_fit: np.ndarray, direction: np.ndarray, step_size: float, i: int, new_value: float
 ) -> np.ndarray:
-    """Return, as rows, guesses of the best parameters after parameter `i` has moved from `start[i]` to `parameter`.
+    """Return, as rows, guesses of the best parameters when parameter `i` changes from `last_fit[i]` to `new_value`.
 
-    `step` is the direction of the profile at the minimum `x`. The guesses are `start` itself, and `start` moved by
-    `distance` times `step`.
+    `direction` is the tangent of the profile at the `minimizer`. The first guess is `last_fit` itself. The other
+    guesses extrapolate each parameter p from there, in one of two ways:
 
-    A scale factor, such as a in a·exp(k·year), changes linearly in its logarithm. So further guesses move the
-    parameters with a large relative change along their logarithms.
+        linearly:       p + t · direction,
+        exponentially:  p · exp(t · direction / minimizer).
+
+    The second way suits a scale factor, such as a in a·exp(k·year). With t = `step_size`, the linear way takes
+    parameter `i` to `new_value`.
     """
-    rates = np.divide(step, x, out=np.zeros(len(x)), where=x != 0)  # the step in the logarithms
+    relative_rates = np.divide(direction, minimizer, out=np.zeros(len(minimizer)), where=minimizer != 0)
+    may_be_scale_factor = np.abs(relative_rates) > _MIN_LOGARITHMIC_RATE
 
-    # If parameter `i` keeps its sign, also try the multiple at which its own logarithm arrives.
-    distances = [distance]
-    if parameter * start[i] > 0 and rates[i]:
-        distances.append(np.log(parameter / start[i]) / rates[i])
+    # Also try the t with which the exponential way takes parameter `i` to `new_value`, if there is such a t.
+    step_sizes = [step_size]
+    keeps_sign = new_value * last_fit[i] > 0
+    if keeps_sign and relative_rates[i] != 0:
+        step_sizes.append(np.log(new_value / last_fit[i]) / relative_rates[i])
 
-    guesses = [start]
-    for multiple in distances:
-        linear_guess = start + multiple * step
-        logarithmic_guess = start * np.exp(multiple * rates)
-        guesses.append(np.where(np.abs(rates) > _MIN_LOGARITHMIC_RATE, logarithmic_guess, linear_guess))
+    guesses = [last_fit]
+    for t in step_sizes:
+        linear_guess = last_fit + t * direction
+        exponential_guess = last_fit * np.exp(t * relative_rates)
+        guesses.append(np.where(may_be_scale_factor, exponential_guess, linear_guess))
         guesses.append(linear_guess)
     return np.array(guesses)
 

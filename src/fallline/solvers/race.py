@@ -236,20 +236,30 @@ class Race:
         )
 
     def __str__(self) -> str:
-        """Return the table of results, below a heading with the budget, the prices of the oracles, and the keys."""
-        prices = {oracle: f"{oracle} {weight:g}" for oracle, weight in self.weights.items() if oracle in self.oracles}
-        if self.minibatch_share != 1 and "minibatch" in prices:
-            prices["minibatch"] += f" times its fraction of the data, {self.minibatch_share:.4g}"
-        weights = ", ".join(prices.values())
-
-        key_count = max(map(len, self.solutions.values()))
-        keys = "1 key" if key_count == 1 else f"{key_count} keys"
-        heading = f"lowest {self.measure} within cost {self.cost:g} ({weights}), {keys}"
+        """Return the table of results, below a heading with the budget, the costs of calls, and the number of seeds."""
+        # Each solver runs once for each random key. After an interruption, some solvers have fewer runs.
+        num_random_keys = max(len(runs) for runs in self.solutions.values())
+        random_keys_text = "1 key" if num_random_keys == 1 else f"{num_random_keys} keys"
+        heading = f"lowest {self.measure} within cost {self.cost:g} ({self._describe_call_costs()}), {random_keys_text}"
         if self.interrupted:
             heading += "; the benchmark was interrupted before all runs had ended"
 
         rows = [self.columns, *(row.in_words() for row in self.table())]
         return "\n".join([heading, *format_table(rows, _LEFT_ALIGNED_COLUMNS)])
+
+    def _describe_call_costs(self) -> str:
+        """Describe the cost of one call of each oracle that was used, such as "gradient 1, hvp 2"."""
+        cost_by_oracle = self.weights
+        batch_fraction_of_data = self.minibatch_share
+        descriptions = []
+        for oracle, cost in cost_by_oracle.items():
+            if oracle not in self.oracles:
+                continue
+            description = f"{oracle} {cost:g}"
+            if oracle == "minibatch" and batch_fraction_of_data != 1:
+                description += f" times its fraction of the data, {batch_fraction_of_data:.4g}"
+            descriptions.append(description)
+        return ", ".join(descriptions)
 
     def __repr__(self) -> str:
         return f"<Race: {', '.join(f'{row.name} {row.value:.6g}' for row in self.table())} at cost {self.cost:g}>"

@@ -57,47 +57,56 @@ _PLATEAU_WARNING = (
 
 
 def review_final_point(
-    found: Solution, prepared: PreparedProblem, args: tuple, *, uses_solver_stopping_rule: bool
+    solution: Solution, prepared: PreparedProblem, args: tuple, *, uses_solver_stopping_rule: bool
 ) -> Solution:
-    """Test the final point of the solution `found`, and warn of data columns whose units may have misled the solver.
+    """Test the final point of a solution, and warn of data columns whose units may have misled the solver.
 
-    A run that has stalled at a minimum gets the status "converged". A run that has ended near a minimum gets the flag
-    `is_final`.
+    A run that has stalled at a minimum gets the status "converged". After another stall or a long run, a search around
+    the point decides whether the solution counts as a success.
 
     **Arguments:**
     - `prepared`: the traced problem with its initial point.
     - `args`: the further arguments of the user's function.
     - `uses_solver_stopping_rule`: whether the user gave no stopping rule. The point is tested only in that case.
     """
-    solution = found
-
-    # Only a single, concrete run of a small problem in one process is reviewed.
-    is_single_run = not is_traced((solution.status, solution.x)) and np.ndim(solution.status.code) == 0
-    if not is_single_run or trees.flat_size(prepared.x) > _MAX_VARIABLES:
+    if not _can_review(solution, prepared):
         return solution
-    if isinstance(prepared.declared, Stream) or jax.process_count() > 1:
-        return solution
-
-    # A function on the host, such as a simulation, may be costly: it gets no calls beyond those of the run.
-    is_host_function = isinstance(getattr(prepared.declared, "inner", prepared.declared), Oracles)
-    may_evaluate = uses_solver_stopping_rule and not is_host_function
+    problem, user_problem = prepared.problem, prepared.declared
+    may_evaluate = uses_solver_stopping_rule and not _runs_outside_jax(user_problem)
     ending = solution.status.ending
     has_stalled = ending is Ending.STALLED
 
     # The first test: a stalled run has converged if Newton's step would gain only rounding errors.
-    may_try_newton = may_evaluate and has_stalled and _is_smooth(solution, prepared.problem)
-    if may_try_newton and _is_at_minimum(prepared.problem, solution.state.x):
-        status = ended("a Newton step", Ending.CONVERGED, solution.steps, "what it would gain is lost in rounding")
+    may_try_newton = may_evaluate and has_stalled and _is_smooth(solution, problem)
+    if may_try_newton and _is_at_minimum(problem, solution.state.x):
+        cause = "what it would gain is lost in rounding"
+        status = ended(solver="a Newton step", ending=Ending.CONVERGED, steps=solution.steps, cause=cause)
         return dataclasses.replace(solution, status=status)
-    if ending is Ending.INTERRUPTED or current_stop_reason():  # the user or a limit of the call has stopped it
+    if ending is Ending.INTERRUPTED or current_stop_reason():  # The user or a limit of the call has stopped the run.
         return solution
 
-    # The second test searches the values around the point. The data are examined in any case.
-    causes = _diagnose_data_columns((getattr(prepared.declared, "data", None), args), prepared)
+    data = getattr(user_problem, "data", None), args
+    column_findings = _diagnose_data_columns(data, prepared)
+
+    # The second test searches for lower values around the point.
     is_long_run = ending is Ending.STEP_LIMIT and int(solution.steps) >= _MIN_STEPS_FOR_SEARCH
     if may_evaluate and (has_stalled or is_long_run):
-        solution = _search_nearby(solution, prepared.problem, prepared.x)
-    return _add_column_warnings(solution, causes)
+        solution = _search_nearby(solution, problem, x0=prepared.x)
+    return _add_column_warnings(solution, column_findings)
+
+
+def _can_review(solution: Solution, prepared: PreparedProblem) -> bool:
+    """Return whether the solution is a single, concrete run of a small problem with fixed data, in one process."""
+    is_single_run = not is_traced((solution.status, solution.x)) and np.ndim(solution.status.code) == 0
+    if not is_single_run or trees.flat_size(prepared.x) > _MAX_VARIABLES:
+        return False
+    return not isinstance(prepared.declared, Stream) and jax.process_count() == 1
+
+
+def _runs_outside_jax(problem: object) -> bool:
+    """Return whether the problem calls a function on the host, such as a simulation, whose calls may be costly."""
+    unwrapped_problem = getattr(problem, "inner", problem)
+    return isinstance(unwrapped_problem, Oracles)
 
 
 def _add_column_warnings(solution: Solution, causes: Causes) -> Solution:
@@ -114,9 +123,9 @@ def _add_column_warnings(solution: Solution, causes: Causes) -> Solution:
 
 
 def _search_nearby(solution: Solution, problem: Any, x0: PyTree) -> Solution:
-    """Search the values around a solution's point, and set `is_final` if no point is clearly lower.
+    """Search for a clearly lower point near a solution, and store in `is_final` that there is none.
 
-    `x0` is the initial point of the run. If the search meets a flat direction, the solution gets a warning instead.
+    `x0` is the initial point of the run. If the point lies on a plateau, the solution gets a warning instead.
     """
     function, x = _function_to_search(solution, problem)
     if function is None or trees.flat_size(x) > _MAX_SEARCH_VARIABLES:
@@ -129,21 +138,25 @@ def _search_nearby(solution: Solution, problem: Any, x0: PyTree) -> Solution:
 
     # The function may fail at points that the run has never visited.
     try:
-        max_gain, tolerance = _choose_gain_limits(solution, problem, x0)
+        # A point is clearly lower if it gains more than the strict limit. The loose limit caps the search's step sizes.
+        loose_limit, strict_limit = _choose_gain_limits(solution, problem, x0)
+        has_usable_limit = strict_limit > 0  # This fails if the value is 0, or if the run has made no progress.
 
         # A bilevel problem solves its inner problem again here, so the value must be compared with the run's value.
         value = evaluate(flat_x)
         matches_run = abs(value - final_value) <= _MAX_RELATIVE_MISMATCH * abs(value)
-        search = NearbySearch(evaluate, flat_x.astype(np.float64), value, tolerance)
-        is_final = tolerance > 0 and matches_run and search.finds_no_lower_point(max_gain)
+        search = NearbySearch(evaluate, flat_x.astype(np.float64), value, tolerance=strict_limit)
+        has_no_lower_point = has_usable_limit and matches_run and search.finds_no_lower_point(max_rise=loose_limit)
     except (*NO_DERIVATIVE_ERRORS, FalllineError, jax.errors.JaxRuntimeError):
         return solution
 
-    # In a bilevel problem, or with a projection onto a feasible set, even a true minimum may have a flat side.
-    may_be_flat = hasattr(problem, "reduced") or "project" in problem.oracles
-    if is_final and search.has_flat_direction and not may_be_flat:
+    # In a bilevel problem, or after a projection onto a feasible set, the function may be constant in some direction
+    # even from a true minimum.
+    is_bilevel = hasattr(problem, "reduced")
+    may_be_flat_at_minimum = is_bilevel or "project" in problem.oracles
+    if has_no_lower_point and search.has_flat_direction and not may_be_flat_at_minimum:
         return dataclasses.replace(solution, warnings=(*solution.warnings, _PLATEAU_WARNING))
-    return dataclasses.replace(solution, is_final=is_final)
+    return dataclasses.replace(solution, is_final=has_no_lower_point)
 
 
 def _choose_gain_limits(solution: Solution, problem: Problem, x0: PyTree) -> tuple[float, float]:

@@ -58,6 +58,14 @@ def test_noisy_patterns_give_the_minimum_of_the_problem():
     assert result.misfit == pytest.approx(float(problem.misfit(result.x)), rel=1e-3)
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*poor fit")
+def test_hot_pixels_are_left_to_the_method_that_truncates():
+    signal, masks, y = patterns((40, 40))
+    y[[0, 2, 4], [10, 9, 20], [7, 5, 31]] = 60 * y.mean()
+    assert error_of(fl.recovery.phase_retrieval(CodedDiffraction(masks), y).x, signal) < 1e-3
+
+
 def test_a_pixel_behind_closed_masks_is_reported():
     signal, masks, _ = patterns()
     masks[:, 3, 4] = 0

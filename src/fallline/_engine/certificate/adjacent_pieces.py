@@ -33,7 +33,7 @@ _MAX_FULLY_SAMPLED_GAPS = (
     8  # up to so many zero gaps, all their pieces are searched for hidden kinks; else as many at random
 )
 _ERROR_MARGIN = 10.0  # between an estimated error and what counts
-_SUM_ERROR_IN_EPSILONS = 100  # machine epsilons, as the error of a long sum
+_ROUNDING_ERROR_IN_EPSILONS = 100  # machine epsilons, as the error of a long sum
 _NEGLIGIBLE_VARIABLE_SIZE = (
     1e-10  # a smaller variable may be 0, since a kink within a tenth of this counts as being at the point
 )
@@ -145,32 +145,34 @@ class AdjacentPieces:
         return step.astype(self.flat_point.dtype)
 
     def find_hidden_kinks(self, gap_indices: np.ndarray) -> np.ndarray | None:
-        """Find further kinks at the point, whose gaps are 0 here but vary on some adjacent piece.
+        """Find the kinks at the point that are missing from the known kinks, `gap_indices`.
 
-        A search by random steps misses a kink whose gap varies only on a narrow piece. So this method evaluates the
-        gaps on chosen pieces. `gap_indices` holds the indices of the kinks that are already known.
+        Take |max(x, 0)| at x = 0. The argument (gap) of the outer kink is 0, and is constant on the piece
+        x < 0. Such a kink matters only if its gap varies on some piece at the point, which random steps can miss. So
+        this method selects the pieces explicitly, and takes a short step on each piece.
 
-        Return the indices of the new kinks, or None if a new kink cannot be split into two sides.
+        Return the indices of the new kinks. Return None if the branches of a new kink's operation cannot be selected.
         """
-        zero_gaps = np.setdiff1d(np.flatnonzero(self.gaps == 0), gap_indices)
-        if not len(zero_gaps):
-            return zero_gaps
+        candidate_indices = np.setdiff1d(np.flatnonzero(self.gaps == 0), gap_indices)
+        if not len(candidate_indices):
+            return candidate_indices
 
-        switched_gaps = np.concatenate([gap_indices, zero_gaps])
-        varies = np.zeros(len(zero_gaps), bool)
-        for choice in self._choose_sign_patterns(len(switched_gaps)):
+        shortest_distance = min(_PROBE_DISTANCES)
+        switched_indices = np.concatenate([gap_indices, candidate_indices])
+        has_varied = np.zeros(len(candidate_indices), bool)
+        for sign_pattern in self._choose_sign_patterns(len(switched_indices)):
             # `sides` selects a piece: it is True for each gap that is taken as positive.
             sides = self.gaps > 0
-            sides[switched_gaps] = choice
-            step = self.draw_random_step(_PROBE_DISTANCES[0] * (np.abs(self.flat_point) + 1))
+            sides[switched_indices] = sign_pattern
+            step = self.draw_random_step(shortest_distance * (np.abs(self.flat_point) + 1))
             gaps_after_step = np.asarray(_evaluate_gaps(self.problem, self.point, sides, step))
-            varies |= gaps_after_step[zero_gaps] != 0
+            has_varied |= gaps_after_step[candidate_indices] != 0
             self.calls += Calls(value=1)
 
-        hidden_kinks = zero_gaps[varies]
+        new_indices = candidate_indices[has_varied]
         layout = describe_gaps(self.problem, self.point)
-        has_sides = np.repeat(layout.has_sides, layout.sizes)
-        return hidden_kinks if has_sides[hidden_kinks].all() else None
+        can_select_branch = np.repeat(layout.has_sides, layout.sizes)
+        return new_indices if can_select_branch[new_indices].all() else None
 
     def _choose_sign_patterns(self, num_gaps: int) -> np.ndarray | Iterator[tuple[bool, ...]]:
         """Return patterns of signs for `num_gaps` gaps, in which True stands for a positive gap.
@@ -184,69 +186,88 @@ class AdjacentPieces:
         return random_patterns
 
     def _drop_infeasible_sides(self, selection: KinkSelection) -> KinkSelection:
-        """Return a selection with fewer pieces to test, without the sides of kinks that the constraints exclude.
+        """Remove the infeasible sides of kinks from a selection, so that fewer pieces must be tested.
 
-        If the gap of a continuous kink is a constant multiple of a constraint's slack, only one side of the kink is
-        feasible. An example is |x| subject to x ≥ 0.
+        For example, |x| subject to x ≥ 0 has only the piece +x. In general, a kink has only one feasible side if its
+        argument is a constant multiple of a constraint's slack.
 
-        Return `selection` unchanged if too many pieces would remain, or if a multiple differs between the pieces.
+        Return the smaller selection. Return `selection` itself if the reduction is too small or is not safe.
         """
         steps = [self.draw_random_step(distance * (np.abs(self.flat_point) + 1)) for distance in _PROBE_DISTANCES]
-
-        def probe_gaps(sides: np.ndarray) -> np.ndarray:
-            """Return the gaps of a piece, with a row for each step."""
-            self.calls += Calls(value=len(steps))
-            return np.array([_evaluate_gaps(self.problem, self.point, sides, step) for step in steps])
-
-        gaps = probe_gaps(self.gaps > 0)
-        feasible_sides = self._find_feasible_sides(selection, gaps)
-        two_sided_indices = np.setdiff1d(selection.two_sided_indices, list(feasible_sides))
+        sides_at_point = self.gaps > 0
+        reference_samples = self._sample_gaps(sides_at_point, steps)
+        feasible_side_by_kink = self._find_feasible_sides(selection, reference_samples)
+        one_sided_indices = list(feasible_side_by_kink.keys())
+        two_sided_indices = np.setdiff1d(selection.two_sided_indices, one_sided_indices)
         if not can_enumerate_pieces(len(two_sided_indices), len(self.flat_point)):
             return selection
-        reduced = dataclasses.replace(selection, two_sided_indices=two_sided_indices, feasible_sides=feasible_sides)
+        reduced = dataclasses.replace(
+            selection, two_sided_indices=two_sided_indices, feasible_sides=feasible_side_by_kink
+        )
 
-        # A gap that contains another kink may be a multiple of a slack on some pieces only.
-        gaps_and_slacks = [*feasible_sides, *selection.positive_side_indices]
+        # The multiples were found on one piece. They hold on every piece if the same samples result there.
+        slack_indices = selection.positive_side_indices
+        columns = [*one_sided_indices, *slack_indices]
         for sides in reduced.list_sides(self.gaps):
-            if not np.array_equal(probe_gaps(sides)[:, gaps_and_slacks], gaps[:, gaps_and_slacks]):
+            samples = self._sample_gaps(sides, steps)
+            if not np.array_equal(samples[:, columns], reference_samples[:, columns]):
                 return selection
         return reduced
 
-    def _find_feasible_sides(self, selection: KinkSelection, gaps: np.ndarray) -> dict[int, bool]:
-        """Find the continuous kinks whose gap is a constant multiple of a constraint's slack.
+    def _sample_gaps(self, sides: np.ndarray, steps: list[np.ndarray]) -> np.ndarray:
+        """Evaluate the arguments of all kinks after each of the `steps`, on the piece that `sides` selects.
 
-        `gaps` holds all gaps, including the slacks, with a row for each of several points.
-
-        Return a dictionary that maps the index of each such kink to whether its positive side is the feasible side.
+        Return an array with a row for each step and a column for each kink.
         """
-        layout = describe_gaps(self.problem, self.point)
-        is_continuous = np.repeat(layout.operation_names, layout.sizes) != "comparison"
-        continuous_kinks = selection.two_sided_indices[is_continuous[selection.two_sided_indices]]
-        slacks = gaps[:, selection.positive_side_indices]
+        self.calls += Calls(value=len(steps))
+        return np.array([_evaluate_gaps(self.problem, self.point, sides, step) for step in steps])
 
+    def _find_feasible_sides(self, selection: KinkSelection, gaps: np.ndarray) -> dict[int, bool]:
+        """Find the continuous kinks whose argument is a constant multiple of a constraint's slack.
+
+        A slack is never negative at a feasible point, so the sign of the multiple is the feasible sign of the argument.
+        `gaps` has a row for each of several sample points. Each column holds the argument of a kink, or a slack.
+
+        Return a dictionary that maps the column of each such kink to True if the multiple is positive, else to False.
+        """
+        slack_columns = selection.positive_side_indices
+        slacks = gaps[:, slack_columns]
+
+        # A comparison such as x > 0 is the only operation that may jump.
+        layout = describe_gaps(self.problem, self.point)
+        operation_by_column = np.repeat(layout.operation_names, layout.sizes)
+        kink_columns = selection.two_sided_indices
+        is_continuous = operation_by_column[kink_columns] != "comparison"
+
+        relative_rounding_error = _ROUNDING_ERROR_IN_EPSILONS * self.machine_epsilon
         feasible_sides: dict[int, bool] = {}
-        for index in continuous_kinks:
-            ratios = gaps[:, [index]] / slacks
-            is_constant = np.ptp(ratios, axis=0) < _SUM_ERROR_IN_EPSILONS * self.machine_epsilon * np.abs(ratios[0])
+        for column in kink_columns[is_continuous]:
+            ratios = gaps[:, [column]] / slacks
+            first_ratios = ratios[0]
+            is_constant = np.ptp(ratios, axis=0) < relative_rounding_error * np.abs(first_ratios)
             if is_constant.any():
-                constant_ratios = ratios[0, is_constant]
-                feasible_sides[int(index)] = bool(constant_ratios[0] > 0)
+                multiple = first_ratios[is_constant][0]
+                feasible_sides[int(column)] = bool(multiple > 0)
         return feasible_sides
 
     def find_worst_outcome(self, selection: KinkSelection) -> PieceOutcome:
-        """Test all pieces of the selected kinks, and return the outcome of the piece that is least like a minimum."""
+        """Test all pieces of the selected kinks, and return the outcome of the piece that is least like a minimum.
+
+        There are 2ᵏ pieces for k kinks. The outcome is UNKNOWN if that is too much work.
+        """
         num_variables = len(self.flat_point)
+        slack_indices = selection.positive_side_indices
+        has_constraints = len(slack_indices) > 0
+        can_test_one_piece = can_enumerate_pieces(num_kinks=0, num_variables=num_variables)
+        can_test_all_pieces = can_enumerate_pieces(len(selection.two_sided_indices), num_variables)
 
-        def can_enumerate(num_kinks: int) -> bool:
-            return can_enumerate_pieces(num_kinks, num_variables)
-
-        # If there are too many pieces, the constraints may exclude enough of them.
-        has_constraints = len(selection.positive_side_indices) > 0
-        if has_constraints and can_enumerate(num_kinks=0) and not can_enumerate(len(selection.two_sided_indices)):
+        # Infeasible pieces need no test, so dropping them may make the work affordable.
+        if has_constraints and can_test_one_piece and not can_test_all_pieces:
             selection = self._drop_infeasible_sides(selection)
 
+        # The caller puts each reason after a phrase such as "the point is on kinks, and".
         num_kinks = len(selection.two_sided_indices)
-        if not can_enumerate(num_kinks):
+        if not can_enumerate_pieces(num_kinks, num_variables):
             return PieceOutcome(PieceShape.UNKNOWN, f"the pieces of {num_kinks} of them are too many to test")
         try:
             return _PieceClassifier(self, selection).find_worst()
@@ -258,34 +279,45 @@ class _PieceClassifier:
     """The test of all pieces of one request. The gaps that are not held are the inequalities of a piece."""
 
     def __init__(self, pieces: AdjacentPieces, selection: KinkSelection):
-        """Choose the units of the variables and the errors that the tests of the pieces allow.
+        """Choose a scale for each variable, and the tolerances for testing the pieces.
 
-        `pieces` evaluates the objective's pieces around the point, and `selection` says which kinks to test.
+        `pieces` evaluates the objective's pieces around the point, and `selection` says which kinks to test. On a
+        piece, each selected kink is a constraint: gap = 0 for `selection.held_indices`, and otherwise an inequality.
         """
         self._pieces = pieces
         self._selection = selection
         self._gap_indices = selection.gap_indices
-        self._num_inequalities = len(self._gap_indices) - len(selection.held_indices)
-        self._relative_error = _SUM_ERROR_IN_EPSILONS * pieces.machine_epsilon
-        self._units = np.ones(len(pieces.flat_point))  # Expansions use these units until better units are chosen.
-        self._current_expansion = self._expand_piece(pieces.gaps > 0)  # The point itself is on this piece.
+        num_equations = len(selection.held_indices)
+        self._num_inequalities = len(self._gap_indices) - num_equations
+        self._relative_error = _ROUNDING_ERROR_IN_EPSILONS * pieces.machine_epsilon
+
+        # Measure in the user's variables first. `_expand_piece` multiplies derivatives by `_units`, so these are 1.
+        self._units = np.ones(len(pieces.flat_point))
+        self._expansion_at_point = self._expand_piece(sides=pieces.gaps > 0)
         self._value = float(_evaluate_objective(pieces.problem, pieces.point))
-        self._point_error = self._estimate_point_error()
-
-        # Choose units in which all variables have the same curvature, so that a stiff variable hides no other. A
-        # variable without curvature takes its unit from the gradients of the gaps.
+        self._point_error = self._estimate_point_error()  # the uncertainty of each variable
         curvatures, gradient_sizes = self._measure_largest_derivatives()
-        gap_slopes = np.abs(self._current_expansion.normals).max(axis=0)
-        inverse_units = np.where(curvatures > 0, np.sqrt(curvatures), gap_slopes)
-        self._units = 1 / np.where(inverse_units > 0, inverse_units, 1)
-        self._gradient_sizes = gradient_sizes * self._units
 
-        self._derivative_error, self._curvature_tolerance = self._choose_tolerances(curvatures)
+        # All later measurements use the scaled variables x / units.
+        self._units = self._choose_units(curvatures)
+        self._gradient_sizes = gradient_sizes * self._units
+        self._slope_tolerance, self._curvature_tolerance = self._choose_tolerances(curvatures)
+
+    def _choose_units(self, curvatures: np.ndarray) -> np.ndarray:
+        """Return the scale factor 1 / √curvature of each variable, which makes all `curvatures` equal to 1.
+
+        A variable without curvature is scaled so that the largest derivative of a gap is 1. If no gap depends on the
+        variable either, its factor is 1.
+        """
+        gap_jacobian = self._expansion_at_point.normals
+        largest_gap_derivatives = np.abs(gap_jacobian).max(axis=0)
+        inverse_units = np.where(curvatures > 0, np.sqrt(curvatures), largest_gap_derivatives)
+        return 1 / np.where(inverse_units > 0, inverse_units, 1)
 
     def _estimate_point_error(self) -> np.ndarray:
         """Estimate the error of each variable, as its distance from the kinks plus its rounding error."""
         pieces = self._pieces
-        expansion = self._current_expansion
+        expansion = self._expansion_at_point
         sizes = np.abs(pieces.flat_point)
 
         offset_from_kinks, *_ = np.linalg.lstsq(expansion.normals, expansion.gaps, rcond=None)
@@ -309,23 +341,32 @@ class _PieceClassifier:
     def _choose_tolerances(self, curvatures: np.ndarray) -> tuple[float | np.floating, float]:
         """Return the largest slope and the largest relative curvature that count as 0 on a piece.
 
-        `curvatures` holds the largest second derivative of each variable, over all pieces.
+        The point is only approximately stationary along the kinks. The slope that remains there shows how accurate the
+        point is. `curvatures` holds the largest second derivative of each variable, over all pieces.
         """
         pieces = self._pieces
-        sizes = np.maximum(np.abs(pieces.flat_point), 1)
+        remaining_slope = self._measure_slope_along_kinks()
+        rounding_error = self._relative_error * np.linalg.norm(self._gradient_sizes)
 
-        # An earlier test has accepted the slope along all kinks, so a slope of that order counts as 0 on every piece.
-        first_piece = self._expand_piece(next(self._list_all_sides()))
-        tangential_slope = np.linalg.norm(first_piece.gradient @ null_space(first_piece.normals))
-        max_slope = pieces.tolerance * np.linalg.norm(self._gradient_sizes + np.sqrt(curvatures) * sizes)
-        slope_rounding = self._relative_error * np.linalg.norm(self._gradient_sizes)
-        slope_tolerance = _ERROR_MARGIN * min(tangential_slope, max_slope) + slope_rounding
+        # A typical gradient is |g| + |H|·|x|. In the scaled variables, the second term is √curvature · |x|.
+        variable_sizes = np.maximum(np.abs(pieces.flat_point), 1)
+        typical_gradient_norm = np.linalg.norm(self._gradient_sizes + np.sqrt(curvatures) * variable_sizes)
 
-        # If the point is not exactly stationary, a small curvature may vanish on the way to the stationary point. Then
-        # the caller's looser tolerance applies.
-        is_exactly_stationary = tangential_slope <= slope_rounding
+        # Excuse a slope like the remaining slope, but only up to a small fraction of the typical gradient.
+        excused_slope = min(remaining_slope, pieces.tolerance * typical_gradient_norm)
+        slope_tolerance = _ERROR_MARGIN * excused_slope + rounding_error
+
+        # A tiny curvature can be trusted only at an exact stationary point. Elsewhere the user's tolerance applies.
+        is_exactly_stationary = remaining_slope <= rounding_error
         curvature_tolerance = _MIN_CURVATURE if is_exactly_stationary else pieces.curvature_tolerance
         return slope_tolerance, max(curvature_tolerance, self._relative_error)
+
+    def _measure_slope_along_kinks(self) -> np.floating:
+        """Return the norm of the first piece's gradient, projected onto the directions that stay on all kinks."""
+        first_sides = next(self._list_all_sides())
+        expansion = self._expand_piece(first_sides)
+        tangent_basis = null_space(expansion.normals)
+        return np.linalg.norm(expansion.gradient @ tangent_basis)
 
     def _list_all_sides(self) -> Iterator[np.ndarray]:
         return self._selection.list_sides(self._pieces.gaps)
@@ -344,21 +385,24 @@ class _PieceClassifier:
     def _expand_piece(
         self, sides: np.ndarray, multipliers: np.ndarray | float = 0.0, step: np.ndarray | None = None
     ) -> _PieceExpansion:
-        """Return the second-order Taylor expansion of a piece's Lagrangian, in the units `self._units`.
+        """Return the second-order Taylor expansion of a piece's Lagrangian, in the variables x / `self._units`.
 
-        The tested gaps and their gradients (normals) get the signs with which the gaps are positive on the piece.
-        Raise a `FloatingPointError` if the derivatives are not finite at the point itself.
+        The piece is valid where the constraints sign · gap ≥ 0 hold. The result also has the values (`gaps`) and the
+        gradients (`normals`) of these constraints. Raise a `FloatingPointError` if the derivatives are not finite at
+        the point itself.
 
         **Arguments:**
-        - `sides`: selects the piece. It is True for each gap that is positive on the piece.
-        - `multipliers`: the Lagrange multipliers of the inequalities that bound the piece.
+        - `sides`: selects the piece. It is True for each gap with the sign +1.
+        - `multipliers`: the Lagrange multipliers of the constraints. With the default, the piece itself is expanded.
         - `step`: the offset of the expansion from the point. By default there is no offset.
         """
         pieces = self._pieces
         if step is None:
             step = 0 * pieces.flat_point
-        lagrangian_fields = self._lagrangian_fields(sides, multipliers)
-        arrays = _compute_piece_expansion(pieces.problem, pieces.point, step, *lagrangian_fields)
+
+        # The list of constraints is padded to one of a few lengths, so that JAX compiles only a few programs.
+        _, padded_indices, padded_multipliers = self._lagrangian_fields(sides, multipliers)
+        arrays = _compute_piece_expansion(pieces.problem, pieces.point, step, sides, padded_indices, padded_multipliers)
         pieces.calls += Calls(gradient=1, hvp=len(step))
         value, gradient, hessian, padded_gaps, padded_normals = (np.asarray(array, np.float64) for array in arrays)
 
@@ -367,15 +411,14 @@ class _PieceClassifier:
         if is_at_point and not is_finite:
             raise FloatingPointError
 
-        # The padding only saves compilations, and is cut off here.
         signs = np.where(sides[self._gap_indices], 1, -1)
-        num_gaps = len(signs)
+        num_constraints = len(signs)
         return _PieceExpansion(
             value=value,
             gradient=gradient * self._units,
             hessian=(hessian + hessian.T) / 2 * np.outer(self._units, self._units),
-            gaps=signs * padded_gaps[:num_gaps],
-            normals=signs[:, None] * padded_normals[:num_gaps] * self._units,
+            gaps=signs * padded_gaps[:num_constraints],
+            normals=signs[:, None] * padded_normals[:num_constraints] * self._units,
         )
 
     def find_worst(self) -> PieceOutcome:
@@ -388,41 +431,56 @@ class _PieceClassifier:
         return worst
 
     def _classify_piece(self, sides: np.ndarray) -> PieceOutcome:
-        """Test the first- and second-order KKT conditions for a minimum of the piece with these `sides`.
+        """Test whether the point is a minimum of one smooth piece: first for a jump, then by the KKT conditions.
 
-        The piece is minimized subject to gap ≥ 0 for its kinks. A kink is called held if the value is known to rise
-        across it, and then has the constraint gap = 0. A normal is the gradient of a gap.
+        `sides` selects the piece. It is True for each kink whose argument is positive on the piece.
         """
-        piece = self._expand_piece(sides)
+        expansion = self._expand_piece(sides)
 
-        # A second expansion, within the error of the point, shows how uncertain the derivatives are.
-        perturbed = piece
+        # The point is inexact. A second expansion, at an equally plausible point, shows the errors of the derivatives.
         if self._point_error.any():
             perturbed = self._expand_piece(sides, step=self._pieces.draw_random_step(self._point_error))
-        if jump := self._check_continuity(sides, piece):
-            return jump
+        else:
+            perturbed = expansion
 
-        # The first-order condition is that the gradient is a nonnegative combination of the normals.
-        normals, held_normals = self._split_reliable_normals(piece, perturbed)
-        multipliers, unit_multipliers = self._fit_multipliers(piece.gradient, normals, held_normals)
-        slope_error = self._estimate_slope_error(piece, held_normals)
-        is_stationary = np.linalg.norm(piece.gradient - multipliers @ normals) <= slope_error
+        outcome_of_jump = self._check_continuity(sides, expansion)
+        if outcome_of_jump is not None:
+            return outcome_of_jump
+        return self._test_kkt_conditions(sides, expansion, perturbed)
+
+    def _test_kkt_conditions(
+        self, sides: np.ndarray, expansion: _PieceExpansion, perturbed: _PieceExpansion
+    ) -> PieceOutcome:
+        """Test the first- and second-order KKT conditions for a minimum of the piece that `sides` selects.
+
+        Each kink bounds the piece by an inequality. A kink across which the value is known to rise ("held") gives an
+        equation instead. `expansion` holds the piece's derivatives at the point, and `perturbed` at a point close by.
+        """
+        # To first order, the gradient must be a nonnegative combination of the inequalities' gradients (normals).
+        normals, equation_normals = self._split_reliable_normals(expansion, perturbed)
+        multipliers, multipliers_of_unit_normals = self._fit_multipliers(expansion.gradient, normals, equation_normals)
+        slope_error = self._estimate_slope_error(expansion, equation_normals)
+        is_stationary = np.linalg.norm(expansion.gradient - multipliers @ normals) <= slope_error
         if not is_stationary:
             return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece may fall to first order")
-        if len(held_normals) and not self._rises_across_held_kinks(sides, multipliers, held_normals):
+        if len(equation_normals) and not self._rises_across_held_kinks(sides, multipliers, equation_normals):
+            # "Them" are the kinks, which the caller's sentence names.
             return PieceOutcome(PieceShape.UNKNOWN, "on an adjacent piece the value may fall across one of them")
 
-        # The critical cone keeps the gaps with positive multipliers at 0, and leaves out the symmetries.
-        is_strongly_active = unit_multipliers > _ERROR_MARGIN * slope_error
-        equations = np.concatenate([held_normals, normals[is_strongly_active]])
-        if not self._keeps_symmetries(sides, multipliers, null_space(equations), float(slope_error)):
+        # The critical cone is tangent to the equations, and to the inequalities with positive multipliers.
+        is_strongly_active = multipliers_of_unit_normals > _ERROR_MARGIN * slope_error
+        binding_normals = np.concatenate([equation_normals, normals[is_strongly_active]])
+
+        # The directions of symmetries are excluded from the cone, so they must be symmetries of this piece too.
+        if not self._keeps_symmetries(sides, multipliers, null_space(binding_normals), float(slope_error)):
             return PieceOutcome(PieceShape.UNKNOWN, "variables without effect on one piece have one on another")
-        basis = null_space(np.concatenate([equations, self._selection.symmetry_directions * self._units]))
+        scaled_symmetries = self._selection.symmetry_directions * self._units
+        basis = null_space(np.concatenate([binding_normals, scaled_symmetries]))
         if not basis.size:  # Every direction has a positive slope.
             return PieceOutcome(PieceShape.RISES)
 
         cone = _CriticalCone(basis, weak_normals=normals[~is_strongly_active], normals=normals, multipliers=multipliers)
-        return self._classify_curvature(sides, piece, perturbed, cone)
+        return self._classify_curvature(sides, expansion, perturbed, cone)
 
     def _split_reliable_normals(
         self, piece: _PieceExpansion, perturbed: _PieceExpansion
@@ -466,30 +524,35 @@ class _PieceClassifier:
         """
         error_from_point = np.linalg.norm(np.abs(piece.hessian) @ (self._point_error / self._units))
         size_of_held_terms = np.linalg.norm(np.abs(self._selection.held_multipliers) @ np.abs(held_normals))
-        return self._derivative_error + error_from_point + self._relative_error * size_of_held_terms
+        return self._slope_tolerance + error_from_point + self._relative_error * size_of_held_terms
 
     def _classify_curvature(
         self, sides: np.ndarray, piece: _PieceExpansion, perturbed: _PieceExpansion, cone: _CriticalCone
     ) -> PieceOutcome:
         """Classify a stationary piece by the least curvature of its Lagrangian on the critical cone.
 
-        `piece` is the Taylor expansion of the piece with these `sides`. `perturbed` is a second expansion within the
-        error of the point, which shows the error of the Hessian.
+        `sides` selects the piece. `piece` holds its derivatives at the point, and `perturbed` at a point close by. The
+        difference of the two Hessians estimates their error.
 
-        Zero curvature gives LEVEL if the piece is exactly quadratic, and FLAT if higher terms may decide.
+        **Returns:** an outcome with one of these shapes.
+        - RISES or CURVES_DOWN: the least curvature is positive or negative.
+        - LEVEL: the least curvature is 0 and the piece is exactly quadratic, so the value cannot fall.
+        - FLAT: the least curvature is 0, and higher derivatives may still lower the value.
+        - UNKNOWN: the search of the cone gave up.
         """
-        hessian = self._expand_piece(sides, cone.multipliers).hessian if cone.multipliers.any() else piece.hessian
-        hessian_norm = max(np.linalg.norm(hessian, 2), np.linalg.norm(piece.hessian, 2), 1.0)
+        lagrangian = self._expand_piece(sides, cone.multipliers) if cone.multipliers.any() else piece
+        hessian_norm = max(np.linalg.norm(lagrangian.hessian, 2), np.linalg.norm(piece.hessian, 2), 1.0)
         hessian_error = _ERROR_MARGIN * np.linalg.norm(perturbed.hessian - piece.hessian)
         tolerance = float(self._curvature_tolerance * hessian_norm + hessian_error)
 
-        ray = self._find_least_curved_ray(sides, piece, hessian, cone, tolerance)
+        ray = self._find_least_curved_ray(sides, piece, lagrangian.hessian, cone, tolerance)
         if ray.curvature > tolerance:
             return PieceOutcome(PieceShape.RISES)
         if ray.curvature >= -tolerance:
-            is_level = ray.curvature >= -self._relative_error * hessian_norm and self._is_quadratic(sides, piece)
-            return PieceOutcome(PieceShape.LEVEL if is_level else PieceShape.FLAT)
-        if ray.direction is None:
+            is_nonnegative_up_to_rounding = ray.curvature >= -self._relative_error * hessian_norm
+            cannot_fall = is_nonnegative_up_to_rounding and self._is_quadratic(sides, piece)
+            return PieceOutcome(PieceShape.LEVEL if cannot_fall else PieceShape.FLAT)
+        if ray.direction is None:  # A search that gives up returns the curvature −∞ and no direction.
             return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece has too many faces to test")
 
         # Convert the direction of negative curvature to the user's variables.
@@ -499,62 +562,101 @@ class _PieceClassifier:
         return PieceOutcome(PieceShape.CURVES_DOWN, "an adjacent piece may have negative curvature", descent_ray)
 
     def _find_least_curved_ray(
-        self, sides: np.ndarray, piece: _PieceExpansion, hessian: np.ndarray, cone: _CriticalCone, tolerance: float
+        self,
+        sides: np.ndarray,
+        piece: _PieceExpansion,
+        lagrangian_hessian: np.ndarray,
+        cone: _CriticalCone,
+        tolerance: float,
     ) -> CurvatureRay:
         """Find the direction in the critical cone along which the Lagrangian of a piece has the least curvature.
 
-        `hessian` is the Lagrangian's Hessian for `cone.multipliers`. If these multipliers are not unique and give no
-        curvature above `tolerance`, the multipliers that give the most curvature are used instead.
+        `sides` selects the piece, and `piece` holds its derivatives. `lagrangian_hessian` is for `cone.multipliers`. If
+        the curvature is not above `tolerance`, other valid multipliers are tried, since any of them proves a minimum.
         """
 
         def find_lowest_ray(matrix: np.ndarray) -> CurvatureRay:
+            # The inequalities that bound the cone are the weakly active ones, whose multipliers are 0.
             return find_min_curvature_in_cone(matrix, cone.weak_normals, cone.basis, tolerance)
 
-        ray = find_lowest_ray(hessian)
+        ray = find_lowest_ray(lagrangian_hessian)
         if ray.curvature > tolerance:
             return ray
+
+        # Other multipliers exist only if the gradients of all inequalities are dependent. The search for them does not
+        # handle equality constraints.
         has_unique_multipliers = null_space(cone.normals.T).size == 0
-        if has_unique_multipliers or len(self._selection.held_indices):
+        has_equality_constraints = len(self._selection.held_indices) > 0
+        if has_unique_multipliers or has_equality_constraints:
             return ray
 
-        # With the multiplier 1 on a single gap, the Lagrangian's Hessian is the piece's Hessian minus that gap's.
-        single_multipliers = np.eye(self._num_inequalities)
-        gap_hessians = np.array([piece.hessian - self._expand_piece(sides, row).hessian for row in single_multipliers])
+        constraint_hessians = self._compute_constraint_hessians(sides, piece.hessian)
         return find_best_multipliers(
-            piece.hessian, gap_hessians, cone.normals, cone.multipliers, find_lowest_ray, tolerance
+            piece.hessian, constraint_hessians, cone.normals, cone.multipliers, find_lowest_ray, tolerance
         )
 
-    def _check_continuity(self, sides: np.ndarray, piece: _PieceExpansion) -> PieceOutcome | None:
-        """Test whether the objective jumps between the point and the piece with these `sides`.
+    def _compute_constraint_hessians(self, sides: np.ndarray, objective_hessian: np.ndarray) -> np.ndarray:
+        """Return the stacked Hessians of the inequalities cᵢ ≥ 0 that bound the piece that `sides` selects.
 
-        `piece` is the Taylor expansion of that piece at the point.
-
-        Return None if there is no jump. Return RISES if the piece's value is clearly higher than the objective's.
-        Return UNKNOWN if the piece's value is lower, or if a gap jumps.
+        With the i-th unit vector as multipliers, the Lagrangian is L = f − cᵢ. So ∇²cᵢ = ∇²f − ∇²L.
         """
-        pieces = self._pieces
-        point_error = self._point_error / self._units
-        gap_errors = np.abs(piece.normals) @ point_error + _ERROR_MARGIN * np.abs(self._current_expansion.gaps)
+        constraint_hessians = []
+        for unit_vector in np.eye(self._num_inequalities):
+            lagrangian = self._expand_piece(sides, multipliers=unit_vector)
+            constraint_hessians.append(objective_hessian - lagrangian.hessian)
+        return np.array(constraint_hessians)
 
-        # The tested gaps must stay at 0, and all other gaps must keep their signs.
-        no_step = 0 * pieces.flat_point
-        gaps_on_piece = np.asarray(_evaluate_gaps(pieces.problem, pieces.point, sides, no_step))
-        has_jumped = np.sign(gaps_on_piece) != np.sign(pieces.gaps)
-        has_jumped[self._gap_indices] = np.abs(piece.gaps) > gap_errors
+    def _check_continuity(self, sides: np.ndarray, expansion: _PieceExpansion) -> PieceOutcome | None:
+        """Test whether the objective jumps between the point and an adjacent piece.
 
-        # The value has errors from rounding, from the point, and from the gaps that are held at 0 by multipliers.
-        rounding_error = self._relative_error * abs(self._value)
-        max_gradient = self._gradient_sizes + np.abs(piece.hessian) @ point_error
-        held_gap_errors = gap_errors[self._num_inequalities :]
-        error_from_held_gaps = np.abs(self._selection.held_multipliers) @ held_gap_errors
-        value_error = rounding_error + max_gradient @ point_error + error_from_held_gaps
-        if has_jumped.any() or piece.value < self._value - value_error:
+        `sides` selects the piece, and `expansion` is the Taylor expansion of the piece at the point.
+
+        Return None if there is no jump, and RISES if the value clearly jumps up. Return UNKNOWN if the value jumps
+        down, or if the argument of a kink jumps.
+        """
+        # The argument of a tested kink should be 0. Its error is |its gradient| · (error of x), plus a multiple of the
+        # amount by which it already misses 0 at the point.
+        scaled_point_error = self._point_error / self._units
+        offsets_at_point = np.abs(self._expansion_at_point.gaps)
+        argument_errors = np.abs(expansion.normals) @ scaled_point_error + _ERROR_MARGIN * offsets_at_point
+
+        has_argument_jumped = self._has_argument_jumped(sides, expansion, argument_errors)
+        value_error = self._estimate_value_error(expansion, scaled_point_error, argument_errors)
+        if has_argument_jumped or expansion.value < self._value - value_error:
             return PieceOutcome(PieceShape.UNKNOWN, "the objective may jump there")
 
         # A rise below `min_rise` may be a rounding error of terms that cancel.
-        min_rise = pieces.tolerance * (abs(self._value) + self._gradient_sizes.sum())
-        is_clearly_higher = piece.value > self._value + value_error + min_rise
+        min_rise = self._pieces.tolerance * (abs(self._value) + self._gradient_sizes.sum())
+        is_clearly_higher = expansion.value > self._value + value_error + min_rise
         return PieceOutcome(PieceShape.RISES) if is_clearly_higher else None
+
+    def _has_argument_jumped(self, sides: np.ndarray, expansion: _PieceExpansion, argument_errors: np.ndarray) -> bool:
+        """Return whether the argument (gap) of any kink jumps on switching to the piece that `sides` selects.
+
+        The arguments of the tested kinks, which `expansion` holds, must stay within `argument_errors` of 0. All other
+        arguments must keep their signs.
+        """
+        pieces = self._pieces
+        no_step = 0 * pieces.flat_point
+        arguments_before = pieces.gaps
+        arguments_after = np.asarray(_evaluate_gaps(pieces.problem, pieces.point, sides, no_step))
+        has_jumped = np.sign(arguments_after) != np.sign(arguments_before)
+        has_jumped[self._gap_indices] = np.abs(expansion.gaps) > argument_errors
+        return bool(has_jumped.any())
+
+    def _estimate_value_error(
+        self, expansion: _PieceExpansion, point_error: np.ndarray, constraint_errors: np.ndarray
+    ) -> np.ndarray:
+        """Estimate the error of the value of a piece's Lagrangian, whose Taylor `expansion` is given.
+
+        The error is rounding + |gradient| · `point_error` + |multipliers| · (errors of the equality constraints).
+        `constraint_errors` lists the inequalities first, and then the equality constraints.
+        """
+        rounding_error = self._relative_error * abs(self._value)
+        max_gradient = self._gradient_sizes + np.abs(expansion.hessian) @ point_error
+        equation_multipliers = self._selection.held_multipliers
+        equation_errors = constraint_errors[self._num_inequalities :]
+        return rounding_error + max_gradient @ point_error + np.abs(equation_multipliers) @ equation_errors
 
     def _rises_across_held_kinks(self, sides: np.ndarray, multipliers: np.ndarray, normals: np.ndarray) -> bool:
         """Whether the jump of the slope across each held kink exceeds its multiplier on this piece too."""

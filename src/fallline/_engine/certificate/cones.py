@@ -16,7 +16,8 @@ __all__ = ["CurvatureRay", "find_best_multipliers", "find_min_curvature_in_cone"
 _RANK_TOLERANCE = 1e-8  # singular value of unit rows that counts as 0; also by how much a direction may leave a cone
 _MAX_FACES = 4096  # all those of a cone with 12 sides
 _MAX_CUTS = 30  # of the cutting-plane method; each about halves the range of one multiplier
-_MAX_MULTIPLIER = 1e3  # times the value at which its curvature is that of the function; more would magnify errors
+_MAX_MULTIPLIER_STEP = 1e3  # times the value at which its curvature is that of the function; more would magnify errors
+_MIN_RELATIVE_CHANGE = 1e-8  # a smaller change of a curvature, relative to the Hessian's norm, counts as 0
 
 
 class CurvatureRay(NamedTuple):
@@ -43,12 +44,14 @@ def find_min_curvature_in_cone(
     """Minimize the curvature dᵀHd over the unit vectors d of a polyhedral cone.
 
     The cone consists of the d in the span of the columns of `basis` with `cone_normals @ d ≥ 0`. On a face of the
-    cone, some of these inequalities are equations. The minimizer is the lowest eigenvector of some face, so the faces
-    are searched depth first. An eigenvalue above `target_curvature` ends the search of a face, since it is a lower
-    bound for all of that face.
+    cone, some of these inequalities are equations. The search starts with no equations, and computes the lowest
+    eigenvector of H on the face's subspace. If that vector is outside the cone, the search goes on in the subfaces.
 
-    Return the direction with its curvature. The curvature is ∞ if the cone is {0}, and −∞ if it has too many faces.
-    These two results have no direction.
+    The caller only asks whether the minimum exceeds `target_curvature`. So a curvature above that target may be just a
+    lower bound, and its direction may be outside the cone.
+
+    Return the direction with its curvature. Two results have no direction: the curvature ∞ means that the cone is {0},
+    and the curvature −∞ means that the search gave up after `_MAX_FACES` faces.
     """
     # Work in the coordinates of the basis, and drop the inequalities whose normals vanish there.
     all_normals = _normalize_rows(cone_normals) @ basis
@@ -61,14 +64,17 @@ def find_min_curvature_in_cone(
         face = faces.pop()
         span = null_space(normals[face])
         eigenvalues, vectors = np.linalg.eigh(span.T @ reduced_hessian @ span)
-        if len(eigenvalues) and eigenvalues[0] < best.curvature:
+
+        # The least eigenvalue is a lower bound on the curvature in the face and in all its subfaces.
+        lower_bound = eigenvalues[0] if len(eigenvalues) else np.inf
+        if lower_bound < best.curvature:
             direction = span @ vectors[:, 0]
             if np.sum(normals @ direction) < 0:  # The sign of an eigenvector is arbitrary.
                 direction = -direction
 
-            is_in_cone = np.all(normals @ direction >= -_RANK_TOLERANCE)
-            if is_in_cone or eigenvalues[0] > target_curvature:
-                best = CurvatureRay(float(eigenvalues[0]), basis @ direction)
+            is_bound_attained = np.all(normals @ direction >= -_RANK_TOLERANCE)
+            if is_bound_attained or lower_bound > target_curvature:
+                best = CurvatureRay(float(lower_bound), basis @ direction)
             else:
                 faces += _list_subfaces(face, span, normals)
         if not faces:
@@ -95,53 +101,50 @@ def find_best_multipliers(
     find_lowest_ray: Callable[[np.ndarray], CurvatureRay],
     target_curvature: float,
 ) -> CurvatureRay:
-    """Maximize the least curvature of the Lagrangian on a cone over the multipliers λ, by Kelley's cutting planes.
+    """Choose the multipliers λ that maximize the least curvature of the Lagrangian, by Kelley's cutting planes.
 
     The Lagrangian's Hessian is hessian − Σ λᵢ constraint_hessiansᵢ, and its least curvature is concave in λ.
 
     **Arguments:**
     - `normals`: the gradients of the constraints, as rows.
     - `initial_multipliers`: the first λ. Every other λ ≥ 0 must give the same sum Σ λᵢ normalsᵢ.
-    - `find_lowest_ray`: returns the least curvature of a matrix on the cone, with its direction.
+    - `find_lowest_ray`: returns the least curvature of a matrix on the critical cone, with its direction.
     - `target_curvature`: the search stops once the least curvature exceeds this number.
 
     Return the direction of least curvature for the best λ.
     """
-    from scipy.optimize import linprog
-
     # Write λ = initial_multipliers + basis · u. The basis is scaled so that a unit of u changes the Hessian by ‖H‖.
     hessian_norm = np.linalg.norm(hessian) or 1.0
     null_basis = null_space(normals.T)
-    hessian_changes = np.linalg.norm(np.tensordot(null_basis.T, constraint_hessians, 1), axis=(1, 2)) / hessian_norm
-    basis = null_basis / np.where(hessian_changes > _RANK_TOLERANCE, hessian_changes, 1)
+    hessian_per_basis_vector = np.tensordot(null_basis.T, constraint_hessians, 1)
+    sensitivities = np.linalg.norm(hessian_per_basis_vector, axis=(1, 2)) / hessian_norm
+    basis = null_basis / np.where(sensitivities > _MIN_RELATIVE_CHANGE, sensitivities, 1)
 
-    # The linear program maximizes t = curvature / ‖H‖ over (u, t). Its first inequalities say that λ ≥ 0.
-    bounds = [(-_MAX_MULTIPLIER, _MAX_MULTIPLIER)] * len(hessian_changes) + [(None, 1)]
-    costs = -np.eye(len(bounds))[-1]
-    rows = list(np.column_stack([-basis, np.zeros(len(initial_multipliers))]))
-    right_sides = list(initial_multipliers)
-
-    first_hessian = hessian - np.tensordot(initial_multipliers, constraint_hessians, 1)
-    ray = find_lowest_ray(first_hessian)
+    initial_hessian = hessian - np.tensordot(initial_multipliers, constraint_hessians, 1)
+    ray = find_lowest_ray(initial_hessian)
     best = ray
-    if not hessian_changes.any():
+    if not sensitivities.any():
         return best
 
+    # A linear program maximizes t = curvature / ‖H‖ over (u, t). Its first inequalities say that λ ≥ 0.
+    rows = list(np.column_stack([-basis, np.zeros(len(initial_multipliers))]))
+    right_sides = list(initial_multipliers)
     for _ in range(_MAX_CUTS):
         if best.curvature > target_curvature or ray.direction is None:
             break
 
         # The new cut says that t is at most the curvature along the last direction d.
         d = ray.direction
-        rows.append(np.append(constraint_hessians @ d @ d @ basis / hessian_norm, 1))
-        right_sides.append(d @ first_hessian @ d / hessian_norm)
-        program = linprog(costs, np.array(rows), np.array(right_sides), bounds=bounds)
-        if program.status != 0:
+        constraint_curvatures = constraint_hessians @ d @ d
+        rows.append(np.append(constraint_curvatures @ basis / hessian_norm, 1))
+        right_sides.append(d @ initial_hessian @ d / hessian_norm)
+        solution = _solve_cutting_plane_program(np.array(rows), np.array(right_sides))
+        if solution is None:
             break
 
         # The optimal t is an upper bound for every λ. Stop if the best λ so far reaches this bound.
-        u, t = program.x[:-1], program.x[-1]
-        if t * hessian_norm <= best.curvature + _RANK_TOLERANCE * hessian_norm:
+        u, t = solution
+        if t * hessian_norm <= best.curvature + _MIN_RELATIVE_CHANGE * hessian_norm:
             break
 
         multipliers = np.maximum(initial_multipliers + basis @ u, 0)
@@ -149,3 +152,20 @@ def find_best_multipliers(
         if ray.curvature > best.curvature:
             best = ray
     return best
+
+
+def _solve_cutting_plane_program(matrix: np.ndarray, right_side: np.ndarray) -> tuple[np.ndarray, float] | None:
+    """Maximize t subject to matrix · (u, t) ≤ right_side, t ≤ 1, and |uᵢ| ≤ `_MAX_MULTIPLIER_STEP`.
+
+    Return the vector u and the number t, or None if the solver fails.
+    """
+    from scipy.optimize import linprog
+
+    num_unknowns = matrix.shape[1]
+    u_bounds = [(-_MAX_MULTIPLIER_STEP, _MAX_MULTIPLIER_STEP)] * (num_unknowns - 1)
+    t_bounds = (None, 1)
+    t_axis = np.eye(num_unknowns)[-1]
+    result = linprog(-t_axis, matrix, right_side, bounds=[*u_bounds, t_bounds])
+    if result.status != 0:
+        return None
+    return result.x[:-1], result.x[-1]

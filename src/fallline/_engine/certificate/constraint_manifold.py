@@ -31,9 +31,11 @@ _LENGTH_POWERS_BY_FIELD = {
     **dict.fromkeys(("distance", "smooth_radius"), 1),
 }
 _MAX_COUNTED_SIZE = 1e3  # a variable of a larger size may only have a far origin, and loosens no constraint
-_ACTIVE_EXPONENT = 0.5  # a coordinate is at its bound within eps to this power, relative to its size
+_ON_BOUND_EXPONENT = 0.5  # a coordinate is at its bound within eps to this power, relative to its size
 # The same where the objective pushes it there. With little force, a barrier leaves it so far away.
-_PUSHED_EXPONENT = 1 / 3
+_NEAR_BOUND_EXPONENT = 1 / 3
+_MAX_NEAR_FRACTION = 0.1  # of the interval between two bounds; a coordinate that is farther inside is near neither
+_GRADIENT_ERROR_IN_EPSILONS = 1e3  # relative to the gradient's largest entry
 
 
 class ConstraintSurface:
@@ -57,57 +59,87 @@ class ConstraintSurface:
         `lower` and `upper` are flat bounds on `x`, or None. Slack variables turn all constraints into equations, in
         the coordinates v = (x, slacks). The Jacobian has a column for each of these coordinates.
         """
-        value, gradient, values, jacobian = (np.asarray(array, np.float64) for array in _linearize_problem(problem, x))
+        linearization = (np.asarray(array, np.float64) for array in _linearize_problem(problem, x))
+        objective_value, gradient, constraint_values, jacobian = linearization
         self.full_point = x
         self.flat_point = np.asarray(trees.flatten(x), np.float64)
-        self.value = float(value)
+        self.value = float(objective_value)
         self.length_unit = max(float(np.linalg.norm(self.flat_point)), 1.0)
         dtype = np.dtype(trees.real_dtype(x))
         n = self.flat_point.size
+
+        # The constraints are constraint_lower ≤ c(x) ≤ constraint_upper.
+        constraint_lower = np.asarray(problem.least, np.float64)
+        constraint_upper = np.asarray(problem.most, np.float64)
+        is_equation = constraint_lower == constraint_upper
+        feasible_values = np.clip(constraint_values, constraint_lower, constraint_upper)
+
+        # The typical change of a constraint is its change when each variable moves by its own size.
         x_jacobian = jacobian[:, :n]
-
-        # Compare each violation with the typical change of its constraint, ‖∇c ∘ sizes of the variables‖.
-        row_lower, row_upper = (np.asarray(limit, np.float64) for limit in (problem.least, problem.most))
-        is_equation = row_lower == row_upper
-        feasible_values = np.clip(values, row_lower, row_upper)
         typical_changes = np.linalg.norm(x_jacobian * _coordinate_sizes(self.flat_point, dtype), axis=1)
-        self.max_relative_violation, self.violation_text = _describe_violations(
-            values - feasible_values, typical_changes, x_jacobian, is_equation
-        )
-        equations = np.flatnonzero(is_equation)
-        self.dependent_constraints_note = describe_dependent_constraints(
-            jacobian[equations, :n], np.zeros(len(equations)), equations
-        )
+        self._describe_constraints(constraint_values - feasible_values, typical_changes, x_jacobian, is_equation)
 
-        # Find the bounds of v that hold the point, and move v onto them.
+        # The slack of an inequality has the limits of that inequality as its bounds.
         inequalities = np.asarray(problem.inequalities, int)
-        initial_v = np.concatenate([self.flat_point, feasible_values[inequalities]])
-        v_lower = np.concatenate([np.full(n, -np.inf) if lower is None else lower, row_lower[inequalities]])
-        v_upper = np.concatenate([np.full(n, np.inf) if upper is None else upper, row_upper[inequalities]])
-        bounds = _find_active_bounds(initial_v, v_lower, v_upper, gradient, jacobian, inequalities, dtype)
-        self.multipliers = self._name_multipliers(bounds, v_lower < v_upper, is_equation, inequalities)
-        v = bounds.v
+        v = np.concatenate([self.flat_point, feasible_values[inequalities]])
+        v_lower = np.concatenate([np.full(n, -np.inf) if lower is None else lower, constraint_lower[inequalities]])
+        v_upper = np.concatenate([np.full(n, np.inf) if upper is None else upper, constraint_upper[inequalities]])
+        active_bounds = _find_active_bounds(v, v_lower, v_upper, gradient, jacobian, inequalities, dtype)
+        self.multipliers = self._name_multipliers(active_bounds, v_lower < v_upper, is_equation, inequalities)
 
-        # The surface extends along the coordinates that no bound holds.
-        free = np.flatnonzero(~(bounds.is_pushed | (v_lower == v_upper)))
-        normals, tangent = _split_normal_and_tangent(jacobian, free, self.length_unit)
+        normals, tangent = self._set_up_tangent_coordinates(active_bounds, v_lower, v_upper, jacobian)
         self.start = np.zeros(tangent.shape[1], dtype)
-        with np.errstate(divide="ignore"):
-            self.sizes = np.min(np.maximum(np.abs(v), 1)[:, None] / np.abs(tangent), axis=0)
-        distance = np.min(np.minimum(v - v_lower, v_upper - v)[free], initial=np.inf) / self.length_unit
-        self.bound_distance = np.full(self.start.size, max(float(distance), 0.0))
-
-        row_sizes = np.maximum(typical_changes, np.abs(values))
+        constraint_scales = np.maximum(typical_changes, np.abs(constraint_values))
         self.problem = OnSurface(
             inner=problem,
             full_point=x,
-            origin=v.astype(dtype),
+            origin=active_bounds.v.astype(dtype),
             tangent=tangent.astype(dtype),
             normals=normals.astype(dtype),
             lower=v_lower.astype(dtype),
             upper=v_upper.astype(dtype),
-            sizes=np.where(row_sizes > 0, row_sizes, 1).astype(dtype),
+            sizes=np.where(constraint_scales > 0, constraint_scales, 1).astype(dtype),
         )
+
+    def _describe_constraints(
+        self, violations: np.ndarray, typical_changes: np.ndarray, jacobian: np.ndarray, is_equation: np.ndarray
+    ) -> None:
+        """Store the largest relative violation, and sentences about that violation and about redundant equations.
+
+        The arrays have an entry or a row for each constraint. Each violation is relative to its `typical_changes`.
+        """
+        self.max_relative_violation, self.violation_text = _describe_violations(
+            violations, typical_changes, jacobian, is_equation
+        )
+
+        # Without violations, dependent equations are described as redundant, and not as contradictory.
+        equations = np.flatnonzero(is_equation)
+        no_violations = np.zeros(len(equations))
+        self.dependent_constraints_note = describe_dependent_constraints(jacobian[equations], no_violations, equations)
+
+    def _set_up_tangent_coordinates(
+        self, active_bounds: _ActiveBounds, v_lower: np.ndarray, v_upper: np.ndarray, jacobian: np.ndarray
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Return bases of the surface's normal space and tangent space, as columns, and store two lengths.
+
+        The surface lies in the space of v = (x, slacks), whose bounds are `v_lower` and `v_upper`. `jacobian` is the
+        constraints' Jacobian with respect to v. The lengths are `self.sizes` and `self.bound_distance`.
+        """
+        v = active_bounds.v
+        has_nonzero_multiplier = active_bounds.is_pushed
+        is_fixed = has_nonzero_multiplier | (v_lower == v_upper)
+        free_indices = np.flatnonzero(~is_fixed)
+        normals, tangent = _split_normal_and_tangent(jacobian, free_indices, self.length_unit)
+
+        # The size of a tangent coordinate is the shortest step that changes some vᵢ by max(|vᵢ|, 1).
+        with np.errstate(divide="ignore"):
+            self.sizes = np.min(np.maximum(np.abs(v), 1)[:, None] / np.abs(tangent), axis=0)
+
+        # No tangent step reaches a bound sooner than the straight way to the nearest bound.
+        distances = np.minimum(v - v_lower, v_upper - v)
+        nearest_distance = np.min(distances[free_indices], initial=np.inf) / self.length_unit
+        self.bound_distance = np.full(tangent.shape[1], max(float(nearest_distance), 0.0))
+        return normals, tangent
 
     def _name_multipliers(
         self, bounds: _ActiveBounds, can_move: np.ndarray, is_equation: np.ndarray, inequalities: np.ndarray
@@ -133,23 +165,29 @@ class ConstraintSurface:
     def to_user_variables(self, certificate_fields: dict[str, Any]) -> dict[str, Any]:
         """Convert the fields of a certificate from the tangent coordinates to the user's variables.
 
-        A tangent coordinate of 1 is a distance of `self.length_unit`. So each field is scaled by the power of length
-        in its dimension. The result also has the multipliers, and defaults for the value and the gradient's norm.
+        The tangent coordinates measure lengths in units of L = `self.length_unit`. So distances are multiplied by L,
+        gradients by 1/L, and curvatures by 1/L². The multipliers are added to the fields.
         """
         defaults = {"value": self.value, "gradient_norm": 0.0}
         fields: dict[str, Any] = {**defaults, **certificate_fields, "multipliers": self.multipliers}
         for name, power in _LENGTH_POWERS_BY_FIELD.items():
             if fields.get(name) is not None:
                 fields[name] *= self.length_unit**power
-        if fields.get("step") is None:
-            return fields
 
-        # The step to a lower point is straight in tangent coordinates. Report the chord to its end on the surface.
-        tangent_step = (fields["step"] * np.asarray(fields["direction"])).astype(self.start.dtype)
-        end_with_slacks = np.asarray(_point_on_surface(self.problem, tangent_step), np.float64)
-        chord = end_with_slacks[: self.flat_point.size] - self.flat_point
-        length = float(np.linalg.norm(chord))
-        return fields | {"step": length, "direction": trees.unflatten(chord / length, self.full_point)}
+        # If a lower point was found, it is at step_length · direction in the tangent coordinates.
+        step_length = fields.get("step")
+        if step_length is None:
+            return fields
+        chord = self._chord_to(step_length * np.asarray(fields["direction"]))
+        chord_length = float(np.linalg.norm(chord))
+        return fields | {"step": chord_length, "direction": trees.unflatten(chord / chord_length, self.full_point)}
+
+    def _chord_to(self, tangent_coordinates: np.ndarray) -> np.ndarray:
+        """Return the vector from the examined point to the surface's point with these coordinates, without slacks."""
+        dtype = self.start.dtype
+        x_and_slacks = np.asarray(_point_on_surface(self.problem, tangent_coordinates.astype(dtype)), np.float64)
+        x = x_and_slacks[: self.flat_point.size]
+        return x - self.flat_point
 
 
 def _describe_violations(
@@ -192,9 +230,7 @@ def _find_active_bounds(
     inequalities: np.ndarray,
     dtype: np.dtype,
 ) -> _ActiveBounds:
-    """Estimate the multipliers at the point v = (x, slacks), and move v onto the bounds that hold it.
-
-    A coordinate is called pushed if its bound has a nonzero multiplier. It is active if it is also on that bound.
+    """Estimate the multipliers at the point v = (x, slacks), and move v exactly onto its active bounds.
 
     **Arguments:**
     - `lower`, `upper`: the bounds of v.
@@ -208,12 +244,13 @@ def _find_active_bounds(
     to_lower = v - lower
     to_upper = upper - v
     distance = np.minimum(to_lower, to_upper)
+    is_on_bound = distance <= eps**_ON_BOUND_EXPONENT * sizes
 
-    # A barrier method ends slightly inside of its bounds, so a near bound gets a multiplier too.
-    is_on_bound = distance <= eps**_ACTIVE_EXPONENT * sizes
-    is_near_bound = is_on_bound | (distance <= np.minimum(eps**_PUSHED_EXPONENT * sizes, 0.1 * (upper - lower)))
-    at_lower = is_near_bound & (to_lower <= to_upper)
-    at_upper = is_near_bound & (to_upper <= to_lower)
+    # A barrier method ends slightly inside of its bounds, so a bound that is only near may have a multiplier too.
+    near_distance = np.minimum(eps**_NEAR_BOUND_EXPONENT * sizes, _MAX_NEAR_FRACTION * (upper - lower))
+    may_have_multiplier = is_on_bound | (distance <= near_distance)
+    at_lower = may_have_multiplier & (to_lower <= to_upper)
+    at_upper = may_have_multiplier & (to_upper <= to_lower)
 
     v_gradient = np.concatenate([gradient, np.zeros(len(inequalities))])  # The objective does not depend on slacks.
     multipliers, bound_multipliers = _estimate_multipliers(jacobian, v_gradient, at_lower, at_upper)
@@ -221,16 +258,16 @@ def _find_active_bounds(
     # A multiplier is nonzero if multiplier · ‖normal‖ exceeds the gradient's error. The normal of a variable's bound
     # has the length 1, and the normal of a slack's bound is the gradient of its constraint.
     normal_lengths = np.concatenate([np.ones(n), np.linalg.norm(jacobian[inequalities, :n], axis=1)])
-    gradient_error = 1e3 * eps * np.max(np.abs(v_gradient), initial=np.finfo(float).tiny)
-    is_pushed = np.abs(bound_multipliers) * normal_lengths > gradient_error
+    gradient_error = _GRADIENT_ERROR_IN_EPSILONS * eps * np.max(np.abs(v_gradient), initial=np.finfo(float).tiny)
+    has_nonzero_multiplier = np.abs(bound_multipliers) * normal_lengths > gradient_error
 
-    near_bounds = np.where(at_lower, lower, np.where(at_upper, upper, v))
+    snapped_v = np.where(at_lower, lower, np.where(at_upper, upper, v))
     return _ActiveBounds(
-        v=np.where(is_pushed | is_on_bound, near_bounds, v),
+        v=np.where(has_nonzero_multiplier | is_on_bound, snapped_v, v),
         multipliers=multipliers,
         bound_multipliers=bound_multipliers,
-        is_pushed=is_pushed,
-        is_active=is_pushed & is_on_bound,
+        is_pushed=has_nonzero_multiplier,
+        is_active=has_nonzero_multiplier & is_on_bound,
     )
 
 
@@ -321,24 +358,30 @@ class OnSurface(Problem):
     def lift_to_surface(self, u: Array) -> Array:
         """Return the point v = (x, slacks) of the constraint surface that has the tangent coordinates `u`.
 
-        Newton's method moves from origin + tangent · u along the normals until the constraints hold. The derivative
-        with respect to `u` comes from the implicit function theorem, not from differentiating these iterations.
+        Newton's method starts on the tangent plane, and moves along the normals until the constraints hold. The
+        derivative dv/du comes from the implicit function theorem, not from differentiating these iterations.
         """
+        constrained_problem = self.inner
+        x_template = self.full_point  # gives the pytree structure of x
 
         def newton_step(_: int, v: Array) -> Array:
-            jacobian = self.inner.slack_jacobian(v, self.full_point)
-            return v - self._normal_step(jacobian, self.inner.violation(v, self.full_point))
+            jacobian = constrained_problem.slack_jacobian(v, x_template)  # of the violation, with respect to v
+            violation = constrained_problem.violation(v, x_template)
+            return v - self._normal_step(jacobian, violation)
 
         @jax.custom_jvp
-        def project(u: Array) -> Array:
-            return jax.lax.fori_loop(0, _MAX_NEWTON_STEPS, newton_step, self.origin + self.tangent @ u)
+        def lift(u: Array) -> Array:
+            point_on_plane = self.origin + self.tangent @ u
+            return jax.lax.fori_loop(0, _MAX_NEWTON_STEPS, newton_step, point_on_plane)
 
-        @project.defjvp
-        def implicit_jvp(primals: tuple[Array], tangents: tuple[Array]) -> tuple[Array, Array]:
-            v = project(*primals)
-            return v, self._tangent_basis(v) @ tangents[0]
+        @lift.defjvp
+        def implicit_jvp(primals: tuple[Array], perturbations: tuple[Array]) -> tuple[Array, Array]:
+            (du,) = perturbations
+            v = lift(*primals)
+            dv_du = self._tangent_basis(v)
+            return v, dv_du @ du
 
-        return project(u)
+        return lift(u)
 
     def _normal_step(self, jacobian: Array, violation: Array) -> Array:
         """The step across the surface that changes the constraints by `violation`."""

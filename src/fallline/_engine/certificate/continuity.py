@@ -26,31 +26,39 @@ def are_switches_continuous(problem: Problem, x: PyTree, clearance: float) -> bo
     lengths = np.minimum(_MAX_PROBE_DISTANCE * (np.abs(flat) + 1), clearance / np.sqrt(len(flat)))
     steps = lengths * np.random.default_rng(0).uniform(-1, 1, (_NUM_PROBES, len(flat)))
     steps[0] = 0
-    return bool(_are_branch_gaps_proportional(problem, x, steps.astype(flat.dtype)))
+    return bool(_are_hinges_continuous(problem, x, steps.astype(flat.dtype)))
 
 
 @jit_with_problem
-def _are_branch_gaps_proportional(problem: Problem, x: PyTree, steps: Array) -> Array:
-    """Return whether every `where(a > b, p, q)` that may switch near `x` is continuous there.
+def _are_hinges_continuous(problem: Problem, x: PyTree, steps: Array) -> Array:
+    """Return True if all comparisons that may switch near `x` can be shown to leave the objective continuous.
 
-    Such a `where` is called a hinge. A hinge is continuous if p − q is a multiple of a − b, since both branches then
-    agree at the switch. This is tested at the points x + step for each row of `steps`, whose first row is 0.
+    A hinge is an expression `where(a > b, p, q)`, and its margin is a − b. A hinge is continuous if p − q is a multiple
+    of the margin, since both branches then agree at the switch. This is tested at x + step for each row of `steps`,
+    whose first row is 0.
+
+    Return False if the test fails, and also if the objective has no hinges or has other comparisons.
     """
-    # Trace the objective. The test applies only if all comparisons in the objective belong to hinges.
-    flat_x = trees.flatten(x)
-    jaxpr, constants = trace_inlined(lambda flat_x: problem.value(trees.unflatten(flat_x, x)), flat_x)
-    program = FlatProgram(jaxpr)
-    if not (program.hinges and program.compares_only_in_hinges):
-        return jnp.array(False)
-    margins, if_true, if_false = _sample_hinges(program, FlatTrace(program, constants), flat_x, steps)
 
-    # Fit p − q = factor · (a − b) by least squares.
-    branch_differences = if_true - if_false
+    def flat_objective(vector: Array) -> Array:
+        return problem.value(trees.unflatten(vector, x))
+
+    flat_x = trees.flatten(x)
+    jaxpr, constants = trace_inlined(flat_objective, flat_x)
+    program = FlatProgram(jaxpr)
+    can_test = program.hinges and program.compares_only_in_hinges
+    if not can_test:
+        return jnp.array(False)
+    evaluator = FlatTrace(program, constants)
+    margins, p, q = _sample_hinges(program, evaluator, flat_x, steps)  # Each has a row for each step.
+
+    # Fit p − q = factor · margin by least squares.
+    branch_differences = p - q
     factor = jnp.sum(branch_differences * margins, axis=0) / jnp.sum(margins**2, axis=0)
     residual = jnp.abs(branch_differences - factor * margins).max(axis=0)
     is_proportional = residual <= _MAX_RESIDUAL * jnp.abs(branch_differences).max(axis=0)
 
-    # A comparison does not switch if |a − b| at `x` exceeds the range of a − b over the steps.
+    # A comparison does not switch if its margin at `x` exceeds the range of the margin over the steps.
     is_far_from_switch = jnp.abs(margins[0]) >= jnp.ptp(margins, axis=0)
     return jnp.all(is_proportional | is_far_from_switch)
 

@@ -16,6 +16,7 @@ from .value_search import DescentStep
 __all__ = ["confirm_by_value_search", "examine_newton_step", "judge_negative_curvature", "search_negative_curvature"]
 
 _MIN_DEPTH_FRACTION = 1e-3  # a gain below this fraction of the depth of the valley under a saddle does not count
+_VALUE_ERROR_IN_EPSILONS = 100  # the relative rounding error of a long sum
 
 
 def examine_newton_step(examination: Examination, spectrum: Spectrum, deflated_rows: np.ndarray) -> NewtonStep:
@@ -45,48 +46,82 @@ def search_negative_curvature(
 ) -> CurvatureDescent:
     """Search along a direction `v` of negative curvature, and tell whether the curvature or the gradient lowers f.
 
-    `curvature` is vᵀHv in the examination's variables. `deflated_rows` are the directions that the spectrum leaves
-    out. If they are given, the gradient is tested in all other directions too. A lower point is recorded in
-    `examination`.
+    The point is a saddle only if the curvature is the cause. A lower point is recorded in `examination`.
 
-    The result has the curvature in the user's units. Its `remaining_decrease` is a "not stationary" finding if the
-    gradient is the cause, and None at a true saddle.
+    **Arguments:**
+    - `curvature`: vᵀHv in the examination's variables, which may be rescaled.
+    - `deflated_rows`: directions to ignore, such as symmetries. If they are given, Newton's step tests the gradient in
+      all other directions. If they are None, the gradient is tested only along `v`.
+
+    The result has the curvature in the user's units, and a "not stationary" finding if the gradient is the cause.
     """
-    user_curvature = curvature / float(np.sum((v / examination.examined.user_unit) ** 2))
-    descent, has_valley = _search_both_ways(examination, v)
-    is_significant = descent.decrease > 100 * examination.machine_epsilon * abs(examination.value)
+    v_in_user_units = v / examination.examined.user_unit
+    user_curvature = curvature / float(np.sum(v_in_user_units**2))
+    descent, has_line_minimum = _search_both_ways(examination, v)
+    rounding_error = _VALUE_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
+    is_significant = descent.decrease > rounding_error
     if not is_significant:
         return CurvatureDescent(user_curvature, has_lower_value=False)
 
-    falls_by_gradient = _is_descent_due_to_gradient(examination, descent, curvature)
-    has_newton_gain = False
+    falls_by_slope = _is_descent_due_to_gradient(examination, descent, curvature)
     spectrum = examination.spectrum
     if deflated_rows is not None and spectrum is not None and spectrum.eigendecomposition is not None:
-        # Newton's step shows what the gradient gains in all directions. A gain far below a valley's depth is ignored.
         newton_step = examine_newton_step(examination, spectrum, deflated_rows)
-        min_gain = _MIN_DEPTH_FRACTION * descent.decrease if has_valley else 0.0
-        if newton_step.predicted_decrease <= min_gain:
-            why_negligible = NegligibleGainReason.VALUE
-        else:
-            why_negligible = explain_negligible_gain(examination, newton_step, has_scale=has_valley)
-        has_newton_gain = why_negligible is None
-        is_lost_in_rounding = why_negligible is NegligibleGainReason.ROUNDING
-        falls_by_gradient = has_newton_gain or (falls_by_gradient and not is_lost_in_rounding)
+        finding = _check_gradient_in_all_directions(
+            examination, newton_step, descent, falls_by_slope=falls_by_slope, has_line_minimum=has_line_minimum
+        )
+    else:
+        examination.record_descent(descent)
+        finding = _blame_gradient(rests_on_values=False) if falls_by_slope else None
+    return CurvatureDescent(user_curvature, has_lower_value=True, remaining_decrease=finding)
 
-        # Newton's step leaves out the flat directions, so these directions are searched by values.
-        if not falls_by_gradient:
-            flat_descent = find_first_order_descent(examination, [], newton_step, has_scale=has_valley)
-            if flat_descent is not None and flat_descent.decrease > min_gain:
-                examination.record_descent(flat_descent)
-                finding = report_remaining_gain(examination, flat_descent.decrease)
-                return CurvatureDescent(user_curvature, has_lower_value=True, remaining_decrease=finding)
+
+def _check_gradient_in_all_directions(
+    examination: Examination,
+    newton_step: NewtonStep,
+    descent: DescentStep,
+    *,
+    falls_by_slope: bool,
+    has_line_minimum: bool,
+) -> Finding | None:
+    """Return "not stationary" if the gradient lowers the value at a suspected saddle, and None at a true saddle.
+
+    In both cases a lower point is recorded in `examination`.
+
+    **Arguments:**
+    - `descent`: the best step along the direction of negative curvature.
+    - `falls_by_slope`: whether the slope along that direction explains the decrease.
+    - `has_line_minimum`: whether that step ends at a minimum along the line. Its decrease then sets the scale for other
+      decreases, and a much smaller decrease is ignored.
+    """
+    min_decrease = _MIN_DEPTH_FRACTION * descent.decrease if has_line_minimum else 0.0
+    if newton_step.predicted_decrease <= min_decrease:
+        why_negligible = NegligibleGainReason.VALUE
+    else:
+        why_negligible = explain_negligible_gain(examination, newton_step, has_scale=has_line_minimum)
+    is_newton_decrease_significant = why_negligible is None
+    is_slope_above_rounding = why_negligible is not NegligibleGainReason.ROUNDING
+    if is_newton_decrease_significant or (falls_by_slope and is_slope_above_rounding):
+        examination.record_descent(descent)
+        return _blame_gradient(rests_on_values=is_newton_decrease_significant)
+
+    # Newton's step leaves out the directions without curvature, so a line search covers these directions.
+    flat_descent = find_first_order_descent(examination, directions=[], newton=newton_step, has_scale=has_line_minimum)
+    if flat_descent is not None and flat_descent.decrease > min_decrease:
+        examination.record_descent(flat_descent)
+        return report_remaining_gain(examination, flat_descent.decrease)
 
     examination.record_descent(descent)
-    if not falls_by_gradient:
-        return CurvatureDescent(user_curvature, has_lower_value=True)
+    return None
+
+
+def _blame_gradient(*, rests_on_values: bool) -> Finding:
+    """Return the finding for a point that has negative curvature, but is no saddle because its gradient is not 0.
+
+    `rests_on_values` marks the finding as independent of the variables' units.
+    """
     reason = "negative curvature, but the value falls because of the gradient: keep minimizing"
-    finding = Finding(Verdict.NOT_STATIONARY, reason, rests_on_values=has_newton_gain)
-    return CurvatureDescent(user_curvature, has_lower_value=True, remaining_decrease=finding)
+    return Finding(Verdict.NOT_STATIONARY, reason, rests_on_values=rests_on_values)
 
 
 def _search_both_ways(examination: Examination, direction: np.ndarray) -> tuple[DescentStep, bool]:

@@ -24,6 +24,7 @@ PROBE_DISTANCES = 1e-3 / _DISTANCE_RATIO ** np.arange(
 # Between two distances, the remainder of a smooth function falls by the factor _SHRINK² and that at a kink by _SHRINK.
 _MIN_SMOOTH_DECAY = _DISTANCE_RATIO**1.75
 _RELATIVE_DERIVATIVE_ERROR = 1e-5  # relative; differences at a bound are one-sided, and no more accurate than this
+_MAX_LINEAR_DECAY = 3 * _DISTANCE_RATIO  # the most by which the remainder at a kink falls between two distances
 
 
 def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
@@ -98,23 +99,25 @@ def _follows_linear_model(
     if derivative_error is None:
         derivative_error = _RELATIVE_DERIVATIVE_ERROR * float(np.abs(gradient) @ np.abs(ray.direction))
 
-    previous_remainder = np.nan
-    num_quadratic_steps = 0
-    for index, distance in enumerate(PROBE_DISTANCES):  # The distance shrinks by `_DISTANCE_RATIO` each time.
+    origin = ray.neighborhood.x
+    earlier_remainders: list[float] = []
+    was_quadratic = False
+    for distance in PROBE_DISTANCES:
         point = ray.point_in_bounds(distance)
-        predicted = float(gradient @ (point - ray.neighborhood.x))
+        predicted = float(gradient @ (point - origin))
         remainder = abs(change_at(point) - predicted) - derivative_error * distance
         if remainder <= value_error:
-            # At a kink the remainder also ends below the error, but it gets there in small, linear steps.
-            was_close_to_error = previous_remainder <= 3 * _DISTANCE_RATIO * value_error
-            has_fallen_linearly = index > 1 and num_quadratic_steps == 0 and was_close_to_error
-            return not has_fallen_linearly
+            # The remainder at a kink also ends below the error, but only after a slow, linear decay.
+            if was_quadratic or len(earlier_remainders) < 2:  # One earlier remainder shows no rate of decay.
+                return True
+            has_decayed_linearly = earlier_remainders[-1] <= _MAX_LINEAR_DECAY * value_error
+            return not has_decayed_linearly
 
         # Over one step, a large curvature may hide the slope of a kink. So two steps in a row must be quadratic.
-        max_quadratic_remainder = previous_remainder / _MIN_SMOOTH_DECAY
-        is_quadratic = remainder <= max_quadratic_remainder < np.inf
-        num_quadratic_steps = num_quadratic_steps + 1 if is_quadratic else 0
-        if num_quadratic_steps == 2:
+        can_compare = len(earlier_remainders) > 0 and bool(np.isfinite(earlier_remainders[-1]))
+        is_quadratic = can_compare and remainder <= earlier_remainders[-1] / _MIN_SMOOTH_DECAY
+        if is_quadratic and was_quadratic:
             return True
-        previous_remainder = remainder
+        was_quadratic = is_quadratic
+        earlier_remainders.append(remainder)
     return False

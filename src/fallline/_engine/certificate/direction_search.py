@@ -29,7 +29,7 @@ _BLURRED_CHANGE_TO_ERROR = (
     100  # times the error of the value; a smaller change does not show a descent of a percent of the slopes
 )
 _MAX_LENGTH_RATIO = 1e12  # between the lengths of two variables after balancing
-_MAX_WALKS = 3  # directions of descent that are followed outward
+_MAX_LINE_SEARCHES = 3  # directions of descent that are followed outward
 _KINK_OFFSET = 1e-11  # relative distance by which a point may miss its kinks and still count as being on them
 _MIN_GROWTH_ORDER = 0.25  # of a change in the distance; a lower one is a jump, which no length balances
 _MAX_SLSQP_ITERATIONS = 60  # of each minimization, which only has to find a sign
@@ -38,6 +38,9 @@ _MAX_DIRECTION_ENTRY = 1e3  # of a direction, relative to the largest one of its
 _BOUND_INSET = 3 * _DIFFERENCE_STEP  # by which a direction leaves an active bound, so that no difference reaches it
 _NONFINITE_PENALTY = 1e3  # stands for a scaled value that is not finite; all others are about 1
 _INEQUALITY_MARGIN = 1e-4  # relative slack that SLSQP keeps to inequalities, which it meets only approximately
+_MIN_MEASURED_CHANGE_TO_ERROR = 10  # times the error of the value; a smaller change along an axis is not used
+_MAX_SLOPE_ORDER = 1.5  # a change that grows with a lower power of the distance comes from a slope, not a curvature
+_MIN_EVEN_WEIGHT = 0.8  # the weights of a direction with similar entries lie between this and 1
 
 
 def search_descent_directions(neighborhood: Neighborhood, random: np.random.Generator) -> LowerPoint | None:
@@ -68,32 +71,38 @@ def _is_change_lost_in_noise(neighborhood: Neighborhood, distance: float) -> boo
 def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.random.Generator) -> LowerPoint | None:
     """Search for a clearly lower feasible point, by comparing directions at one relative `distance` from the point.
 
-    The best of some random directions are followed outward. If that fails in a small problem, a solver optimizes the
-    direction. As a side effect, `neighborhood.kink_offset_error` is set if it is still 0.
+    The best of some random directions get a line search. If that fails in a small problem, SLSQP optimizes the
+    direction.
 
     Return the lower point, or None.
     """
-    # Choose a unit for each variable, so that no variable dominates the random directions.
+    # Choose a scale for each variable, so that no variable dominates the random directions.
     is_small = len(neighborhood.x) <= MAX_DENSE_VARIABLES
-    units = neighborhood.length_scales
     if is_small:
-        units = _adapt_units_to_equations(neighborhood, _balance_lengths(neighborhood, distance), distance)
+        scales_for_objective = _balance_lengths(neighborhood, distance)
+        scales = _adapt_units_to_equations(neighborhood, scales_for_objective, distance)
+    else:
+        scales = neighborhood.length_scales
 
-    directions = list(_draw_directions(neighborhood, units, random))
+    directions = list(_draw_directions(neighborhood, scales, random))
     changes = np.array([_feasible_change(neighborhood, direction, distance) for direction in directions])
+
+    # The point may lie slightly beside a kink. Tell the line searches how much decrease that alone can explain.
     _record_kink_offset_error(neighborhood, changes, distance)
 
-    ranking = np.argsort(changes)
-    for index in ranking[:_MAX_WALKS]:
-        if lower_point := _follow_if_descending(neighborhood, directions[index], distance):
+    ranked_directions = [directions[index] for index in np.argsort(changes)]
+    for direction in ranked_directions[:_MAX_LINE_SEARCHES]:
+        if lower_point := _follow_if_descending(neighborhood, direction, distance):
             return lower_point
 
-    # The solver visits infeasible points, which constraints with `keep_feasible` forbid.
+    # SLSQP visits infeasible points. The mask `kept` marks the constraints that forbid this by `keep_feasible`.
     constraints = neighborhood.problem.constraints
     must_stay_feasible = constraints is not None and constraints.kept.any()
     if not is_small or must_stay_feasible:
         return None
-    return _search_two_hyperplanes(neighborhood, units, directions[0], directions[ranking[0]], distance)
+    return _search_two_hyperplanes(
+        neighborhood, scales, random_direction=directions[0], best_direction=ranked_directions[0], distance=distance
+    )
 
 
 def _record_kink_offset_error(neighborhood: Neighborhood, changes: np.ndarray, distance: float) -> None:
@@ -160,57 +169,67 @@ def _choose_distance(neighborhood: Neighborhood, random: np.random.Generator) ->
 def _balance_lengths(neighborhood: Neighborhood, distance: float) -> np.ndarray:
     """Return a length for each variable, such that all variables change the value by about the same amount.
 
-    The change of the value is measured along each axis, at this relative `distance`. The axis with the smallest
-    change is the reference. The default lengths of the steeper axes are shortened to match the reference.
+    Each variable is moved alone, by `distance` times its length in `neighborhood.length_scales`. The smallest change of
+    the value is the target. The lengths of the variables with larger changes are shortened to meet the target.
     """
     # Each axis points away from its variable's bound. The inward sign is 0 for a variable at no bound.
+    lengths = neighborhood.length_scales
     is_at_bound = neighborhood.inward_signs != 0
     signs = np.where(is_at_bound, neighborhood.inward_signs, 1)
-    axes = [FeasibleRay(neighborhood, direction) for direction in np.diag(signs * neighborhood.length_scales)]
+    axes = [FeasibleRay(neighborhood, direction) for direction in np.diag(signs * lengths)]
 
-    changes = np.abs([neighborhood.value_change_at(axis.point_in_bounds(distance)) for axis in axes])
-    halfway_changes = np.abs([neighborhood.value_change_at(axis.point_in_bounds(distance / 2)) for axis in axes])
+    def measure_changes(step_length: float) -> np.ndarray:
+        points = [axis.point_in_bounds(step_length) for axis in axes]
+        return np.abs([neighborhood.value_change_at(point) for point in points])
+
+    changes = measure_changes(distance)
+    halfway_changes = measure_changes(distance / 2)
     value_error = neighborhood.value_rounding_error + neighborhood.value_noise
-    is_measured = np.isfinite(changes) & (halfway_changes > 10 * value_error)
+    is_measured = np.isfinite(changes) & (halfway_changes > _MIN_MEASURED_CHANGE_TO_ERROR * value_error)
 
-    # Along each axis the change grows like distance**order. The order is 1 for a slope, and 2 for a curvature.
+    # Along each axis the change grows like length**order. The order is 1 for a slope, and 2 for a curvature.
     orders = np.clip(np.log2(changes / halfway_changes), _MIN_GROWTH_ORDER, None)
-    has_slope = orders < 1.5
+    has_slope = orders < _MAX_SLOPE_ORDER
 
-    # A free variable without a slope cannot be the reference, since its change is tiny.
-    may_be_reference = is_measured & (is_at_bound | has_slope)
-    if not may_be_reference.any():
-        return neighborhood.length_scales
-    reference_change = changes[may_be_reference].min()
-    shrink_factors = np.where(is_measured, (changes / reference_change) ** (1 / orders), 1)
-    return neighborhood.length_scales / np.clip(shrink_factors, 1, _MAX_LENGTH_RATIO)
+    # Only variables at a bound or with a slope may set the target. The changes of the other variables are tiny.
+    may_set_target = is_measured & (is_at_bound | has_slope)
+    if not may_set_target.any():
+        return lengths
+    target_change = changes[may_set_target].min()
+
+    # Dividing a length by a factor divides the change by factor**order. So solve change / factor**order = target.
+    shrink_factors = np.where(is_measured, (changes / target_change) ** (1 / orders), 1)
+    return lengths / np.clip(shrink_factors, 1, _MAX_LENGTH_RATIO)
 
 
 def _adapt_units_to_equations(neighborhood: Neighborhood, units: np.ndarray, distance: float) -> np.ndarray:
-    """Rescale the `units` of the variables, so that the free variables can keep the equality constraints satisfied.
+    """Rescale the variables' step lengths `units`, so that the free variables can restore the equality constraints.
 
-    The variables at bounds may change an equation more than the free variables can undo. The largest ratio of these
-    two changes is the imbalance. The units of the free variables grow by the imbalance, as far as a step of the
-    relative `distance` stays short. The other units shrink to remove the remaining imbalance.
+    For example, take 100·x + y = 0, with x at a bound and y free. A step in x needs a step in y that is 100 times as
+    long. This ratio is the imbalance. It is removed by lengthening the free variables' units, and by shortening the
+    other units if need be. The caller will take steps of `distance` · units.
     """
     constraints = neighborhood.problem.constraints
     if constraints is None:
         return units
 
-    is_free = neighborhood.inward_signs == 0
-    slopes = abs(neighborhood.constraint_jacobian)
-    change_by_free = slopes @ (units * is_free)
-    change_by_bounded = slopes @ (units * ~is_free)
+    is_at_bound = neighborhood.inward_signs != 0
+    is_free = ~is_at_bound
+    absolute_jacobian = abs(neighborhood.constraint_jacobian)
+    change_by_free = absolute_jacobian @ (units * is_free)
+    change_by_bounded = absolute_jacobian @ (units * is_at_bound)
 
     # Only an equation that involves free variables can be balanced.
-    is_equation = constraints.least == constraints.most
+    is_equation = constraints.least == constraints.most  # Its lower and upper limits are equal.
     can_balance = is_equation & (change_by_free > 0) & np.isfinite(change_by_free + change_by_bounded)
     ratios = change_by_bounded[can_balance] / change_by_free[can_balance]
     imbalance = min(np.max(ratios, initial=1), _MAX_LENGTH_RATIO)
 
-    max_distance = _CANDIDATE_DISTANCES[-1]
-    growth = min(imbalance, max_distance / distance)
-    return units * np.where(is_free, growth, growth / imbalance)
+    # The two factors have the ratio `imbalance`. The lengthened steps must not exceed the longest search distance.
+    max_factor = max(_CANDIDATE_DISTANCES) / distance
+    factor_if_free = min(imbalance, max_factor)
+    factor_if_at_bound = factor_if_free / imbalance
+    return units * np.where(is_free, factor_if_free, factor_if_at_bound)
 
 
 def _draw_directions(
@@ -218,28 +237,31 @@ def _draw_directions(
 ) -> Iterator[np.ndarray]:
     """Yield random directions that point away from the active bounds.
 
-    A direction is signs · units · weights. Four kinds of directions take turns:
+    A direction is signs · units · weights, where `units` holds a step length for each variable. Four kinds take turns:
 
     - "even": all weights are close to 1.
-    - "uneven": the weights are log-normal.
+    - "log-normal": the weights differ by orders of magnitude.
     - "sparse": only a random subset of the variables moves.
-    - "uneven, unbalanced": the weights are log-normal, and the default lengths replace `units`.
+    - "log-normal, original scales": as the second kind, but with `neighborhood.length_scales` in place of `units`.
     """
     n = len(neighborhood.x)
+    inward_signs = neighborhood.inward_signs  # +1 at a lower bound, −1 at an upper bound, and otherwise 0
+    is_at_bound = inward_signs != 0
     num_samples = min(_MIN_SAMPLES + _SAMPLES_PER_VARIABLE * n, _MAX_SAMPLES)
-    kinds = itertools.cycle(["even", "uneven", "sparse", "uneven, unbalanced"])
+    kinds = itertools.cycle(["even", "log-normal", "sparse", "log-normal, original scales"])
     for kind in itertools.islice(kinds, num_samples):
         random_signs = random.integers(2, size=n) * 2 - 1
-        signs = np.where(neighborhood.inward_signs != 0, neighborhood.inward_signs, random_signs)
+        signs = np.where(is_at_bound, inward_signs, random_signs)
 
-        weights = random.uniform(0.8, 1, n)
+        weights = random.uniform(_MIN_EVEN_WEIGHT, 1, n)
         if kind == "sparse":
-            is_moving = random.permutation(n) <= random.integers(n)
-            weights *= is_moving
-        elif kind in ("uneven", "uneven, unbalanced"):
+            random_ranks = random.permutation(n)
+            num_moving = 1 + random.integers(n)
+            weights *= random_ranks < num_moving
+        elif kind in ("log-normal", "log-normal, original scales"):
             weights = np.exp(_LOG_DEVIATION * random.standard_normal(n))
 
-        lengths = neighborhood.length_scales if kind == "uneven, unbalanced" else units
+        lengths = neighborhood.length_scales if kind == "log-normal, original scales" else units
         yield signs * lengths * weights / weights.max()
 
 
@@ -253,10 +275,11 @@ def _feasible_change(neighborhood: Neighborhood, direction: np.ndarray, distance
 def _minimize_over_directions(
     neighborhood: Neighborhood, units: np.ndarray, start: np.ndarray, normal: np.ndarray, distance: float
 ) -> list[np.ndarray]:
-    """Minimize the objective at x + distance · d over the directions d in a hyperplane, by SLSQP.
+    """Minimize the objective at x + distance · d over the directions d, by SLSQP.
 
-    The solver's variables are z = d / units, without the fixed variables, whose unit is 0. The hyperplane excludes
-    d = 0. It passes through the direction `start`, and has this `normal` in z.
+    SLSQP works with the scaled direction z = d / units. Fixed variables have the unit 0, and are left out. The initial
+    guess z0 is the direction `start`, scaled to a largest entry of 1. To keep z away from 0, z is restricted to the
+    hyperplane normal · (z − z0) = 0.
 
     Return the directions of all iterates, since at a kink the last iterate may not be the best.
     """
@@ -265,8 +288,8 @@ def _minimize_over_directions(
     problem = neighborhood.problem
     is_free = units > 0
     free_normal = normal[is_free]
-    z0 = start[is_free] / units[is_free]
-    z0 /= np.abs(z0).max()
+    scaled_start = start[is_free] / units[is_free]
+    z0 = scaled_start / np.abs(scaled_start).max()
 
     def direction_of(z: np.ndarray) -> np.ndarray:
         direction = np.zeros(len(units))
@@ -274,10 +297,11 @@ def _minimize_over_directions(
         return direction
 
     def point_of(z: np.ndarray) -> np.ndarray:
-        return problem.inside(neighborhood.x + distance * direction_of(z))
+        return problem.inside(neighborhood.x + distance * direction_of(z))  # `inside` clips to the bounds.
 
-    # The objective is divided by its larger change along two sample directions, so that its size is about 1.
-    sample_changes = [neighborhood.value_change_at(point_of(z)) for z in (z0, z0 * np.linspace(0, 1, len(z0)))]
+    # Normalize the objective to a size of about 1. Its change along z0 may be 0, so sample a second direction too.
+    tilted_z0 = z0 * np.linspace(0, 1, len(z0))
+    sample_changes = [neighborhood.value_change_at(point_of(z)) for z in (z0, tilted_z0)]
     typical_change = float(np.nanmax(np.abs([*sample_changes, 0]))) or 1.0
 
     def objective(z: np.ndarray) -> float:
@@ -321,32 +345,43 @@ def _scaled_constraints(
 ) -> tuple[Callable[[np.ndarray], np.ndarray], Callable[[np.ndarray], np.ndarray]]:
     """Return two functions of a point: the residuals of the equations, and the slacks of the active inequalities.
 
-    A residual is the change of a constraint from the neighborhood's center. A slack is the distance to the nearer
-    limit of a constraint, and is positive on the feasible side. Both are divided by the constraint's typical change
-    over these `lengths`. NaN is replaced by a large violation.
+    For a constraint c, the residual is c(point) − c(x), where x is `neighborhood.x`. The slack is the distance of
+    c(point) from the active limit, and is positive on the feasible side. Both are divided by the change of c when each
+    variable moves by its entry of `lengths`. NaN is replaced by a large violation.
     """
     constraints = neighborhood.problem.constraints
     assert constraints is not None
-    center_values = neighborhood.constraint_values
-    is_equation = constraints.least == constraints.most
+    lower_limits, upper_limits = constraints.least, constraints.most
+    values_at_x = neighborhood.constraint_values
+    is_equation = lower_limits == upper_limits
     is_active_inequality = neighborhood.is_constraint_active & ~is_equation
-    is_at_lower_limit = np.abs(center_values - constraints.least) <= np.abs(center_values - constraints.most)
-    limits = np.where(is_at_lower_limit, constraints.least, constraints.most)
+    is_at_lower_limit = np.abs(values_at_x - lower_limits) <= np.abs(values_at_x - upper_limits)
+    active_limits = np.where(is_at_lower_limit, lower_limits, upper_limits)
     signs = np.where(is_at_lower_limit, 1, -1)
-
-    # At a kink the Jacobian may be 0 or infinite. So the typical changes are measured, by a step along each axis.
-    inward_steps = np.diag(np.where(neighborhood.inward_signs < 0, -lengths, lengths))
-    points = (FeasibleRay(neighborhood, step).point_in_bounds(distance=1) for step in inward_steps)
-    changes_by_axis = [np.abs(constraints.function.values(point) - center_values) for point in points]
-    total_changes = np.nansum(changes_by_axis, axis=0)
-    typical_changes = np.where(total_changes > 0, total_changes, 1)
+    typical_changes = _measure_constraint_changes(neighborhood, lengths)
 
     def equations(point: np.ndarray) -> np.ndarray:
-        residuals = (constraints.function.values(point) - center_values) / typical_changes
+        residuals = (constraints.function.values(point) - values_at_x) / typical_changes
         return np.nan_to_num(residuals, nan=_NONFINITE_PENALTY)[is_equation]
 
     def slacks(point: np.ndarray) -> np.ndarray:
-        distances = signs * (constraints.function.values(point) - limits) / typical_changes
+        distances = signs * (constraints.function.values(point) - active_limits) / typical_changes
         return np.nan_to_num(distances, nan=-_NONFINITE_PENALTY)[is_active_inequality]
 
     return equations, slacks
+
+
+def _measure_constraint_changes(neighborhood: Neighborhood, lengths: np.ndarray) -> np.ndarray:
+    """Move each variable in turn by its entry of `lengths`, and sum the absolute changes of each constraint.
+
+    The Jacobian is not used, since it may be 0 or infinite at a kink. A constraint that does not change gets 1.
+    """
+    constraints = neighborhood.problem.constraints
+    assert constraints is not None
+    is_at_upper_bound = neighborhood.inward_signs < 0
+    changes_by_variable = []
+    for step in np.diag(np.where(is_at_upper_bound, -lengths, lengths)):
+        point = neighborhood.problem.inside(neighborhood.x + step)  # `inside` clips to the bounds.
+        changes_by_variable.append(np.abs(constraints.function.values(point) - neighborhood.constraint_values))
+    total_changes = np.nansum(changes_by_variable, axis=0)
+    return np.where(total_changes > 0, total_changes, 1)

@@ -30,6 +30,8 @@ _NUM_RANDOM_DIRECTIONS = 3
 _NUM_TANGENTS = 3
 
 _NUM_NOISE_PROBES = 6  # values whose range shows their rounding error to about a factor 2
+_POINT_ERROR_IN_EPSILONS = 30  # the relative error of a point that a solver has found
+_VALUE_ERROR_IN_EPSILONS = 100  # the relative rounding error of a long sum
 
 
 @dataclasses.dataclass(frozen=True)
@@ -90,29 +92,33 @@ class Examination:
         self.examined = examined
         self.settings = settings
         self.random = settings.random
-        self.full_objective = examined.problem  # stays the whole function
-        self.problem = examined.problem  # becomes the smooth piece along the kinks, if the point is on some
         self.point = examined.point
         self.machine_epsilon = examined.machine_epsilon
         self.dtype = np.dtype(trees.real_dtype(self.point))
         self.n = trees.flat_size(self.point)
         self.step_tolerance = float(np.sqrt(settings.tolerance))
 
-        # Later stages set these.
-        self.hessian = examined.hessian
+        # Values come from `full_objective`, and derivatives from `problem`. If the point lies on kinks, a later test
+        # replaces `problem` by a smooth function that agrees with the objective along these kinks.
+        self.full_objective = examined.problem
+        self.problem = examined.problem
+        self.hessian = examined.hessian  # None unless the caller has computed it already
+
+        # These are placeholders for the results of later tests.
         self.hessian_norm = 0.0
         self.spectrum: Spectrum | None = None
         self.kinks = Kinks()
         self.kink_conditions: Any = None  # the first-order conditions at kinks
-        self.derivative_errors = DerivativeErrors()  # those of derivatives by finite differences
-        self.reason_suffix = ""  # remarks on kinks and symmetries, for the reason of a minimum
+        self.derivative_errors = DerivativeErrors()  # nonzero only for finite differences
+        self.reason_suffix = ""  # text to append to the explanation of the verdict
 
-        # Evaluate at the point itself (a shift of 0), which also yields the point as one vector.
-        value, gradient, flat = shifted_value_and_gradient(self.problem, self.point, np.zeros(self.n, self.dtype))
+        # The compiled function evaluates at point + shift. It also returns the point as one vector.
+        no_shift = np.zeros(self.n, self.dtype)
+        value, gradient, flat_point = shifted_value_and_gradient(self.problem, self.point, no_shift)
         self.calls = Calls(gradient=1)
         self.value = float(value)
         self.gradient = np.asarray(gradient)
-        self.flat_point = np.asarray(flat, np.float64)
+        self.flat_point = np.asarray(flat_point, np.float64)
         largest = float(np.max(np.abs(self.flat_point), initial=1.0))
         self.point_norm = largest * float(np.linalg.norm(self.flat_point / largest))  # without overflow
         self.point_scale = max(self.point_norm, 1.0)
@@ -121,7 +127,7 @@ class Examination:
         # The fields of the certificate are collected here.
         self.certificate_fields: dict[str, Any] = {
             "value": self.value,
-            "gradient_norm": self.gradient_norm,
+            "gradient_norm": self.gradient_norm,  # a property, computed from `self.gradient`
             "lower_bound": self.lower_bound,
         }
 
@@ -205,25 +211,33 @@ class Examination:
     ) -> DescentStep | None:
         """Search around the point for a lower value that the gradient does not explain.
 
-        The rows of `deflated_rows` are the directions that the spectrum leaves out, such as symmetries, and are
-        searched too. `known_gain` is a decrease that is known already and does not count.
+        **Arguments:**
+        - `deflated_rows`: further directions to search, as rows, such as those of a symmetry.
+        - `known_gain`: a decrease that is known already and does not count.
 
         Return the step to the lower point, or None.
         """
         directions = self._choose_search_directions(deflated_rows)
         slopes = directions.astype(np.float64) @ np.nan_to_num(np.asarray(self.gradient, np.float64))
 
-        # The value is a sum of terms of about `term_size`. A huge point may only be far from the origin, so its size
-        # is capped.
-        capped_point_size = min(self.point_scale, MAX_ORDINARY_POINT_NORM)
-        term_size = max(abs(self.value), 0.5 * self.hessian_norm * capped_point_size**2)
+        # The value may be a sum of canceling terms as large as ½‖H‖‖x‖². Here ‖x‖ is capped, because shifting the
+        # origin makes ‖x‖ large without making the terms large.
+        capped_point_norm = min(self.point_scale, MAX_ORDINARY_POINT_NORM)
+        term_size = max(abs(self.value), 0.5 * self.hessian_norm * capped_point_norm**2)
+        rounding_error = _VALUE_ERROR_IN_EPSILONS * self.machine_epsilon * term_size
 
-        # A decrease must exceed the rounding errors of these terms, and the effect of rounding the point.
-        point_error = 30 * self.machine_epsilon * self.point_scale
-        min_decrease = known_gain + 100 * self.machine_epsilon * term_size + 0.5 * self.hessian_norm * point_error**2
+        # A point that misses a minimum by δ has a value that is too high by up to ½‖H‖δ².
+        point_error = _POINT_ERROR_IN_EPSILONS * self.machine_epsilon * self.point_scale
+        rise_from_point_error = 0.5 * self.hessian_norm * point_error**2
 
         descent, calls = search_rays_for_descent(
-            self.full_objective, self.point, self.value, directions, self.point_scale, slopes, min_decrease
+            self.full_objective,
+            self.point,
+            value=self.value,
+            directions=directions,
+            point_scale=self.point_scale,
+            directional_derivatives=slopes,
+            min_decrease=known_gain + rounding_error + rise_from_point_error,
         )
         self.calls += calls
         return descent

@@ -30,6 +30,8 @@ from .value_check import check_by_values
 
 __all__ = ["CertificateWithModel", "certify_point", "is_factorized_minimum"]
 
+_TRACING_MISMATCH_REASON = f"here a function {TraceMismatch.TRACING}; start again from this point"
+
 
 class CertificateWithModel(NamedTuple):
     """A certificate, and the quadratic model at its point if one was built."""
@@ -50,22 +52,30 @@ def certify_point(
     """
     previous_calls = problem.objective.calls.copy()
 
+    # There are two tests: one for points on kinks, and a general one. The general test is skipped if the first test
+    # proves a minimum.
     kink_certificate = _certify_if_on_kinks(problem, x, limits, start_time)
-    if kink_certificate is not None and kink_certificate.is_minimum:
-        certificate, model = kink_certificate, None
-    else:
+    if kink_certificate is None:
         certificate, model = _examine_by_plan(problem, x, multipliers, limits, start_time)
+    elif kink_certificate.is_minimum:
+        certificate, model = CertificateWithModel(kink_certificate)
+    else:
+        general_result = _examine_by_plan(problem, x, multipliers, limits, start_time)
+        certificate, model = _keep_if_conclusive(general_result, fallback=kink_certificate)
 
-        # The verdict of a flat point on kinks stands, unless the curvature shows a minimum or a lower point.
-        is_decided_by_curvature = certificate.is_minimum or certificate.step is not None
-        if kink_certificate is not None and not is_decided_by_curvature:
-            certificate, model = kink_certificate, None
-
-    has_tested_kinks = certificate is kink_certificate
+    comes_from_kink_test = certificate is kink_certificate
     with np.errstate(all="ignore"):
-        checked = _cross_check_with_values(problem, x, certificate, model, has_tested_kinks=has_tested_kinks)
+        checked = _cross_check_with_values(problem, x, certificate, model, has_tested_kinks=comes_from_kink_test)
     calls = Calls(**(problem.objective.calls - previous_calls))
     return CertificateWithModel(dataclasses.replace(checked, calls=calls), model)
+
+
+def _keep_if_conclusive(result: CertificateWithModel, fallback: Certificate) -> CertificateWithModel:
+    """Return `result` if it proves a minimum or has found a lower point. Otherwise return the `fallback`."""
+    step_to_lower_point = result.certificate.step
+    if result.certificate.is_minimum or step_to_lower_point is not None:
+        return result
+    return CertificateWithModel(fallback)
 
 
 def _certify_if_on_kinks(
@@ -101,19 +111,21 @@ def _cross_check_with_values(
         # At a jump or on a plateau, finite differences show a slope or a curvature that does not exist.
         is_feasible = (certificate.infeasibility or 0) <= certificate.tolerance
         may_be_artifact = certificate.verdict in (Verdict.NOT_STATIONARY, Verdict.INCONCLUSIVE)
-        if may_be_artifact and is_feasible and problem.objective.function.is_approximate:
+        uses_finite_differences = problem.objective.function.is_approximate
+        if may_be_artifact and is_feasible and uses_finite_differences:
             return check_discontinuity(problem, x, certificate)
         return certificate
 
     # The verdict is about the compiled functions. It is void if the user's plain functions return other values here.
     if not _agrees_with_plain_calls(problem, x):
-        reason = f"here a function {TraceMismatch.TRACING}; start again from this point"
-        return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
-    if certificate.step is not None:  # A lower point is known already.
+        return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=_TRACING_MISMATCH_REASON)
+
+    has_found_lower_point = certificate.step is not None
+    if has_found_lower_point:
         return certificate
 
-    needs_no_derivative = has_tested_kinks or _holds_without_derivatives(problem, certificate)
-    return check_by_values(problem, x, certificate, model, has_tested_kinks=needs_no_derivative)
+    are_kinks_accounted_for = has_tested_kinks or _holds_without_derivatives(problem, certificate)
+    return check_by_values(problem, x, certificate, model, has_tested_kinks=are_kinks_accounted_for)
 
 
 def _holds_without_derivatives(problem: HostProblem, certificate: Certificate) -> bool:
@@ -129,29 +141,27 @@ def _examine_by_plan(
 ) -> CertificateWithModel:
     """Certify a point by a factorization of its KKT matrix, by its Hessian's spectrum, or by both in turn.
 
-    The factorization runs first, and the spectrum follows only if the factorization is not decisive. If the problem
-    allows neither source of curvature, the result is inconclusive.
+    `choose_plan` says which of the two methods suit the problem. The factorization runs first, and the spectrum follows
+    only if the factorization is not decisive. If neither method suits the problem, the result is inconclusive.
     """
-    sources = choose_plan(problem, x).curvature_sources
-    factorized = None
-    if CurvatureSource.FACTORIZATION in sources and not _factorization_exceeds_budget(problem, limits, start_time):
-        factorized = _examine_by_factorization(problem, x, multipliers, limits)
+    methods = choose_plan(problem, x).curvature_sources
+    if not methods:
+        return CertificateWithModel(_inconclusive_for_size(problem, x, limits))
 
-        # Plan again: computing the derivatives has shown which modes of differentiation JAX has for these functions.
-        sources = choose_plan(problem, x).curvature_sources
+    # The spectrum also stands in for a factorization that the user's limits do not allow.
+    if CurvatureSource.FACTORIZATION not in methods or _factorization_exceeds_budget(problem, limits, start_time):
+        return _examine_by_spectrum(problem, x, multipliers, limits, start_time, factorization_result=None)
+    factorization_result = _examine_by_factorization(problem, x, multipliers, limits)
 
-    allows_spectrum = CurvatureSource.SPECTRUM in sources
-    if factorized is not None and (not allows_spectrum or _is_decisive(problem, x, factorized.certificate)):
-        result = factorized
-    elif sources:
-        result = _examine_by_spectrum(problem, x, multipliers, limits, start_time, factorized)
-    else:
-        result = CertificateWithModel(_inconclusive_for_size(problem, x, limits))
+    # The factorization may have revealed that JAX lacks some derivatives, which changes the plan.
+    updated_methods = choose_plan(problem, x).curvature_sources
+    if CurvatureSource.SPECTRUM in updated_methods and not _is_decisive(problem, x, factorization_result.certificate):
+        return _examine_by_spectrum(problem, x, multipliers, limits, start_time, factorization_result)
 
-    # A factorization does not look for kinks. So its verdict of a minimum is weakened, unless the kinks were located.
-    if result is factorized and not _has_located_kinks(problem, sources):
-        return result._replace(certificate=_downgrade_minimum(result.certificate))
-    return result
+    # A factorization does not look for kinks. So it proves a minimum only if some other test covers the kinks.
+    if _has_located_kinks(problem, updated_methods):
+        return factorization_result
+    return factorization_result._replace(certificate=_downgrade_minimum(factorization_result.certificate))
 
 
 def is_factorized_minimum(
@@ -193,25 +203,44 @@ def _examine_by_factorization(
     Return the certificate and the quadratic model at the point.
     """
     with np.errstate(all="ignore"):
-        # Measuring the noise at `x` also resets the steps of finite differences, which may be left from another run.
-        problem.objective.function.noise(x)
-        estimates_multipliers = problem.constraints is not None and multipliers is None
-        if estimates_multipliers:
+        _reset_difference_steps(problem, x)
+        lacks_multipliers = problem.constraints is not None and multipliers is None
+        if lacks_multipliers:
             x = move_onto_nearby_bounds(problem, x)
             multipliers = estimate_multipliers(problem, x, limits.tolerance_for_dtype(problem.dtype))
         model = ActiveSetModel(problem, x, multipliers)
         certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
 
-        # Where the variables have very different units, the error of estimated multipliers looks like a slope. So if
-        # no lower point confirms the slope, try again with refined multipliers.
-        has_unconfirmed_slope = certificate.verdict is Verdict.NOT_STATIONARY and certificate.step is None
-        refined_multipliers = refine_multipliers(model) if estimates_multipliers and has_unconfirmed_slope else None
-        if refined_multipliers is not None:
-            refined_model = ActiveSetModel(problem, x, refined_multipliers)
-            refined = certify_by_factorization(refined_model, limits.tolerance, limits.curvature_tolerance)
-            if refined.is_minimum:
-                return CertificateWithModel(note_dependent_constraints(refined, refined_model), refined_model)
+        # Where the variables have very different units, the error of estimated multipliers looks like a slope.
+        has_lower_point = certificate.step is not None
+        has_unconfirmed_slope = certificate.verdict is Verdict.NOT_STATIONARY and not has_lower_point
+        if lacks_multipliers and has_unconfirmed_slope:
+            second_result = _prove_minimum_with_refined_multipliers(model, limits)
+            if second_result is not None:
+                return second_result
         return CertificateWithModel(note_dependent_constraints(certificate, model), model)
+
+
+def _reset_difference_steps(problem: HostProblem, x: np.ndarray) -> None:
+    """Adapt the step lengths of finite differences to `x`, since they may be left from another run.
+
+    The function chooses these lengths whenever it measures its noise.
+    """
+    problem.objective.function.noise(x)
+
+
+def _prove_minimum_with_refined_multipliers(
+    model: ActiveSetModel, limits: CertificateLimits
+) -> CertificateWithModel | None:
+    """Certify the point of `model` again with more accurate multipliers. Return None unless that proves a minimum."""
+    multipliers = refine_multipliers(model)
+    if multipliers is None:
+        return None
+    new_model = ActiveSetModel(model.problem, model.x, multipliers)
+    certificate = certify_by_factorization(new_model, limits.tolerance, limits.curvature_tolerance)
+    if not certificate.is_minimum:
+        return None
+    return CertificateWithModel(note_dependent_constraints(certificate, new_model), new_model)
 
 
 def _is_decisive(problem: HostProblem, x: np.ndarray, certificate: Certificate) -> bool:
@@ -220,25 +249,33 @@ def _is_decisive(problem: HostProblem, x: np.ndarray, certificate: Certificate) 
     The certificate must prove a minimum, with no kink between `x` and that minimum. It must not depend on a symmetry
     or a lower bound that the user has declared, since only the spectrum tests such declarations.
     """
-    is_fit = problem.statistics is not None
-    meets_declared_bound = certificate.verdict is Verdict.GLOBAL_MINIMUM and not is_fit
-    proved_curvature = certificate.lower or 0
-    has_positive_curvature = proved_curvature > 0
-    depends_on_declared_bound = meets_declared_bound and not has_positive_curvature
+    # A data fit, which has `statistics`, gets its lower bound from its loss and not from the user.
+    is_data_fit = problem.statistics is not None
+    meets_declared_bound = certificate.verdict is Verdict.GLOBAL_MINIMUM and not is_data_fit
+    min_eigenvalue_bound = certificate.lower or 0
+    is_positive_definite = min_eigenvalue_bound > 0
+    depends_on_declared_bound = meets_declared_bound and not is_positive_definite
     if not certificate.is_minimum or depends_on_declared_bound or ProblemTraits(problem, x).has_symmetry:
         return False
     if all(function.is_smooth for function in problem.functions):
         return True
+    return _is_free_of_kinks(problem, x, radius=certificate.distance or 0)
 
-    # The functions have kinks somewhere. Kinks can be located only in a traced problem without constraints.
-    prepared = problem.traced()
-    if prepared is None or problem.constraints is not None:
+
+def _is_free_of_kinks(problem: HostProblem, x: np.ndarray, radius: float) -> bool:
+    """Return whether the ball of this `radius` around `x` is known to contain no kink.
+
+    Kinks can be located only if JAX has traced the problem, and if the problem has no constraints.
+    """
+    jax_form = problem.traced()
+    if jax_form is None or problem.constraints is not None:
         return False
-    kinks = nearest_kinks(prepared.problem, problem.tree(x), np.random.default_rng(0), size=float(np.linalg.norm(x)))
-    if kinks.on or kinks.unknown:  # A kink is at the point, or its position is unknown.
-        return False
-    distance_to_minimum = certificate.distance or 0
-    return kinks.clearance > distance_to_minimum
+    x_as_pytree = problem.tree(x)
+    kinks = nearest_kinks(jax_form.problem, x_as_pytree, np.random.default_rng(0), size=float(np.linalg.norm(x)))
+    is_on_kink = bool(kinks.on)
+    has_unlocated_kinks = bool(kinks.unknown)
+    distance_to_nearest_kink = kinks.clearance
+    return not is_on_kink and not has_unlocated_kinks and distance_to_nearest_kink > radius
 
 
 def _has_located_kinks(problem: HostProblem, sources: tuple[CurvatureSource, ...]) -> bool:
@@ -265,23 +302,27 @@ def _examine_by_spectrum(
 ) -> CertificateWithModel:
     """Certify a point by its Hessian's spectrum, which needs a problem that JAX can trace.
 
-    `factorization_result` is the result of an earlier test by factorization, or None. That result is returned instead
-    if it shows a descent that the spectrum misses, or if JAX cannot differentiate the problem.
+    `factorization_result` holds the certificate and the quadratic model of an earlier test, or is None. That result is
+    returned instead if it shows a descent that the spectrum misses, or if JAX cannot differentiate the problem.
     """
-    prepared = problem.traced()
-    assert prepared is not None
+    jax_problem = problem.traced()
+    assert jax_problem is not None
 
-    # If sparse factorizations fill in too much, use Lanczos' method. Fewer products than variables select that method.
+    # If a sparse factorization would fill in too much, force Lanczos' method. The dense Hessian takes n products, so
+    # a budget of n − 1 products rules it out.
     if problem.objective.function.has_large_fill_in:
         limits = dataclasses.replace(limits, max_hvp=min(limits.max_hvp, len(x) - 1))
 
     try:
-        problem_at_x = prepared.with_point(problem.tree(x))
-        certificate = certify_by_spectrum(problem_at_x, *problem.traced_bounds, limits, start_time).certificate
+        x_as_pytree = problem.tree(x)
+        problem_at_x = jax_problem.with_point(x_as_pytree)
+        lower, upper = problem.traced_bounds
+        certificate = certify_by_spectrum(problem_at_x, lower, upper, limits, start_time).certificate
     except InputError as error:
-        # Where JAX lacks a derivative, a factorization can use finite differences.
+        # Where JAX lacks a derivative, a factorization can use finite differences, if the Hessian is small or sparse.
         lacks_derivative = isinstance(error.__cause__, NO_DERIVATIVE_ERRORS)
-        if lacks_derivative and problem.objective.function.has_matrices(x):
+        can_factorize_instead = lacks_derivative and problem.objective.function.has_matrices(x)
+        if can_factorize_instead:
             return factorization_result or _examine_by_factorization(problem, x, multipliers, limits)
         raise
     problem.objective.calls.update(certificate.calls.as_dict())
@@ -290,11 +331,12 @@ def _examine_by_spectrum(
     if certificate.direction is not None:
         certificate = dataclasses.replace(certificate, direction=jax.tree.map(np.asarray, certificate.direction))
 
-    if factorization_result is None or factorization_result.model is None:
+    if factorization_result is None:
         return CertificateWithModel(certificate)
-    if _has_missed_descent(certificate, factorization_result.certificate, factorization_result.model):
+    earlier_certificate, quadratic_model = factorization_result
+    if quadratic_model is not None and _has_missed_descent(certificate, earlier_certificate, quadratic_model):
         return factorization_result
-    return CertificateWithModel(certificate, factorization_result.model)
+    return CertificateWithModel(certificate, quadratic_model)
 
 
 def _has_missed_descent(spectral: Certificate, factorized: Certificate, model: ActiveSetModel) -> bool:

@@ -39,10 +39,36 @@ _RISE_FACTORS = (1.0, 1e3, 1e6, 1e9, 1e12)  # of the least rise that can be meas
 _MAX_HESSIAN_ERROR = 0.1  # beside a curvature of 1; second differences with larger errors say nothing
 _MAX_SHIFT = 1e6  # no eigenvalue of an equilibrated Hessian comes near it
 _SADDLE_ITERATIONS = 20  # the shift is below twice |λ_min|, so each halves the part of the positive eigenvalues
-_MAX_CHANGE_BESIDE_ZERO = (
+_MAX_HESSIAN_CHANGE_NEAR_ZERO = (
     0.02  # change of the Hessian along a step within which the step measures the distance to the minimum
 )
 _MAX_CHORD_STEPS = 8  # back to the constraints; each gains as many digits as the step is short
+
+# Margins for estimated errors.
+_GRADIENT_ERROR_MARGIN = 10  # times the estimated error of a gradient by finite differences
+_EIGENVALUE_ERROR_MARGIN = 3  # times the estimated error of the Hessian's eigenvalues
+_NOISE_MARGIN_FOR_PREDICTIONS = 3  # times the value's noise, which a predicted decrease must exceed
+_NOISE_MARGIN_FOR_SEARCHES = 10  # the same for a decrease that a line search measures
+_POINT_ERROR_IN_EPSILONS = 30  # the relative error of each variable
+_VALUE_ERROR_IN_EPSILONS = 10  # the relative rounding error of the value
+_BOUND_ERROR_IN_EPSILONS = 100  # the relative rounding error of a declared lower bound
+_RELATIVE_GAIN_ERROR = 0.01  # of the decrease that Newton's step predicts
+_MAX_SPURIOUS_GAIN_RATIO = 100  # the gradient's error excuses at most this many times the otherwise negligible gain
+
+# Curvatures of the equilibrated Hessian, whose typical curvature is 1.
+_TYPICAL_CURVATURE = 1.0
+_TINY_CURVATURE = 1e-8
+_ESTIMATE_DIVISORS = (2, 50)  # an estimate of the least curvature, divided by each, is tried as a lower bound
+_MAX_TANGENT_RESIDUAL = 1e-4  # ‖Jacobian · v‖ up to which a unit vector v runs along the constraints
+
+# Near a minimum of value 0.
+_NEGLIGIBLE_STEP = 1e-9  # absolute
+_NEGLIGIBLE_VALUE = 1e-16  # absolute
+_MIN_GAIN_FRACTION = 0.1  # of the value; toward the minimum of |x|ᵖ, Newton's step predicts at least half
+
+_KANTOROVICH_FACTOR = 1.2  # bounds the distance to the minimum in Newton steps, if the Hessian changes by at most ¼
+_LINE_SEARCH_STEPS = [4.0**-k for k in range(16)]  # from 1 down to a billionth
+_MAX_RELATIVE_VIOLATION = 1e-9  # of a constraint at a trial point that counts as feasible
 
 
 def certify_by_factorization(
@@ -51,8 +77,7 @@ def certify_by_factorization(
     """Certify the point of a quadratic model, with the tolerances of `certify`.
 
     A weakly active bound or inequality, whose multiplier is negligible, may hide negative curvature. So a minimum is
-    tested again with such constraints released. The second certificate counts if it has found a lower point, or a flat
-    direction that only an uncertain multiplier had blocked.
+    tested a second time, with such constraints treated as inactive ("released").
     """
     problem = model.problem
     if tolerance is None:
@@ -64,20 +89,27 @@ def certify_by_factorization(
             return certificate
 
         # A bound's multiplier is the Lagrangian's gradient. Subtracting its error gives the least possible magnitude.
-        min_bound_multipliers = np.abs(model.lagrangian_gradient) - 10 * problem.objective.gradient_error(model.x)
+        multiplier_errors = _GRADIENT_ERROR_MARGIN * problem.objective.gradient_error(model.x)
+        min_bound_multipliers = np.abs(model.lagrangian_gradient) - multiplier_errors
         is_weak_bound, is_weak_constraint = _find_weakly_active(model, min_bound_multipliers, tolerance)
         if not (is_weak_bound.any() or is_weak_constraint.any()):
             return certificate
 
+        # The multiplier 0 releases a constraint. The mask `may_be_held` marks the bounds that may stay active.
         strong_multipliers = np.where(is_weak_constraint, 0, model.multipliers)
         released_model = ActiveSetModel(problem, model.x, strong_multipliers, may_be_held=~is_weak_bound)
-        released = _certify_model(released_model, tolerance, curvature_tolerance)
+        second_certificate = _certify_model(released_model, tolerance, curvature_tolerance)
 
-    has_uncertain_bound = bool(np.any(is_weak_bound & (min_bound_multipliers < 0)))
-    is_flat = has_uncertain_bound and released.verdict is Verdict.SECOND_ORDER_STATIONARY
-    has_lower_point = released.step is not None
-    if has_lower_point or (is_flat and certificate.verdict is Verdict.LOCAL_MINIMUM):
-        return released
+    has_found_lower_point = second_certificate.step is not None
+    if has_found_lower_point:
+        return second_certificate
+
+    # A multiplier that is smaller than its error may have the wrong sign. A strict minimum must not depend on it.
+    has_uncertain_sign = bool(np.any(is_weak_bound & (min_bound_multipliers < 0)))
+    was_strict_minimum = certificate.verdict is Verdict.LOCAL_MINIMUM
+    has_flat_direction = second_certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
+    if has_uncertain_sign and was_strict_minimum and has_flat_direction:
+        return second_certificate
     return certificate
 
 
@@ -161,8 +193,8 @@ class _FactorizationEvidence(Evidence):
     def __init__(self, model: ActiveSetModel, tolerance: float, curvature_tolerance: float):
         """Record the first-order fields of the certificate. The curvature is measured on demand.
 
-        `model` is the quadratic model at the point, along its active bounds and constraints. `model.is_free` masks the
-        variables that no bound holds, and `num_active` counts the active constraints.
+        `model` is the quadratic model at the point. It has `num_free` variables that are not at an active bound, and
+        `num_active` active constraints.
         """
         self.model = model
         self.problem = model.problem
@@ -173,15 +205,19 @@ class _FactorizationEvidence(Evidence):
             "lower_bound": self.problem.lower_bound,
             "multipliers": _named_multipliers(model),
             "gradient_norm": float(np.linalg.norm(model.lagrangian_gradient[model.is_free])),
-            "gradient_scale": np.nan,
+            "gradient_scale": np.nan,  # This is unknown until the Hessian's norm is measured.
             "dimension": max(model.num_free - model.num_active, 0),
             "infeasibility": model.infeasibility if self.problem.constraints else None,
         }
 
-        self._proved_curvature = 0.0  # a positive lower bound on the curvature, once one is proved
-        self._lowest_direction: np.ndarray | None = None  # about that of the least curvature; None at a vertex
-        self._value_noise = 0.0  # the error of the value
-        self._rounding_rise = 0.0  # by how much rounding the point raises the value
+        # `classify_curvature` sets a positive lower bound on the curvature, if it can prove one. It then also sets the
+        # direction of least curvature, unless the active constraints leave no direction.
+        self._proved_curvature = 0.0
+        self._lowest_direction: np.ndarray | None = None
+
+        # `classify_curvature` also estimates these two errors of the objective's value.
+        self._value_noise = 0.0
+        self._error_from_rounding_x = 0.0
 
     def check_first_order(self) -> Finding | None:
         """Return a finding if the point is infeasible, or if its value or its derivatives are not finite."""
@@ -218,6 +254,7 @@ class _FactorizationEvidence(Evidence):
         Return the sign, or a `Finding` if the sign cannot be determined.
         """
         model = self.model
+        fields = self.certificate_fields
         if not model.num_free:
             return CurvatureSign.NO_DIRECTION
         self._record_hessian_fields()
@@ -225,22 +262,27 @@ class _FactorizationEvidence(Evidence):
             return CurvatureSign.POSITIVE
         if model.eigenvalue_error > _MAX_HESSIAN_ERROR:
             reason = "second differences do not agree: a kink at this point, or a function too inexact for them"
-            self.certificate_fields["obstacle"] = "kink"
+            fields["obstacle"] = "kink"  # This field names what has prevented a verdict.
             return self._judge_without_derivatives(reason)
 
-        # The curvature is flat if a shift within the tolerance suffices. A tiny one gives the better Newton step.
-        flat_shift = self.curvature_tolerance + 3 * model.eigenvalue_error
-        tiny_shift = min(1e-8 + 3 * model.eigenvalue_error, flat_shift)
-        factor = model.factorize_shifted(tiny_shift) or model.factorize_shifted(flat_shift)
+        # The curvature counts as 0 if a shift within the tolerance suffices. Try a tiny shift first, because a smaller
+        # shift distorts Newton's step less.
+        error_allowance = _EIGENVALUE_ERROR_MARGIN * model.eigenvalue_error
+        tolerated_shift = self.curvature_tolerance + error_allowance
+        tiny_shift = min(_TINY_CURVATURE + error_allowance, tolerated_shift)
+        doubled_shift = 2 * tolerated_shift
+        factor = model.factorize_shifted(tiny_shift) or model.factorize_shifted(tolerated_shift)
         if factor is not None:
-            if not model.proves_curvature_above(-2 * flat_shift):
+            # A factorization has rounding errors of its own, so confirm a weaker bound that leaves room for them.
+            if not model.proves_curvature_above(-doubled_shift):
                 return Finding(Verdict.INCONCLUSIVE, "the factorization of the Hessian is too inexact for a verdict")
             self._factor = factor
-            self.certificate_fields["lower"] = -self.certificate_fields["curvature_tolerance"]
+            tolerance_in_user_units = fields["curvature_tolerance"]
+            fields["lower"] = -tolerance_in_user_units  # the lower bound on the least eigenvalue
             return CurvatureSign.FLAT
 
         # The curvature is negative. Double the shift until a factorization exists, which then yields the direction.
-        shift = 2 * flat_shift
+        shift = doubled_shift
         while shift <= _MAX_SHIFT:
             factor = model.factorize_shifted(shift)
             if factor is not None:
@@ -250,52 +292,81 @@ class _FactorizationEvidence(Evidence):
         return Finding(Verdict.INCONCLUSIVE, "the Hessian could not be factorized")
 
     def _record_hessian_fields(self) -> None:
-        """Record the Hessian's eigenvalues and errors in the user's units, and estimate the errors of the value."""
-        model = self.model
+        """Record the Hessian's eigenvalues in the user's units, and the errors of the value and of its derivatives."""
+        hessian = self._hessian_in_user_variables()
+        self._estimate_value_errors(hessian)
+
+        # All eigenvalues lie in ±norm_bound. So norm_bound estimates the least eigenvalue (the field `rayleigh`) with
+        # an error (the field `residual`) of at most 2 · norm_bound.
         fields = self.certificate_fields
-        eps = self.problem.rounding
-        hessian = model.unscaled_hessian
-
-        # The model of a fit has whitened coordinates, whose axes are the columns of `whitening_basis`. Undo this.
-        if model.whitening_basis is not None:
-            inverse_basis = np.linalg.inv(model.whitening_basis[model.is_free])
-            hessian = inverse_basis.T @ hessian @ inverse_basis
-
-        # The value rises by ½ Σ |Hᵢᵢ| δᵢ² if each variable is off by δᵢ, here 30 rounding errors.
-        sizes = np.abs(model.x[model.is_free])
-        self._rounding_rise = 0.5 * float(np.abs(hessian.diagonal()) @ (30 * eps * sizes) ** 2)
-        self._value_noise = self.problem.objective.noise(model.x) + 10 * eps * abs(model.value)
-
-        # The largest absolute row sum bounds all eigenvalues. A small Hessian gets exact eigenvalues instead.
         norm_bound = max_absolute_row_sum(hessian)
         fields.update(rayleigh=norm_bound, residual=2 * norm_bound, largest=norm_bound, method="factorization")
-        if model.num_free <= MAX_DENSE_VARIABLES:
-            self._record_eigenvalues(hessian)
-        norm = fields["largest"]
 
+        # For a small Hessian, exact eigenvalues overwrite these three rough fields.
+        if self.model.num_free <= MAX_DENSE_VARIABLES:
+            self._record_eigenvalues(hessian)
+        self._record_derivative_errors(hessian_norm=fields["largest"])
+
+    def _hessian_in_user_variables(self) -> Matrix:
+        """Return the Lagrangian's Hessian with respect to the user's free variables.
+
+        The model of a data fit uses coordinates z with x = W z, where W is `whitening_basis`. The Hessian H in z then
+        becomes W⁻ᵀ H W⁻¹ in x.
+        """
+        model = self.model
+        if model.whitening_basis is None:
+            return model.unscaled_hessian
+        inverse_basis = np.linalg.inv(model.whitening_basis[model.is_free])
+        return inverse_basis.T @ model.unscaled_hessian @ inverse_basis
+
+    def _estimate_value_errors(self, hessian: Matrix) -> None:
+        """Estimate two errors of the objective's value: the effect of rounding x, and the noise of an evaluation.
+
+        At a minimum, the value rises by about ½ Σ |Hᵢᵢ| δᵢ² if each free variable is off by δᵢ.
+        """
+        model = self.model
+        machine_epsilon = self.problem.rounding
+        variable_errors = _POINT_ERROR_IN_EPSILONS * machine_epsilon * np.abs(model.x[model.is_free])
+        self._error_from_rounding_x = 0.5 * float(np.abs(hessian.diagonal()) @ variable_errors**2)
+        rounding_error = _VALUE_ERROR_IN_EPSILONS * machine_epsilon * abs(model.value)
+        self._value_noise = self.problem.objective.noise(model.x) + rounding_error
+
+    def _record_derivative_errors(self, hessian_norm: float) -> None:
+        """Record the errors of finite differences, and the scales against which gradient and curvature are judged."""
+        model = self.model
         uses_differences = any(function.is_approximate for function in self.problem.functions)
-        fields["gradient_error"] = float(np.linalg.norm(self.problem.objective.gradient_error(model.x)[model.is_free]))
-        fields["product_error"] = model.eigenvalue_error * norm * uses_differences
-        fields["curvature_tolerance"] = self.curvature_tolerance * norm + 3 * fields["product_error"]
-        fields["gradient_scale"] = norm * max(float(np.linalg.norm(sizes)), 1)
+        gradient_errors = self.problem.objective.gradient_error(model.x)[model.is_free]
+        hvp_error = model.eigenvalue_error * hessian_norm * int(uses_differences)  # 0 with exact derivatives
+        point_norm = float(np.linalg.norm(np.abs(model.x[model.is_free])))
+        self.certificate_fields.update(
+            gradient_error=float(np.linalg.norm(gradient_errors)),
+            product_error=hvp_error,
+            curvature_tolerance=self.curvature_tolerance * hessian_norm + _EIGENVALUE_ERROR_MARGIN * hvp_error,
+            gradient_scale=hessian_norm * max(point_norm, 1),  # the size of a typical gradient
+        )
 
     def _record_eigenvalues(self, hessian: Matrix) -> None:
         """Diagonalize a small Hessian along the active constraints, and record the extreme eigenvalues."""
         model = self.model
         if model.num_active:
-            tangents, _ = np.linalg.qr(model.balanced_sizes[:, None] * model.tangent_basis)
-            hessian = tangents.T @ (hessian @ tangents)
-        eigenvalues = np.linalg.eigvalsh(dense(hessian))
+            # The model's basis of the tangent space is in scaled variables. Undo the scaling, and orthonormalize again.
+            variable_scales = model.balanced_sizes
+            tangents, _ = np.linalg.qr(variable_scales[:, None] * model.tangent_basis)
+            reduced_hessian = tangents.T @ (hessian @ tangents)
+        else:
+            reduced_hessian = hessian
+        eigenvalues = np.linalg.eigvalsh(dense(reduced_hessian))
         self.certificate_fields["dimension"] = len(eigenvalues)
         if not len(eigenvalues):
             return
 
+        # A certificate states the least eigenvalue as a Rayleigh quotient, and its error as a residual.
+        least_eigenvalue = float(eigenvalues[0])
         norm = float(np.max(np.abs(eigenvalues)))
+        machine_epsilon = self.problem.rounding
+        eigenvalue_error = model.num_free * machine_epsilon * norm
         self.certificate_fields.update(
-            rayleigh=float(eigenvalues[0]),
-            largest=norm,
-            spread=float(np.ptp(eigenvalues)),
-            residual=model.num_free * self.problem.rounding * norm,
+            rayleigh=least_eigenvalue, largest=norm, spread=float(np.ptp(eigenvalues)), residual=eigenvalue_error
         )
 
     def _prove_positive_definite(self) -> bool:
@@ -305,19 +376,18 @@ class _FactorizationEvidence(Evidence):
         estimate. On success, the factorization, the bound and the direction of least curvature are stored.
         """
         model = self.model
-        factor = model.factorize_shifted(self.problem.rounding)
+        machine_epsilon = self.problem.rounding
+        factor = model.factorize_shifted(machine_epsilon)
         if factor is None:  # The Hessian is not positive definite, even with this tiny shift.
             return False
 
-        # If inverse iteration leaves the constraints, no direction runs along them. At such a vertex any bound holds.
+        # The direction is tangent to the active constraints, unless they fix all variables (a vertex). At a vertex
+        # there is no curvature to estimate, and every bound is true.
         direction, estimate = model.estimate_min_curvature(factor)
-        is_vertex = bool(model.num_active) and np.linalg.norm(model.jacobian @ direction) > 1e-4
-
-        def can_prove(bound: float) -> bool:
-            return bound > 2 * model.eigenvalue_error and model.proves_curvature_above(bound)
-
-        candidate_bounds = [1.0] if is_vertex else [estimate / 2, estimate / 50]
-        bound = next(filter(can_prove, candidate_bounds), None)
+        has_active_constraints = model.num_active > 0
+        is_vertex = has_active_constraints and np.linalg.norm(model.jacobian @ direction) > _MAX_TANGENT_RESIDUAL
+        candidates = [_TYPICAL_CURVATURE] if is_vertex else [estimate / divisor for divisor in _ESTIMATE_DIVISORS]
+        bound = self._find_provable_bound(candidates)
         if bound is None:
             return False
 
@@ -325,38 +395,72 @@ class _FactorizationEvidence(Evidence):
         self._proved_curvature = bound - model.eigenvalue_error
         self._lowest_direction = None if is_vertex else direction
 
-        # Inexact multipliers can give a flat direction a trace of curvature. So a tiny bound is withdrawn if Newton's
-        # step with it shows that the point has not converged.
-        may_be_spurious = model.num_active and bound < 1e-8
-        if may_be_spurious and (self._has_significant_gain() or self.check_remaining_distance()):
-            self._proved_curvature = 0.0
-            self._lowest_direction = None
-            del self._newton_step  # the cached step belongs to this factor
+        # Inexact multipliers can turn a curvature of 0 into a tiny positive one. So trust a tiny bound only at a point
+        # that has converged.
+        may_be_spurious = has_active_constraints and bound < _TINY_CURVATURE
+        if may_be_spurious and (self._has_significant_gain() or not self._is_newton_step_short()):
+            self._withdraw_curvature_bound()
             return False
 
         self._record_curvature_bound()
         return True
 
+    def _find_provable_bound(self, candidates: list[float]) -> float | None:
+        """Return the first candidate that is a proved lower bound on the curvature, or None.
+
+        A candidate must be more than twice the error of the Hessian's eigenvalues.
+        """
+        for bound in candidates:
+            if bound > 2 * self.model.eigenvalue_error and self.model.proves_curvature_above(bound):
+                return bound
+        return None
+
+    def _withdraw_curvature_bound(self) -> None:
+        """Forget the positive bound on the curvature, and the Newton step that was computed with its factorization."""
+        self._proved_curvature = 0.0
+        self._lowest_direction = None
+        del self._newton_step  # Deleting a cached property clears its cache.
+
+    def _is_newton_step_short(self) -> bool:
+        """Return whether Newton's step is small beside each variable."""
+        return bool(is_step_short(self._newton_step.change, self.model.x, self.tolerance))
+
+    @property
+    def _is_positive_definite(self) -> bool:
+        """Whether a positive lower bound on the curvature has been proved."""
+        return bool(self._proved_curvature)
+
+    def _has_inexact_gradient(self) -> bool:
+        """Return whether the gradient has an error, as it does with finite differences."""
+        return bool(self.problem.objective.gradient_error(self.model.x).any())
+
     def _record_curvature_bound(self) -> None:
-        """Record the proved lower bound on the curvature in the user's units, as the certificate's field `lower`."""
+        """Record a lower bound on the Hessian's least eigenvalue in the user's units, as the certificate's `lower`.
+
+        The bound was proved in the model's coordinates z, with x = S z. In x it shrinks by at most the factor ‖S‖².
+        """
         model = self.model
         fields = self.certificate_fields
-        if model.whitening_basis is None:
-            max_scale = np.max(model.scales)
+        if model.whitening_basis is None:  # S is diagonal.
+            scaling_norm = np.max(model.scales)
         else:
-            max_scale = np.linalg.norm(model.whitening_basis * model.scales)
-        fields["lower"] = self._proved_curvature / float(max_scale) ** 2
+            scaling_norm = np.linalg.norm(model.whitening_basis * model.scales)
+        fields["lower"] = self._proved_curvature / float(scaling_norm) ** 2
 
         v = self._lowest_direction
         if v is None:
             return
-        if model.num_free > MAX_DENSE_VARIABLES:
-            # A large Hessian was not diagonalized, so the Rayleigh quotient of v estimates its least eigenvalue.
-            fields["rayleigh"] = float(v @ (model.hessian @ v) / np.sum(model.step_to_user_units(v) ** 2))
+        was_diagonalized = model.num_free <= MAX_DENSE_VARIABLES
+        if was_diagonalized:
+            # The computed eigenvalue minus its errors may be a closer bound.
+            least_eigenvalue = fields["rayleigh"]
+            rounding_error = fields["residual"]
+            hessian_norm = fields["largest"]
+            error = rounding_error + model.eigenvalue_error * hessian_norm
+            fields["lower"] = max(fields["lower"], least_eigenvalue - error)
         else:
-            # For a small Hessian, `rayleigh` is the least eigenvalue, which may give a closer bound.
-            error = fields["residual"] + model.eigenvalue_error * fields["largest"]
-            fields["lower"] = max(fields["lower"], fields["rayleigh"] - error)
+            # No eigenvalue is known yet, so record the Rayleigh quotient of v as an estimate.
+            fields["rayleigh"] = float(v @ (model.hessian @ v) / np.sum(model.step_to_user_units(v) ** 2))
 
     # ---- Newton's step -----------------------------------------------------------------------------
 
@@ -370,22 +474,24 @@ class _FactorizationEvidence(Evidence):
         return _NewtonStep(model.step_to_user_units(step), multipliers, gain)
 
     def _has_significant_gain(self) -> bool:
-        """Return whether Newton's step promises a decrease beyond the tolerance and the errors of value and gradient.
+        """Return whether the decrease (gain) that Newton's step predicts exceeds the relative tolerance and the errors.
 
-        Near a minimum of value 0, every decrease is large relative to the value. Such a decrease does not count.
+        A point that is very close to a minimum of value 0 is an exception. Its gain is never significant.
         """
         model = self.model
         gain = self._newton_step.predicted_decrease
-        errors = self._rounding_rise + 3 * self._value_noise
+        errors = self._error_from_rounding_x + _NOISE_MARGIN_FOR_PREDICTIONS * self._value_noise
 
-        # The error of the gradient promises a spurious gain. The cap keeps that gain from excusing any real gain.
+        # An inexact gradient predicts a gain even at a minimum. Allow for this spurious gain, but only up to a cap, so
+        # that a very inexact gradient cannot make every point pass.
         gradient_error = self.problem.objective.gradient_error(model.x)
         if gradient_error.any():
-            max_spurious_gain = 100 * (self.tolerance * abs(model.value) + errors)
+            max_spurious_gain = _MAX_SPURIOUS_GAIN_RATIO * (self.tolerance * abs(model.value) + errors)
             errors += min(self._estimate_spurious_gain(gradient_error), max_spurious_gain)
 
-        is_negligible = is_gain_negligible(gain, model.value, self.tolerance, errors) or self._is_near_zero_minimum()
-        return not is_negligible
+        if is_gain_negligible(gain, model.value, self.tolerance, errors):
+            return False
+        return not self._is_near_zero_minimum()
 
     def _estimate_spurious_gain(self, gradient_error: np.ndarray) -> float:
         """Estimate the decrease that Newton's step promises only because of the gradient's error e, as 4 eᵀH⁻¹e."""
@@ -400,29 +506,35 @@ class _FactorizationEvidence(Evidence):
     def _is_near_zero_minimum(self) -> bool:
         """Return whether the point is so close to a minimum of value 0 that it counts as being there.
 
-        Near such a minimum, the gain of Newton's step is never small relative to the value. So the length of the step
-        decides instead.
+        Near such a minimum, the decrease that Newton's step predicts is never small relative to the value. So the
+        length of the step decides instead.
         """
         model = self.model
-        newton_step, _, gain = self._newton_step
-
-        # Both the step and the value are negligible in absolute terms.
-        if np.max(np.abs(newton_step)) <= 1e-9 and abs(model.value) <= 1e-16:
+        step_sizes = np.abs(self._newton_step.change)
+        if np.max(step_sizes) <= _NEGLIGIBLE_STEP and abs(model.value) <= _NEGLIGIBLE_VALUE:
             return True
 
-        # Toward a minimum of |x|ᵖ, Newton's step promises at least half of the value. Much less rules this case out.
-        if gain < 0.1 * abs(model.value):
+        # If the step removes only a small part of the value, the value at the minimum is not 0.
+        if self._newton_step.predicted_decrease < _MIN_GAIN_FRACTION * abs(model.value):
             return False
 
-        # Accept a step that finite differences cannot resolve.
+        # Accept a step that finite differences cannot resolve. Their relative accuracy is about that of the Hessian's
+        # eigenvalues, and it may not excuse more than the step tolerance.
         step_tolerance = self.tolerance**0.5
-        resolution = min(model.eigenvalue_error, step_tolerance) * np.minimum(np.abs(model.x), 1)
-        if self.problem.objective.gradient_error(model.x).any() and np.all(np.abs(newton_step) <= resolution):
+        relative_resolution = min(model.eigenvalue_error, step_tolerance)
+        variable_sizes = np.minimum(np.abs(model.x), 1)
+        if self._has_inexact_gradient() and np.all(step_sizes <= relative_resolution * variable_sizes):
             return True
 
-        if not self._proved_curvature or model.whitening_basis is not None:
+        # The last test measures lengths along each variable, so the model's coordinates must not mix the variables.
+        has_mixed_coordinates = model.whitening_basis is not None
+        if not self._is_positive_definite or has_mixed_coordinates:
             return False
-        return self._is_sublevel_set_small(step_tolerance) and self._relative_hessian_change <= _MAX_CHANGE_BESIDE_ZERO
+
+        # All lower points of the quadratic model must be close, and the model must be accurate along the step.
+        if not self._is_sublevel_set_small(step_tolerance):
+            return False
+        return self._relative_hessian_change <= _MAX_HESSIAN_CHANGE_NEAR_ZERO
 
     def _is_sublevel_set_small(self, relative_tolerance: float) -> bool:
         """Return whether all points that the quadratic model puts below the current value are close to its minimum.
@@ -444,64 +556,81 @@ class _FactorizationEvidence(Evidence):
     def check_remaining_decrease(self) -> Finding | None:
         """Return a finding if the value can still fall significantly, and None if the point is stationary.
 
-        With positive curvature, the gain that Newton's step promises decides. With flat directions that promise is
-        unreliable, so values along the step are measured. The finding is "not stationary", or "inconclusive" if finite
-        differences show a slope that the values do not.
+        With a positive definite Hessian, the decrease (gain) that Newton's step predicts decides.
+        """
+        if not self._is_positive_definite:
+            return self._check_decrease_with_singular_hessian()
+        predicted_gain = self._newton_step.predicted_decrease
+        return self._report_gain(predicted_gain) if self._has_significant_gain() else None
+
+    def _check_decrease_with_singular_hessian(self) -> Finding | None:
+        """Return a finding if the value can still fall at a point whose Hessian is singular, and otherwise None.
+
+        Newton's step then comes from a regularized Hessian, and its predicted decrease (gain) is unreliable. So a line
+        search along the step decides in doubtful cases.
         """
         model = self.model
-        objective = self.problem.objective
-        newton_step, _, predicted_gain = self._newton_step
-        relative_length = float(np.max(np.abs(newton_step) / variable_sizes_of(model.x)))
-        is_flat = not self._proved_curvature
+        step, _, predicted_gain = self._newton_step
+        relative_length = float(np.max(np.abs(step) / variable_sizes_of(model.x)))
 
-        def report_gain(gain: float) -> Finding:
-            return Finding(Verdict.NOT_STATIONARY, f"the value can still fall by {gain:.1e}: keep minimizing")
+        # If the value itself is below its noise, finite differences predict a gain that does not exist.
+        is_value_in_noise = abs(model.value) < self.problem.objective.noise(model.x)
+        has_inexact_gradient = self._has_inexact_gradient()
+        is_gain_spurious = is_value_in_noise and has_inexact_gradient
+        if not self._has_significant_gain() or is_gain_spurious:
+            # The regularization shortens the step, so a longer step may still gain much.
+            may_gain_more = relative_length > 0 and not self.meets_lower_bound()
+            return self._search_for_gain(step / relative_length) if may_gain_more else None
 
-        def search_along_step() -> Finding | None:
-            """Search along Newton's step, and report the measured decrease if there is one."""
-            has_lower_value = self._find_lower_value([newton_step / relative_length], self.tolerance)
-            return report_gain(self.certificate_fields["decrease"]) if has_lower_value else None
+        # An inexact gradient can predict any gain where there is no curvature, so a line search must confirm the gain.
+        if has_inexact_gradient and step.any():
+            if finding := self._search_for_gain(step / relative_length):
+                return finding
+            reason = "differences show a slope, but no value along it is lower: a kink, or the edge of a plateau"
+            self.certificate_fields["obstacle"] = "kink"
+            return Finding(Verdict.INCONCLUSIVE, reason)
+        return self._report_gain(predicted_gain)
 
-        # In a flat valley of the value 0, the errors of finite differences promise a gain that does not exist.
-        is_in_noise = is_flat and abs(model.value) < objective.noise(model.x)
-        uses_differences = objective.gradient_error(model.x).any()
-        if not self._has_significant_gain() or (is_in_noise and uses_differences):
-            # Along a flat direction the gradient may gain far more than the shifted model promises.
-            may_gain_more = is_flat and relative_length > 0 and not self.meets_lower_bound()
-            return search_along_step() if may_gain_more else None
+    def _search_for_gain(self, longest_step: np.ndarray) -> Finding | None:
+        """Try fractions of `longest_step`. Return "not stationary" if the value falls significantly, and else None."""
+        if not self._find_lower_value([longest_step], self.tolerance):
+            return None
+        measured_gain = self.certificate_fields["decrease"]  # The search has recorded its lowest point.
+        return self._report_gain(measured_gain)
 
-        # An inexact slope without curvature can promise any gain, so only a measured gain counts.
-        needs_measurement = uses_differences and is_flat and newton_step.any()
-        if not needs_measurement:
-            return report_gain(predicted_gain)
-        if finding := search_along_step():
-            return finding
-        reason = "differences show a slope, but no value along it is lower: a kink, or the edge of a plateau"
-        self.certificate_fields["obstacle"] = "kink"
-        return Finding(Verdict.INCONCLUSIVE, reason)
+    def _report_gain(self, gain: float) -> Finding:
+        """Return the finding for a point from which the value can still fall by `gain`."""
+        return Finding(Verdict.NOT_STATIONARY, f"the value can still fall by {gain:.1e}: keep minimizing")
 
     def meets_lower_bound(self) -> bool:
-        """Return whether the value after a short Newton step is within its errors of the declared lower bound.
+        """Return whether the value equals the lower bound that the user has declared, up to its errors.
 
-        The allowed error is recorded as the certificate's `value_tolerance`. Newton's step counts only if the curvature
-        is proved to be positive, and then it must be short.
+        With a positive definite Hessian, Newton's step must be short, and the value predicted after the step is
+        compared. The allowed error is recorded as the certificate's `value_tolerance`.
         """
         bound = self.problem.lower_bound
-        if bound is None or (self._proved_curvature and self.check_remaining_distance()):
+        if bound is None:
+            return False
+        if self._is_positive_definite and not self._is_newton_step_short():
             return False
 
-        gain = self._newton_step.predicted_decrease if self._proved_curvature else 0.0
-
-        # Allow for the rounding of the bound and of the point, for the value's noise, and for an error in the gain.
-        allowed_error = 100 * self.problem.rounding * abs(bound) + self._rounding_rise + self._value_noise + 0.01 * gain
-        data_norm = getattr(self.problem.objective, "magnitude", 0)
-        if data_norm:  # the residuals of a fit must also be negligible beside its data
-            allowed_error = min(allowed_error, (self.tolerance * data_norm) ** 2)
+        predicted_decrease = self._newton_step.predicted_decrease if self._is_positive_definite else 0.0
+        allowed_error = self._allowed_error_at_bound(bound, predicted_decrease)
         self.certificate_fields["value_tolerance"] = allowed_error
 
-        if self.model.value < bound - allowed_error:  # then it is no lower bound
-            return False
-        return self.model.value - gain <= bound + allowed_error
+        is_bound_refuted = self.model.value < bound - allowed_error
+        return not is_bound_refuted and self.model.value - predicted_decrease <= bound + allowed_error
+
+    def _allowed_error_at_bound(self, bound: float, predicted_decrease: float) -> float:
+        """Return by how much the value after Newton's step may differ from the lower `bound` and still meet it."""
+        machine_epsilon = self.problem.rounding
+        bound_error = _BOUND_ERROR_IN_EPSILONS * machine_epsilon * abs(bound)
+        prediction_error = _RELATIVE_GAIN_ERROR * predicted_decrease
+        total_error = bound_error + self._error_from_rounding_x + self._value_noise + prediction_error
+
+        # Only a data fit has a `magnitude`, the norm of its data. Its residuals must be negligible beside that norm.
+        data_norm = getattr(self.problem.objective, "magnitude", 0)
+        return min(total_error, (self.tolerance * data_norm) ** 2) if data_norm else total_error
 
     def check_remaining_distance(self) -> Finding | None:
         """Return "not stationary" unless Newton's step is short beside each variable."""
@@ -513,7 +642,7 @@ class _FactorizationEvidence(Evidence):
         return Finding(Verdict.NOT_STATIONARY, f"{reason}: keep minimizing; there may be no minimum")
 
     @property
-    def _step_with_rounding(self) -> np.ndarray:
+    def _newton_step_plus_rounding(self) -> np.ndarray:
         """Newton's step, lengthened by the rounding of the point."""
         model = self.model
         change = self._newton_step.change
@@ -523,7 +652,7 @@ class _FactorizationEvidence(Evidence):
     def _relative_hessian_change(self) -> float:
         """The change of the Hessian along Newton's step beyond its error, relative to the least curvature."""
         model = self.model
-        end_of_step = self.problem.inside(model.x + self._step_with_rounding)
+        end_of_step = self.problem.inside(model.x + self._newton_step_plus_rounding)
         hessian_after = model.hessian_at(end_of_step, self._newton_step.multipliers)
         change = max_absolute_row_sum(model.scale_matrix(hessian_after - model.unscaled_hessian))
         return max(change - model.eigenvalue_error, 0) / self._proved_curvature
@@ -534,8 +663,11 @@ class _FactorizationEvidence(Evidence):
     # ---- values around the point -------------------------------------------------------------------
 
     def confirm_by_values(self, finding: Finding) -> Finding:
-        """Return the finding, with the distance to the minimum, unless values around the point contradict it."""
-        if not self._proved_curvature or finding.verdict is Verdict.GLOBAL_MINIMUM:
+        """Return the finding, unless values around the point contradict a positive definite Hessian.
+
+        For a local minimum, also record a bound on the distance to the exact minimum, from Kantorovich's theorem.
+        """
+        if not self._is_positive_definite or finding.verdict is Verdict.GLOBAL_MINIMUM:
             return finding
         if not self._rises_as_predicted():
             reason = "the values around the point do not rise as the derivatives say: it may be a kink"
@@ -544,45 +676,67 @@ class _FactorizationEvidence(Evidence):
         if finding.verdict is not Verdict.LOCAL_MINIMUM:
             return finding
 
-        kantorovich_factor = 1.2  # The distance to the minimum is at most this many Newton steps, for h = ¼.
-        self.certificate_fields["distance"] = kantorovich_factor * float(np.linalg.norm(self._step_with_rounding))
-        is_vertex = self._lowest_direction is None
-        return finding._replace(reason=self.vertex_reason) if is_vertex else finding
+        step_length = float(np.linalg.norm(self._newton_step_plus_rounding))
+        self.certificate_fields["distance"] = _KANTOROVICH_FACTOR * step_length
+
+        # At a vertex, the active constraints fix all variables. The reason must then not speak of curvature.
+        has_free_direction = self._lowest_direction is not None
+        return finding if has_free_direction else finding._replace(reason=self.vertex_reason)
 
     def _rises_as_predicted(self) -> bool:
         """Return whether the Lagrangian rises as the quadratic model predicts, which it does not at a kink.
 
-        The test runs along the direction of least curvature and along a pseudorandom one. Each must match for at least
-        one of several sizes of the rise. It passes trivially at a vertex, which has no direction, and where constraints
-        with `keep_feasible` forbid the trial points.
+        Two directions are tested: the direction of least curvature, and a pseudorandom direction. Several step lengths
+        are tried along each direction, and one match is enough.
         """
         model = self.model
-        problem = self.problem
-        must_stay_feasible = problem.constraints is not None and problem.constraints.kept.any()
-        if self._lowest_direction is None or must_stay_feasible:
+        if self._lowest_direction is None:  # The active constraints leave no direction to test.
             return True
+
+        # The trial points may be infeasible. The mask `kept` marks the constraints that forbid this by `keep_feasible`.
+        constraints = self.problem.constraints
+        if constraints is not None and constraints.kept.any():
+            return True
+
         lagrangian_at_x = model.lagrangian(model.x)
         target_rises = self._choose_target_rises()
+        for direction in (self._lowest_direction, self._make_pseudorandom_tangent()):
+            if not any(self._matches_predicted_rise(direction, rise, lagrangian_at_x) for rise in target_rises):
+                return False
+        return True
 
-        def matches_model(v: np.ndarray, rise: float) -> bool:
-            """Step along ±v until the model predicts this rise, and compare at the ends that are within the bounds."""
-            step = model.step_to_user_units(v) * np.sqrt(2 * rise / (v @ (model.hessian @ v)))
-            ends = [model.x + step, model.x - step]
-            points = [x for x in ends if np.all((x >= problem.lower) & (x <= problem.upper))]
-            return all(abs((model.lagrangian(x) - lagrangian_at_x) / rise - 1) <= _MAX_RISE_ERROR for x in points)
+    def _make_pseudorandom_tangent(self) -> np.ndarray:
+        """Return a direction along the active constraints that looks random, but is the same in every call."""
+        model = self.model
+        direction = np.cos(np.arange(model.num_free) ** 2.0)  # The sequence cos(k²) has no regular pattern.
+        if not model.num_active:
+            return direction
 
-        pseudorandom = np.cos(np.arange(model.num_free) ** 2.0)
-        if model.num_active:  # Inverse iteration makes the direction tangent to the constraints.
-            pseudorandom = model.inverse_iteration(self._factor, pseudorandom)
-        for direction in (self._lowest_direction, pseudorandom):
-            if not any(matches_model(direction, rise) for rise in target_rises):
+        # Inverse iteration solves a system with the factorized KKT matrix, whose solutions are tangent.
+        return model.inverse_iteration(self._factor, direction)
+
+    def _matches_predicted_rise(self, v: np.ndarray, predicted_rise: float, lagrangian_at_x: float) -> bool:
+        """Step along ±v until the quadratic model predicts this rise, and return whether the Lagrangian agrees.
+
+        A step that leaves the bounds is not tested.
+        """
+        model = self.model
+        curvature = v @ (model.hessian @ v)
+        step = model.step_to_user_units(v) * np.sqrt(2 * predicted_rise / curvature)
+        for point in (model.x + step, model.x - step):
+            is_within_bounds = np.all((point >= self.problem.lower) & (point <= self.problem.upper))
+            if not is_within_bounds:
+                continue
+            measured_rise = model.lagrangian(point) - lagrangian_at_x
+            is_match = abs(measured_rise / predicted_rise - 1) <= _MAX_RISE_ERROR
+            if not is_match:
                 return False
         return True
 
     def _choose_target_rises(self) -> list[float]:
         """Return rises of the value that are well above its errors, at which the quadratic model can be tested."""
         value_size = abs(self.model.value)
-        measurable_rise = 1e3 * (self._value_noise + self._newton_step.predicted_decrease) + self._rounding_rise
+        measurable_rise = 1e3 * (self._value_noise + self._newton_step.predicted_decrease) + self._error_from_rounding_x
         min_rise = max(1e-9 * value_size, measurable_rise, 1e-280)
 
         # A value near 0 may be a difference of terms of unknown size, so much larger rises are tried too.
@@ -594,92 +748,103 @@ class _FactorizationEvidence(Evidence):
         return rises
 
     def search_curvature_descent(self) -> CurvatureDescent:
-        """Find a direction of negative curvature by inverse iteration, and search it for a lower value.
+        """Find a direction of negative curvature by inverse iteration, and run a line search along that direction.
 
-        The curvature and any lower point are recorded in the fields of the certificate.
-
-        Return the curvature in the user's units, whether a lower value was measured, and a "not stationary" finding if
-        Newton's step gains significantly too.
+        The curvature and any lower point are recorded in the fields of the certificate. If Newton's step predicts a
+        significant decrease, the point is no saddle, and the result includes a "not stationary" finding.
         """
         model = self.model
         fields = self.certificate_fields
+        was_diagonalized = model.num_free <= MAX_DENSE_VARIABLES
+        if was_diagonalized:
+            self._bound_least_eigenvalue()
 
-        # For a small Hessian, `rayleigh` is the least eigenvalue. Subtracting its errors gives a lower bound.
-        if model.num_free <= MAX_DENSE_VARIABLES:
-            fields["lower"] = fields["rayleigh"] - fields["residual"] - fields["product_error"]
-
-        # Away from a stationary point any direction of descent will do. At a saddle, iterate longer.
-        if self._has_significant_gain():
-            v, scaled_curvature = model.estimate_min_curvature(self._factor)
-        else:
+        # A saddle needs an accurate direction. At other points, any direction of descent will do.
+        is_stationary = not self._has_significant_gain()
+        if is_stationary:
             v, scaled_curvature = model.estimate_min_curvature(self._factor, _SADDLE_ITERATIONS)
+        else:
+            v, scaled_curvature = model.estimate_min_curvature(self._factor)
         direction = model.step_to_user_units(v)
         curvature = scaled_curvature / float(direction @ direction)
-        fields["rayleigh"] = curvature
+        fields["rayleigh"] = curvature  # the Rayleigh quotient of the direction, in the user's units
 
         # Scale the direction so that the variable that moves most does so by its own size.
         direction /= np.max(np.abs(direction) / variable_sizes_of(model.x))
-        has_lower_value = scaled_curvature < 0 and self._find_lower_value([direction, -direction], 0.0)
+        has_lower_value = scaled_curvature < 0 and self._find_lower_value([direction, -direction], tolerance=0.0)
         if not self._has_significant_gain():
             return CurvatureDescent(curvature, has_lower_value)
         gain = self._newton_step.predicted_decrease
         reason = f"negative curvature, and the value can fall by {gain:.1e}: keep minimizing"
         return CurvatureDescent(curvature, has_lower_value, Finding(Verdict.NOT_STATIONARY, reason))
 
-    def _find_lower_value(self, directions: list[np.ndarray], tolerance: float) -> bool:
-        """Search `directions` for a feasible point that is lower by more than the relative `tolerance` and the errors.
+    def _bound_least_eigenvalue(self) -> None:
+        """Record the computed least eigenvalue minus its errors, as the certificate's lower bound on the curvature."""
+        fields = self.certificate_fields
+        least_eigenvalue = fields["rayleigh"]
+        rounding_error = fields["residual"]
+        finite_difference_error = fields["product_error"]
+        fields["lower"] = least_eigenvalue - rounding_error - finite_difference_error
 
-        Return whether there is one. The lowest one is recorded in `certificate_fields`, the fields of the certificate,
-        as a unit `direction`, a `step` and a `decrease`.
+    def _find_lower_value(self, directions: list[np.ndarray], tolerance: float) -> bool:
+        """Run a line search along each of the `directions`, and return whether it finds a lower feasible point.
+
+        The decrease must exceed `tolerance` · |value| plus the errors of the value. The lowest point is recorded in the
+        fields of the certificate, as a unit `direction`, the length of the `step`, and the `decrease`.
         """
         model = self.model
         problem = self.problem
-        best_point = None
-        best_value = model.value - tolerance * abs(model.value) - 10 * self._value_noise - self._rounding_rise
+        noise_allowance = _NOISE_MARGIN_FOR_SEARCHES * self._value_noise
+        value_to_beat = model.value - tolerance * abs(model.value) - noise_allowance - self._error_from_rounding_x
         lagrangian_offset = model.value - model.lagrangian(model.x)
 
-        # The steps go from the size of the variables down to a billionth of it.
-        for change in (direction * 4.0**-k for direction in directions for k in range(16)):
-            x = self._restore_feasibility(problem.inside(model.x + change))  # `inside` clips to the bounds
-            if x is None:
-                continue
-            value = problem.objective.value(x)
+        best_point = None
+        for direction in directions:
+            for step_length in _LINE_SEARCH_STEPS:
+                clipped_point = problem.inside(model.x + direction * step_length)
+                x = self._restore_feasibility(clipped_point)
+                if x is None:
+                    continue
+                value = problem.objective.value(x)
 
-            # The Lagrangian, shifted to equal the value at the model's point, discounts what a slight violation gains.
-            if problem.constraints is not None:
-                value = max(value, model.lagrangian(x) + lagrangian_offset)
-            if value < best_value:
-                best_point = x
-                best_value = value
+                # A slight violation of the constraints can lower the objective, but not the Lagrangian. So both must
+                # fall. The offset makes the two equal at the model's point.
+                if problem.constraints is not None:
+                    value = max(value, model.lagrangian(x) + lagrangian_offset)
+                if value < value_to_beat:
+                    best_point = x
+                    value_to_beat = value
         if best_point is None:
             return False
 
-        step = float(np.linalg.norm(best_point - model.x))
+        distance = float(np.linalg.norm(best_point - model.x))
         decrease = model.value - problem.objective.value(best_point)
-        self.certificate_fields.update(
-            direction=problem.tree((best_point - model.x) / step), step=step, decrease=decrease
-        )
+        direction_as_pytree = problem.tree((best_point - model.x) / distance)
+        self.certificate_fields.update(direction=direction_as_pytree, step=distance, decrease=decrease)
         return True
 
     def _restore_feasibility(self, x: np.ndarray) -> np.ndarray | None:
         """Move `x` back to the active constraints, and return it. Return None if any constraint stays violated.
 
-        The chord method repeats Newton's correction with the factorization from the model's point. Each iterate is
-        clipped to the bounds.
+        The chord method makes a fixed number of Newton corrections, all with the factorization from the model's point.
+        Only the test at the end judges the result.
         """
         model = self.model
         constraints = self.problem.constraints
         if constraints is None:
             return x
+        clip_to_bounds = self.problem.inside
 
-        # The limit of an active constraint is its value minus its residual.
-        active_limits = constraints.function.values(model.x)[model.is_active] - model.constraint_residuals
+        # Each active constraint should satisfy c(x) = target. The model stores c − target at its own point.
+        targets = constraints.function.values(model.x)[model.is_active] - model.constraint_residuals
         for _ in range(_MAX_CHORD_STEPS):
-            residuals = constraints.function.values(x)[model.is_active] - active_limits
+            residuals = constraints.function.values(x)[model.is_active] - targets
             if np.isfinite(residuals).all():
-                step, _ = model.newton_step(self._factor, residuals)
-                x = self.problem.inside(x + model.step_to_user_units(step))
+                scaled_correction, _ = model.newton_step(self._factor, residuals)
+                correction = model.step_to_user_units(scaled_correction)
+                x = clip_to_bounds(x + correction)
 
-        # A violation counts as 0 if it is far below the constraint's typical change, |Jacobian| · sizes.
-        max_violations = 1e-9 * (abs(model.constraint_jacobian) @ variable_sizes_of(x))
-        return x if np.all(np.abs(constraints.excess(x)) <= max_violations) else None
+        # Compare each violation with the change of its constraint when all variables move by their own sizes.
+        typical_changes = abs(model.constraint_jacobian) @ variable_sizes_of(x)
+        violations = np.abs(constraints.excess(x))
+        return x if np.all(violations <= _MAX_RELATIVE_VIOLATION * typical_changes) else None

@@ -18,6 +18,8 @@ from .rule import Finding
 
 __all__ = ["check_kinks_at_active_limits"]
 
+_VERDICTS_WITHOUT_DESCENT = (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY, Verdict.SECOND_ORDER_STATIONARY)
+
 
 class _WithSlacks(Problem):
     """An objective whose last gaps are the slacks of its bounds and constraints. Fixed variables do not vary."""
@@ -55,60 +57,73 @@ def check_kinks_at_active_limits(
 ) -> tuple[Finding, Calls]:
     """Check that a minimum along the free directions survives the kinks at the active bounds and constraints.
 
-    There, JAX's gradient is only one of many, so each feasible smooth piece at the point is tested. The slacks of the
-    bounds and constraints are treated as further kinks, of which only the positive side is feasible. A kink is
-    identified by the index of its gap, the argument that is 0 on it.
+    For example, −|x| subject to x ≥ 0 has a kink on its bound. JAX returns an arbitrary subgradient there, which may
+    suggest a minimum. So each smooth piece of the objective that is feasible at the point is tested separately.
 
-    Return `finding`, weakened if a piece fails, and the calls that were made.
+    Return `finding`, weakened if a piece fails the test, and the count of evaluations.
     """
-    claims = (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY, Verdict.SECOND_ORDER_STATIONARY)
-    if finding.verdict not in claims or not problem.kinks(point):
+    if finding.verdict not in _VERDICTS_WITHOUT_DESCENT or not problem.kinks(point):
         return finding, Calls()
 
+    # Add 0 · |slack| to the objective for each limit. The active limits are then located like any other kink.
     flat_point = np.asarray(trees.flatten(point))
     lower = np.full_like(flat_point, -np.inf) if lower is None else lower
     upper = np.full_like(flat_point, np.inf) if upper is None else upper
     with_slacks = _WithSlacks(problem, lower, upper)
-    kinks = nearest_kinks(with_slacks, point, settings.random, float(np.linalg.norm(flat_point)))
-    if kinks.places is None:  # the indices of the gaps that are 0 at the point, if they can be split into sides
+    kinks = nearest_kinks(with_slacks, point, settings.random, size=float(np.linalg.norm(flat_point)))
+    indices_at_point = kinks.places
+    if indices_at_point is None:  # Some operation at the point cannot be split into smooth pieces.
         return Finding(Verdict.INCONCLUSIVE, "kinks at the active bounds or constraints cannot be tested"), Calls()
 
     eps = float(np.finfo(flat_point.dtype).eps)
     pieces = AdjacentPieces(with_slacks, point, eps, settings.tolerance, settings.curvature_tolerance)
-    num_constraints = len(problem.least) if isinstance(problem, Constrained) else 0
 
-    # The slacks are the last gaps: two for each variable and each constraint.
-    first_slack = len(pieces.gaps) - 2 * (len(flat_point) + num_constraints)
-    if np.all(kinks.places >= first_slack):  # the point is on no kink of the functions themselves
+    # The added kinks have the last indices. Each variable and each constraint has a lower and an upper limit.
+    num_constraints = len(problem.least) if isinstance(problem, Constrained) else 0
+    num_kinks = len(pieces.gaps)
+    first_slack = num_kinks - 2 * (len(flat_point) + num_constraints)
+    is_only_on_added_kinks = np.all(indices_at_point >= first_slack)
+    if is_only_on_added_kinks:
         return finding, pieces.calls
 
-    # The axes of fixed variables are left out of the test, as symmetries are.
-    fixed_axes = 1.0 * (np.flatnonzero(lower == upper)[:, None] == np.arange(len(flat_point)))
-    objection = _test_feasible_pieces(pieces, kinks.places, first_slack, fixed_axes)
-    return objection or finding, pieces.calls
+    weaker_finding = _test_feasible_pieces(pieces, indices_at_point, first_slack, _unit_vectors_at(lower == upper))
+    return weaker_finding or finding, pieces.calls
+
+
+def _unit_vectors_at(mask: np.ndarray) -> np.ndarray:
+    """Return the rows of the identity matrix that a boolean `mask` selects, without building the whole matrix."""
+    indices = np.flatnonzero(mask)
+    rows = np.zeros((len(indices), len(mask)))
+    rows[np.arange(len(indices)), indices] = 1
+    return rows
 
 
 def _test_feasible_pieces(
     pieces: AdjacentPieces, kink_indices: np.ndarray, first_slack: int, fixed_axes: np.ndarray
 ) -> Finding | None:
-    """Test the feasible smooth pieces at a point. Return the finding of a piece that fails, or None.
+    """Test whether a point is a minimum of each feasible smooth piece of the objective that meets there.
 
-    `kink_indices` lists the gaps that are 0 at the point. The gaps from the index `first_slack` on are slacks of bounds
-    and constraints, of which only the positive side is feasible. The rows of `fixed_axes` are left out of the test.
+    **Arguments:**
+    - `kink_indices`: the indices of the kinks and of the active limits that the point is known to lie on.
+    - `first_slack`: the first index that stands for a bound or a constraint. Lower indices stand for kinks.
+    - `fixed_axes`: the unit vectors of the fixed variables, as rows.
+
+    Return None if all pieces pass, and otherwise a finding that is weaker than a minimum.
     """
     situation = "the point is on kinks at active bounds or constraints"
-    hidden_indices = pieces.find_hidden_kinks(kink_indices)
-    if hidden_indices is None:
+    overlooked_indices = pieces.find_hidden_kinks(kink_indices)
+    if overlooked_indices is None:
         return Finding(Verdict.INCONCLUSIVE, f"{situation}, some of which cannot be tested")
 
-    indices = np.concatenate([kink_indices, hidden_indices])
+    # Both sides of a kink are tested, but only the feasible side of a limit. The objective is constant along a fixed
+    # variable, so the test skips that axis as it skips a symmetry.
+    indices = np.concatenate([kink_indices, overlooked_indices])
+    is_limit = indices >= first_slack
     selection = KinkSelection(
-        two_sided_indices=indices[indices < first_slack],
-        symmetry_directions=fixed_axes,
-        positive_side_indices=indices[indices >= first_slack],
+        two_sided_indices=indices[~is_limit], symmetry_directions=fixed_axes, positive_side_indices=indices[is_limit]
     )
     outcome = pieces.find_worst_outcome(selection)
-    if outcome.shape is PieceShape.FLAT:
+    if outcome.shape is PieceShape.FLAT:  # Some feasible direction has neither slope nor curvature.
         return Finding(Verdict.SECOND_ORDER_STATIONARY, f"{situation}, beside which higher derivatives decide")
     if outcome.shape in (PieceShape.UNKNOWN, PieceShape.CURVES_DOWN):
         return Finding(Verdict.INCONCLUSIVE, f"{situation}, and {outcome.reason}")

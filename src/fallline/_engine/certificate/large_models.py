@@ -41,6 +41,7 @@ _MIN_NETWORK_COORDINATES = 200_000
 _FIRST_DECREASE = 0.4
 _STEP_FACTOR = 0.25
 _LINEAR_DECREASE_RANGE = 0.2, 2.0  # a decrease within these multiples of the predicted one is due to the gradient
+_HALF_PRECISION_THRESHOLD = 1e-4  # a larger machine epsilon belongs to a 16-bit format
 
 
 def problem_of_module(loss: Any, module: Any, args: tuple, has_aux: bool) -> TorchProblem:
@@ -118,17 +119,17 @@ def evaluate_module_gradient(problem: TorchProblem, x: PyTree) -> GradientAtPoin
 
 
 def certify_by_gradient_step(
-    first_order: GradientAtPoint, x: PyTree, tolerance: float, seconds: float | None, start_time: float
+    evaluation: GradientAtPoint, x: PyTree, tolerance: float, seconds: float | None, start_time: float
 ) -> Certificate | None:
     """Try shorter and shorter steps against the gradient, for one that lowers the value about as predicted.
 
-    `first_order` holds the value and the gradient at `x`, and evaluates the loss after a step.
+    `evaluation` holds the value and the gradient at `x`, and computes the value after a step.
 
     Return the certificate of `x` if such a step exists, if the precision is too low for more tests, or if the `seconds`
     since `start_time` are over. Return None if the Hessian must decide.
     """
-    value = first_order.value
-    norm = float(np.linalg.norm(first_order.gradient))
+    value = evaluation.value
+    gradient_norm = float(np.linalg.norm(evaluation.gradient))
     calls = Calls(gradient=1)
 
     def conclude(verdict: Verdict, reason: str, gradient_scale: float = np.nan) -> Certificate:
@@ -137,52 +138,69 @@ def certify_by_gradient_step(
             reason=reason,
             x=x,
             value=value,
-            gradient_norm=norm,
+            gradient_norm=gradient_norm,
             gradient_scale=gradient_scale,
             tolerance=tolerance,
-            dimension=first_order.gradient.size,
+            dimension=evaluation.gradient.size,
             calls=calls,
             seconds=time.perf_counter() - start_time,
         )
 
     if not np.isfinite(value):
         return conclude(Verdict.NOT_STATIONARY, "the value is not finite here")
-    if not np.isfinite(norm):
+    if not np.isfinite(gradient_norm):
         return conclude(Verdict.INCONCLUSIVE, "the gradient is not finite here")
 
     # Near a minimum of value 0 every decrease is large relative to the value, so this test says nothing there.
-    is_near_zero_minimum, probe_calls = _detect_zero_minimum(first_order, tolerance)
+    is_near_zero_minimum, probe_calls = _detect_zero_minimum(evaluation, tolerance)
     calls += probe_calls
-    is_half_precision = first_order.machine_epsilon > 1e-4
+    is_half_precision = evaluation.machine_epsilon > _HALF_PRECISION_THRESHOLD
     if is_near_zero_minimum and not is_half_precision:
         return None
 
     relative_decrease = _FIRST_DECREASE
-    min_relative_decrease = max(tolerance, first_order.machine_epsilon / 2)
+    min_relative_decrease = max(tolerance, evaluation.machine_epsilon / 2)
     min_ratio, max_ratio = _LINEAR_DECREASE_RANGE
-    while norm > 0 and relative_decrease > min_relative_decrease:
+    while gradient_norm > 0 and relative_decrease > min_relative_decrease:
         if seconds is not None and time.perf_counter() - start_time > seconds:
-            return conclude(
-                Verdict.INCONCLUSIVE, f"the time limit of {seconds:g} s was reached before the verdict was certain"
-            )
+            reason = f"the time limit of {seconds:g} s was reached before the verdict was certain"
+            return conclude(Verdict.INCONCLUSIVE, reason)
 
-        # Take the step for which the linear model predicts this decrease.
         predicted = relative_decrease * abs(value)
         calls += Calls(value=1)
-        decrease = value - first_order.value_after_step(first_order.gradient / -norm * (predicted / norm))
-        if max(min_ratio * predicted, min_relative_decrease * abs(value)) < decrease < max_ratio * predicted:
-            reason = f"the gradient norm is {norm:.2e}, and a step against it lowers the value by {decrease:.2g}"
-
-            # The gain grows with the square of the gradient. Report the scale such that a gradient of `tolerance` times
-            # it would gain `tolerance` times the value.
-            gradient_scale = norm * (tolerance * abs(value) / decrease) ** 0.5 / tolerance
+        decrease = _measure_gradient_step(evaluation, gradient_norm, predicted)
+        is_as_predicted = min_ratio * predicted < decrease < max_ratio * predicted
+        is_significant = decrease > min_relative_decrease * abs(value)
+        if is_as_predicted and is_significant:
+            reason = (
+                f"the gradient norm is {gradient_norm:.2e}, and a step against it lowers the value by {decrease:.2g}"
+            )
+            gradient_scale = _infer_gradient_scale(gradient_norm, decrease, value, tolerance)
             return conclude(Verdict.NOT_STATIONARY, f"{reason}: keep minimizing", gradient_scale)
         relative_decrease *= _STEP_FACTOR
 
+    # Half precision (16-bit floats) is too coarse for a test of the Hessian.
     if is_half_precision:
         reason = "no step against the gradient lowers the value by more than 16 bits resolve: call module.float() first"
         return conclude(Verdict.INCONCLUSIVE, reason)
     return None
+
+
+def _measure_gradient_step(evaluation: GradientAtPoint, gradient_norm: float, predicted_decrease: float) -> float:
+    """Step against the gradient until the linear model predicts this decrease, and return the true decrease."""
+    step = evaluation.gradient / -gradient_norm  # a unit vector, which is scaled in place to save memory
+    step *= predicted_decrease / gradient_norm
+    return evaluation.value - evaluation.value_after_step(step)
+
+
+def _infer_gradient_scale(gradient_norm: float, decrease: float, value: float, tolerance: float) -> float:
+    """Return the scale s for which a gradient is negligible if its norm is at most `tolerance` · s.
+
+    A gradient with the norm `gradient_norm` has lowered the `value` by `decrease`. The decrease grows with the square
+    of the gradient, and is negligible up to `tolerance` · |value|.
+    """
+    negligible_norm = gradient_norm * (tolerance * abs(value) / decrease) ** 0.5
+    return negligible_norm / tolerance
 
 
 def _detect_zero_minimum(first_order: GradientAtPoint, tolerance: float) -> tuple[bool, Calls]:

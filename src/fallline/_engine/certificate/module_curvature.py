@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Generator
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from jaxtyping import PyTree
@@ -27,14 +27,38 @@ from .rule import CurvatureDescent, CurvatureSign, Evidence, Finding, decide_ver
 __all__ = ["certify_module", "is_large_module"]
 
 _MIN_LARGE_PARAMETERS = 2**22  # parameters
-_MAX_NEWTON_STEPS = 30  # Lanczos steps for Newton's step, at most
+_MAX_KRYLOV_DIMENSION = 30  # Lanczos steps for Newton's step, at most
 # Lanczos steps for the spectrum, at most; and between two looks at it
 _MAX_LANCZOS_STEPS = 1024
 _CHECK_INTERVAL = 8
+_NEWTON_BUDGET_DIVISOR = 8  # each Lanczos pass for Newton's step gets at most an eighth of the allowed products
+_POINT_ERROR_IN_EPSILONS = 30  # the relative error of the point
+_VALUE_ERROR_IN_EPSILONS = 100  # the relative rounding error of a long sum
+_LANCZOS_STEP_ERROR_IN_EPSILONS = 10  # the rounding error that each step adds to a Ritz value, relative to ‖H‖
+_MAX_RELATIVE_RESIDUAL = 0.1  # of a Ritz value that counts as converged
+_LINE_SEARCH_STEPS = 2.0 ** np.arange(2, -22, -2)  # relative to the point's norm: from 4 down to a millionth
 
 
 class _ExaminationStopped(Exception):
     """The user or the clock ended the tests."""
+
+
+class _EigenvalueEstimate(NamedTuple):
+    """What a Lanczos run shows about the Hessian's least eigenvalue."""
+
+    ritz_value: float  # the least one
+    coefficients: np.ndarray  # of its Ritz vector, in the basis of the Lanczos vectors
+    residual: float  # ‖Hv − θv‖ of that Ritz pair (θ, v)
+    lower_bound: float
+    tolerance: float  # the largest curvature that counts as 0
+
+    @property
+    def is_sign_clear(self) -> bool:
+        """Whether negative curvature has been either found or ruled out."""
+        has_converged = self.residual <= _MAX_RELATIVE_RESIDUAL * abs(self.ritz_value)
+        is_found = self.ritz_value < -self.tolerance and has_converged
+        is_ruled_out = self.lower_bound >= -self.tolerance
+        return is_found or is_ruled_out
 
 
 def is_large_module(problem: TorchProblem) -> bool:
@@ -50,38 +74,42 @@ def certify_module(
     random: np.random.Generator,
     start_time: float,
 ) -> Certificate:
-    """Certify a large PyTorch module `x`, whose parameters by name are `point`.
+    """Certify the parameters of a large PyTorch module, by Lanczos' method with few vectors in memory.
 
-    `decide_verdict` applies the verdict rule, and asks the evidence for each measurement that it needs. A progress bar
-    counts the Hessian–vector products. An interrupt or the time limit, which counts from `start_time`, makes the
-    verdict inconclusive.
+    An interrupt or the time limit makes the verdict inconclusive.
+
+    **Arguments:**
+    - `point`: the parameters to test, by name.
+    - `x`: the object to store as the certificate's `x`. It plays no part in the tests.
+    - `start_time`: the reading of `time.perf_counter` from which the time limit counts.
     """
     with (
         deferring_interrupts() as interrupted,
         contextlib.closing(ProgressBar("certify", limits.max_hvp, limits.progress)) as bar,
     ):
 
-        def tick() -> None:
-            """Show the progress, and raise `_ExaminationStopped` if the user or the clock ends the tests."""
-            bar.update(int(evidence.calls.hvp), f"of at most {limits.max_hvp} products")
+        def check_progress(num_products: int) -> None:
+            """Show the count of Hessian–vector products, and stop the tests after an interrupt or the time limit."""
+            bar.update(num_products, f"of at most {limits.max_hvp} products")
             if interrupted():
                 raise _ExaminationStopped("interrupted")
             if limits.seconds is not None and time.perf_counter() - start_time > limits.seconds:
                 raise _ExaminationStopped(f"the time limit of {limits.seconds:g} s was reached")
 
+        # `decide_verdict` calls the methods of `measurements` one by one, until the verdict is clear.
         seed = int(random.integers(2**62))
-        evidence = _ModuleEvidence(problem, point, limits, seed, tick)
+        measurements = _ModuleEvidence(problem, point, limits, seed, check_progress)
         try:
-            verdict, reason, _ = decide_verdict(evidence)
+            verdict, reason, _ = decide_verdict(measurements)
         except _ExaminationStopped as stop:
             verdict, reason = Verdict.INCONCLUSIVE, f"{stop} before the verdict was certain"
     return Certificate(
         verdict,
         reason,
         x,
-        calls=evidence.calls,
+        calls=measurements.calls,
         seconds=time.perf_counter() - start_time,
-        **evidence.certificate_fields,
+        **measurements.certificate_fields,
     )
 
 
@@ -94,12 +122,12 @@ class _ModuleEvidence(Evidence):
         point: PyTree,
         limits: CertificateLimits,
         seed: int,
-        check_progress: Callable[[], None],
+        check_progress: Callable[[int], None],
     ):
         """Compute the value and the gradient's norm at `point`, the module's parameters by name.
 
-        `seed` fixes the random start of Lanczos' method. `check_progress` is called before each costly evaluation, to
-        show progress and to stop on request. `certificate_fields` collects the fields of the certificate.
+        `seed` fixes the random start of Lanczos' method. Before each costly evaluation, `check_progress` is called with
+        the number of Hessian–vector products so far. It may stop the tests by raising an exception.
         """
         self.problem = problem
         self.point = point
@@ -111,17 +139,20 @@ class _ModuleEvidence(Evidence):
         self.calls = Calls()
 
         self.flat_point = problem.flatten_point(point)
-        self.point_scale = max(inner(self.flat_point, self.flat_point) ** 0.5, 1.0)  # the norm of the point, at least 1
+        point_norm = inner(self.flat_point, self.flat_point) ** 0.5
+        self.point_scale = max(point_norm, 1.0)
 
         # The gradient is not stored, to save its memory.
-        self.value, gradient = self.model.gradient(self.flat_point, None, 0)
+        self.value, gradient = self.model.gradient(self.flat_point, batch=None, seed=0)
         self.gradient_norm = inner(gradient, gradient) ** 0.5
+
+        # These are placeholders until the Hessian has been examined.
         self.hessian_norm = 0.0
-        self.negative_curvature_direction = np.zeros(0)  # of negative curvature, once that is found
+        self.negative_curvature_direction = np.zeros(0)
         self.certificate_fields: dict[str, Any] = {
             "value": self.value,
             "gradient_norm": self.gradient_norm,
-            "gradient_scale": np.nan,
+            "gradient_scale": np.nan,  # This becomes ‖H‖·‖x‖ once the Hessian's norm is known.
             "tolerance": self.tolerance,
             "dimension": self.model.size,
         }
@@ -139,30 +170,37 @@ class _ModuleEvidence(Evidence):
         Return the sign, or a `Finding` if the sign stays unknown.
         """
         with self._hessian_product() as product:
-            ritz_weights = self._run_lanczos(product)
-            least_ritz_value = self.certificate_fields["rayleigh"]
-            if not np.isfinite(least_ritz_value):
+            estimate = self._run_lanczos(product)
+            if estimate is None or not np.isfinite(estimate.ritz_value):
                 return Finding(Verdict.INCONCLUSIVE, "the Hessian is not finite here")
-            tolerance = self.certificate_fields["curvature_tolerance"]
-            if least_ritz_value < -tolerance:
-                # The Lanczos vectors were not stored, so a second pass from the same start builds the Ritz vector.
-                self.negative_curvature_direction = combination(product, self._draw_lanczos_start(), ritz_weights)
+            if estimate.ritz_value < -estimate.tolerance:
+                # The Ritz vector is a linear combination of the Lanczos vectors. These were not stored, so
+                # `combination` computes them again from the same start.
+                ritz_vector = combination(product, self._draw_lanczos_start(), estimate.coefficients)
+                self.negative_curvature_direction = ritz_vector
                 return CurvatureSign.NEGATIVE
 
-        lower_bound = self.certificate_fields["lower"]
-        if lower_bound < -tolerance:
+        lower_bound = estimate.lower_bound
+        if lower_bound < -estimate.tolerance:
+            # The sign is unknown. A large gradient still gives the verdict "not stationary".
+            if nonstationary_finding := self.check_remaining_decrease():
+                return nonstationary_finding
             reason = f"no negative curvature was found, but λ_min may be as low as {lower_bound:.2e}; raise max_hvp"
-            return self.check_remaining_decrease() or Finding(Verdict.INCONCLUSIVE, reason)
+            return Finding(Verdict.INCONCLUSIVE, reason)
         self.flat_reason = (
-            f"no curvature is below −{tolerance:.1e} with probability at least "
+            f"no curvature is below −{estimate.tolerance:.1e} with probability at least "
             f"{1 - self.limits.failure_probability:g}; for so large a module a minimum is not proved"
         )
         return CurvatureSign.FLAT
 
     def check_remaining_decrease(self) -> Finding | None:
-        if self.gradient_norm > self.tolerance * self.hessian_norm * self.point_scale:
+        if self._is_gradient_large():
             return Finding(Verdict.NOT_STATIONARY, f"the gradient norm is {self.gradient_norm:.2e}: keep minimizing")
         return None
+
+    def _is_gradient_large(self) -> bool:
+        """Return whether the gradient's norm exceeds the tolerance, relative to ‖H‖·‖x‖."""
+        return self.gradient_norm > self.tolerance * self.hessian_norm * self.point_scale
 
     @contextlib.contextmanager
     def _hessian_product(self) -> Generator[Callable[[np.ndarray], np.ndarray]]:
@@ -170,7 +208,7 @@ class _ModuleEvidence(Evidence):
         with self.model.hessian(self.flat_point, None, 0) as product:
 
             def counted(v: np.ndarray) -> np.ndarray:
-                self.check_progress()
+                self.check_progress(int(self.calls.hvp))
                 self.calls += Calls(hvp=1)
                 return product(v)
 
@@ -186,7 +224,7 @@ class _ModuleEvidence(Evidence):
 
     def _measure_decrease(self, v: np.ndarray, step: float) -> float:
         """Return f(x) − f(x + step · v); −∞ where that is not finite."""
-        self.check_progress()
+        self.check_progress(int(self.calls.hvp))
         self.calls += Calls(value=1)
         point_after = step * v
         decrease = self.value - self.model.loss(np.add(point_after, self.flat_point, out=point_after), None, 0)
@@ -196,15 +234,17 @@ class _ModuleEvidence(Evidence):
         """Return the measured decrease along Newton's step, or 0 if it is negligible or the Hessian is unusable.
 
         The step is −|H|⁻¹g within the Krylov space of the gradient g, where |H| has the absolute Ritz values. A first
-        Lanczos pass gives the predicted gain. Only if that counts does a second pass build the step. This also sets
-        `self.hessian_norm`.
+        Lanczos pass predicts the decrease. If the prediction is significant, a second pass builds the step. This method
+        also sets `self.hessian_norm`.
         """
         eps = self.model.machine_epsilon
-        max_steps = max(1, min(_MAX_NEWTON_STEPS, self.limits.max_hvp // 8))
+        max_steps = max(1, min(_MAX_KRYLOV_DIMENSION, self.limits.max_hvp // _NEWTON_BUDGET_DIVISOR))
+
+        # Run Lanczos' recurrence from the gradient. `alive` turns False when the recurrence breaks down.
         lanczos: PyTree = start_in_place(self._compute_gradient(), max_steps)
         with self._hessian_product() as product:
-            while lanczos.steps < max_steps and lanczos.alive:  # `alive` turns False when the recurrence breaks down
-                lanczos = follow_in_place(lanczos, product(lanczos.current))
+            while lanczos.steps < max_steps and lanczos.alive:
+                lanczos = follow_in_place(lanczos, product(lanczos.current))  # one step, which reuses its vectors
             if not np.isfinite(lanczos.diagonal).all():
                 return 0.0
             ritz_values, ritz_vectors, _ = tridiagonal_eigh(lanczos)
@@ -214,20 +254,28 @@ class _ModuleEvidence(Evidence):
             if not self.hessian_norm:
                 return 0.0
 
-            # A gain must exceed the tolerance, and the rise from rounding the point.
-            min_gain = self.tolerance * abs(self.value) + self.hessian_norm * (30 * eps * self.point_scale) ** 2 / 2
-
-            # The gradient is the first Lanczos vector, so `ritz_vectors[0]` is its direction in the Ritz basis.
+            # The first Lanczos vector is g / ‖g‖, so the first row holds its coordinates in the basis of Ritz vectors.
+            unit_gradient = ritz_vectors[0]
             curvatures = np.maximum(np.abs(ritz_values), eps * self.hessian_norm)
-            predicted_gain = self.gradient_norm**2 * float(ritz_vectors[0] ** 2 @ (1 / curvatures)) / 2
-            if predicted_gain <= min_gain:
+            mean_inverse_curvature = float(unit_gradient**2 @ (1 / curvatures))
+            predicted_decrease = self.gradient_norm**2 * mean_inverse_curvature / 2  # ½ gᵀ|H|⁻¹g
+            min_decrease = self._max_negligible_decrease()
+            if predicted_decrease <= min_decrease:
                 return 0.0
-            weights = -self.gradient_norm * ritz_vectors @ (ritz_vectors[0] / curvatures)
-            step = combination(product, self._compute_gradient(), weights)
 
-        gain = self._search_along_step(step, linear_decrease=-self.gradient_norm * float(weights[0]))
-        is_negligible = self._is_short_step_to_zero(step) or gain <= min_gain
-        return 0.0 if is_negligible else gain
+            # `combination` computes the Lanczos vectors again, and sums them with these coefficients.
+            coefficients = -self.gradient_norm * ritz_vectors @ (unit_gradient / curvatures)
+            step = combination(product, self._compute_gradient(), coefficients)
+
+        step_along_gradient = float(coefficients[0])
+        decrease = self._search_along_step(step, linear_decrease=-self.gradient_norm * step_along_gradient)
+        is_at_minimum_of_value_zero = self._is_short_step_to_zero(step)
+        return 0.0 if is_at_minimum_of_value_zero or decrease <= min_decrease else decrease
+
+    def _max_negligible_decrease(self) -> float:
+        """Return the tolerance for the value, plus the rise ½‖H‖δ² that a rounding error δ of the point can cause."""
+        point_error = _POINT_ERROR_IN_EPSILONS * self.model.machine_epsilon * self.point_scale
+        return self.tolerance * abs(self.value) + self.hessian_norm * point_error**2 / 2
 
     def _search_along_step(self, step: np.ndarray, linear_decrease: float) -> float:
         """Return the largest decrease at shrinking multiples of `step` that the gradient g explains.
@@ -255,11 +303,10 @@ class _ModuleEvidence(Evidence):
         is_near_zero = is_value_near_zero(self.value, self.flat_point, value_after, self.tolerance)
         return is_short and is_near_zero
 
-    def _run_lanczos(self, product: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
-        """Run Lanczos' method until the sign of the least eigenvalue is clear, and record its bounds.
+    def _run_lanczos(self, product: Callable[[np.ndarray], np.ndarray]) -> _EigenvalueEstimate | None:
+        """Run Lanczos' method until the sign of the least eigenvalue is clear, or until the budget is spent.
 
-        `product` multiplies a vector by the Hessian. Return the weights of the Lanczos vectors in the lowest Ritz
-        vector. If the Hessian is not finite, return no weights, and set the certificate's field `rayleigh` to NaN.
+        `product` multiplies a vector by the Hessian. Return the last estimate, or None if the Hessian is not finite.
         """
         limits = self.limits
 
@@ -269,47 +316,50 @@ class _ModuleEvidence(Evidence):
 
         # The bound can fail at each check and at both ends of the spectrum, so these share the failure probability.
         failure_per_check = limits.failure_probability / (2 * num_checks)
-        errors = self.problem.errors(self.point)
-        self.calls += errors.calls
+
+        # Products by finite differences are inexact, and estimating their error takes evaluations.
+        derivative_errors = self.problem.errors(self.point)
+        self.calls += derivative_errors.calls
+        hvp_error = derivative_errors.product
 
         lanczos: PyTree = start_in_place(self._draw_lanczos_start(), max_steps)
         while True:
-            lanczos = follow_in_place(lanczos, product(lanczos.current))
+            lanczos = follow_in_place(lanczos, product(lanczos.current))  # one step, which reuses its vectors
             if not np.isfinite(lanczos.diagonal).all():
-                self.certificate_fields.update(rayleigh=np.nan)
-                return np.zeros(0)
-            is_last_step = lanczos.steps >= max_steps or not lanczos.alive  # `alive` turns False on a breakdown
+                self.certificate_fields.update(rayleigh=np.nan)  # The certificate reports an unknown eigenvalue.
+                return None
+            has_broken_down = not lanczos.alive
+            is_last_step = lanczos.steps >= max_steps or has_broken_down
             if is_last_step or lanczos.steps % _CHECK_INTERVAL == 0:
-                ritz_weights, is_clear = self._record_spectrum(lanczos, failure_per_check, errors.product)
-                if is_clear or is_last_step:
-                    return ritz_weights
+                estimate = self._record_spectrum(lanczos, failure_per_check, hvp_error)
+                if estimate.is_sign_clear or is_last_step:
+                    return estimate
 
-    def _record_spectrum(
-        self, lanczos: Lanczos, failure_probability: float, product_error: float
-    ) -> tuple[np.ndarray, bool]:
-        """Record the least Ritz value, and a bound on the eigenvalues that fails with this probability.
+    def _record_spectrum(self, lanczos: Lanczos, failure_per_check: float, hvp_error: float) -> _EigenvalueEstimate:
+        """Estimate the least eigenvalue from a Lanczos run. Record the estimate in the certificate, and return it.
 
-        `product_error` is the error of a Hessian–vector product. Return the weights of the Lanczos vectors in the
-        lowest Ritz vector, and whether the sign of the least eigenvalue is clear: a converged Ritz value is negative,
-        or the lower bound is not, both beyond the tolerance.
+        The estimate's lower bound is wrong with a probability of at most `failure_per_check`. The certificate reports
+        the total probability over all checks. `hvp_error` is the error of a Hessian–vector product.
         """
         ritz_values, vectors, last_off_diagonal = tridiagonal_eigh(lanczos)
         self.hessian_norm = max(self.hessian_norm, float(np.max(np.abs(ritz_values))))
         steps = int(lanczos.steps)
-        rayleigh = float(ritz_values[0])
+        least_ritz_value = float(ritz_values[0])
+        coefficients = vectors[:, 0]
         spread = float(np.ptp(ritz_values))
-        residual = last_off_diagonal * abs(float(vectors[-1, 0]))  # ‖Hv − θv‖ of the lowest Ritz pair (θ, v)
+        residual = last_off_diagonal * abs(float(coefficients[-1]))  # ‖Hv − θv‖ of the lowest Ritz pair (θ, v)
 
-        # Each end of the spectrum is within this fraction of its width from a Ritz value (Kuczyński and Woźniakowski).
-        # A run that is no longer `alive` has found an invariant subspace, and is exact.
-        relative_gap = lanczos_gap(self.model.size, steps, failure_probability) if lanczos.alive else 0.0
-        lanczos_error = relative_gap * spread / (1 - 2 * relative_gap) if relative_gap < 0.5 else np.inf
-        lower_bound = rayleigh - lanczos_error - product_error
-        lower_bound -= 10 * steps * self.model.machine_epsilon * self.hessian_norm  # the recurrence's rounding error
-        tolerance = self.limits.curvature_tolerance * self.hessian_norm + product_error
+        # Each extreme Ritz value is off by at most ε · width, where width = λ_max − λ_min (Kuczyński and Woźniakowski).
+        # So width ≤ spread / (1 − 2ε). After a breakdown, the Ritz values are exact.
+        has_broken_down = not lanczos.alive
+        epsilon = 0.0 if has_broken_down else lanczos_gap(self.model.size, steps, failure_per_check)
+        lanczos_error = epsilon * spread / (1 - 2 * epsilon) if epsilon < 0.5 else np.inf
+        rounding_error = _LANCZOS_STEP_ERROR_IN_EPSILONS * steps * self.model.machine_epsilon * self.hessian_norm
+        lower_bound = least_ritz_value - lanczos_error - hvp_error - rounding_error
+        tolerance = self.limits.curvature_tolerance * self.hessian_norm + hvp_error
 
         self.certificate_fields.update(
-            rayleigh=rayleigh,
+            rayleigh=least_ritz_value,
             residual=residual,
             lower=lower_bound,
             largest=self.hessian_norm,
@@ -318,35 +368,35 @@ class _ModuleEvidence(Evidence):
             method="lanczos",
             lanczos_steps=steps,
             failure_probability=self.limits.failure_probability,
-            product_error=product_error,
+            product_error=hvp_error,
             gradient_scale=self.hessian_norm * self.point_scale,
         )
-        is_negative = rayleigh < -tolerance and residual <= -0.1 * rayleigh
-        return vectors[:, 0], bool(is_negative or lower_bound >= -tolerance)
+        return _EigenvalueEstimate(least_ritz_value, coefficients, residual, lower_bound, tolerance)
 
     def search_curvature_descent(self) -> CurvatureDescent:
-        """Search downhill along the negative curvature, and tell whether the gradient explains the decrease.
+        """Run a line search along the direction of negative curvature, and record the best step in the certificate.
 
-        The point is a saddle only if the value falls beyond rounding and the gradient is not the cause. Otherwise the
-        result has no lower value, or carries a "not stationary" finding. The best step is recorded in
-        `certificate_fields`, the fields of the certificate.
+        The point is a saddle only if the curvature makes the value fall. If the gradient is the cause instead, the
+        result includes a "not stationary" finding.
         """
         v = self.negative_curvature_direction
         v /= inner(v, v) ** 0.5  # in place, to save memory
         slope = inner(v, self._compute_gradient())
-        curvature = self.certificate_fields["rayleigh"]  # the least Ritz value
+        least_ritz_value = self.certificate_fields["rayleigh"]
 
         downhill_sign = -1 if slope > 0 else 1
-        steps = downhill_sign * self.point_scale * 2.0 ** np.arange(2, -22, -2)
-        decrease, step = max((self._measure_decrease(v, float(step)), float(step)) for step in steps)
-        if not decrease > 100 * self.model.machine_epsilon * abs(self.value):
-            return CurvatureDescent(curvature, has_lower_value=False)
+        trial_steps = [float(step) for step in downhill_sign * self.point_scale * _LINE_SEARCH_STEPS]
+        decreases = [self._measure_decrease(v, step) for step in trial_steps]
+        best_decrease, best_step = max(zip(decreases, trial_steps, strict=True))
+        is_significant = best_decrease > _VALUE_ERROR_IN_EPSILONS * self.model.machine_epsilon * abs(self.value)
+        if not is_significant:
+            return CurvatureDescent(least_ritz_value, has_lower_value=False)
+        self.certificate_fields.update(direction=self.model.split_by_name(v), step=best_step, decrease=best_decrease)
 
-        self.certificate_fields.update(direction=self.model.split_by_name(v), step=step, decrease=decrease)
-        gradient_explains_half = decrease < -2 * slope * step
-        if gradient_explains_half or self.check_remaining_decrease():
+        decrease_from_slope = -slope * best_step
+        slope_explains_half = 2 * decrease_from_slope > best_decrease
+        if slope_explains_half or self._is_gradient_large():
             reason = "negative curvature, but the value falls because of the gradient: keep minimizing"
-            return CurvatureDescent(
-                curvature, has_lower_value=True, remaining_decrease=Finding(Verdict.NOT_STATIONARY, reason)
-            )
-        return CurvatureDescent(curvature, has_lower_value=True)
+            finding = Finding(Verdict.NOT_STATIONARY, reason)
+            return CurvatureDescent(least_ritz_value, has_lower_value=True, remaining_decrease=finding)
+        return CurvatureDescent(least_ritz_value, has_lower_value=True)

@@ -15,7 +15,7 @@ from ..problem.problem import HostProblem, relative_violations_of
 
 __all__ = ["FeasibleRay", "LowerPoint", "Neighborhood"]
 
-_SUM_ERROR_IN_EPSILONS = 100  # machine epsilons, as the error of a long sum
+_ROUNDING_ERROR_IN_EPSILONS = 100  # machine epsilons, as the error of a long sum
 _NEGLIGIBLE_VARIABLE_SIZE = 1e-9  # a smaller variable may be 0 up to a solver's accuracy, so its magnitude is no length
 _NEARLY_ACTIVE_GAP = 1e-4  # relative gap of a constraint that even the short steps of a ray may violate
 _MAX_CHORD_STEPS = 8  # back to the constraints; each gains as many digits as the step is short
@@ -24,6 +24,7 @@ _CLEAR_DECREASE_FACTOR = 10  # times the tolerance: a decrease that no certifica
 # A ray is followed over these multiples of its direction. A barrier on it is missed only if it is narrower than a step.
 _WALK_DISTANCES = 4.0 ** np.arange(-15, 21)
 _NEAR_DISTANCE = 4.0  # beyond this multiple, a ray is followed only while it falls and has no clearly lower point yet
+_SLOPE_MARGIN = 2  # times the decrease that the remaining gradient predicts
 
 
 class LowerPoint(NamedTuple):
@@ -46,10 +47,10 @@ class Neighborhood:
     def __init__(
         self, problem: HostProblem, x: np.ndarray, value: float, certificate: Certificate, jacobian: Matrix | None
     ):
-        """Find the bounds that `x` is at, and for each variable the length to which distances from `x` are relative.
+        """Find the bounds that `x` is at, and choose a length scale for each variable.
 
-        `value` is the objective at `x`, and `certificate` the verdict to be checked. `jacobian` is that of the
-        constraints at `x`, or None to compute it on demand.
+        `value` is the objective at `x`, and `certificate` holds the verdict to be checked. `jacobian` is the Jacobian
+        of the constraints at `x`, or None to compute it on demand.
         """
         self.problem = problem
         self.x = x
@@ -58,18 +59,24 @@ class Neighborhood:
         self._known_jacobian = jacobian
         self._values: dict[bytes, float] = {}  # a cache of the objective, by the bytes of the point
 
-        # The inward sign is +1 near a lower bound, −1 near an upper bound, and 0 for a free or a fixed variable.
+        # The inward sign points away from a variable's bound. It is 0 for a free variable and for a fixed variable.
         snapped_x, _ = snap_to_nearby_bounds(problem, x)
-        self.inward_signs = 1.0 * (snapped_x == problem.lower) - (snapped_x == problem.upper)
+        is_at_lower = snapped_x == problem.lower
+        is_at_upper = snapped_x == problem.upper
+        self.inward_signs = np.select([is_at_lower & is_at_upper, is_at_lower, is_at_upper], [0.0, 1.0, -1.0], 0.0)
 
         # A variable at 0 or at a bound has no meaningful magnitude, so it gets a default size of at least 1.
         has_own_size = (np.abs(x) > _NEGLIGIBLE_VARIABLE_SIZE) & (self.inward_signs == 0)
         sizes = np.where(has_own_size, np.abs(x), variable_sizes_of(x))
         self.length_scales = np.minimum(sizes, problem.upper - problem.lower)
 
-        self.relative_rounding_error = _SUM_ERROR_IN_EPSILONS * problem.rounding
+        machine_epsilon = problem.rounding
+        self.relative_rounding_error = _ROUNDING_ERROR_IN_EPSILONS * machine_epsilon
         self.value_rounding_error = self.relative_rounding_error * abs(value)
-        self.kink_offset_error = 0.0  # a search sets it: the decrease that comes only from `x` just missing its kinks
+
+        # If `x` lies slightly beside a kink, the value on the kink is slightly lower. A later search estimates by how
+        # much, and stores that here.
+        self.kink_offset_error = 0.0
 
     def draw_direction(self, random: np.random.Generator) -> np.ndarray:
         """Draw a direction in which all variables move at once, each by about its length and away from its bound."""
@@ -142,29 +149,37 @@ class Neighborhood:
     # ---- which decreases count ---------------------------------------------------------------------
 
     def is_clearly_lower(self, point: np.ndarray) -> bool:
-        """Return whether a feasible point is so much lower than the center `x` that it refutes the certificate.
+        """Return whether a feasible point is so much lower than the certified point `x` that it refutes the verdict.
 
-        The decrease must exceed the sum of the certificate's tolerance, the errors of the value, and what the remaining
-        gradient and the remaining distance to the constraints explain.
+        The decrease must exceed the tolerance and the errors of the value. It must also exceed what can be gained only
+        because `x` is slightly beside a kink, slightly inside of the constraints, or not exactly stationary.
         """
-        change = self.value_change_at(point)
+        decrease = -self.value_change_at(point)
         tolerated_decrease = _CLEAR_DECREASE_FACTOR * self._certificate.tolerance * abs(self.value)
-        min_decrease = tolerated_decrease + self.value_rounding_error + self.kink_offset_error
-        if not change < -min_decrease:  # The costlier terms below could only raise the threshold.
+        cheap_threshold = tolerated_decrease + self.value_rounding_error + self.kink_offset_error
+        may_be_clearly_lower = decrease > cheap_threshold
+        if not may_be_clearly_lower:  # The costlier terms below could only raise the threshold.
             return False
 
-        # A solver ends slightly inside of the constraints c. Moving onto them gains λᵀ(c(point) − c(x)), which does not
-        # count.
-        constraints = self.problem.constraints
-        if constraints is not None:
-            constraint_changes = constraints.function.values(point) - self.constraint_values
-            gain_from_constraints = max(float(self._multipliers @ constraint_changes), 0)
-            min_decrease += gain_from_constraints + np.abs(self._multipliers) @ self.constraint_rounding_errors
+        threshold = cheap_threshold + self._gain_from_constraints(point) + self._gain_from_gradient(point)
+        return bool(decrease > threshold + self.value_noise)
 
-        # The certificate has accepted a small gradient, which explains a decrease in proportion to the distance.
-        remaining_slope = np.nan_to_num(self._certificate.gradient_norm + self._certificate.gradient_error, posinf=0)
-        min_decrease += 2 * remaining_slope * np.linalg.norm(point - self.x)
-        return bool(change < -min_decrease - self.value_noise)
+    def _gain_from_constraints(self, point: np.ndarray) -> float:
+        """Bound the decrease from `x` to `point` that comes only from moving onto the active constraints c.
+
+        A solver ends slightly inside of the constraints. To first order, moving gains λᵀ(c(point) − c(x)).
+        """
+        constraints = self.problem.constraints
+        if constraints is None:
+            return 0.0
+        constraint_changes = constraints.function.values(point) - self.constraint_values
+        gain = max(float(self._multipliers @ constraint_changes), 0)
+        return gain + float(np.abs(self._multipliers) @ self.constraint_rounding_errors)
+
+    def _gain_from_gradient(self, point: np.ndarray) -> float:
+        """Bound the decrease from `x` to `point` that comes from the small gradient which the certificate accepted."""
+        max_slope = np.nan_to_num(self._certificate.gradient_norm + self._certificate.gradient_error, posinf=0)
+        return float(_SLOPE_MARGIN * max_slope * np.linalg.norm(point - self.x))
 
     @functools.cached_property
     def value_noise(self) -> float:
@@ -186,28 +201,34 @@ class FeasibleRay:
     def feasible_point(self, distance: float) -> np.ndarray | None:
         """Return the ray's point at a distance, moved back onto the constraints. Return None if that fails.
 
-        The chord method repeats least-norm corrections, with the scaled Jacobian of the ray's origin.
+        The chord method repeats least-norm corrections, all with the Jacobian of the constraints that are active at the
+        ray's origin. The Jacobian's rows are divided by `_typical_constraint_changes`, and its columns are multiplied
+        by `_variable_weights`, so that the units of constraints and variables do not matter.
         """
         neighborhood = self.neighborhood
         point = self.point_in_bounds(distance)
         if neighborhood.problem.constraints is None:
             return point
+        clip_to_bounds = neighborhood.problem.inside
 
         # A constraint counts as met within the rounding errors of its value and of the step.
-        step_rounding = neighborhood.relative_rounding_error * distance * self._typical_constraint_changes
+        row_scales = self._typical_constraint_changes
+        step_rounding = neighborhood.relative_rounding_error * distance * row_scales
         for _ in range(_MAX_CHORD_STEPS):
             violation = neighborhood.violation_at(point)
             is_met = np.abs(violation) <= neighborhood.constraint_rounding_errors + step_rounding
             if is_met.all():
                 return point
-
-            # Chord steps correct only the constraints that are active at `x`.
-            is_correctable = np.isfinite(violation).all() and is_met[~neighborhood.is_constraint_active].all()
-            if not is_correctable or self._chord_solver is None:
+            if not np.isfinite(violation).all():
                 return None
+
+            # The corrections cannot repair a constraint that is inactive at the ray's origin.
             is_active = neighborhood.is_constraint_active
-            correction = self._chord_solver(violation[is_active] / self._typical_constraint_changes[is_active])
-            point = neighborhood.problem.inside(point - self._variable_weights * correction)  # clipped to the bounds
+            violates_inactive_constraint = np.any(~is_met & ~is_active)
+            if violates_inactive_constraint or self._chord_solver is None:
+                return None
+            scaled_correction = self._chord_solver(violation[is_active] / row_scales[is_active])
+            point = clip_to_bounds(point - self._variable_weights * scaled_correction)
         return None
 
     @functools.cached_property
@@ -233,41 +254,42 @@ class FeasibleRay:
     def follow_descent(self) -> LowerPoint | None:
         """Follow the ray outward until the value rises. Return the lowest point if it is clearly lower, else None.
 
-        The walk stops at a rise, since a fall after it belongs to another basin and refutes no local minimum.
+        The search ends at the first rise, because a lower value behind a rise is compatible with a local minimum.
         """
         neighborhood = self.neighborhood
         lowest_point = None
-        lowest_change = 0.0
-        is_falling = False
+        lowest_change = 0.0  # Each change is the value at a point minus the value at the ray's origin.
+        did_last_step_fall = False
         for distance in _WALK_DISTANCES:
-            # Beside a large constant in the value, a steady fall exceeds the tolerance only far from the point. So go
-            # on beyond `_NEAR_DISTANCE` only while the value is falling and is not yet clearly lower.
+            # A slow fall may need a long way to exceed the tolerance. Far points are tried only for that purpose.
             if distance > _NEAR_DISTANCE:
-                may_still_succeed = (
-                    is_falling and lowest_point is not None and not neighborhood.is_clearly_lower(lowest_point)
-                )
-                if not may_still_succeed:
+                if lowest_point is None or not did_last_step_fall:
+                    break
+                has_succeeded = neighborhood.is_clearly_lower(lowest_point)
+                if has_succeeded:
                     break
 
-            is_falling = False
             point = self.feasible_point(distance)
             if point is None:
+                did_last_step_fall = False
                 continue
 
-            # Changes are relative to the value at the ray's origin. `kink_offset_error` allows for just missing a kink.
             change = neighborhood.value_change_at(point)
             errors = (
                 neighborhood.value_rounding_error
                 + neighborhood.value_noise
                 + neighborhood.relative_rounding_error * abs(lowest_change)
             )
-            if change > lowest_change + errors + neighborhood.kink_offset_error:
+
+            # If the origin lies slightly beside a kink, that alone can shift the value by `kink_offset_error`.
+            has_risen = change > lowest_change + errors + neighborhood.kink_offset_error
+            if has_risen:
                 break
-            is_falling = change < lowest_change - errors
+            did_last_step_fall = change < lowest_change - errors
             if change < lowest_change:
                 lowest_point = point
                 lowest_change = change
 
         if lowest_point is None or not neighborhood.is_clearly_lower(lowest_point):
             return None
-        return LowerPoint(lowest_point, -lowest_change)
+        return LowerPoint(lowest_point, decrease=-lowest_change)

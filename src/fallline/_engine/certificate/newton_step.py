@@ -39,6 +39,9 @@ _CG_TOLERANCE = 1e-3  # the residual of Newton's equation, relative to the gradi
 _POWER_METHOD_STEPS = 6  # of the power method, which only has to estimate the norm of the Hessian's change
 _MIN_RELATIVE_CURVATURE = 1e-4  # for the widths, curvature counts as at least this part of the largest
 _MAX_FLAT_PART = 1e-6  # of a variable in the flat directions, up to which it is determined
+_MAX_SUBSPACE_ITERATIONS = 2
+# Already the first estimate is at least a sixth of the true norm. So an estimate below this proves the norm acceptable.
+_SAFELY_SMALL_CHANGE = MAX_HESSIAN_CHANGE / 10
 
 
 @dataclasses.dataclass(frozen=True)
@@ -95,61 +98,76 @@ def take_newton_step(
     gradient_noise: float,
     random: np.random.Generator,
 ) -> tuple[NewtonStep, Calls]:
-    """Take Newton's step from `x` toward the nearest stationary point, orthogonal to the rows of `deflated_rows`.
+    """Take Newton's step from `x` toward the nearest stationary point, and measure whether a minimum is near.
 
-    `spectrum` describes the Hessian at `x`. Without an eigendecomposition, conjugate gradients find the step.
-    `gradient_noise` is the rounding error of the gradient, which can lengthen the step by noise / λ_min.
+    **Arguments:**
+    - `spectrum`: describes the Hessian at `x`. Without an eigendecomposition, conjugate gradients find the step.
+    - `deflated_rows`: orthonormal directions, such as symmetries, in which the step does not move.
+    - `gradient_noise`: the rounding error of the gradient.
 
-    Return the step with its measurements, and the calls that were made.
+    Return the step with its measurements, and the count of evaluations.
     """
     if spectrum.eigendecomposition is None:
         return _newton_by_products(problem, x, gradient, spectrum, deflated_rows, gradient_noise, random)
     dtype = deflated_rows.dtype
-    is_positive_definite = spectrum.lower > 0  # `lower` is a lower bound on λ_min
+    hessian_norm = spectrum.largest
+    is_positive_definite = spectrum.lower > 0  # `lower` is a lower bound on λ_min.
 
     # Leave out the nearly flat directions, along which the step would be rounding error only.
     eigenvalues, eigenvectors = spectrum.eigendecomposition
-    cutoff = 0 if is_positive_definite else np.sqrt(np.finfo(dtype).eps) * spectrum.largest
+    cutoff = 0 if is_positive_definite else np.sqrt(np.finfo(dtype).eps) * hessian_norm
     is_curved = np.abs(eigenvalues) > cutoff
     curvatures = np.abs(eigenvalues[is_curved])
-    vectors = eigenvectors[:, is_curved]
+    basis = eigenvectors[:, is_curved]
+    has_no_flat_part = np.linalg.norm(eigenvectors[:, ~is_curved], axis=1) <= _MAX_FLAT_PART  # for each variable
 
-    # A variable is determined if it has no part in the flat directions.
-    is_determined = np.linalg.norm(eigenvectors[:, ~is_curved], axis=1) <= _MAX_FLAT_PART
+    gradient_in_basis = basis.T @ np.asarray(gradient, np.float64)
+    step = -basis @ (gradient_in_basis / eigenvalues[is_curved])
+    value_after_step, next_gradient, _ = shifted_value_and_gradient(problem, x, step.astype(dtype))
+    calls = Calls(gradient=1)
 
     # The Newton decrement ‖H^(−1/2) g‖ before and after the step shows how quickly the method contracts.
-    slopes = vectors.T @ np.asarray(gradient, np.float64)
-    step = -vectors @ (np.sign(eigenvalues[is_curved]) * slopes / curvatures)
-    value, next_gradient, _ = shifted_value_and_gradient(problem, x, step.astype(dtype))
-    calls = Calls(gradient=1)
-    decrement = np.linalg.norm(slopes / np.sqrt(curvatures))
-    next_decrement = np.linalg.norm(vectors.T @ np.asarray(next_gradient, np.float64) / np.sqrt(curvatures))
-    is_solved = float(np.linalg.norm(next_gradient)) <= gradient_noise
+    decrement = np.linalg.norm(gradient_in_basis / np.sqrt(curvatures))
+    next_decrement = np.linalg.norm(basis.T @ np.asarray(next_gradient, np.float64) / np.sqrt(curvatures))
+    has_converged = float(np.linalg.norm(next_gradient)) <= gradient_noise
 
     # Kantorovich's theorem bounds the distance to a minimum, if the Hessian is positive definite and hardly changes.
     hessian_change = np.inf
     distance = np.inf
     if is_positive_definite:
-        step_error = gradient_noise / curvatures[0] * vectors[:, 0]
-        longest_step = (step + (step_error if step_error @ step >= 0 else -step_error)).astype(dtype)
-        hessian_change, change_calls = _measure_hessian_change(problem, x, longest_step, curvatures, vectors, random)
+        worst_case_step = _lengthen_by_noise(step, gradient_noise, curvatures, basis).astype(dtype)
+        hessian_change, change_calls = _measure_hessian_change(problem, x, worst_case_step, curvatures, basis, random)
         calls += change_calls
-        distance = _bound_distance_to_minimum(longest_step, curvatures, vectors, hessian_change)
+        distance = _bound_distance_to_minimum(worst_case_step, curvatures, basis, hessian_change)
 
-    # The ellipsoid of the points that are at least as low has the half-widths decrement · √(H⁻¹)ᵢᵢ.
-    inverse_diagonal = vectors**2 @ (1 / np.maximum(curvatures, _MIN_RELATIVE_CURVATURE * spectrum.largest))
+    # The points that are no higher than `x` form an ellipsoid. Its half-width in variable i is decrement · √(H⁻¹)ᵢᵢ.
+    inverse_diagonal = basis**2 @ (1 / np.maximum(curvatures, _MIN_RELATIVE_CURVATURE * hessian_norm))
+    ellipsoid_half_widths = decrement * np.sqrt(inverse_diagonal)
     result = NewtonStep(
         step=step,
         predicted_decrease=float(decrement**2) / 2,
-        value_after_step=float(value),
+        value_after_step=float(value_after_step),
         hessian_change=float(hessian_change),
-        contraction=0.0 if is_solved else _divide_norms(next_decrement, decrement),
+        contraction=0.0 if has_converged else _divide_norms(next_decrement, decrement),
         distance_to_minimum=float(distance),
         min_curvature=float(np.min(curvatures, initial=np.inf)),
-        valley_widths=decrement * np.sqrt(inverse_diagonal),
-        is_determined=is_determined,
+        valley_widths=ellipsoid_half_widths,
+        is_determined=has_no_flat_part,
     )
     return result, calls
+
+
+def _lengthen_by_noise(
+    step: np.ndarray, gradient_noise: float, eigenvalues: np.ndarray, eigenvectors: np.ndarray
+) -> np.ndarray:
+    """Return the longest Newton step that is consistent with an error of the size `gradient_noise` in the gradient.
+
+    The error has its largest effect, noise / λ_min, along the lowest eigenvector. The `eigenvalues` are ascending.
+    """
+    least_eigenvalue = eigenvalues[0]
+    lowest_eigenvector = eigenvectors[:, 0]
+    step_error = gradient_noise / least_eigenvalue * lowest_eigenvector
+    return step + step_error if step_error @ step >= 0 else step - step_error
 
 
 def _bound_distance_to_minimum(
@@ -207,32 +225,41 @@ def _measure_hessian_change(
 def _estimate_whitened_change(
     problem: Problem, x: PyTree, step: np.ndarray, whitening: np.ndarray, random: np.random.Generator
 ) -> tuple[float, Calls]:
-    """Estimate ‖Wᵀ H(x + step) W − I‖ for the matrix W = `whitening`, by up to two steps of subspace iteration.
+    """Estimate the norm of E = Wᵀ H(x + step) W − I by subspace iteration, where W is the matrix `whitening`.
 
-    Return the estimate and the calls that were made.
+    Return the estimate, and the count of Hessian–vector products.
     """
-    n, rank = whitening.shape
+    _, rank = whitening.shape
     norm = 0.0
     calls = Calls()
-    rows = random.standard_normal((_NUM_PROBE_VECTORS, rank))
-    for _ in range(2):
-        orthonormal_columns, _ = np.linalg.qr(rows.T)
+    probes = random.standard_normal((_NUM_PROBE_VECTORS, rank))
+    for _ in range(_MAX_SUBSPACE_ITERATIONS):
+        orthonormal_columns, _ = np.linalg.qr(probes.T)
         basis = orthonormal_columns.T
-        padded = np.zeros((_NUM_PROBE_VECTORS, n), step.dtype)  # A fixed shape needs only one compilation.
-        padded[: len(basis)] = basis @ whitening.T
-        products = np.asarray(hessian_times_rows(problem, x, step, padded), np.float64)[: len(basis)]
+
+        # Apply E to the rows of the basis. The largest singular value of the result estimates the norm.
+        images = _hessian_times_padded_rows(problem, x, step, basis @ whitening.T) @ whitening - basis
         calls += Calls(hvp=_NUM_PROBE_VECTORS)
-
-        # Apply Wᵀ H W − I to the basis. The largest singular value of the result estimates the norm.
-        rows = products @ whitening - basis
-        if not np.isfinite(rows).all():
+        if not np.isfinite(images).all():
             return np.inf, calls
-        norm = float(np.sqrt(np.linalg.eigvalsh(rows @ rows.T)[-1].clip(0)))
-
-        # The first estimate is at least a sixth of the norm. So after such a small estimate, the norm is acceptable.
-        if norm < MAX_HESSIAN_CHANGE / 10:
+        largest_squared_singular_value = np.linalg.eigvalsh(images @ images.T)[-1].clip(0)
+        norm = float(np.sqrt(largest_squared_singular_value))
+        if norm < _SAFELY_SMALL_CHANGE:
             break
+        probes = images
     return norm, calls
+
+
+def _hessian_times_padded_rows(problem: Problem, x: PyTree, step: np.ndarray, rows: np.ndarray) -> np.ndarray:
+    """Return H(x + step) v in float64, for each row v of `rows`.
+
+    The rows are padded with zeros to the fixed number `_NUM_PROBE_VECTORS`, so that JAX compiles only one program.
+    """
+    num_rows, n = rows.shape
+    padded_rows = np.zeros((_NUM_PROBE_VECTORS, n), step.dtype)
+    padded_rows[:num_rows] = rows
+    padded_products = np.asarray(hessian_times_rows(problem, x, step, padded_rows), np.float64)
+    return padded_products[:num_rows]
 
 
 def _newton_by_products(
@@ -244,56 +271,73 @@ def _newton_by_products(
     gradient_noise: float,
     random: np.random.Generator,
 ) -> tuple[NewtonStep, Calls]:
-    """Take Newton's step by conjugate gradients, orthogonal to `deflated_rows`, without the Hessian's matrix.
+    """Take Newton's step from `x` by conjugate gradients, and measure whether a minimum is near.
 
-    `spectrum.lower` is a lower bound on λ_min, and `gradient_noise` is the gradient's rounding error. Without
-    eigenvectors, the Hessian's relative change is bounded by ‖H(x + step) − H(x)‖ / λ_min. Return the step with what it
-    proves, and the calls that were made.
+    **Arguments:**
+    - `spectrum`: holds a lower bound on the Hessian's least eigenvalue λ_min (`lower`), and ‖H‖ (`largest`).
+    - `deflated_rows`: orthonormal directions, such as symmetries, in which the step does not move.
+    - `gradient_noise`: the rounding error of the gradient.
+
+    Return the step with its measurements, and the count of evaluations.
     """
     dtype = deflated_rows.dtype
     is_positive_definite = spectrum.lower > 0
-    deflated_rows = np.asarray(deflated_rows)
+    excluded = np.asarray(deflated_rows)
 
     def project(v: np.ndarray | Array) -> np.ndarray:
-        return np.asarray(v) - deflated_rows.T @ (deflated_rows @ np.asarray(v))
+        return np.asarray(v) - excluded.T @ (excluded @ np.asarray(v))
 
-    gradient = project(gradient)
-    step, num_products = map(np.asarray, _solve_newton_equation(problem, x, deflated_rows, -gradient))
-    value, next_gradient, _ = shifted_value_and_gradient(problem, x, step)
+    projected_gradient = project(gradient)
+    step, num_products = map(np.asarray, _solve_newton_equation(problem, x, excluded, -projected_gradient))
+    value_after_step, next_gradient, _ = shifted_value_and_gradient(problem, x, step)
     calls = Calls(gradient=1, hvp=int(num_products))
-    gradient_norm = float(np.linalg.norm(gradient))
+    predicted_decrease = -0.5 * float(np.vdot(projected_gradient, step))
+
+    # The contraction is the factor by which the step shrinks the gradient. It is 0 if only errors remain.
+    gradient_norm = float(np.linalg.norm(projected_gradient))
     next_gradient_norm = float(np.linalg.norm(project(next_gradient)))
-    is_solved = next_gradient_norm <= max(gradient_noise, 2 * _CG_TOLERANCE * gradient_norm)
+    has_converged = next_gradient_norm <= max(gradient_noise, 2 * _CG_TOLERANCE * gradient_norm)
+    contraction = 0.0 if has_converged else _divide_norms(next_gradient_norm, gradient_norm)
+
+    # The bound on λ_min may be negative. A floor makes it safe to divide by.
+    curvature_floor = float(np.sqrt(np.finfo(dtype).eps)) * spectrum.largest
+    min_curvature = max(spectrum.lower, curvature_floor, float(np.finfo(dtype).tiny))
 
     # The error of the gradient may lengthen the step by noise / λ_min.
-    min_curvature = max(
-        spectrum.lower, float(np.sqrt(np.finfo(dtype).eps)) * spectrum.largest, float(np.finfo(dtype).tiny)
-    )
+    step_error = gradient_noise / min_curvature
     length = float(np.linalg.norm(step))
-    random_direction = draw_unit_vectors(random, 1, gradient.size, dtype)[0]
+    (random_direction,) = draw_unit_vectors(random, 1, projected_gradient.size, dtype)
     direction = step / dtype.type(length) if length > 0 else random_direction
-    longest_step = step + dtype.type(gradient_noise / min_curvature) * direction
+    worst_case_step = step + dtype.type(step_error) * direction
 
-    # Only a positive definite Hessian can prove a minimum. An infinite change proves nothing.
+    # Kantorovich's theorem needs the relative change ‖H(x + step) − H(x)‖ / λ_min. An infinite change proves nothing.
     hessian_change = np.inf
     if is_positive_definite:
-        change_norm, change_calls = _norm_of_hessian_change(problem, x, longest_step, deflated_rows, random_direction)
+        change_norm, change_calls = _norm_of_hessian_change(problem, x, worst_case_step, excluded, random_direction)
         calls += change_calls
         hessian_change = change_norm / min_curvature if np.isfinite(change_norm) else np.inf
 
-    gain = -0.5 * float(np.vdot(gradient, step))
     result = NewtonStep(
         step=step,
-        predicted_decrease=gain,
-        value_after_step=float(value),
+        predicted_decrease=predicted_decrease,
+        value_after_step=float(value_after_step),
         hessian_change=hessian_change,
-        contraction=0.0 if is_solved else _divide_norms(next_gradient_norm, gradient_norm),
-        distance_to_minimum=_kantorovich_factor(hessian_change) * (length + gradient_noise / min_curvature),
+        contraction=contraction,
+        distance_to_minimum=_kantorovich_factor(hessian_change) * (length + step_error),
         min_curvature=min_curvature,
-        valley_widths=float(np.sqrt(2 * max(gain, 0) / max(min_curvature, _MIN_RELATIVE_CURVATURE * spectrum.largest))),
-        is_determined=is_positive_definite,
+        valley_widths=_radius_of_sublevel_set(predicted_decrease, min_curvature, hessian_norm=spectrum.largest),
+        is_determined=is_positive_definite,  # Without flat directions, the minimum determines every variable.
     )
     return result, calls
+
+
+def _radius_of_sublevel_set(depth: float, min_curvature: float, hessian_norm: float) -> float:
+    """Return how far from its minimum a quadratic can stay within `depth` of its least value.
+
+    The radius r solves ½ · curvature · r² = depth. The curvature counts as at least a small fraction of ‖H‖.
+    """
+    curvature = max(min_curvature, _MIN_RELATIVE_CURVATURE * hessian_norm)
+    return float(np.sqrt(2 * max(depth, 0) / curvature))
 
 
 def _norm_of_hessian_change(

@@ -5,7 +5,7 @@ The exact conditions are published methods of `landscape`, which is imported at 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -44,13 +44,26 @@ _CLOSE_KINK_DISTANCE = 1e-3  # a kink within this times ‖x‖ may be why the g
 _RANK_TOLERANCE = 1e-9  # rows whose independent part is below this count as dependent
 _MAX_NORMAL_ENTRIES = 2**25  # entries of the gradients of all kinks at a point
 _SYMMETRY_CURVATURE = 1e-7  # curvature below this, relative to the largest, may be that of a symmetry
-_GAP_ERROR = 1e-11  # of a gap that counts as 0, relative to its terms
+_MIN_KINK_ARGUMENT_ERROR = 1e-11  # of a gap that counts as 0, relative to its terms
 _MAX_CHEAP_KINKS = 6  # all pieces of so many take less time than compiling the test that would spare some of them
 _WEAK_DERIVATIVE_FRACTION = (
     1e-3  # of the slope that counts as 0; a smaller slope across a kink may come from the error of the point
 )
 _PROBE_LENGTH = 1e-2  # relative step at which a term of high order still changes the gradient
 _SAME_VALUE_TOLERANCE = 1e-12  # relative difference of values that count as equal
+_POINT_ERROR_IN_EPSILONS = 30  # the relative error of each variable
+_VALUE_ERROR_IN_EPSILONS = 100  # the relative rounding error of a long sum
+_SLOPE_HEADROOM = 1.01  # keeps a tolerance just above a slope that it must accept
+_ZERO_WEIGHT_SIZE = _RANK_TOLERANCE  # relative to the point's norm; a smaller weight counts as 0
+_MIN_RESCALING_LENGTH = _RANK_TOLERANCE**0.5  # relative to the point's norm; a shorter direction counts as 0
+_MAX_NAMES_SHOWN = 4  # in the reason for a verdict
+
+
+class _KinkDescent(NamedTuple):
+    """A direction along which the value falls to first order at a point on kinks."""
+
+    direction: np.ndarray
+    is_measured: bool  # whether a line search has found a significant decrease along it
 
 
 def locate_nearby_kinks(examination: Examination) -> Kinks:
@@ -72,49 +85,70 @@ def can_test_kinks_exactly(examination: Examination, kinks: Kinks) -> bool:
 
 
 def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Finding | None:
-    """Test the first-order conditions at a point on kinks, and return the verdict if they settle it.
+    """Test the first-order optimality conditions at a point on kinks, and return the verdict if they settle it.
 
-    Otherwise return None, and change `examination` for the second-order tests that follow: its problem becomes the
-    smooth piece along the kinks. `kinks.on` counts the kinks at the point by the name of their operation.
+    Otherwise return None. The `examination` is then restricted to the kinks, ready for the second-order tests.
     """
-    tolerance = examination.settings.tolerance
     situation = f"the point is on kinks ({_describe_kinks(kinks)})"
+    kink_counts = kinks.on  # by the name of the operation
 
-    # Slopes up to `zero_slope` count as 0. `conditions.rest` is the part of the gradient along the kinks.
-    zero_slope = max(
-        tolerance * examination.hessian_norm * min(examination.point_scale, MAX_ORDINARY_POINT_NORM),
-        examination.gradient_noise,
-    )
-    conditions = _compute_kink_conditions(examination, kinks, zero_slope)
-    examination.certificate_fields.update(
-        gradient_norm=float(np.linalg.norm(conditions.rest)), gradient_scale=zero_slope / tolerance
-    )
+    slope_tolerance = _choose_slope_tolerance(examination)
+    initial_conditions = _compute_kink_conditions(examination, kinks, slope_tolerance)
+    _record_gradient_along_kinks(examination, initial_conditions, slope_tolerance)
 
-    # `unclear` says why the conditions do not apply, if so. A few kinks can still be tested piece by piece later.
-    if conditions.unclear and not _are_pieces_cheap_to_test(examination, sum(kinks.on.values())):
-        return examination.judge_by_values(f"{situation}, and {conditions.unclear}")
+    # If the conditions are not applicable, a later test can still cover a few kinks by trying all their sides.
+    why_inapplicable = initial_conditions.unclear
+    if why_inapplicable and not _are_pieces_cheap_to_test(examination, sum(kink_counts.values())):
+        return examination.judge_by_values(f"{situation}, and {why_inapplicable}")
 
-    conditions, direction, is_measured = _find_descent_across_kinks(examination, kinks, conditions, zero_slope)
-    if direction is not None:
-        # A comparison may make the objective jump, so values must confirm that the piece's descent is real.
-        if "comparison" in kinks.on and not _is_first_change_a_decrease(examination, direction):
-            return examination.judge_by_values(
-                f"{situation}, and one piece falls to first order, but the objective may jump"
-            )
-
-        return Finding(Verdict.NOT_STATIONARY, _record_kink_descent(examination, direction, situation), is_measured)
+    conditions, descent = _find_descent_across_kinks(examination, kinks, initial_conditions, slope_tolerance)
+    if descent is not None:
+        # A comparison may make the objective jump, so values must confirm that the descent is real.
+        if "comparison" in kink_counts and not _is_first_change_a_decrease(examination, descent.direction):
+            reason = f"{situation}, and one piece falls to first order, but the objective may jump"
+            return examination.judge_by_values(reason)
+        reason_with_advice = _record_kink_descent(examination, descent.direction, situation)
+        return Finding(Verdict.NOT_STATIONARY, reason_with_advice, rests_on_values=descent.is_measured)
 
     if not _piece_has_same_value(examination, conditions):
         reason = "the point is close to kinks, but the value can still fall on the way to them: rescale small variables"
         return Finding(Verdict.INCONCLUSIVE, reason, rests_on_values=True)
 
-    # Nothing falls to first order. Continue with the smooth piece, whose Hessian is yet to be computed.
-    examination.kink_conditions = conditions
-    examination.problem = conditions.piece
-    examination.gradient = conditions.rest  # the part of the gradient along the kinks
-    examination.hessian = None
-    examination.reason_suffix = f", and the value rises across the kinks at this point ({_describe_kinks(kinks)})"
+    _restrict_examination_to_kinks(examination, kinks, conditions)
     return None
+
+
+def _choose_slope_tolerance(examination: Examination) -> float:
+    """Return the largest slope that counts as 0: tolerance · ‖H‖·‖x‖, or the gradient's noise if that is more.
+
+    The norm ‖x‖ is capped, so that a far origin does not loosen the test.
+    """
+    capped_point_norm = min(examination.point_scale, MAX_ORDINARY_POINT_NORM)
+    tolerated_slope = examination.settings.tolerance * examination.hessian_norm * capped_point_norm
+    return max(tolerated_slope, examination.gradient_noise)
+
+
+def _record_gradient_along_kinks(examination: Examination, conditions: KinkConditions, slope_tolerance: float) -> None:
+    """Record the norm of the gradient along the kinks in the certificate, with the scale that it is judged against.
+
+    A certificate accepts gradients up to tolerance · scale. So the scale makes that product `slope_tolerance`.
+    """
+    gradient_along_kinks = conditions.rest
+    examination.certificate_fields.update(
+        gradient_norm=float(np.linalg.norm(gradient_along_kinks)),
+        gradient_scale=slope_tolerance / examination.settings.tolerance,
+    )
+
+
+def _restrict_examination_to_kinks(examination: Examination, kinks: Kinks, conditions: KinkConditions) -> None:
+    """Replace the examined objective by the smooth function that agrees with it along the kinks."""
+    smooth_function = conditions.piece
+    gradient_along_kinks = conditions.rest
+    examination.kink_conditions = conditions
+    examination.problem = smooth_function
+    examination.gradient = gradient_along_kinks
+    examination.hessian = None  # The Hessian of the smooth function is yet to be computed.
+    examination.reason_suffix = f", and the value rises across the kinks at this point ({_describe_kinks(kinks)})"
 
 
 def _record_kink_descent(examination: Examination, direction: np.ndarray, situation: str) -> str:
@@ -142,97 +176,141 @@ def _compute_kink_conditions(examination: Examination, kinks: Kinks, derivative_
 
 
 def _find_descent_across_kinks(
-    examination: Examination, kinks: Kinks, kink_conditions: KinkConditions, derivative_tolerance: float
-) -> tuple[KinkConditions, np.ndarray | None, bool]:
-    """Look for a direction of first-order descent at the kinks, if need be with a stricter tolerance for slopes.
+    examination: Examination, kinks: Kinks, conditions: KinkConditions, slope_tolerance: float
+) -> tuple[KinkConditions, _KinkDescent | None]:
+    """Look for a direction of first-order descent at a point on kinks.
 
-    `kink_conditions` are the first-order conditions, in which slopes up to `derivative_tolerance` count as 0.
+    `conditions` are the first-order conditions, in which slopes up to `slope_tolerance` count as 0. Their `descent` is
+    a direction in which the value falls, or None. In a close case, the conditions are computed again with a tolerance
+    that is based on the value.
 
-    Return the conditions that hold, the direction or None, and whether a significant decrease was measured along it.
+    Return the conditions to go on with, and the descent or None.
     """
 
-    def has_measured_decrease(direction: np.ndarray) -> bool:
-        return find_first_order_descent(examination, [direction]) is not None
+    def measure(direction: np.ndarray) -> _KinkDescent:
+        lower_point = find_first_order_descent(examination, [direction])
+        return _KinkDescent(direction, is_measured=lower_point is not None)
 
-    if kink_conditions.descent is not None and not examination.examined.is_rescaled:
-        return kink_conditions, kink_conditions.descent, has_measured_decrease(kink_conditions.descent)
+    # The first tolerance depends on the variables' units. So its descent is accepted at once only in the user's units.
+    if conditions.descent is not None and not examination.examined.is_rescaled:
+        return conditions, measure(conditions.descent)
 
-    # A slope across a kink that is small for the largest curvature may still lower the value by much. The slope along
-    # the kinks is left to Newton's step, so the stricter tolerance stays above it.
-    slope_along_kinks = float(np.linalg.norm(kink_conditions.rest))
+    rechecked = _recheck_close_case(examination, kinks, conditions, slope_tolerance)
+    if rechecked is not None:
+        if rechecked.descent is None:
+            return rechecked, None
+        descent = measure(rechecked.descent)
+        if descent.is_measured:
+            return conditions, descent
+
+    # The second test has settled nothing, so the first result stands.
+    if conditions.descent is None:
+        return conditions, None
+    return conditions, measure(conditions.descent)
+
+
+def _recheck_close_case(
+    examination: Examination, kinks: Kinks, conditions: KinkConditions, old_tolerance: float
+) -> KinkConditions | None:
+    """Compute the first-order conditions at the kinks again, with a tolerance for slopes that is based on the value.
+
+    A slope s lowers the value by at least s² / 2‖H‖. So s matters if that exceeds tolerance · |f|. The given
+    `conditions` have ignored slopes up to `old_tolerance` instead.
+
+    Return None if the new tolerance could not change the outcome, or if the new conditions are not applicable.
+    """
     tolerance = examination.settings.tolerance
     significant_slope = float(np.sqrt(2 * examination.hessian_norm * tolerance * abs(examination.value)))
-    strict_zero_slope = max(significant_slope, examination.gradient_noise, 1.01 * slope_along_kinks)
 
-    # Compute the conditions again only if the new tolerance could change their outcome.
-    changes_test = strict_zero_slope < derivative_tolerance or slope_along_kinks > derivative_tolerance
-    has_flat_side = bool(kink_conditions.flat)
-    has_nonconvex_kink = (kink_conditions.limits <= 0).any()  # A limit is the jump of the slope across a kink.
-    is_borderline = has_flat_side or kink_conditions.descent is not None or has_nonconvex_kink
-    if changes_test and is_borderline:
-        strict = _compute_kink_conditions(examination, kinks, strict_zero_slope)
-        if not strict.unclear:
-            if strict.descent is None:
-                return strict, None, False
-            if has_measured_decrease(strict.descent):
-                return kink_conditions, strict.descent, True
+    # Newton's step judges the gradient along the kinks later, so the new tolerance must accept that gradient.
+    gradient_along_kinks = conditions.rest
+    slope_along_kinks = float(np.linalg.norm(gradient_along_kinks))
+    new_tolerance = max(significant_slope, examination.gradient_noise, _SLOPE_HEADROOM * slope_along_kinks)
+    does_tolerance_matter = new_tolerance < old_tolerance or slope_along_kinks > old_tolerance
 
-    if kink_conditions.descent is None:
-        return kink_conditions, None, False
-    return kink_conditions, kink_conditions.descent, has_measured_decrease(kink_conditions.descent)
+    kinks_with_flat_side = conditions.flat
+    slope_jumps = conditions.limits
+    has_nonconvex_kink = (slope_jumps <= 0).any()
+    is_close_case = bool(kinks_with_flat_side) or conditions.descent is not None or has_nonconvex_kink
+    if not (does_tolerance_matter and is_close_case):
+        return None
+
+    new_conditions = _compute_kink_conditions(examination, kinks, new_tolerance)
+    why_inapplicable = new_conditions.unclear
+    return None if why_inapplicable else new_conditions
 
 
 def _piece_has_same_value(examination: Examination, kink_conditions: KinkConditions) -> bool:
-    """Return whether the smooth piece along the kinks has the objective's value at the point, up to the tolerance.
+    """Return whether the smooth function along the kinks (the piece) is as high as the objective, up to the tolerance.
 
-    The values differ if the point only seems to be on the kinks, because its variables are very small.
+    On the kinks, the two agree. But a point can be mistaken for one on kinks: |x| at x = 1e-12 looks like |x| at 0.
+    The piece is then lower than the objective.
     """
     no_shift = np.zeros(examination.n, examination.dtype)
     value, _, _ = shifted_value_and_gradient(kink_conditions.piece, examination.point, no_shift)
     piece_value = float(value)
     examination.calls += Calls(gradient=1)
     tolerance = examination.settings.tolerance
+    eps = examination.machine_epsilon
 
-    # Near a minimum of value 0, even a variable at 0 has the rounding error of the whole point.
-    is_near_zero = abs(piece_value) <= tolerance * abs(examination.value)
-    sizes = np.full(examination.n, examination.point_norm) if is_near_zero else np.abs(examination.flat_point)
+    # Each variable has an error in proportion to its own size. If the value on the kinks is practically 0, a variable
+    # at 0 would then be allowed no error at all. In that case, the norm of the point serves as every variable's size.
+    is_zero_on_kinks = abs(piece_value) <= tolerance * abs(examination.value)
+    sizes = np.full(examination.n, examination.point_norm) if is_zero_on_kinks else np.abs(examination.flat_point)
 
-    # Each kink adds a term of the size |jump of the slope| · |normal|ᵀ sizes, which has rounding errors.
-    size_of_terms = float(np.abs(kink_conditions.limits) @ np.abs(kink_conditions.normals) @ sizes)
-    errors = max(_GAP_ERROR, 30 * examination.machine_epsilon) * size_of_terms + examination.machine_epsilon**2
-    return bool(is_gain_negligible(examination.value - piece_value, examination.value, tolerance, errors))
+    # An error δx changes the argument of a kink by normal · δx, and the value by that times the jump of the slope.
+    slope_jumps = kink_conditions.limits
+    sensitivity = float(np.abs(slope_jumps) @ np.abs(kink_conditions.normals) @ sizes)
+    relative_error = max(_MIN_KINK_ARGUMENT_ERROR, _POINT_ERROR_IN_EPSILONS * eps)
+    absolute_floor = eps**2
+    value_error = relative_error * sensitivity + absolute_floor
+
+    decrease_to_kinks = examination.value - piece_value
+    return bool(is_gain_negligible(decrease_to_kinks, examination.value, tolerance, value_error))
 
 
 def judge_nonstationary_point(examination: Examination, kinks: Kinks) -> Finding:
-    """Return the verdict where the gradient is not zero: not stationary, unless a kink blocks the steps against it.
+    """Return the verdict where the gradient is not zero: "not stationary", unless a kink blocks the descent.
 
-    Where a kink blocks the descent, the gradient proves nothing, and a search over values decides. `kinks.on` counts
-    the kinks at the point, and `kinks.radius` is the distance to the nearest other kink.
+    Where a kink blocks the descent, the gradient proves nothing, and a search over values decides.
     """
     downhill = -examination.gradient / examination.gradient_norm
     kink_names = _describe_kinks(kinks)
-    if kinks.on and not _is_first_change_a_decrease(examination, downhill):
-        return examination.judge_by_values(
-            f"no step along −∇f lowers the value: there is a kink at the point ({kink_names})"
-        )
+    is_on_kink = bool(kinks.on)
+    distance_to_next_kink = kinks.radius
 
-    # A kink nearby may block the descent too.
-    if kinks.radius < examination.point_scale:
-        decreases = examination.measure_decreases(downhill[None], examination.trial_steps)
-        if not decreases.max() > 100 * examination.machine_epsilon * abs(examination.value):
-            location = f"at the point ({kink_names})" if kink_names else f"about {kinks.radius:.1e} away"
-            return examination.judge_by_values(f"no step along −∇f lowers the value: there is a kink {location}")
+    # On a kink, the value must fall right from the start.
+    if is_on_kink and not _is_first_change_a_decrease(examination, downhill):
+        reason = f"no step along −∇f lowers the value: there is a kink at the point ({kink_names})"
+        return examination.judge_by_values(reason)
+
+    # Near a kink, it is enough that a step of any length lowers the value.
+    if distance_to_next_kink < examination.point_scale and not _does_any_step_lower_value(examination, downhill):
+        location = f"at the point ({kink_names})" if kink_names else f"about {distance_to_next_kink:.1e} away"
+        return examination.judge_by_values(f"no step along −∇f lowers the value: there is a kink {location}")
 
     # The point is not stationary. Add advice on how to go on.
     reason = f"the gradient norm is {examination.gradient_norm:.2e}"
-    endless_descent = examination.describe_endless_descent()
-    if endless_descent:
-        return Finding(Verdict.NOT_STATIONARY, f"{reason}, but {endless_descent}", rests_on_values=True)
+    why_no_finite_minimum = examination.describe_endless_descent()
+    if why_no_finite_minimum:
+        reason += f", but {why_no_finite_minimum}"
+    else:
+        reason += ": keep minimizing"
+        if distance_to_next_kink < _CLOSE_KINK_DISTANCE * examination.point_scale:
+            reason += (
+                f"; there are kinks {distance_to_next_kink:.1e} away: "
+                "fallline.landscape.polish leads to a minimum on them"
+            )
 
-    reason += ": keep minimizing"
-    if kinks.radius < _CLOSE_KINK_DISTANCE * examination.point_scale:
-        reason += f"; there are kinks {kinks.radius:.1e} away: fallline.landscape.polish leads to a minimum on them"
+    # `rests_on_values` marks the verdict as final, so that the test is not repeated in rescaled variables.
     return Finding(Verdict.NOT_STATIONARY, reason, rests_on_values=True)
+
+
+def _does_any_step_lower_value(examination: Examination, direction: np.ndarray) -> bool:
+    """Return whether any trial step along `direction` lowers the value by more than its rounding error."""
+    decreases = examination.measure_decreases(direction[None], examination.trial_steps)
+    rounding_error = _VALUE_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
+    return bool(decreases.max() > rounding_error)
 
 
 def judge_kink_by_values(examination: Examination, kinks: Kinks) -> Finding:
@@ -248,25 +326,24 @@ def judge_kink_by_values(examination: Examination, kinks: Kinks) -> Finding:
 def check_adjacent_pieces(
     examination: Examination, curvature_tolerance: float, deflated_rows: np.ndarray | None = None
 ) -> Finding | None:
-    """Test the smooth pieces beside the kinks, after the piece along them has passed the second-order test.
+    """Test the smooth pieces on all sides of the kinks, at a point that is a minimum along the kinks.
 
-    `curvature_tolerance` is the relative curvature that counts as 0. The rows of `deflated_rows` span the directions
-    that the earlier test left out: the kinks' normals and the symmetries. Return None if the point is on no kink or no
-    piece objects to a minimum, and else the finding that replaces it.
+    **Arguments:**
+    - `curvature_tolerance`: the relative curvature that counts as 0.
+    - `deflated_rows`: an orthonormal basis, as rows, of the kinks' normals and the symmetries together. By default
+      there are no symmetries.
+
+    Return None if the point is on no kink, or if it is a minimum of all pieces. Otherwise return a weaker finding.
     """
     if examination.kink_conditions is None:
         return None
 
-    # `asleep` holds the directions of a network's units whose weights are all 0. They count as normals here.
-    normals = row_basis(
-        np.concatenate([examination.kink_conditions.normals, examination.kink_conditions.asleep]), _RANK_TOLERANCE
-    )
-    if deflated_rows is None:
-        deflated_rows = normals
+    # The kinks of network units whose weights are all 0 are listed separately.
+    normals_of_zero_units = examination.kink_conditions.asleep
+    normals = row_basis(np.concatenate([examination.kink_conditions.normals, normals_of_zero_units]), _RANK_TOLERANCE)
+    normals_and_symmetries = normals if deflated_rows is None else deflated_rows
+    symmetries = _remove_subspace(normals_and_symmetries, normals)
 
-    # Without the normals, the symmetries remain. Their singular values are 1, and all others 0.
-    _, singular_values, rows = np.linalg.svd(deflated_rows - deflated_rows @ normals.T @ normals, full_matrices=False)
-    symmetries = rows[singular_values > 0.5]
     pieces = AdjacentPieces(
         examination.full_objective,
         examination.point,
@@ -274,21 +351,41 @@ def check_adjacent_pieces(
         examination.settings.tolerance,
         curvature_tolerance,
     )
-    shape, reason, ray = _test_uncovered_pieces(examination, pieces, symmetries)
+    worst = _test_uncovered_pieces(examination, pieces, symmetries)
     examination.calls += pieces.calls
 
-    # A level piece is constant in some direction. It is accepted only if no direction remains along the kinks.
-    if shape is PieceShape.RISES or (shape is PieceShape.LEVEL and len(deflated_rows) == examination.n):
+    # A LEVEL piece is constant in some direction, but never falls. It passes only if no direction runs along the kinks.
+    are_all_directions_across_kinks = len(normals_and_symmetries) == examination.n
+    if worst.shape is PieceShape.RISES or (worst.shape is PieceShape.LEVEL and are_all_directions_across_kinks):
         return None
+    return _judge_failed_piece(examination, worst)
 
-    # A `ray` of negative curvature makes a saddle if the objective really falls along it.
+
+def _remove_subspace(basis: np.ndarray, subspace: np.ndarray) -> np.ndarray:
+    """Return the orthogonal complement of `subspace` within the span of `basis`. All three have orthonormal rows."""
+    projected = basis - basis @ subspace.T @ subspace
+
+    # The singular values are 1 for the directions that remain, and 0 for the directions that were projected out.
+    _, singular_values, rows = np.linalg.svd(projected, full_matrices=False)
+    return rows[singular_values > 0.5]
+
+
+def _judge_failed_piece(examination: Examination, outcome: PieceOutcome) -> Finding:
+    """Return the verdict on a point on kinks, given the `outcome` of an adjacent piece that does not clearly rise."""
+    # Negative curvature of the piece makes a saddle if the objective itself falls in that direction.
+    ray = outcome.descent_ray
     if ray is not None and ray.direction is not None and _is_first_change_a_decrease(examination, ray.direction):
         return judge_negative_curvature(examination, ray.direction.astype(examination.dtype), ray.curvature)
-    if shape in (PieceShape.FLAT, PieceShape.LEVEL):
+
+    has_zero_curvature = outcome.shape in (PieceShape.FLAT, PieceShape.LEVEL)
+    if has_zero_curvature:
         reason = "no curvature is negative, but beside a kink the value is flat; higher derivatives decide"
         return Finding(Verdict.SECOND_ORDER_STATIONARY, reason)
-    reason = examination.kink_conditions.unclear or reason
-    reason = f"the point is on kinks ({_describe_kinks(examination.kinks)}), and {reason}"
+
+    # Derivatives decide nothing, so search for lower values. A failure of the first-order test is the better reason.
+    why_first_order_failed = examination.kink_conditions.unclear
+    why_undecided = why_first_order_failed or outcome.reason
+    reason = f"the point is on kinks ({_describe_kinks(examination.kinks)}), and {why_undecided}"
     return judge_zero_weight_units(examination) or examination.judge_by_values(reason)
 
 
@@ -298,35 +395,57 @@ def _are_pieces_cheap_to_test(examination: Examination, kinks: int) -> bool:
 
 
 def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, symmetries: np.ndarray) -> PieceOutcome:
-    """Test the smooth pieces that the first-order conditions do not cover, and return the worst outcome.
+    """Test the smooth pieces around a point on kinks, and return the outcome of the piece that is least like a minimum.
 
-    The conditions cover a continuous kink if the value rises on both of its sides. Such a kink is called held. Every
-    other kink is called free, and the pieces on both of its sides are tested. The rows of `symmetries` are left out.
+    A kink is called held if the value has a positive slope on both of its sides, as |x| does. A minimum stays on such
+    a kink, so its sides need no test. The rows of `symmetries` are directions that need no test either.
     """
     conditions = examination.kink_conditions
-    assert examination.kinks.places is not None
-    hidden = pieces.find_hidden_kinks(examination.kinks.places)
-    if hidden is None:
+    known_kinks = examination.kinks.places  # Kinks are identified by indices.
+    assert known_kinks is not None
+    overlooked_kinks = pieces.find_hidden_kinks(known_kinks)
+    if overlooked_kinks is None:
         return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece has kinks that cannot be tested")
-    all_kinks = np.concatenate([examination.kinks.places, hidden])
+    all_kinks = np.concatenate([known_kinks, overlooked_kinks])
 
+    # The first-order conditions list their kinks in an array that is padded at its end.
     is_held = _mark_held_kinks(examination, conditions)
-    held = np.asarray(conditions.piece.places)[: len(is_held)][is_held]  # `places` is padded
-    free = np.setdiff1d(all_kinks, held)
+    padded_kinks = np.asarray(conditions.piece.places)
+    kinks_of_conditions = padded_kinks[: len(is_held)]
+    held_kinks = kinks_of_conditions[is_held]
+    other_kinks = np.setdiff1d(all_kinks, held_kinks)
 
-    # Test all pieces if the conditions may not apply, or if that is quicker than finding out.
-    may_jump = "comparison" in examination.kinks.on
-    is_quicker = _are_pieces_cheap_to_test(examination, len(all_kinks)) and (may_jump or len(free) > 0)
-    if conditions.unclear or is_quicker:
+    if _should_test_all_sides(examination, num_kinks=len(all_kinks), are_all_held=len(other_kinks) == 0):
         return pieces.find_worst_outcome(KinkSelection(all_kinks, symmetries))
-    objective = examination.full_objective
-    if may_jump and not are_switches_continuous(objective, examination.point, examination.kinks.clearance):
-        return pieces.find_worst_outcome(KinkSelection(all_kinks, symmetries))
-
-    if not len(free):
+    if not len(other_kinks):
         return PieceOutcome(PieceShape.RISES)
-    selection = KinkSelection(free, symmetries, held_indices=held, held_multipliers=conditions.multipliers[is_held])
+    held_multipliers = conditions.multipliers[is_held]
+    selection = KinkSelection(other_kinks, symmetries, held_indices=held_kinks, held_multipliers=held_multipliers)
     return pieces.find_worst_outcome(selection)
+
+
+def _should_test_all_sides(examination: Examination, *, num_kinks: int, are_all_held: bool) -> bool:
+    """Return whether to test both sides of every kink, instead of relying on the first-order conditions.
+
+    `are_all_held` says that, by these conditions, the value rises on both sides of every kink. The conditions are valid
+    only if the objective is continuous.
+    """
+    why_conditions_are_inapplicable = examination.kink_conditions.unclear
+    if why_conditions_are_inapplicable:
+        return True
+
+    # Only a comparison such as x > 0 can make the objective jump.
+    operations_at_point = examination.kinks.on
+    may_jump = "comparison" in operations_at_point
+
+    # With few kinks, testing all sides is quicker than compiling a more selective test.
+    needs_further_test = may_jump or not are_all_held
+    if needs_further_test and _are_pieces_cheap_to_test(examination, num_kinks):
+        return True
+    if not may_jump:
+        return False
+    distance_to_other_kinks = examination.kinks.clearance
+    return not are_switches_continuous(examination.full_objective, examination.point, distance_to_other_kinks)
 
 
 def _mark_held_kinks(examination: Examination, conditions: KinkConditions) -> np.ndarray:
@@ -372,33 +491,35 @@ def check_saddle_on_kinks(examination: Examination, direction: np.ndarray) -> Fi
 
 
 def _are_variables_without_effect(examination: Examination, is_unused: np.ndarray) -> bool:
-    """Return whether variables without first and second derivatives have no higher ones either, unlike y in x² − x·y².
+    """Return whether the variables in the mask `is_unused` really have no effect on the objective near the point.
 
-    `is_unused` masks these variables. They are moved at random. The gradient may then change only along the normals of
-    the kinks, and not in these variables themselves.
+    Their first and second derivatives are 0, but that is not enough. In x² − x·y² at 0, the variable y has an effect
+    of third order. So these variables are moved at random, and the gradient must stay the same. At a point on kinks,
+    the gradient may change across the kinks.
     """
     lengths = _PROBE_LENGTH * (np.abs(examination.flat_point) + 1)
 
-    # Away from kinks, the step must not reach the nearest one. On kinks, `examination.problem` is a smooth piece, which
-    # continues beyond the others.
+    # The step must not cross a kink. At a point on kinks, `examination.problem` is a smooth stand-in without any.
     if examination.kink_conditions is None:
-        lengths = np.minimum(lengths, examination.kinks.clearance / np.sqrt(examination.n))
+        distance_to_nearest_kink = examination.kinks.clearance
+        lengths = np.minimum(lengths, distance_to_nearest_kink / np.sqrt(examination.n))
     step = (is_unused * lengths * np.random.default_rng(0).uniform(-1, 1, examination.n)).astype(examination.dtype)
 
-    _, gradient, _ = shifted_value_and_gradient(examination.problem, examination.point, 0 * step)
+    no_step = 0 * step
+    _, gradient, _ = shifted_value_and_gradient(examination.problem, examination.point, no_step)
     _, gradient_after, _ = shifted_value_and_gradient(examination.problem, examination.point, step)
     examination.calls += Calls(gradient=2)
     change = np.asarray(gradient_after) - np.asarray(gradient)
     if change[is_unused].any():
         return False
 
-    # Project the change onto the orthonormal normals. Nothing may remain.
-    normals = (
-        np.zeros((0, examination.n))
-        if examination.kink_conditions is None
-        else row_basis(examination.kink_conditions.normals, _RANK_TOLERANCE)
-    )
-    return bool(np.linalg.norm(change - normals @ change @ normals) <= _RANK_TOLERANCE * np.linalg.norm(change))
+    if examination.kink_conditions is None:
+        orthonormal_normals = np.zeros((0, examination.n))
+    else:
+        orthonormal_normals = row_basis(examination.kink_conditions.normals, _RANK_TOLERANCE)
+    normal_coordinates = orthonormal_normals @ change
+    change_along_kinks = change - normal_coordinates @ orthonormal_normals
+    return bool(np.linalg.norm(change_along_kinks) <= _RANK_TOLERANCE * np.linalg.norm(change))
 
 
 def _may_be_relu_network(examination: Examination) -> bool:
@@ -417,87 +538,103 @@ def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.nd
     divide its output weights. There are no rows if the problem is no such network. Inactive units are noted in
     `examination.reason_suffix`, for the certificate's reason.
     """
+    no_directions = np.zeros((0, examination.n))
     if not _may_be_relu_network(examination):
-        return np.zeros((0, examination.n))
+        return no_directions
     from ...landscape.unit_scalings import find_rescaling_directions, name_unused_slices
 
     # A variable is unused if it appears neither in the gradient, nor in the Hessian, nor in the normal of a kink.
-    normals = (
-        np.zeros((1, examination.n)) if examination.kink_conditions is None else examination.kink_conditions.normals
-    )
-    is_unused = ~(hessian.any(axis=0) | normals.any(axis=0) | (np.asarray(examination.gradient) != 0))
-    if is_unused.any() and not _are_variables_without_effect(examination, is_unused):
-        return np.zeros((0, examination.n))
+    conditions = examination.kink_conditions
+    normals = np.zeros((1, examination.n)) if conditions is None else conditions.normals
+    is_used = hessian.any(axis=0) | normals.any(axis=0) | (np.asarray(examination.gradient) != 0)
+    is_unused = ~is_used
 
+    # Such a variable may still act through higher derivatives, and is then no symmetry.
+    if is_unused.any() and not _are_variables_without_effect(examination, is_unused):
+        return no_directions
+
+    # The variables have names only if the point still consists of the user's own arrays.
     names = name_unused_slices(examination.point, is_unused) if examination.examined.has_named_arrays else None
     if names:
-        examination.reason_suffix += f"; units are inactive, so that {join_first_names(names, 4)} have no effect here"
+        listed_names = join_first_names(names, _MAX_NAMES_SHOWN)
+        examination.reason_suffix += f"; units are inactive, so that {listed_names} have no effect here"
 
-    # The rescaling of an inactive unit is among its unused variables already.
-    scalings = find_rescaling_directions(examination.full_objective, examination.point, examination.random) * ~is_unused
-    is_nonzero = np.linalg.norm(scalings, axis=1) > _RANK_TOLERANCE**0.5 * examination.point_scale
-    return np.concatenate([np.eye(len(is_unused))[is_unused], scalings[is_nonzero]])
+    # The unused variables get their own axes, so remove them from the rescalings. Drop the rescalings that vanish.
+    unused_axes = np.eye(len(is_unused))[is_unused]
+    all_rescalings = find_rescaling_directions(examination.full_objective, examination.point, examination.random)
+    rescalings = all_rescalings * is_used
+    is_nonzero = np.linalg.norm(rescalings, axis=1) > _MIN_RESCALING_LENGTH * examination.point_scale
+    return np.concatenate([unused_axes, rescalings[is_nonzero]])
 
 
 def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum) -> np.ndarray:
     """Return, as rows, the directions in which duplicate units of a ReLU network can redistribute their weights.
 
-    The candidates are the eigenvectors in `spectrum` without curvature. Only the directions that leave the value
-    unchanged are kept, and the certificate's reason mentions them. Any other problem gets no rows.
+    If two units compute the same function, weight can move from one unit to the other along a circle, without any
+    change of the value. The tangents of such circles are sought among the null vectors of the Hessian's `spectrum`.
+
+    The result is empty if the problem is no ReLU network. If it is not empty, the certificate's reason says so.
     """
     no_directions = np.zeros((0, examination.n))
     if not _may_be_relu_network(examination) or spectrum.eigendecomposition is None:
         return no_directions
     from ...landscape.unit_scalings import find_rotation_directions
 
-    eigenvalues, vectors = spectrum.eigendecomposition
-    flat_directions = vectors[:, np.abs(eigenvalues) <= _SYMMETRY_CURVATURE * spectrum.largest].T
-    if not len(flat_directions):
+    eigenvalues, eigenvectors = spectrum.eigendecomposition
+    null_vectors = eigenvectors[:, np.abs(eigenvalues) <= _SYMMETRY_CURVATURE * spectrum.largest].T
+    if not len(null_vectors):
         return no_directions
 
-    def measure_rises(steps: np.ndarray) -> np.ndarray:
-        """Return the rise of the value after each row of steps, and exactly 0 for a rounding error."""
-        rises = -examination.measure_decreases(steps, np.ones(1))[:, 0]
+    def measure_rises(displacements: np.ndarray) -> np.ndarray:
+        """Return f(x + d) − f(x) for each row d, and exactly 0 for a rounding error."""
+        full_step = np.ones(1)
+        rises = -examination.measure_decreases(directions=displacements, steps=full_step).ravel()
         return np.where(np.abs(rises) <= _SAME_VALUE_TOLERANCE * abs(examination.value), 0, rises)
 
-    directions = find_rotation_directions(examination.flat_point, flat_directions, measure_rises)
-    if len(directions):
+    circle_tangents = find_rotation_directions(examination.flat_point, null_vectors, measure_rises)
+    if len(circle_tangents):
         examination.reason_suffix += "; units that do the same can share their weights in many ways"
-    return directions
+    return circle_tangents
 
 
 def judge_zero_weight_units(examination: Examination) -> Finding | None:
-    """Return the verdict at a network with units whose weights are all 0, as weight decay leaves them; else None.
+    """Return the verdict on a network in which some units have only zero weights, as weight decay leaves them.
 
-    `examination.kink_conditions.asleep` holds the directions of such units. The rest of the network is at a minimum.
-    `search_zero_weights_for_descent` searches for small weights of these units that lower the value. If it finds some,
-    the point is judged as a saddle along them, and otherwise the verdict is inconclusive.
+    The rest of the network is known to be at a minimum. A search tries small nonzero weights for these units. If the
+    value falls, that direction is treated as one of negative curvature. Otherwise the verdict is inconclusive.
+
+    Return None if there are no such units.
     """
-    if examination.kink_conditions is None or not len(examination.kink_conditions.asleep):
+    if examination.kink_conditions is None:
+        return None
+    directions_of_zero_units = examination.kink_conditions.asleep
+    if not len(directions_of_zero_units):
         return None
     from ...landscape.unit_scalings import name_unused_slices
 
-    is_zero = np.abs(examination.flat_point) <= _RANK_TOLERANCE * examination.point_scale
+    is_zero = np.abs(examination.flat_point) <= _ZERO_WEIGHT_SIZE * examination.point_scale
     if not is_zero.any():
         return None
-    lower, calls = search_zero_weights_for_descent(
-        examination.full_objective,
-        examination.point,
-        examination.value,
-        np.flatnonzero(is_zero),
-        examination.point_scale,
-        examination.random,
+    descent, calls = search_zero_weights_for_descent(
+        problem=examination.full_objective,  # the user's objective, with all of its kinks
+        x=examination.point,
+        value=examination.value,
+        indices=np.flatnonzero(is_zero),
+        point_scale=examination.point_scale,
+        random=examination.random,
     )
     examination.calls += calls
-    names = join_first_names(name_unused_slices(examination.point, is_zero), 4)
+    names = join_first_names(name_unused_slices(examination.point, is_zero), _MAX_NAMES_SHOWN)
 
-    if lower is not None:
-        curvature = -2 * lower.decrease / lower.step**2  # of the parabola through the lower point
-        verdict, reason, _ = judge_negative_curvature(examination, lower.direction, curvature)
-        return Finding(verdict, f"units have no weights, {names} are 0, but small ones lower the value: {reason}")
+    if descent is not None:
+        curvature = -2 * descent.decrease / descent.step**2  # of the parabola through the lower point
+        finding = judge_negative_curvature(examination, descent.direction, curvature)
+        reason = f"units have no weights, {names} are 0, but small ones lower the value: {finding.reason}"
+        return Finding(finding.verdict, reason)
+
+    earlier_remarks = examination.reason_suffix
     reason = (
-        f"without the units that have no weights, {names}, this is a local minimum{examination.reason_suffix}; "
-        "a search found "
+        f"without the units that have no weights, {names}, this is a local minimum{earlier_remarks}; a search found "
         "no weights for them that lower the value, which proves nothing: remove these units to certify the rest"
     )
     return Finding(Verdict.INCONCLUSIVE, reason)

@@ -27,46 +27,51 @@ _MAX_COLUMNS = 3000  # free variables whose Hessian is built from products; as m
 _RANK_TOLERANCE = 1e-8  # singular value of the unit normals that counts as 0
 _GRADIENT_CHECK_DISTANCES = 10.0 ** -np.arange(3, 12)  # relative, at which values check the gradient
 _MIN_REMAINDER_FRACTION = 1e-3  # of the objective's own change, below which a remainder may be an error of float32
+_REMAINDER_ERROR_MARGIN = 1e3  # times the rounding error of the value; a smaller remainder shows nothing
+_MAX_SLOPE_VARIATION = 0.1  # relative; slopes at different distances that differ by less count as the same
+_MIN_KINK_ACCURACY = 1e-9  # relative distance within which a point always counts as being on its kinks
+_POINT_ERROR_IN_EPSILONS = 30  # the relative error of each variable
 
 
 def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateLimits) -> Certificate | None:
     """Certify a minimum or a flat point on kinks. Return None for any other point: then other tests decide.
 
-    `relaxation` describes the convex kinks of the user's problem. If the first-order conditions hold at `x`, they give
-    a `Face`: the kinks that hold the point, and their multipliers. These define a smooth problem, which is certified
-    with the kinks as equality constraints.
+    `relaxation` describes the convex kinks of the user's problem, such as |z|. Each kink is replaced by θ·z, with a
+    subgradient θ that makes `x` stationary. The resulting smooth problem is certified subject to z = 0.
     """
-    clock = time.perf_counter()
+    start_time = time.perf_counter()
     problem = relaxation.problem
     tolerance = limits.tolerance_for_dtype(problem.dtype)
     with np.errstate(all="ignore"):
         if problem.constraints is not None:
             x = move_onto_nearby_bounds(problem, x)
 
-        # Find the kinks at the point, and test the first-order conditions on them.
+        # Find the kinks at the point. Solve the first-order conditions for the subgradients and the user's multipliers.
         location = locate_kinks(relaxation, x)
-        is_on_kink = np.any(location.is_on_kink & (location.term_sizes > 0))  # a constant argument makes no kink
-        face = solve_kink_conditions(relaxation, x, location, tolerance) if is_on_kink else None
-        if face is None:
+        has_varying_argument = location.term_sizes > 0
+        is_on_kink = np.any(location.is_on_kink & has_varying_argument)
+        solution = solve_kink_conditions(relaxation, x, location, tolerance) if is_on_kink else None
+        if solution is None:
             return None
 
-        # Build the smooth piece, and restrict it to the kinks.
-        smooth = relaxation.relaxed_problem(face.relaxation_state)
-        if not _piece_matches_problem(problem, smooth, x, face, tolerance):
+        smooth_problem = relaxation.relaxed_problem(solution.relaxation_state)
+        if not _piece_matches_problem(problem, smooth_problem, x, solution, tolerance):
             return None
-        piece = _restrict_to_kinks(smooth, x, face)
-        if piece is None:
+        restricted_problem = _restrict_to_kinks(smooth_problem, x, solution)
+        if restricted_problem is None:
             return None
 
-        # The piece has the multipliers of the user's constraints, and 0 for those of the kinks.
-        num_constraints = 0 if piece.constraints is None else len(piece.constraints.least)
-        model = ActiveSetModel(piece, x, np.pad(face.multipliers, (0, num_constraints - len(face.multipliers))))
+        # The equations z = 0 follow the user's constraints. Their multipliers are 0, since θ·z already plays that part.
+        constraints = restricted_problem.constraints
+        num_constraints = 0 if constraints is None else len(constraints.least)
+        num_kink_equations = num_constraints - len(solution.multipliers)
+        model = ActiveSetModel(restricted_problem, x, np.pad(solution.multipliers, (0, num_kink_equations)))
         certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
-        if not _holds_for_problem(certificate, relaxation, model, face, tolerance):
+        if not _holds_for_problem(certificate, relaxation, model, solution, tolerance):
             return None
 
-    certificate = _restate_for_problem(certificate, problem, model, face, tolerance)
-    return dataclasses.replace(certificate, seconds=time.perf_counter() - clock)
+    restated = _restate_for_problem(certificate, problem, model, solution, tolerance)
+    return dataclasses.replace(restated, seconds=time.perf_counter() - start_time)
 
 
 def _holds_for_problem(
@@ -84,29 +89,37 @@ def _holds_for_problem(
 
 
 def _restate_for_problem(
-    certificate: Certificate, problem: HostProblem, model: ActiveSetModel, face: Face, tolerance: float
+    certificate: Certificate, problem: HostProblem, model: ActiveSetModel, kink_solution: Face, tolerance: float
 ) -> Certificate:
-    """Return the certificate of the smooth piece, restated for the user's `problem` with its kinks.
+    """Restate the certificate of the smooth problem along the kinks for the user's nonsmooth `problem`.
 
-    The reason mentions the kinks. The value, the lower bound and the infeasibility become those of `problem`. `model`
-    is the piece's quadratic model at the point, and `face` describes the kinks that hold the point.
+    The reason mentions the kinks. The value, the lower bound and the infeasibility become those of `problem`.
+
+    **Arguments:**
+    - `model`: the quadratic model of the smooth problem. It has the user's constraints, and then equations for kinks.
+    - `kink_solution`: the solution of the first-order conditions, with the multipliers of the user's constraints.
     """
     verdict = certificate.verdict
     reason = certificate.reason
-    if verdict is Verdict.LOCAL_MINIMUM and not certificate.dimension:  # no direction is left along the kinks
+    has_direction_along_kinks = bool(certificate.dimension)
+    num_kinks_with_rising_sides, _ = kink_solution.normals.shape
+    if verdict is Verdict.LOCAL_MINIMUM and not has_direction_along_kinks:
         reason = "the value rises across the kinks in all feasible directions"
-    elif certificate.is_minimum or face.normals.shape[0]:
+    elif certificate.is_minimum or num_kinks_with_rising_sides > 0:
         reason += ", and the value rises across the kinks at this point"
 
-    value = problem.objective.uncounted_value(model.x)
-    if problem.lower_bound is not None and value <= problem.lower_bound + face.value_rounding_error:
+    value = problem.objective.uncounted_value(model.x)  # This evaluation is not added to the count of calls.
+    value_error = kink_solution.value_rounding_error
+    if problem.lower_bound is not None and value <= problem.lower_bound + value_error:
         # This raises an error if the value is clearly below the bound.
-        check_lower_bound(value, problem.lower_bound, tolerance, face.value_rounding_error)
+        check_lower_bound(value, problem.lower_bound, tolerance, value_error)
         verdict = Verdict.GLOBAL_MINIMUM
         reason = "the value meets the declared lower bound"
 
-    # The piece has the kinks as further constraints, after the user's. Their multipliers are not reported.
-    kink_constraints = {f"constraint {i}" for i in range(len(face.multipliers), len(model.multipliers))}
+    # The multipliers of the equations for kinks are not reported.
+    num_user_constraints = len(kink_solution.multipliers)
+    num_all_constraints = len(model.multipliers)
+    kink_constraints = {f"constraint {i}" for i in range(num_user_constraints, num_all_constraints)}
     multipliers = {name: number for name, number in certificate.multipliers.items() if name not in kink_constraints}
     return dataclasses.replace(
         certificate,
@@ -134,38 +147,50 @@ def _piece_matches_problem(
     return bool(abs(excess) <= tolerance * abs(value) + face.value_rounding_error)
 
 
-def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, face: Face) -> HostProblem | None:
-    """Return the problem `smooth_problem`, restricted to the tangent space of the kinks that hold `x`.
+def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, kink_solution: Face) -> HostProblem | None:
+    """Return `smooth_problem`, restricted to the tangent space of the kinks at `x`.
 
-    The rows of `face.normals` are the gradients of these kinks. Their curvature is part of the smooth problem already,
-    so the linear equations normals · (x' − x) = 0 suffice. Return None if the Hessian would be too large.
+    The rows of `kink_solution.normals` are the gradients of the kinks' arguments. The kinks' curvature is part of the
+    smooth problem already, so the linear equations normals · (x' − x) = 0 suffice.
+
+    Return None if the Hessian would be too large.
     """
     # A kink in a single variable fixes that variable, which keeps the matrices small.
-    normals = as_csr(face.normals)
+    normals = as_csr(kink_solution.normals)
     normals.eliminate_zeros()
     entries_per_row = np.diff(normals.indptr)
-    single_entry_columns = normals.indices[normals.indptr[:-1][entries_per_row == 1]]
-    is_fixed = np.isin(np.arange(len(x)), single_entry_columns)
+    row_starts = normals.indptr[:-1]
+    fixed_variables = normals.indices[row_starts[entries_per_row == 1]]  # the columns of the rows with one entry
+    is_fixed = np.isin(np.arange(len(x)), fixed_variables)
     lower = np.where(is_fixed, x, smooth_problem.lower)
     upper = np.where(is_fixed, x, smooth_problem.upper)
-    normals = submatrix(normals, entries_per_row > 1, None)
+    remaining_normals = submatrix(normals, entries_per_row > 1, None)
 
     # If the objective offers only Hessian products, build its Hessian from one product for each free variable.
     objective = smooth_problem.objective
-    if not objective.function.has_matrices(x):
-        if np.count_nonzero(lower < upper) > _MAX_COLUMNS:
+    offers_hessian_matrix = objective.function.has_matrices(x)
+    if not offers_hessian_matrix:
+        is_free = lower < upper
+        if np.count_nonzero(is_free) > _MAX_COLUMNS:
             return None
-        objective = Scalar(_FreeBlockCurvature(objective.function, lower < upper))
-        objective.calls = smooth_problem.objective.calls
+        function_with_hessian = _FreeBlockCurvature(objective.function, is_free)
+        objective = Scalar(function_with_hessian)
+        objective.calls = smooth_problem.objective.calls  # Both objectives share one counter.
 
-    # The remaining kinks become equations, which have equal lower and upper limits.
     constraints = smooth_problem.constraints
-    if normals.shape[0]:
-        if len(x) <= MAX_DENSE_VARIABLES:
-            normals = _independent_rows(dense(normals))
-        equations = Constraints(Linear(normals), normals @ x, normals @ x, kept=np.zeros(normals.shape[0], bool))
+    if remaining_normals.shape[0]:
+        equations = _make_tangent_equations(remaining_normals, x)
         constraints = equations if constraints is None else _join_constraints(constraints, equations)
     return dataclasses.replace(smooth_problem, objective=objective, lower=lower, upper=upper, constraints=constraints)
+
+
+def _make_tangent_equations(normals: Matrix, x: np.ndarray) -> Constraints:
+    """Return the linear equations normals · x' = normals · x. In a small problem, redundant equations are removed."""
+    matrix = _independent_rows(dense(normals)) if len(x) <= MAX_DENSE_VARIABLES else normals
+    keep_feasible = np.zeros(matrix.shape[0], bool)
+
+    # An equation is a constraint whose lower and upper limits are equal.
+    return Constraints(Linear(matrix), least=matrix @ x, most=matrix @ x, kept=keep_feasible)
 
 
 def _independent_rows(rows: np.ndarray) -> np.ndarray:
@@ -206,52 +231,70 @@ class _FreeBlockCurvature(Function):
         return as_csr(embedding.T @ as_csr((block + block.T) / 2) @ embedding)
 
 
-def _has_wrong_gradient(problem: HostProblem, model: ActiveSetModel, face: Face) -> bool:
-    """Return whether the piece's values have a slope that its gradient lacks, as with `stop_gradient` or a custom rule.
+def _has_wrong_gradient(problem: HostProblem, model: ActiveSetModel, kink_solution: Face) -> bool:
+    """Return whether the values of a Lagrangian show a slope that its gradient lacks, as with `stop_gradient`.
 
-    The remainder of the Lagrangian's linear model is then proportional to the distance, until it is lost in rounding
-    errors. So the answer is True if remainder / distance stays the same over at least two of the shrinking distances.
-    `model` is the piece's quadratic model, and `face.value_rounding_error` the rounding error of its value.
+    `model` has the Lagrangian L of the smooth problem along the kinks. The test probes L at shrinking distances:
+
+        missing slope = (L(x + d) − L(x) − ∇L·d) / distance.
+
+    With a correct gradient, this shrinks with the distance. With a wrong gradient, it stays the same. At least two
+    distances must agree. `kink_solution` provides the rounding error of the value.
     """
     x = model.x
-    at_x = model.lagrangian(x)
-    noise = 1e3 * (problem.rounding * abs(at_x) + face.value_rounding_error)
+    lagrangian_at_x = model.lagrangian(x)
+    rounding_error = problem.rounding * abs(lagrangian_at_x) + kink_solution.value_rounding_error
     missing_slopes = list[float]()
     for distance in _GRADIENT_CHECK_DISTANCES:
         point = next(draw_nearby_points(problem, x, distance * variable_sizes_of(x)))  # the same direction each time
-        remainder = model.lagrangian(point) - at_x - float(model.lagrangian_gradient @ (point - x))
+        remainder = model.lagrangian(point) - lagrangian_at_x - float(model.lagrangian_gradient @ (point - x))
 
-        # Stop once the remainder is lost in the errors.
-        if not abs(remainder) > noise + _MIN_REMAINDER_FRACTION * abs(problem.objective.value(point) - model.value):
+        # A gradient in low precision leaves a remainder too, but only a small fraction of the objective's change.
+        objective_change = abs(problem.objective.value(point) - model.value)
+        min_remainder = _REMAINDER_ERROR_MARGIN * rounding_error + _MIN_REMAINDER_FRACTION * objective_change
+        is_measurable = abs(remainder) > min_remainder
+        if not is_measurable:
             break
+
         missing_slopes.append(remainder / distance)
-        if abs(missing_slopes[-1] - missing_slopes[0]) > 0.1 * abs(missing_slopes[0]):  # not proportional
+        first_slope, latest_slope = missing_slopes[0], missing_slopes[-1]
+        if abs(latest_slope - first_slope) > _MAX_SLOPE_VARIATION * abs(first_slope):
             return False
     return len(missing_slopes) > 1
 
 
-def _holds_after_newton_step(relaxation: Relaxation, model: ActiveSetModel, face: Face, tolerance: float) -> bool:
-    """Return whether the first-order conditions on the kinks also hold at the end of Newton's step on the smooth piece.
+def _holds_after_newton_step(
+    relaxation: Relaxation, model: ActiveSetModel, kink_solution: Face, tolerance: float
+) -> bool:
+    """Return whether the first-order conditions on the kinks still hold after Newton's step along the kinks.
 
-    `model` is the quadratic model of the piece, and `face` describes the kinks that hold its point.
-    `solve_kink_conditions` returns None where the conditions fail. Without a step, or with a negligible one, there is
-    nothing to test.
+    `kink_solution` solves these conditions at the current point, and defines a smooth problem along the kinks. `model`
+    is the quadratic model of that problem. Without a step, or with a negligible step, the answer is True.
     """
     problem = relaxation.problem
-    factor = model.factorize_shifted(problem.rounding) if model.num_free else None
+    machine_epsilon = problem.rounding
+
+    # Factorize the Hessian, with a tiny multiple of the identity added.
+    factor = model.factorize_shifted(machine_epsilon) if model.num_free else None
     if factor is None:
         return True
-    step, _ = model.newton_step(factor)
-    change = model.step_to_user_units(step)
+    scaled_step, _ = model.newton_step(factor)
+    step = model.step_to_user_units(scaled_step)
 
-    kink_accuracy = max(1e-9, 30 * problem.rounding) * rounding_length_scales(model.x)
-    if np.all(np.abs(change) <= kink_accuracy):
+    # The kinks were located only to some accuracy, so a shorter step changes nothing.
+    relative_accuracy = max(_MIN_KINK_ACCURACY, _POINT_ERROR_IN_EPSILONS * machine_epsilon)
+    variable_sizes = rounding_length_scales(model.x)
+    if np.all(np.abs(step) <= relative_accuracy * variable_sizes):
         return True
 
-    minimum = problem.inside(model.x + change)
-    location = locate_kinks(relaxation, minimum)
-    if not location.is_on_kink.any() or solve_kink_conditions(relaxation, minimum, location, tolerance) is None:
+    new_x = problem.inside(model.x + step)  # `inside` clips to the bounds.
+    location = locate_kinks(relaxation, new_x)
+    if not location.is_on_kink.any():
+        return False
+    new_solution = solve_kink_conditions(relaxation, new_x, location, tolerance)
+    if new_solution is None:
         return False
 
-    # If the piece still matches the problem there, the step has crossed no other kink.
-    return _piece_matches_problem(problem, relaxation.relaxed_problem(face.relaxation_state), minimum, face, tolerance)
+    # If the smooth problem still agrees with the user's problem there, the step has crossed no other kink.
+    smooth_problem = relaxation.relaxed_problem(kink_solution.relaxation_state)
+    return _piece_matches_problem(problem, smooth_problem, new_x, kink_solution, tolerance)

@@ -18,7 +18,7 @@ _PLATEAU_REASON = "the objective is constant around this point, a plateau: start
 _ZERO_PLATEAU_REASON = (
     "the value has fallen to 0 and no lower one was found, but the edge of this plateau may be a kink"
 )
-_LEVEL_DISTANCE = 1e-3  # relative distance over which a plateau is level; a minimum as flat as x⁴ + 1 is not
+_PLATEAU_PROBE_DISTANCE = 1e-3  # relative distance over which a plateau is level; a minimum as flat as x⁴ + 1 is not
 _JUMP_DISTANCES = (1e-4, 1e-6, 1e-8)  # relative; across a jump the value changes by the same amount at each
 _EDGE_SEARCH_DISTANCES = (
     0.1,
@@ -31,21 +31,25 @@ _EDGE_SEARCH_DISTANCES = (
 _NUM_RANDOM_DIRECTIONS = 8  # random ones, each searched both ways
 # From this size on, a variable may have run off along an asymptote, as the width of a peak beside the data does.
 _RUNAWAY_SIZE = 1e3
-_MIN_ASYMPTOTE_DECREASE = (
+_CLEAR_RELATIVE_CHANGE = (
     1e-3  # relative decrease that shows the asymptote; it is far above the tolerance of a certificate
 )
-_LEVEL_DECADES = 6  # over which the value hardly depends on variables that have run off; a real scale shows sooner
+_MIN_ASYMPTOTE_DECADES = (
+    6  # over which the value hardly depends on variables that have run off; a real scale shows sooner
+)
 _MAX_PROBES = 20  # one call for each decade; variables beyond 1e20 get wider steps
 _NOISE_EPSILONS = 1e3  # rounding errors of the value that a long sum may collect; a smaller rise counts as none
+_MAX_JUMP_VARIATION = 0.1  # relative; changes at different distances that differ by less count as the same
+_VALUE_ERROR_IN_EPSILONS = 10  # values on a plateau may differ by this relative rounding error
 
 
 def check_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certificate) -> Certificate:
     """Return the certificate, made inconclusive if the objective jumps at `x` or is constant on one side of it.
 
-    In both cases finite differences make up a slope or a curvature. A jump shows as a change of the value that stays
-    the same as the distance shrinks.
+    In both cases, finite differences report a slope or a curvature that does not exist. A jump shows as a change of the
+    value that stays the same as the distance shrinks.
     """
-    value = problem.objective.uncounted_value(x)
+    value = problem.objective.uncounted_value(x)  # This evaluation is not added to the count of calls.
 
     # Probe both ways along one random direction, but always away from the bounds that `x` is at.
     inward_signs = np.select([x <= problem.lower, x >= problem.upper], [1, -1], default=0)
@@ -53,13 +57,17 @@ def check_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certif
     directions = [np.where(inward_signs != 0, inward_signs, sign) * lengths for sign in (1, -1)]
 
     # `changes` has a column for each direction and a row for each distance. The shortest distance comes last.
-    values = [[problem.objective.value(problem.inside(x + t * v)) for v in directions] for t in _JUMP_DISTANCES]
-    changes = np.array(values) - value
+    rows = []
+    for distance in _JUMP_DISTANCES:
+        clipped_points = [problem.inside(x + distance * direction) for direction in directions]
+        rows.append([problem.objective.value(point) for point in clipped_points])
+    changes = np.array(rows) - value
 
     nearest_changes = np.abs(changes[-1])
-    is_same_at_all_distances = np.ptp(changes, axis=0) < 0.1 * nearest_changes
+    is_same_at_all_distances = np.ptp(changes, axis=0) < _MAX_JUMP_VARIATION * nearest_changes
     is_jump = is_same_at_all_distances & (nearest_changes > certificate.tolerance * abs(value))
     if is_jump.any():
+        # Recommend the derivative-free solver. Clear any earlier diagnosis (`obstacle`), such as "kink".
         height = nearest_changes[is_jump].max()
         reason = f"the objective jumps by {height:.2g} at this point; global_minimize needs no slope"
         return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason, obstacle=None)
@@ -77,70 +85,95 @@ def check_plateau(
 ) -> Certificate:
     """Return the certificate of a flat point, made inconclusive if the objective is constant around `x` (a plateau).
 
-    A lower point is added if one is found. `first_value` is the run's value at its first point, `start`. Two constant
-    regions are genuine flat minima, and keep their certificate:
+    A lower point is added if one is found. `start` is the first point of the run, and `first_value` is the value there.
+    Two kinds of plateau are genuine minima, and keep their verdict:
 
     - The run has brought a positive value down to 0, as with a hinge loss.
-    - The run only searches for a feasible point: its objective is constant, and is 0 or has an infeasible `start`.
+    - The objective is constant everywhere, because the user only wants a feasible point.
     """
-    value = problem.objective.uncounted_value(x)
-    directions = np.random.default_rng(0).standard_normal((_NUM_RANDOM_DIRECTIONS, len(x))) * variable_sizes_of(x)
-    directions = np.concatenate([directions, -directions])
-    value_error = 10 * problem.rounding * abs(value) + np.finfo(problem.dtype).tiny ** 0.5  # its square would underflow
+    value = problem.objective.uncounted_value(x)  # This evaluation is not added to the count of calls.
+    forward = np.random.default_rng(0).standard_normal((_NUM_RANDOM_DIRECTIONS, len(x))) * variable_sizes_of(x)
+    directions = np.concatenate([forward, -forward])
 
-    def change_at(point: np.ndarray) -> float:
-        return problem.objective.value(point) - value
+    # Two values count as equal within rounding, or if their difference is so tiny that its square underflows.
+    underflow_level = np.finfo(problem.dtype).tiny ** 0.5
+    value_error = _VALUE_ERROR_IN_EPSILONS * problem.rounding * abs(value) + underflow_level
 
-    # An earlier test may have marked the plateau already. Otherwise probe it, at points clipped to the bounds.
-    is_known_plateau = certificate.obstacle == "plateau"
-    is_plateau = is_known_plateau or all(
-        abs(change_at(problem.inside(x + _LEVEL_DISTANCE * v))) <= value_error for v in directions
-    )
-    if not is_plateau:
+    was_marked_as_plateau = certificate.obstacle == "plateau"
+    if not was_marked_as_plateau and not _is_constant_nearby(problem, x, value, directions, value_error):
         return _check_asymptote(problem, x, value, certificate)
 
-    # Look for the plateau's edge, toward the origin and far out in random directions.
-    far_points = [x / 2, x / 10, 0 * x, *(x + distance * v for distance in _EDGE_SEARCH_DISTANCES for v in directions)]
-    far_points = [problem.inside(point) for point in far_points]
-    changes = np.nan_to_num([change_at(point) for point in far_points], nan=np.inf)
+    far_points = _list_far_points(problem, x, directions)
+    changes = np.nan_to_num([problem.objective.value(point) - value for point in far_points], nan=np.inf)
     lowest = int(np.argmin(changes))
-
-    seeks_feasibility = problem.constraints is not None and np.all(changes <= value_error)
-    if seeks_feasibility and value != 0 and start is not None:
-        seeks_feasibility = problem.infeasibility(start) > certificate.tolerance
-    has_fallen_to_zero = value == 0 and first_value > 0
-
+    is_constant_everywhere = bool(np.all(changes <= value_error))
+    seeks_feasibility = is_constant_everywhere and _may_be_feasibility_problem(problem, value, start, certificate)
     if changes[lowest] < -value_error:
         return with_lower_point(_mark_plateau(certificate), problem, far_points[lowest] - x, -float(changes[lowest]))
-    if has_fallen_to_zero and is_known_plateau:
+
+    # A plateau of value 0 is no failure of the run. What remains in doubt is its edge, which may be a kink.
+    has_fallen_to_zero = value == 0 and first_value > 0
+    if has_fallen_to_zero and was_marked_as_plateau:
         return dataclasses.replace(certificate, reason=_ZERO_PLATEAU_REASON, obstacle="kink")
-    if has_fallen_to_zero or seeks_feasibility:
-        return certificate
-    return _mark_plateau(certificate)
+    return certificate if has_fallen_to_zero or seeks_feasibility else _mark_plateau(certificate)
+
+
+def _is_constant_nearby(
+    problem: HostProblem, x: np.ndarray, value: float, directions: np.ndarray, value_error: float
+) -> bool:
+    """Return whether the objective stays within `value_error` of its `value` after a short step in each direction."""
+    clipped_points = (problem.inside(x + _PLATEAU_PROBE_DISTANCE * direction) for direction in directions)
+    return all(abs(problem.objective.value(point) - value) <= value_error for point in clipped_points)
+
+
+def _list_far_points(problem: HostProblem, x: np.ndarray, directions: np.ndarray) -> list[np.ndarray]:
+    """List points that may lie beyond the edge of a plateau around `x`. All points are clipped to the bounds."""
+    toward_origin = [x / 2, x / 10, 0 * x]
+    outward = [x + distance * direction for distance in _EDGE_SEARCH_DISTANCES for direction in directions]
+    return [problem.inside(point) for point in toward_origin + outward]
+
+
+def _may_be_feasibility_problem(
+    problem: HostProblem, value: float, start: np.ndarray | None, certificate: Certificate
+) -> bool:
+    """Return whether an objective with the constant `value` may be intended, because only the constraints matter.
+
+    The constant 0 is the usual choice for that. Another constant is suspect if the run's `start` was already feasible.
+    """
+    if problem.constraints is None:
+        return False
+    if value == 0 or start is None:
+        return True
+    return problem.infeasibility(start) > certificate.tolerance
 
 
 def _check_asymptote(problem: HostProblem, x: np.ndarray, value: float, certificate: Certificate) -> Certificate:
     """Return the certificate of a flat point, made inconclusive if large variables have run off along an asymptote.
 
-    `value` is the objective at `x`. The large variables are shrunk together, decade by decade. On an asymptote the
-    value then falls, or it rises slightly for many decades. At a true minimum it rises at once or stays constant, as
-    where only the ratios of the variables matter.
+    For example, 1 + 1/x looks flat at x = 1e12, but has no minimum. To detect this, the large variables are divided by
+    10, by 100, and so on. The objective at these points is compared with its `value` at `x`. There are two symptoms:
+
+    - The objective is clearly lower at one of the points.
+    - The objective is measurably higher, but only slightly, over many powers of 10.
     """
-    is_far = np.abs(x) > _RUNAWAY_SIZE
-    if problem.constraints is not None or not is_far.any():
+    is_large = np.abs(x) > _RUNAWAY_SIZE
+    if problem.constraints is not None or not is_large.any():
         return certificate
 
     decades = int(np.log10(np.max(np.abs(x))))
     factors = np.logspace(-1, -decades, min(decades, _MAX_PROBES))
-    points = [problem.inside(np.where(is_far, factor * x, x)) for factor in factors]
+    clip_to_bounds = problem.inside
+    points = [clip_to_bounds(np.where(is_large, factor * x, x)) for factor in factors]
     changes = np.nan_to_num([problem.objective.value(point) - value for point in points], nan=np.inf)
     lowest = int(np.argmin(changes))
 
     reason = "the objective levels off as variables grow without bound: start elsewhere, or bound them"
     inconclusive = dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
-    if changes[lowest] < -_MIN_ASYMPTOTE_DECREASE * abs(value):
+    clear_change = _CLEAR_RELATIVE_CHANGE * abs(value)
+    if changes[lowest] < -clear_change:
         return with_lower_point(inconclusive, problem, points[lowest] - x, -float(changes[lowest]))
 
-    is_above_noise = changes > _NOISE_EPSILONS * problem.rounding * abs(value)
-    rises_slightly = is_above_noise & (changes < _MIN_ASYMPTOTE_DECREASE * abs(value))
-    return inconclusive if np.count_nonzero(rises_slightly) >= _LEVEL_DECADES else certificate
+    machine_epsilon = problem.rounding
+    noise = _NOISE_EPSILONS * machine_epsilon * abs(value)
+    rises_slightly = (changes > noise) & (changes < clear_change)
+    return inconclusive if np.count_nonzero(rises_slightly) >= _MIN_ASYMPTOTE_DECADES else certificate

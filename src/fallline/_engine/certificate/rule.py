@@ -180,23 +180,32 @@ class Evidence(abc.ABC):
 
 
 def decide_verdict(evidence: Evidence) -> Finding:
-    """Return the verdict on a point. The measurements are asked for one by one, until one of them settles it."""
+    """Return the verdict on a point. The measurements are asked for one by one, until one of them settles it.
+
+    Each `check_…` method returns a finding if its test fails, and otherwise None. Before a minimum is reported,
+    `confirm_by_values` samples the objective around the point, and weakens the finding if the values contradict it.
+    """
     if finding := evidence.check_first_order():
         return finding
 
     curvature = evidence.classify_curvature()
-    if isinstance(curvature, Finding):  # its sign is not known
+    if isinstance(curvature, Finding):  # The sign of the curvature is not known.
         return curvature
     if curvature is CurvatureSign.NEGATIVE:
         return judge_curvature_descent(evidence.search_curvature_descent())
+
+    # If constraints, kinks and symmetries leave no direction to move in, there is no curvature to test.
     minimum = Verdict.MINIMUM_MODULO_SYMMETRY if evidence.has_symmetry else Verdict.LOCAL_MINIMUM
     if curvature is CurvatureSign.NO_DIRECTION:
-        return evidence.confirm_by_values(Finding(minimum, evidence.vertex_reason))
+        why_no_direction = evidence.vertex_reason
+        return evidence.confirm_by_values(Finding(minimum, why_no_direction))
 
-    # No curvature is negative. The point must be stationary, and may meet the declared lower bound.
+    # A value that reaches the declared lower bound exactly is a global minimum, whatever the gradient.
     global_minimum = Finding(Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound")
     if evidence.is_at_lower_bound():
         return evidence.confirm_by_values(global_minimum)
+
+    # Any other point must be stationary. Then it is enough to reach the bound up to the errors of the value.
     if finding := evidence.check_remaining_decrease():
         return finding
     if evidence.meets_lower_bound():
@@ -204,18 +213,27 @@ def decide_verdict(evidence: Evidence) -> Finding:
     if curvature is CurvatureSign.FLAT:
         return evidence.confirm_by_values(Finding(Verdict.SECOND_ORDER_STATIONARY, evidence.flat_reason))
 
-    # All curvature is positive. By Kantorovich's theorem, a minimum is near if it hardly changes along a short step.
     if finding := evidence.check_remaining_distance():
         return finding
-    change, contraction = evidence.measure_hessian_change()
-    if not (change <= MAX_HESSIAN_CHANGE and contraction <= MAX_CONTRACTION):
-        reason = (
-            f"all curvature is positive{evidence.confidence_text}, but its relative change along Newton's step is "
-            f"{change:.2g}: it is not proved that a minimum is near"
-        )
-        return evidence.confirm_by_values(Finding(Verdict.SECOND_ORDER_STATIONARY, reason))
-    scope = " across the symmetry" if evidence.has_symmetry else ""
-    return evidence.confirm_by_values(Finding(minimum, f"all curvature{scope} is positive{evidence.confidence_text}"))
+    return evidence.confirm_by_values(_apply_kantorovich_test(evidence, minimum))
+
+
+def _apply_kantorovich_test(evidence: Evidence, minimum: Verdict) -> Finding:
+    """Return the verdict `minimum` if a minimum is proved to be near, and otherwise "second-order stationary".
+
+    The Hessian must be positive definite. By Kantorovich's theorem, a minimum is near if the Hessian hardly changes
+    along Newton's step. In addition, the second Newton step must be much shorter than the first.
+    """
+    hessian_change, second_to_first_step = evidence.measure_hessian_change()
+    is_minimum_near = hessian_change <= MAX_HESSIAN_CHANGE and second_to_first_step <= MAX_CONTRACTION
+    if is_minimum_near:
+        scope = " across the symmetry" if evidence.has_symmetry else ""
+        return Finding(minimum, f"all curvature{scope} is positive{evidence.confidence_text}")
+    reason = (
+        f"all curvature is positive{evidence.confidence_text}, but its relative change along Newton's step is "
+        f"{hessian_change:.2g}: it is not proved that a minimum is near"
+    )
+    return Finding(Verdict.SECOND_ORDER_STATIONARY, reason)
 
 
 def judge_curvature_descent(descent: CurvatureDescent) -> Finding:

@@ -17,27 +17,29 @@ from ...core.objectives.problem import DerivativeErrors, Problem
 __all__ = ["Rescaled", "convert_fields_to_user_units", "find_equilibrating_units"]
 
 _RUIZ_SWEEPS = 12  # of Ruiz's method; each halves the logarithm of the remaining imbalance
+_MAX_EXPONENT_FRACTION = 3 / 8  # of a format's largest exponent; below ½, the product of two units cannot overflow
+_UNITLESS_FIELDS = ("value_tolerance", "dimension", "symmetry_dimension", "method", "failure_probability")
 
 
 def find_equilibrating_units(hessian: np.ndarray) -> np.ndarray:
-    """Find units d ≥ 1 with which all rows of diag(d) H diag(d) have about the same largest entry (Ruiz 2001).
+    """Find scale factors d ≥ 1 such that all rows of diag(d) H diag(d) have about the same largest entry (Ruiz 2001).
 
-    The units are powers of two, so that scaling by them rounds nothing. A variable without curvature keeps the unit 1.
+    The factors are powers of two, so that scaling by them rounds nothing. A variable without curvature gets 1.
     """
-    max_exponent = np.finfo(hessian.dtype).maxexp * 3 // 8
     magnitudes = np.abs(hessian.astype(np.float64))
     has_curvature = magnitudes.any(axis=1)
-    units = np.ones(len(magnitudes))
+    factors = np.ones(len(magnitudes))
     if not (has_curvature.any() and np.isfinite(magnitudes).all()):
-        return units
+        return factors
 
-    # Each sweep divides a unit by the square root of the largest entry in its row of the scaled matrix.
+    # Each sweep divides a factor by the square root of the largest entry in its row of the scaled matrix.
     for _ in range(_RUIZ_SWEEPS):
-        row_maxima = units * np.max(magnitudes * units, axis=1)
-        units[has_curvature] /= np.sqrt(row_maxima[has_curvature])
+        row_maxima = factors * np.max(magnitudes * factors, axis=1)
+        factors[has_curvature] /= np.sqrt(row_maxima[has_curvature])
 
-    # Make the smallest unit 1, and round all units to powers of two.
-    exponents = np.round(np.log2(units / units[has_curvature].min()))
+    # Make the smallest factor 1, and round to powers of two. The cap keeps products of two factors from overflowing.
+    exponents = np.round(np.log2(factors / factors[has_curvature].min()))
+    max_exponent = int(_MAX_EXPONENT_FRACTION * np.finfo(hessian.dtype).maxexp)
     return np.where(has_curvature, 2.0 ** np.clip(exponents, 0, max_exponent), 1)
 
 
@@ -88,40 +90,64 @@ def convert_fields_to_user_units(
     eigenvector: np.ndarray | None,
     template: PyTree,
 ) -> dict[str, Any]:
-    """Convert the fields of a certificate for the variables u = x / units back to the user's variables x.
+    """Convert the fields of a `Certificate` for the variables u = x / units back to the user's variables x.
 
     **Arguments:**
     - `scaled_fields`: the fields from the test in u.
-    - `unscaled_fields`: the fields from the test in x, which fill in the rest.
-    - `units`: the unit of each variable, which is at least 1.
+    - `unscaled_fields`: the fields from an earlier test in x. They supply whatever is not converted.
+    - `units`: the scale factor of each variable, which is at least 1.
     - `eigenvector`: the direction of least curvature in u, if it was computed.
     - `template`: a point with the pytree structure of x.
     """
-    # The lower point and the distance of the plain test are reset to None.
-    fields = {**unscaled_fields, **dict.fromkeys(("direction", "step", "decrease", "distance"))}
-    unitless = ("value_tolerance", "dimension", "symmetry_dimension", "method", "failure_probability", "decrease")
-    fields |= {name: scaled_fields[name] for name in unitless if name in scaled_fields}
-    max_unit = float(units.max())
+    fields = unscaled_fields | {name: scaled_fields[name] for name in _UNITLESS_FIELDS if name in scaled_fields}
+    fields |= _convert_descent_fields(scaled_fields, units, template)
 
-    if scaled_fields["gradient_norm"] > 0 and "gradient_scale" in scaled_fields:  # the ratio of the two stays the same
-        fields["gradient_scale"] = (
-            scaled_fields["gradient_scale"] * unscaled_fields["gradient_norm"] / scaled_fields["gradient_norm"]
-        )
-    if scaled_fields.get("step") is not None:
-        change = units * scaled_fields["step"] * np.asarray(trees.flatten(scaled_fields["direction"]), np.float64)
-        length = float(np.linalg.norm(change))
-        fields |= {"step": length, "direction": trees.unflatten(change / length, template)}
-    if scaled_fields.get("distance") is not None:
-        fields["distance"] = scaled_fields["distance"] * max_unit
+    # A step in u grows by at most the largest unit in x, and so does the bound on the distance to the minimum.
+    scaled_distance = scaled_fields.get("distance")
+    fields["distance"] = None if scaled_distance is None else scaled_distance * float(units.max())
+
+    # Stationarity is judged by gradient_norm / gradient_scale. Choose the scale in x that gives the same ratio as in u.
+    scaled_norm = scaled_fields["gradient_norm"]
+    if scaled_norm > 0 and "gradient_scale" in scaled_fields:
+        fields["gradient_scale"] = scaled_fields["gradient_scale"] * unscaled_fields["gradient_norm"] / scaled_norm
 
     if eigenvector is not None:
-        # The direction is units · eigenvector in x, so its Rayleigh quotient is divided by that vector's squared
-        # length.
-        squared_length = float(np.sum((units * eigenvector) ** 2))
-        fields |= {name: scaled_fields[name] / squared_length for name in ("rayleigh", "curvature_tolerance")}
-        # ‖Hv − ρv‖ is at most ‖Hv‖, and no unit is below 1.
-        fields["residual"] = (abs(scaled_fields["rayleigh"]) + scaled_fields["residual"]) / squared_length**0.5
-
-        # `lower` bounds the least eigenvalue. A positive one shrinks by at most max_unit²; a negative one stays valid.
-        fields["lower"] = scaled_fields["lower"] / (max_unit**2 if scaled_fields["lower"] > 0 else 1)
+        fields |= _convert_curvature_fields(scaled_fields, units, eigenvector)
     return fields
+
+
+def _convert_descent_fields(scaled_fields: dict[str, Any], units: np.ndarray, template: PyTree) -> dict[str, Any]:
+    """Convert the step to a lower point from the variables u = x / units to x, with the pytree structure of `template`.
+
+    The step has a unit `direction`, a length (`step`), and a `decrease` of the value. Each is None if it is missing.
+    """
+    decrease = scaled_fields.get("decrease")
+    scaled_length = scaled_fields.get("step")
+    if scaled_length is None:
+        return {"direction": None, "step": None, "decrease": decrease}
+    change = units * scaled_length * np.asarray(trees.flatten(scaled_fields["direction"]), np.float64)
+    length = float(np.linalg.norm(change))
+    return {"direction": trees.unflatten(change / length, template), "step": length, "decrease": decrease}
+
+
+def _convert_curvature_fields(scaled_fields: dict[str, Any], units: np.ndarray, v: np.ndarray) -> dict[str, Any]:
+    """Convert the fields about the least eigenvalue from the variables u = x / units to x.
+
+    With D = diag(units) ≥ I, the Hessian in u is A = D H D. Its approximate unit eigenvector `v` becomes w = D v in x.
+    """
+    rayleigh_quotient = scaled_fields["rayleigh"]  # ρ = vᵀAv, which equals wᵀHw
+    residual_norm = scaled_fields["residual"]  # ‖Av − ρv‖
+    eigenvalue_bound = scaled_fields["lower"]  # a lower bound on the least eigenvalue of A
+    squared_length = float(np.sum((units * v) ** 2))  # ‖w‖²
+
+    # The residual of w is at most ‖Hw‖ = ‖D⁻¹Av‖ ≤ ‖Av‖ ≤ |ρ| + ‖Av − ρv‖.
+    residual_bound = abs(rayleigh_quotient) + residual_norm
+
+    # A positive bound shrinks by at most the square of the largest unit. A negative bound stays valid.
+    shrink_factor = float(units.max()) ** 2 if eigenvalue_bound > 0 else 1
+    return {
+        "rayleigh": rayleigh_quotient / squared_length,
+        "curvature_tolerance": scaled_fields["curvature_tolerance"] / squared_length,
+        "residual": residual_bound / squared_length**0.5,
+        "lower": eigenvalue_bound / shrink_factor,
+    }

@@ -29,6 +29,7 @@ from typing import Any, NamedTuple
 import equinox as eqx
 import jax
 import numpy as np
+from jaxtyping import PyTree
 
 from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
@@ -72,79 +73,102 @@ def certify_by_spectrum(
 ) -> SpectralCertificate:
     """Certify the point of a problem that was prepared in `full_precision`, by the spectrum of its Hessian.
 
-    `lower` and `upper` are flat bounds, or both None. The time limit counts from `start_time`. Return the certificate,
-    and the Hessian's diagonal if it was computed for all variables.
+    Active bounds and constraints are eliminated first, which gives an unconstrained problem in fewer variables. `lower`
+    and `upper` are flat bounds, or both None. The time limit counts from `start_time`.
+
+    Return the certificate, and the Hessian's diagonal if it was computed for all variables.
     """
     problem = prepared.problem
-    point = prepared.x
-    x = prepared.rebuild(point)  # the point in the user's own structure
-    tolerance = limits.tolerance_for_dtype(trees.real_dtype(point))
-    fields: dict[str, Any] = {"gradient_scale": float("nan"), "tolerance": tolerance}
+    parameters = prepared.x
+    user_point = prepared.rebuild(parameters)  # with the user's own structure around the parameters
+    tolerance = limits.tolerance_for_dtype(trees.real_dtype(parameters))
 
-    # Bounds and constraints are eliminated: the reduced problem has only the directions along the active ones.
-    reduced: ConstraintSurface | FreeVariables | None = None
-    if isinstance(problem, Constrained):
-        reduced = ConstraintSurface(problem, point, lower, upper)
-        violation = reduced.max_relative_violation
-        if violation > tolerance:
-            fields |= {"value": reduced.value, "gradient_norm": float("nan"), "infeasibility": violation}
-            reason = reduced.violation_text
-            infeasible = Certificate(Verdict.NOT_STATIONARY, reason, x, dimension=len(reduced.start), **fields)
-            return SpectralCertificate(infeasible)
-    elif lower is not None:
-        reduced = FreeVariables(problem, point, lower, upper)
-    n = trees.flat_size(point if reduced is None else reduced.start)
-    has_all_variables = not isinstance(reduced, ConstraintSurface) and n == trees.flat_size(point)
+    surface = ConstraintSurface(problem, parameters, lower, upper) if isinstance(problem, Constrained) else None
+    if surface is not None and surface.max_relative_violation > tolerance:
+        return SpectralCertificate(_certify_infeasible_point(surface, user_point, tolerance))
+    has_only_bounds = surface is None and lower is not None
+    reduced = FreeVariables(problem, parameters, lower, upper) if has_only_bounds else surface
+    dimension = trees.flat_size(parameters if reduced is None else reduced.start)
+    has_all_variables = surface is None and dimension == trees.flat_size(parameters)
 
-    with _settings_with_progress(prepared, n, limits, start_time) as settings:
-        rounding = float(np.finfo(trees.real_dtype(point)).eps)
+    with _settings_with_progress(prepared, dimension, limits, start_time) as settings:
+        machine_epsilon = float(np.finfo(trees.real_dtype(parameters)).eps)
         if reduced is None:
-            examined = _examine_unconstrained(prepared, rounding, settings)
+            result = _examine_unconstrained(prepared, machine_epsilon, settings)
         else:
-            examined = _examine_reduced(reduced, rounding, settings)
+            result = _examine_reduced(reduced, machine_epsilon, settings)
 
         # The reduced problem does not see kinks in the directions that were eliminated.
         if not has_all_variables:
             with np.errstate(all="ignore"):
-                finding, calls = check_kinks_at_active_limits(examined.finding, problem, point, lower, upper, settings)
-            examined = examined._replace(finding=finding, calls=examined.calls + calls)
+                finding, calls = check_kinks_at_active_limits(
+                    result.finding, problem, parameters, lower, upper, settings
+                )
+            result = result._replace(finding=finding, calls=result.calls + calls)
 
-    # Assemble the certificate in the user's variables.
-    fields |= {"dimension": n, **examined.certificate_fields}
-    verdict, reason, _ = examined.finding
+    # The gradient's scale stays unknown (NaN) if the tests end before they measure the Hessian.
+    defaults = {"gradient_scale": float("nan"), "tolerance": tolerance, "dimension": dimension}
+    certificate = _assemble_certificate(result, defaults, reduced, user_point, start_time)
+    if has_all_variables and result.hessian is not None:
+        return SpectralCertificate(certificate, hessian_diagonal=np.diagonal(result.hessian))
+    return SpectralCertificate(certificate)
+
+
+def _certify_infeasible_point(surface: ConstraintSurface, x: PyTree, tolerance: float) -> Certificate:
+    """Return the certificate of a point `x` that violates its constraints. Its gradient is not examined."""
+    return Certificate(
+        verdict=Verdict.NOT_STATIONARY,
+        reason=surface.violation_text,
+        x=x,
+        value=surface.value,
+        gradient_norm=float("nan"),
+        gradient_scale=float("nan"),
+        tolerance=tolerance,
+        dimension=len(surface.start),
+        infeasibility=surface.max_relative_violation,
+    )
+
+
+def _assemble_certificate(
+    result: _ExaminationResult,
+    defaults: dict[str, Any],
+    reduced: ConstraintSurface | FreeVariables | None,
+    x: PyTree,
+    start_time: float,
+) -> Certificate:
+    """Build the certificate of `x` from the `result` of the tests, with `defaults` for the fields that it lacks.
+
+    If the tests ran on a `reduced` problem, without the active bounds and constraints, the fields are converted back.
+    """
+    fields = defaults | result.certificate_fields
     if reduced is not None:
         fields = reduced.to_user_variables(fields)
+
+    reason = result.finding.reason
     if isinstance(reduced, ConstraintSurface):
         fields["infeasibility"] = reduced.max_relative_violation
         if reduced.dependent_constraints_note:
             reason += f"; {reduced.dependent_constraints_note}"
-    certificate = Certificate(
-        verdict, reason, x, calls=examined.calls, seconds=time.perf_counter() - start_time, **fields
-    )
-    if has_all_variables and examined.hessian is not None:
-        return SpectralCertificate(certificate, hessian_diagonal=np.diagonal(examined.hessian))
-    return SpectralCertificate(certificate)
+    seconds = time.perf_counter() - start_time
+    return Certificate(result.finding.verdict, reason, x, calls=result.calls, seconds=seconds, **fields)
 
 
 @contextmanager
 def _settings_with_progress(
     prepared: PreparedProblem, n: int, limits: CertificateLimits, start_time: float
 ) -> Generator[ExaminationSettings]:
-    """Yield the `ExaminationSettings` for tests in `n` variables, showing progress and catching interrupts.
+    """Yield the `ExaminationSettings` for tests in `n` variables, while a progress bar is shown.
 
-    The dense Hessian is used if its `n` products fit the budget, and else Lanczos' method, which needs a random key.
-    The tests call `report_progress` with their progress. It raises `_ExaminationStopped` after an interrupt, or once
-    the time limit since `start_time` is over.
+    The dense Hessian is used if its `n` products fit the budget. Otherwise Lanczos' method is used, which needs a
+    random key. The tests stop at their next progress report after an interrupt, or after the time limit. That limit
+    counts from `start_time`.
     """
     is_dense = n <= min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp)
     if limits.key is None and not is_dense:
         raise InputError("key", got=None, expected=f"a key or a seed: with {n} real variables Lanczos starts at random")
 
-    # A fit is at its lower bound only if the residuals are negligible beside its data. `max_excess` is the most by
-    # which its value may exceed the bound.
     tolerance = limits.tolerance_for_dtype(trees.real_dtype(prepared.x))
-    data_norm = prepared.declared.magnitude if isinstance(prepared.declared, Residuals) else 0
-    max_excess = (tolerance * data_norm) ** 2 if data_norm else np.inf
+    max_excess = _max_excess_over_lower_bound(prepared, tolerance)
 
     with (
         reraising_callback_errors(),
@@ -152,7 +176,7 @@ def _settings_with_progress(
         closing(ProgressBar("certify", limits.max_hvp, limits.progress)) as bar,
     ):
 
-        def report(done: int, total: int) -> None:
+        def report_progress(done: int, total: int) -> None:
             bar.update(done, f"of at most {total} products")
             if interrupted():
                 raise _ExaminationStopped("interrupted")
@@ -166,9 +190,21 @@ def _settings_with_progress(
             max_hvp=int(limits.max_hvp),
             uses_dense_hessian=is_dense,
             random=limits.random_generator(),
-            report_progress=report,
+            report_progress=report_progress,
             max_excess_over_bound=max_excess,
         )
+
+
+def _max_excess_over_lower_bound(prepared: PreparedProblem, tolerance: float) -> float:
+    """Return a cap on how far the value may exceed its lower bound at a point that counts as a global minimum.
+
+    A least-squares fit counts as exact only if ‖residuals‖ ≤ tolerance · ‖data‖. Other problems have no cap.
+    """
+    user_problem = prepared.declared
+    if not isinstance(user_problem, Residuals):
+        return np.inf
+    data_norm = user_problem.magnitude
+    return (tolerance * data_norm) ** 2 if data_norm else np.inf
 
 
 class _ExaminationStopped(Exception):
@@ -187,22 +223,28 @@ class _ExaminationResult(NamedTuple):
 def _examine_reduced(
     reduced: ConstraintSurface | FreeVariables, machine_epsilon: float, settings: ExaminationSettings
 ) -> _ExaminationResult:
-    """Test the problem along the active bounds and constraints, without its symmetry, which may lead out of them."""
-    if not reduced.start.size:
+    """Test a problem from which the active bounds and constraints have been eliminated.
+
+    A declared symmetry is ignored here, because its directions may violate the constraints.
+    """
+    reduced_point = reduced.start
+    if not reduced_point.size:
         reason = "every variable is fixed by an active bound or constraint"
         return _ExaminationResult(Finding(Verdict.LOCAL_MINIMUM, reason), certificate_fields={})
 
+    # The reduced point is one anonymous vector, so messages cannot name the user's arrays.
     examined = ExaminedProblem(
-        reduced.problem, reduced.start, machine_epsilon, bound_distance=reduced.bound_distance, has_named_arrays=False
+        reduced.problem, reduced_point, machine_epsilon, bound_distance=reduced.bound_distance, has_named_arrays=False
     )
     if isinstance(reduced, ConstraintSurface):
+        # A surface coordinate of 1 is a length of `length_unit` for the user. `user_unit` is the inverse conversion.
         examined = dataclasses.replace(
             examined, is_unconstrained=False, user_unit=1 / reduced.length_unit, variable_sizes=reduced.sizes
         )
     else:
         has_no_bounds = bool(np.isinf(reduced.bound_distance).all())
         examined = dataclasses.replace(examined, is_unconstrained=has_no_bounds)
-    return _examine_in_both_units(examined, settings)
+    return _examine_with_rescaling_if_needed(examined, settings)
 
 
 def _examine_unconstrained(
@@ -210,104 +252,144 @@ def _examine_unconstrained(
 ) -> _ExaminationResult:
     """Test the point of a problem without bounds or constraints. `machine_epsilon` is that of the user's point.
 
-    A small float32 problem with kinks is traced again in float64, since float32 cannot tell whether a point is on a
-    kink. If the function does not allow that, it is tested as it is.
+    Low precision cannot tell whether a point is on a kink. So a problem with kinks is tested in float64, if it is small
+    enough for a dense Hessian, and if the user's function accepts float64.
     """
-
-    def examine(problem: PreparedProblem) -> _ExaminationResult:
-        # Naming the arrays that grow forever takes two vectors for each, which is too much for a large network.
-        has_names = not is_large_network(problem.x)
-        subject = ExaminedProblem(
-            problem.problem,
-            problem.x,
-            machine_epsilon,
-            lambda: _symmetry_tangents(prepared),
-            has_named_arrays=has_names,
-        )
-        return _examine_in_both_units(subject, settings)
-
     point = prepared.x
-    if trees.real_dtype(point) == np.float64 or not settings.uses_dense_hessian or not prepared.problem.kinks(point):
+
+    def examine(version: PreparedProblem) -> _ExaminationResult:
+        """Test the original or the float64 version. The symmetry always comes from the original."""
+        examined_problem = ExaminedProblem(
+            problem=version.problem,
+            point=version.x,
+            machine_epsilon=machine_epsilon,
+            symmetry_tangents=lambda: _symmetry_tangents(prepared),
+            # Diagnoses that name single arrays need too much memory for a large network.
+            has_named_arrays=not is_large_network(version.x),
+        )
+        return _examine_with_rescaling_if_needed(examined_problem, settings)
+
+    is_low_precision = trees.real_dtype(point) != np.float64
+    needs_float64 = is_low_precision and settings.uses_dense_hessian and bool(prepared.problem.kinks(point))
+    float64_version = _retrace_in_float64(prepared) if needs_float64 else None
+    if float64_version is None:
         return examine(prepared)
+    with jax.enable_x64(True):
+        result = examine(float64_version)
+
+    # Return the direction to a lower point in the user's precision.
+    fields = result.certificate_fields
+    if fields.get("direction") is not None:
+        fields["direction"] = trees.cast_like(fields["direction"], point)
+    return result
+
+
+def _retrace_in_float64(prepared: PreparedProblem) -> PreparedProblem | None:
+    """Trace the problem again with its point in double precision. Return None if the user's function refuses that."""
+
+    def widen(leaf: np.ndarray) -> np.ndarray:
+        return np.asarray(leaf, np.result_type(leaf.dtype, float))
 
     with jax.enable_x64(True):
         try:
-            widened = prepared.retrace_at(
-                jax.tree.map(lambda leaf: np.asarray(leaf, np.result_type(leaf.dtype, float)), point)
-            )
-        except InputError:  # a function that takes only float32
-            widened = None
-        examined = None if widened is None else examine(widened)
-    if examined is None:
-        return examine(prepared)
-
-    # Return the direction to a lower point in the user's precision.
-    if examined.certificate_fields.get("direction") is not None:
-        examined.certificate_fields["direction"] = trees.cast_like(examined.certificate_fields["direction"], point)
-    return examined
+            return prepared.retrace_at(jax.tree.map(widen, prepared.x))
+        except InputError:
+            return None
 
 
-def _examine_in_both_units(examined_problem: ExaminedProblem, settings: ExaminationSettings) -> _ExaminationResult:
-    """Test a point in the user's units and, if a stiff variable may hide another there, in units of equal curvature.
+def _examine_with_rescaling_if_needed(
+    examined_problem: ExaminedProblem, settings: ExaminationSettings
+) -> _ExaminationResult:
+    """Test a point in the user's variables. If the problem is badly scaled, test it again in rescaled variables.
 
-    Return the finding and the other fields of its certificate, all in the user's units. A verdict is called decided if
-    it is a minimum or a strict saddle.
+    The tolerances are relative to the largest curvature. So one variable with a huge curvature can hide the slope or
+    the negative curvature of another variable. The rescaling gives all variables the same curvature.
+
+    Return the finding and the other fields of its certificate, all in the user's units.
     """
-    exam, finding = _examine_in_user_units(examined_problem, settings)
-    hessian = _hessian_for_units(exam, finding)
-    if hessian is None:  # other units would be costly to find, or could change nothing
-        return _ExaminationResult(finding, exam.certificate_fields, exam.calls)
-
-    # Test again if the units differ much, or if the point is so small that the unit 1 is too long for it.
-    # `exam.kink_conditions` is set if the point is on kinks.
+    examination, finding = _examine_in_user_units(examined_problem, settings)
+    hessian = _hessian_if_rescaling_may_help(examination, finding)
+    if hessian is None:
+        return _ExaminationResult(finding, examination.certificate_fields, examination.calls)
     units = find_equilibrating_units(hessian)
-    is_decided = finding.verdict in _DECIDED_VERDICTS
-    is_uneven = units.max() >= (_RESCALE_RATIO_IF_DECIDED if is_decided else _RESCALE_RATIO_IF_UNDECIDED)
-    is_tiny = 0 < exam.point_norm < _TINY_POINT_NORM and (exam.kink_conditions is not None or not is_decided)
-    if not (is_uneven or is_tiny):
-        return _ExaminationResult(finding, exam.certificate_fields, exam.calls, hessian)
+    if not _is_badly_scaled(examination, finding, units):
+        return _ExaminationResult(finding, examination.certificate_fields, examination.calls, hessian)
 
-    scaled_exam = Examination(_rescale_examined_problem(examined_problem, exam, hessian, units), settings)
+    scaled_problem = _rescale_examined_problem(examined_problem, examination, hessian, units)
+    scaled_examination = Examination(scaled_problem, settings)
     try:
-        scaled_finding = _judge_until_stopped(scaled_exam)
-    except InputError:  # a declared symmetry or bound held in the user's units, but rescaling has magnified its errors
+        scaled_finding = _judge_within_time_limit(scaled_examination)
+    except InputError:  # A declared symmetry or bound held in the user's units, but rescaling has magnified its errors.
         scaled_finding = finding
-    calls = exam.calls + scaled_exam.calls
+    calls = examination.calls + scaled_examination.calls
+    if not _overrules(scaled_finding, finding):
+        return _ExaminationResult(finding, examination.certificate_fields, calls, hessian)
 
-    # The second finding replaces the first only if it differs, and is decided or rests on measured values.
-    are_both_minima = scaled_finding.verdict in MINIMUM_VERDICTS and finding.verdict in MINIMUM_VERDICTS
-    is_reliable = scaled_finding.rests_on_values or scaled_finding.verdict in _DECIDED_VERDICTS
-    if scaled_finding.verdict is finding.verdict or are_both_minima or not is_reliable:
-        return _ExaminationResult(finding, exam.certificate_fields, calls, hessian)
-    eigenvector = None if scaled_exam.spectrum is None else scaled_exam.spectrum.direction
-    facts = convert_fields_to_user_units(
-        scaled_exam.certificate_fields, exam.certificate_fields, units, eigenvector, examined_problem.point
+    eigenvector = None if scaled_examination.spectrum is None else scaled_examination.spectrum.direction
+    fields = convert_fields_to_user_units(
+        scaled_examination.certificate_fields,
+        examination.certificate_fields,
+        units,
+        eigenvector,
+        template=examined_problem.point,
     )
-    return _ExaminationResult(scaled_finding, facts, calls, hessian)
+    return _ExaminationResult(scaled_finding, fields, calls, hessian)
+
+
+def _is_badly_scaled(examination: Examination, finding: Finding, units: np.ndarray) -> bool:
+    """Return whether a `finding` should be checked in rescaled variables. The scale factors `units` are at least 1.
+
+    A clear verdict, which is a minimum or a strict saddle, is checked only for a larger spread of the factors.
+    """
+    is_clear = finding.verdict in _DECIDED_VERDICTS
+    max_spread = _RESCALE_RATIO_IF_DECIDED if is_clear else _RESCALE_RATIO_IF_UNDECIDED
+    has_uneven_curvatures = units.max() >= max_spread
+
+    # The first test has taken the point's size to be at least 1, which is too coarse for a tiny point.
+    is_tiny = 0 < examination.point_norm < _TINY_POINT_NORM
+    is_on_kinks = examination.kink_conditions is not None
+    return bool(has_uneven_curvatures or (is_tiny and (is_on_kinks or not is_clear)))
+
+
+def _overrules(second: Finding, first: Finding) -> bool:
+    """Return whether the `second` finding about a point replaces the `first`, because it is different and reliable.
+
+    A finding is reliable if it is a minimum or a strict saddle, or if measured values of the objective support it.
+    """
+    are_both_minima = second.verdict in MINIMUM_VERDICTS and first.verdict in MINIMUM_VERDICTS
+    is_different = second.verdict is not first.verdict and not are_both_minima
+    is_reliable = second.rests_on_values or second.verdict in _DECIDED_VERDICTS
+    return is_different and is_reliable
 
 
 def _examine_in_user_units(
     examined_problem: ExaminedProblem, settings: ExaminationSettings
 ) -> tuple[Examination, Finding]:
-    """Run the tests once. Raise an `InputError` if the function has a value but no derivatives."""
+    """Run the first- and second-order tests for a minimum, without rescaling the variables.
+
+    Return the measurements and the finding. Raise an `InputError` if JAX cannot differentiate the function twice.
+    """
     point = examined_problem.point
     problem = examined_problem.problem
     if settings.uses_dense_hessian:
-        # Units of 1 give the problem the form of a rescaled problem, so that both share their compiled programs.
+        # A rescaled test may follow. Rescaling by 1 changes nothing, but lets both tests share their compiled code.
         problem = Rescaled(problem, np.ones(trees.flat_size(point), trees.real_dtype(point)))
+
+    def trace_hessian_product() -> PyTree:
+        return jax.eval_shape(lambda x: problem.hvp(x, x), point)
+
     try:
-        exam = Examination(dataclasses.replace(examined_problem, problem=problem), settings)
-        return exam, _judge_until_stopped(exam)
-    except (TypeError, ValueError, NotImplementedError) as error:
-        # If JAX cannot trace a Hessian–vector product, report that as the cause.
-        if not isinstance(error, InputError):
-            call_or_raise_input_error(
-                "problem", problem.label, lambda: jax.eval_shape(lambda x: problem.hvp(x, x), point)
-            )
+        examination = Examination(dataclasses.replace(examined_problem, problem=problem), settings)
+        return examination, _judge_within_time_limit(examination)
+    except InputError:  # This error already explains itself.
+        raise
+    except (TypeError, ValueError, NotImplementedError):
+        # If a Hessian–vector product cannot even be traced, this raises an `InputError` that names that cause.
+        call_or_raise_input_error("problem", problem.label, trace_hessian_product)
         raise
 
 
-def _hessian_for_units(examination: Examination, finding: Finding) -> np.ndarray | None:
+def _hessian_if_rescaling_may_help(examination: Examination, finding: Finding) -> np.ndarray | None:
     """Return the Hessian from which to choose other units; None if it is costly, or if they could change nothing."""
     is_half_precision = any(leaf.dtype.itemsize < 4 for leaf in jax.tree.leaves(examination.point))
     if finding.rests_on_values or is_half_precision or not np.isfinite(examination.gradient_norm):
@@ -319,28 +401,37 @@ def _hessian_for_units(examination: Examination, finding: Finding) -> np.ndarray
 
 
 def _rescale_examined_problem(
-    examined_problem: ExaminedProblem, examination: Examination, hessian: np.ndarray, units: np.ndarray
+    original: ExaminedProblem, first_test: Examination, hessian: np.ndarray, units: np.ndarray
 ) -> ExaminedProblem:
-    """Return a problem and its point in the variables u = x / units.
+    """Return the `original` problem and its point in the variables u = x / units.
 
-    `examination` is the finished examination in x, and `hessian` is the Hessian from there. The scaled Hessian is
-    passed on, unless the point is on kinks. There the Hessian belongs to one smooth piece, and not to the objective.
+    `first_test` holds the measurements in the variables x, and `hessian` is the Hessian that it has computed.
     """
-    tangents = examined_problem.symmetry_tangents
+    # On kinks, the first test has differentiated a smooth stand-in for the objective. That Hessian cannot be reused.
+    is_on_kinks = first_test.kink_conditions is not None
+    scaled_hessian = None if is_on_kinks else (hessian * units * units[:, None]).astype(first_test.dtype)
+
+    compute_tangents = original.symmetry_tangents
+
+    def compute_scaled_tangents() -> np.ndarray:
+        assert compute_tangents is not None
+        return compute_tangents() / units
+
+    # `user_unit`, `bound_distance` and `variable_sizes` hold a length for each variable, and so are scaled like x.
     return dataclasses.replace(
-        examined_problem,
-        problem=Rescaled(examined_problem.problem, units.astype(examination.dtype)),
-        point=trees.unflatten(examination.flat_point / units, examined_problem.point),
-        symmetry_tangents=None if tangents is None else lambda: tangents() / units,
-        user_unit=examined_problem.user_unit / units,
-        bound_distance=examined_problem.bound_distance / units,
-        variable_sizes=examined_problem.variable_sizes / units,
-        hessian=None if examination.kink_conditions else (hessian * units * units[:, None]).astype(examination.dtype),
+        original,
+        problem=Rescaled(original.problem, units.astype(first_test.dtype)),
+        point=trees.unflatten(first_test.flat_point / units, original.point),
+        symmetry_tangents=None if compute_tangents is None else compute_scaled_tangents,
+        user_unit=original.user_unit / units,
+        bound_distance=original.bound_distance / units,
+        variable_sizes=original.variable_sizes / units,
+        hessian=scaled_hessian,
         is_rescaled=True,
     )
 
 
-def _judge_until_stopped(examination: Examination) -> Finding:
+def _judge_within_time_limit(examination: Examination) -> Finding:
     """Return the verdict, which is "inconclusive" if the user or the clock ends the tests."""
     try:
         with np.errstate(all="ignore"):  # far trial points overflow; the tests discard what is not finite

@@ -47,6 +47,9 @@ _CHECKED_STEPS = (
 _NUM_SYMMETRY_PROBES = 8  # random tangents along which the curvature must vanish; a wrong one spoils nearly each
 _HESSIAN_ROWS_PER_BLOCK = 64  # rows of a dense Hessian that are computed at once
 _REPORT_SECONDS = 0.5  # of work between two calls of `report`
+_FIRST_STEPS_PER_REPORT = 16  # until the time of a step has been measured
+_MAX_RELATIVE_RESIDUAL = 1e-2  # of a Ritz value that counts as converged
+_LANCZOS_STEP_ERROR_IN_EPSILONS = 10  # the rounding error that each step adds to a Ritz value, relative to ‖H‖
 
 
 def deflated_hessian_product(problem: Problem, x: PyTree, deflated_rows: Array) -> Callable[[Array], Array]:
@@ -159,12 +162,11 @@ def dense_hessian(problem: Problem, x: PyTree, report_progress: ProgressCallback
 
 
 def dense_spectrum(raw_hessian: np.ndarray, deflated_rows: np.ndarray) -> tuple[Spectrum, float]:
-    """Diagonalize the computed Hessian, orthogonal to the orthonormal rows of `deflated_rows`.
+    """Diagonalize a Hessian on the orthogonal complement of some deflated directions, such as symmetries.
 
-    `raw_hessian` may be slightly asymmetric from rounding. The spectrum's `rayleigh` is the least eigenvalue, and its
-    `lower` is that eigenvalue minus the rounding error of the matrix.
+    `raw_hessian` may be slightly asymmetric from rounding. `deflated_rows` holds the directions as orthonormal rows.
 
-    Return the `Spectrum`, and the largest ‖Ht‖ for unit vectors t in the span of `deflated_rows`.
+    Return the `Spectrum`, and the largest ‖Ht‖ over the deflated unit vectors t, which is 0 for true symmetries.
     """
     eps = np.finfo(raw_hessian.dtype).eps
     raw_hessian = raw_hessian.astype(np.float64)
@@ -172,37 +174,42 @@ def dense_spectrum(raw_hessian: np.ndarray, deflated_rows: np.ndarray) -> tuple[
         return Spectrum(method="dense"), 0.0
     hessian = (raw_hessian + raw_hessian.T) / 2
 
-    left_out = np.asarray(deflated_rows, np.float64)
-    if left_out.size:
+    deflated = np.asarray(deflated_rows, np.float64)
+    if deflated.size:
         # The last columns of a complete QR factorization span the orthogonal complement.
-        complement = np.linalg.qr(left_out.T, mode="complete")[0][:, len(left_out) :]
-        eigenvalues, vectors = np.linalg.eigh(complement.T @ hessian @ complement)
-        vectors = complement @ vectors
-        tangent_curvature = float(np.linalg.norm(hessian @ left_out.T, 2))
+        q, _ = np.linalg.qr(deflated.T, mode="complete")
+        complement = q[:, len(deflated) :]
+        eigenvalues, vectors_in_complement = np.linalg.eigh(complement.T @ hessian @ complement)
+        vectors = complement @ vectors_in_complement
+        deflated_curvature = float(np.linalg.norm(hessian @ deflated.T, 2))
     else:
         eigenvalues, vectors = np.linalg.eigh(hessian)
-        tangent_curvature = 0.0
+        deflated_curvature = 0.0
 
-    # The lowest eigenpair gets its residual from the projected product.
+    # The residual of the lowest eigenpair (λ, v) is ‖PHv − λv‖, where P projects out the deflated directions.
     v = vectors[:, 0]
-    rayleigh = float(eigenvalues[0])
+    least_eigenvalue = float(eigenvalues[0])
     product = hessian @ v
-    product -= left_out.T @ (left_out @ product)
-    largest = float(max(abs(eigenvalues[0]), abs(eigenvalues[-1])))
-    # The asymmetry of the computed Hessian shows its rounding error; √n·ε·‖H‖ is added for symmetric errors.
-    error = float(np.linalg.norm(raw_hessian - raw_hessian.T, 2) / 2 + np.sqrt(len(raw_hessian)) * eps * largest)
+    projected_product = product - deflated.T @ (deflated @ product)
+    residual = float(np.linalg.norm(projected_product - least_eigenvalue * v))
+
+    # The antisymmetric part of the Hessian's rounding error is visible. The symmetric part must be estimated.
+    hessian_norm = float(max(abs(eigenvalues[0]), abs(eigenvalues[-1])))
+    antisymmetric_error = np.linalg.norm(raw_hessian - raw_hessian.T, 2) / 2
+    symmetric_error = np.sqrt(len(raw_hessian)) * eps * hessian_norm
+    eigenvalue_lower_bound = least_eigenvalue - float(antisymmetric_error + symmetric_error)
 
     spectrum = Spectrum(
         direction=v.astype(deflated_rows.dtype),
-        rayleigh=rayleigh,
-        residual=float(np.linalg.norm(product - rayleigh * v)),
-        lower=rayleigh - error,
-        largest=largest,
+        rayleigh=least_eigenvalue,
+        residual=residual,
+        lower=eigenvalue_lower_bound,
+        largest=hessian_norm,
         spread=float(eigenvalues[-1] - eigenvalues[0]),
         method="dense",
         eigendecomposition=(eigenvalues, vectors),
     )
-    return spectrum, tangent_curvature
+    return spectrum, deflated_curvature
 
 
 def lanczos_spectrum(
@@ -218,54 +225,73 @@ def lanczos_spectrum(
 ) -> tuple[Spectrum, float, Calls]:
     """Find the Hessian's smallest eigenvalue by Lanczos' method in two passes, with at most five vectors in memory.
 
-    It stops as soon as the sign is clear: when a converged Ritz value is below −`tolerance`·‖H‖, or when the lower
-    bound on λ_min is above that. That bound is wrong with the `failure_probability` at most. `hessian_norm` is an
-    earlier estimate of ‖H‖, and `report_progress` is told the progress.
+    The first pass stops as soon as negative curvature is either found or ruled out. If it is found, a second pass
+    builds its direction.
 
-    The orthonormal rows of `deflated_rows` are left out. Return the `Spectrum`, the largest ‖Ht‖ that was measured for
-    unit vectors t in their span, and the calls.
+    **Arguments:**
+    - `deflated_rows`: orthonormal directions to leave out, such as symmetries.
+    - `hessian_norm`: an earlier estimate of ‖H‖.
+    - `tolerance`: a curvature counts as negative if it is below −`tolerance` · ‖H‖.
+    - `failure_probability`: the allowed probability that the lower bound on the eigenvalue is wrong.
+
+    Return the `Spectrum`, the largest measured ‖Ht‖ over deflated unit vectors t, and the count of products.
     """
-    num_left_out, n = deflated_rows.shape
-    dimension = n - num_left_out
-    tangent_curvature, calls = _measure_tangent_curvature(problem, x, deflated_rows, random)
+    num_deflated, n = deflated_rows.shape
+    dimension = n - num_deflated
+    deflated_curvature, calls = _measure_tangent_curvature(problem, x, deflated_rows, random)
 
-    # The second pass needs as many products as the first. Every check may fail, at both ends of the spectrum, so the
-    # failure probability is divided among all of them.
-    max_steps = max(1, min((max_products - int(calls.hvp) - 1) // 2, _MAX_LANCZOS_STEPS, dimension))
+    # Both passes need the same number of products, and one more product checks the final direction.
+    products_for_passes = max_products - int(calls.hvp) - 1
+    max_steps = max(1, min(products_for_passes // 2, _MAX_LANCZOS_STEPS, dimension))
+
+    # Every check may fail, at both ends of the spectrum, so the failure probability is divided among all of them.
     checked_steps = [*(steps for steps in _CHECKED_STEPS if steps < max_steps), max_steps]
     failure_per_check = failure_probability / (2 * len(checked_steps))
 
     run = _start_lanczos(deflated_rows, draw_unit_vectors(random, 1, n, deflated_rows.dtype)[0])
     start = run.current
     spectrum = Spectrum()
-    ritz_weights = np.zeros(0)
-    steps_per_report = _CHECKED_STEPS[0]
+    ritz_coefficients = np.zeros(0)
+    steps_per_report = _FIRST_STEPS_PER_REPORT
     for next_check in checked_steps:
         # Advance to the next check in chunks that take about `_REPORT_SECONDS`. `alive` turns False on a breakdown.
         while int(run.steps) < next_check and bool(run.alive):
             previous_steps = int(run.steps)
+            end_of_chunk = np.int32(min(next_check, previous_steps + steps_per_report))
             start_time = time.perf_counter()
-            run = _continue_lanczos(
-                problem, x, deflated_rows, run, np.int32(min(next_check, previous_steps + steps_per_report))
-            )
+            run = _continue_lanczos(problem, x, deflated_rows, run, end_of_chunk)
             seconds_per_step = (time.perf_counter() - start_time) / max(1, int(run.steps) - previous_steps)
             steps_per_report = max(1, int(_REPORT_SECONDS / seconds_per_step))
             report_progress(int(run.steps), max_steps)
         if not np.isfinite(run.diagonal).all():
-            return Spectrum(method="lanczos"), tangent_curvature, calls + Calls(hvp=int(run.steps))
+            return Spectrum(method="lanczos"), deflated_curvature, calls + Calls(hvp=int(run.steps))
 
-        spectrum, ritz_weights = _ritz_spectrum(run, dimension, hessian_norm, failure_per_check, deflated_rows.dtype)
-        threshold = -tolerance * spectrum.largest
-        is_negative = spectrum.rayleigh < threshold and spectrum.residual <= 1e-2 * abs(spectrum.rayleigh)
-        if is_negative or spectrum.lower >= threshold or not run.alive:
+        spectrum, ritz_coefficients = _ritz_spectrum(
+            run, dimension, hessian_norm, failure_per_check, deflated_rows.dtype
+        )
+        if _is_sign_clear(spectrum, tolerance) or not run.alive:
             break
     calls += Calls(hvp=spectrum.steps)
 
-    # Only negative curvature needs its direction, which the second pass builds.
-    if spectrum.rayleigh < -tolerance * spectrum.largest:
-        spectrum = _add_ritz_vector(spectrum, problem, x, deflated_rows, start, ritz_weights)
+    least_ritz_value = spectrum.rayleigh
+    updated_hessian_norm = spectrum.largest
+    if least_ritz_value < -tolerance * updated_hessian_norm:
+        spectrum = _add_ritz_vector(spectrum, problem, x, deflated_rows, start, ritz_coefficients)
         calls += Calls(hvp=spectrum.steps + 1)
-    return spectrum, tangent_curvature, calls
+    return spectrum, deflated_curvature, calls
+
+
+def _is_sign_clear(spectrum: Spectrum, tolerance: float) -> bool:
+    """Return whether a Lanczos run has either found or ruled out a curvature below −`tolerance` · ‖H‖."""
+    least_ritz_value = spectrum.rayleigh
+    eigenvalue_lower_bound = spectrum.lower
+    hessian_norm = spectrum.largest
+    threshold = -tolerance * hessian_norm
+
+    has_converged = spectrum.residual <= _MAX_RELATIVE_RESIDUAL * abs(least_ritz_value)
+    is_found = least_ritz_value < threshold and has_converged
+    is_ruled_out = eigenvalue_lower_bound >= threshold
+    return is_found or is_ruled_out
 
 
 def _measure_tangent_curvature(
@@ -286,34 +312,38 @@ def _measure_tangent_curvature(
 def _ritz_spectrum(
     lanczos_state: Lanczos, dimension: int, hessian_norm: float, failure_probability: float, dtype: np.dtype
 ) -> tuple[Spectrum, np.ndarray]:
-    """Return what a Lanczos run shows of the spectrum, and the weights of its vectors in the lowest Ritz vector.
+    """Estimate the Hessian's least eigenvalue from a Lanczos run, with a probabilistic lower bound.
 
-    The spectrum's `rayleigh` is the least Ritz value. Its `lower` is a bound on λ_min that fails with at most
-    `failure_probability`, for a random start in a space of this `dimension`. `hessian_norm` is an earlier estimate of
-    ‖H‖.
+    The bound is wrong with at most `failure_probability`, for a random start in a space of this `dimension`.
+    `hessian_norm` is an earlier estimate of ‖H‖.
+
+    Return the `Spectrum`, and the coordinates of the lowest Ritz vector in the basis of the Lanczos vectors.
     """
     ritz_values, vectors, last_off_diagonal = tridiagonal_eigh(lanczos_state)
-    weights = vectors[:, 0]
+    least_ritz_value, greatest_ritz_value = ritz_values[0], ritz_values[-1]
+    coordinates = vectors[:, 0]
     steps = int(lanczos_state.steps)
-    largest = max(abs(ritz_values[0]), abs(ritz_values[-1]), hessian_norm)
-    spread = float(ritz_values[-1] - ritz_values[0])
+    updated_hessian_norm = max(abs(least_ritz_value), abs(greatest_ritz_value), hessian_norm)
+    ritz_range = float(greatest_ritz_value - least_ritz_value)
 
-    # Each end of the spectrum is within this fraction of its width from a Ritz value (Kuczyński and Woźniakowski).
-    # A run that has broken down has found an invariant subspace, and is exact.
-    relative_gap = lanczos_gap(dimension, steps, failure_probability) if lanczos_state.alive else 0.0
-    max_width = spread / (1 - 2 * relative_gap) if relative_gap < 0.5 else np.inf
-    rounding_error = 10 * steps * float(np.finfo(dtype).eps) * largest
+    # Each extreme Ritz value is off by at most ε · width, where width = λ_max − λ_min (Kuczyński and Woźniakowski).
+    # So width ≤ ritz_range + 2ε · width, which bounds the width. After a breakdown, the Ritz values are exact.
+    has_broken_down = not lanczos_state.alive
+    epsilon = 0.0 if has_broken_down else lanczos_gap(dimension, steps, failure_probability)
+    max_width = ritz_range / (1 - 2 * epsilon) if epsilon < 0.5 else np.inf
+    rounding_error = _LANCZOS_STEP_ERROR_IN_EPSILONS * steps * float(np.finfo(dtype).eps) * updated_hessian_norm
+    eigenvalue_lower_bound = float(least_ritz_value - epsilon * max_width - rounding_error)
 
     spectrum = Spectrum(
-        rayleigh=float(ritz_values[0]),
-        residual=float(last_off_diagonal * abs(weights[-1])),
-        lower=float(ritz_values[0] - relative_gap * max_width - rounding_error),
-        largest=float(largest),
-        spread=spread,
+        rayleigh=float(least_ritz_value),
+        residual=float(last_off_diagonal * abs(coordinates[-1])),
+        lower=eigenvalue_lower_bound,
+        largest=float(updated_hessian_norm),
+        spread=ritz_range,
         method="lanczos",
         steps=steps,
     )
-    return spectrum, weights
+    return spectrum, coordinates
 
 
 def _add_ritz_vector(

@@ -33,6 +33,9 @@ _MAX_SMALL_DIMENSION = 256  # with up to so many variables the whole Hessian is 
 _NORM_ESTIMATE_STEPS = 16  # Lanczos steps to estimate the Hessian's scale
 _RANK_TOLERANCE = 1e-9  # rows whose independent part is below this count as dependent
 _NONFINITE_HESSIAN_FINDING = Finding(Verdict.INCONCLUSIVE, "the Hessian is not finite here")
+_POINT_ERROR_IN_EPSILONS = 30  # the relative error of each variable
+_RELATIVE_GAIN_ERROR = 0.01  # of the decrease that Newton's step predicts: what further steps could still gain
+_LOW_PRECISION_THRESHOLD = 1e-10  # a larger machine epsilon belongs to a format below float64
 
 
 def judge_by_spectrum(examination: Examination) -> Finding:
@@ -56,146 +59,166 @@ class _SpectralEvidence(Evidence):
         self._why_gain_is_negligible: NegligibleGainReason | None = None  # why the gain of Newton's step does not count
 
     def check_first_order(self) -> Finding | None:
-        """Return the finding that needs no eigenvalue: from kinks, a steep gradient, or unusable derivatives.
+        """Return the finding that needs no eigenvalue: from kinks, a large gradient, or unusable derivatives.
 
-        Return None if the curvature must decide. On the way, this records the errors of the derivatives and the
-        distance to the nearest kink. At a point on kinks it may replace `exam.problem` by the smooth piece along them.
+        Return None if the curvature must decide. At a point on kinks, the examination then continues with a smooth
+        function that agrees with the objective along these kinks.
         """
-        exam = self.examination
-        if not np.isfinite(exam.value):
+        examination = self.examination
+        if not np.isfinite(examination.value):
+            # `rests_on_values` marks the verdict as final, so that the test is not repeated in rescaled variables.
             return Finding(Verdict.NOT_STATIONARY, "the value is not finite here", rests_on_values=True)
-        if not np.isfinite(exam.gradient_norm):
-            return exam.judge_by_values("the gradient is not finite here")
+        if not np.isfinite(examination.gradient_norm):
+            return examination.judge_by_values(reason="the gradient is not finite here")  # a derivative-free search
+        _record_finite_difference_errors(examination)
 
-        # Derivatives by finite differences have errors, which take calls to estimate.
-        exam.derivative_errors = exam.problem.errors(exam.point)
-        exam.calls += exam.derivative_errors.calls
-        exam.certificate_fields.update(
-            gradient_error=exam.derivative_errors.gradient, product_error=exam.derivative_errors.product
-        )
-
-        kinks = nonsmooth.locate_nearby_kinks(exam)
-        if nonsmooth.can_test_kinks_exactly(exam, kinks):  # the point is on kinks, and the exact test applies
-            _estimate_hessian_norm(exam)
-            try:
-                finding = nonsmooth.judge_first_order_on_kinks(exam, kinks)
-            except FloatingPointError:
-                return exam.judge_by_values("the point is on kinks, and a piece beside them has no finite gradient")
-            if finding:
+        kinks = nonsmooth.locate_nearby_kinks(examination)
+        if nonsmooth.can_test_kinks_exactly(examination, kinks):
+            if finding := _test_and_restrict_to_kinks(examination, kinks):
                 return finding
 
-            # The problem is now the smooth piece along the kinks, so forget those at the point.
-            kinks = Kinks(kinks.radius)
-        self._kink_distance = kinks.clearance
+            # The smooth function has no kinks at the point. Keep only the distance to the nearest other kink.
+            kinks = Kinks(radius=kinks.radius)
+
+        self._kink_distance = kinks.clearance  # `clearance` is the estimated `radius` with a safety margin.
         return self._check_derivatives(kinks)
 
     def _check_derivatives(self, kinks: Kinks) -> Finding | None:
-        """Return the finding if the gradient is steep, or if the Hessian does not describe the function; else None.
+        """Return a finding if the gradient is large, or if the Hessian does not describe the function. Else None.
 
-        `kinks` lists those at the point (`on`) and those that could not be located (`unknown`), and has the distance to
-        the nearest (`radius`). This also sets `exam.hessian_norm`, and raises an `InputError` if the value is below the
-        declared lower bound.
+        `kinks` describes the kinks around the point. Raise an `InputError` if the value is below the declared lower
+        bound.
         """
-        exam = self.examination
+        examination = self.examination
 
-        # Whether a gradient is small depends on the norm of the Hessian.
-        hessian = hessian_if_cheap(exam)
-        if hessian is None:
-            _estimate_hessian_norm(exam)
-        else:
-            self._full_spectrum, _ = dense_spectrum(hessian, np.zeros((0, exam.n), exam.dtype))
-            exam.set_hessian_norm(self._full_spectrum.largest)
-        if not np.isfinite(exam.hessian_norm):
+        # Whether a gradient is large depends on the norm of the Hessian.
+        self._measure_hessian_norm()
+        if not np.isfinite(examination.hessian_norm):
             return _NONFINITE_HESSIAN_FINDING
-        if is_gradient_large(exam):
-            return nonsmooth.judge_nonstationary_point(exam, kinks)
+        if is_gradient_large(examination):
+            return nonsmooth.judge_nonstationary_point(examination, kinks)
 
-        _check_lower_bound(exam)
-        if kinks.on or kinks.unknown:
-            return nonsmooth.judge_kink_by_values(exam, kinks)
+        _check_lower_bound(examination)
+        is_on_kink = bool(kinks.on)
+        has_unlocated_kinks = bool(kinks.unknown)
+        if is_on_kink or has_unlocated_kinks:
+            return nonsmooth.judge_kink_by_values(examination, kinks)
 
-        # Compare the Hessian with differences of the gradient.
-        if exam.settings.uses_dense_hessian:
-            _compute_hessian(exam)
-        if reason := describe_hessian_mismatch(exam, kinks.radius):
-            exam.certificate_fields.update(obstacle="kink")
-            return Finding(Verdict.INCONCLUSIVE, reason + exam.record_descent(exam.find_lower_point_nearby()))
-        return None
+        # The gradient is small, so now even a costly dense Hessian is worth computing.
+        if examination.settings.uses_dense_hessian:
+            _compute_hessian(examination)
+        mismatch_text = describe_hessian_mismatch(examination, kink_distance=kinks.radius)
+        if not mismatch_text:
+            return None
+
+        # The Hessian disagrees with differences of the gradient. Report a kink as the likely cause.
+        examination.certificate_fields.update(obstacle="kink")
+        lower_point = examination.find_lower_point_nearby()
+        lower_point_text = examination.record_descent(lower_point)  # empty if there is no lower point
+        return Finding(Verdict.INCONCLUSIVE, mismatch_text + lower_point_text)
+
+    def _measure_hessian_norm(self) -> None:
+        """Set the examination's ‖H‖, from the full spectrum if the Hessian is cheap, and else by Lanczos' method."""
+        examination = self.examination
+        hessian = hessian_if_cheap(examination)
+        if hessian is None:
+            _estimate_hessian_norm(examination)
+            return
+        no_rows = np.zeros((0, examination.n), examination.dtype)
+        self._full_spectrum, _ = dense_spectrum(hessian, deflated_rows=no_rows)
+        examination.set_hessian_norm(self._full_spectrum.largest)
 
     # ---- curvature ---------------------------------------------------------------------------------
 
     def classify_curvature(self) -> CurvatureSign | Finding:
-        """Find the sign of the least curvature, without the directions of symmetries and those across kinks.
-
-        The directions that are left out are stored in `self._deflated_rows`. If no direction remains,
-        `self.vertex_reason` is set to the explanation for the certificate.
+        """Find the sign of the least curvature, after deflating the directions of symmetries and those across kinks.
 
         Return the sign, or a `Finding` if the sign cannot be determined.
         """
-        exam = self.examination
-        exam.certificate_fields.update(failure_probability=exam.settings.failure_probability)
+        examination = self.examination
 
-        # Leave out the tangents of the declared symmetry.
-        tangents = _symmetry_basis(exam)
-        self._set_deflated_rows(tangents, len(tangents))
-        if len(tangents) == exam.n:
-            exam.certificate_fields.update(symmetry_residual=0.0)
-            self.vertex_reason = "every direction is a symmetry"
-            return CurvatureSign.NO_DIRECTION
+        # The certificate states the probability with which the bound on the curvature may be wrong.
+        examination.certificate_fields.update(failure_probability=examination.settings.failure_probability)
 
-        # On kinks, also leave out their normals, and the weights of network units that are all 0 (`asleep`).
-        if exam.kink_conditions is not None:
-            rows = _orthonormal_basis([tangents, exam.kink_conditions.normals, exam.kink_conditions.asleep])
-            self._set_deflated_rows(rows, len(tangents))
-            if len(self._deflated_rows) == exam.n:
-                self.has_symmetry = False
-                self.vertex_reason = "the value rises across kinks in all directions"
-                return CurvatureSign.NO_DIRECTION
+        symmetries = _symmetry_basis(examination)
+        self._set_deflated_rows(symmetries, num_symmetries=len(symmetries))
+        if len(symmetries) == examination.n:
+            examination.certificate_fields.update(symmetry_residual=0.0)
+            return self._report_no_direction("every direction is a symmetry", is_modulo_symmetry=True)
 
-        result = self._lanczos_spectrum() if exam.hessian is None else self._dense_spectrum(exam.hessian)
-        if result is None:  # Further symmetries take up all remaining directions.
-            self.has_symmetry = True
-            self.vertex_reason = "every direction is a symmetry, or the value rises across a kink"
-            return CurvatureSign.NO_DIRECTION
-        spectrum, tangent_curvature = result
-        return self._classify_spectrum(spectrum, tangent_curvature)
+        if examination.kink_conditions is not None:
+            # The kinks of network units whose weights are all 0 are listed separately.
+            normals_of_zero_units = examination.kink_conditions.asleep
+            rows = _orthonormal_basis([symmetries, examination.kink_conditions.normals, normals_of_zero_units])
+            self._set_deflated_rows(rows, num_symmetries=len(symmetries))
+            if len(rows) == examination.n:
+                reason = "the value rises across kinks in all directions"
+                return self._report_no_direction(reason, is_modulo_symmetry=False)
 
-    def _classify_spectrum(self, spectrum: Spectrum, tangent_curvature: float) -> CurvatureSign | Finding:
-        """Record a spectrum, and return the sign of its least eigenvalue, or a finding if that is unknown.
+        result = self._lanczos_spectrum() if examination.hessian is None else self._dense_spectrum(examination.hessian)
+        if result is None:  # The symmetries of a ReLU network have taken up all remaining directions.
+            reason = "every direction is a symmetry, or the value rises across a kink"
+            return self._report_no_direction(reason, is_modulo_symmetry=True)
+        spectrum, deflated_curvature = result
+        return self._classify_spectrum(spectrum, deflated_curvature)
 
-        `spectrum.rayleigh` is the least curvature that was found, and `spectrum.lower` a lower bound on it.
-        `tangent_curvature` is the largest ‖Ht‖ along the declared symmetry. Raise an `InputError` if that is not 0.
+    def _report_no_direction(self, reason: str, *, is_modulo_symmetry: bool) -> CurvatureSign:
+        """Note that no direction is left to test. Store the `reason`, and the kind of minimum that this implies."""
+        self.vertex_reason = reason
+        self.has_symmetry = is_modulo_symmetry
+        return CurvatureSign.NO_DIRECTION
+
+    def _classify_spectrum(self, spectrum: Spectrum, deflated_curvature: float) -> CurvatureSign | Finding:
+        """Record a spectrum, and return the sign of its least eigenvalue, or a finding if that sign is unknown.
+
+        `deflated_curvature` is the largest ‖Ht‖ over the unit vectors t that the spectrum leaves out.
         """
-        exam = self.examination
-        settings = exam.settings
+        examination = self.examination
         if not spectrum.is_finite:
             return _NONFINITE_HESSIAN_FINDING
         self._spectrum = spectrum
-        tolerance = _record_spectrum(exam, spectrum)  # the curvature that counts as 0
+        max_zero_curvature = _record_spectrum(examination, spectrum)  # A smaller magnitude counts as 0.
+        least_curvature_found = spectrum.rayleigh
+        lower_bound = spectrum.lower
 
-        # On kinks, where `kink_conditions` is set, the left-out rows include normals, which may have curvature.
-        if self.has_symmetry and exam.kink_conditions is None:
-            exam.certificate_fields.update(symmetry_residual=tangent_curvature / exam.hessian_norm)
-            if tangent_curvature > tolerance + settings.tolerance * exam.hessian_norm:
-                got = f"tangents with ‖Ht‖/‖H‖ = {tangent_curvature / exam.hessian_norm:.1e}"
-                raise InputError("symmetry", got, expected="directions along which the objective is constant")
+        # Away from kinks, only symmetries are left out. Their curvature must be 0.
+        is_on_kinks = examination.kink_conditions is not None
+        if self.has_symmetry and not is_on_kinks:
+            self._check_declared_symmetry(deflated_curvature, max_zero_curvature)
 
-        if spectrum.rayleigh < -tolerance and spectrum.direction is not None:
-            return nonsmooth.check_saddle_on_kinks(exam, spectrum.direction) or CurvatureSign.NEGATIVE
-        if spectrum.lower < -tolerance:
-            reason = f"no negative curvature was found, but λ_min may be as low as {spectrum.lower:.2e}; raise max_hvp"
+        if least_curvature_found < -max_zero_curvature and spectrum.direction is not None:
+            # On kinks, the negative curvature may belong to a smooth branch that the objective does not follow.
+            finding_if_spurious = nonsmooth.check_saddle_on_kinks(examination, spectrum.direction)
+            return CurvatureSign.NEGATIVE if finding_if_spurious is None else finding_if_spurious
+        if lower_bound < -max_zero_curvature:
+            reason = f"no negative curvature was found, but λ_min may be as low as {lower_bound:.2e}; raise max_hvp"
             return Finding(Verdict.INCONCLUSIVE, reason)
 
-        # Prepare the phrases from which the verdict's reason is built.
-        probability = (
-            "" if settings.uses_dense_hessian else f" with probability at least {1 - settings.failure_probability:g}"
-        )
-        self.confidence_text = probability + exam.reason_suffix
+        self._prepare_reason_texts(max_zero_curvature)
+        return CurvatureSign.POSITIVE if lower_bound > 0 else CurvatureSign.FLAT
+
+    def _check_declared_symmetry(self, symmetry_curvature: float, max_zero_curvature: float) -> None:
+        """Record the largest ‖Ht‖ along the declared symmetry, and raise an `InputError` if it is clearly not 0.
+
+        It may exceed `max_zero_curvature` slightly, because the point is stationary only up to a tolerance.
+        """
+        examination = self.examination
+        relative_curvature = symmetry_curvature / examination.hessian_norm
+        examination.certificate_fields.update(symmetry_residual=relative_curvature)
+        if symmetry_curvature > max_zero_curvature + examination.settings.tolerance * examination.hessian_norm:
+            got = f"tangents with ‖Ht‖/‖H‖ = {relative_curvature:.1e}"
+            raise InputError("symmetry", got, expected="directions along which the objective is constant")
+
+    def _prepare_reason_texts(self, max_zero_curvature: float) -> None:
+        """Store the phrases that explain the verdict at a point with no curvature below −`max_zero_curvature`."""
+        settings = self.examination.settings
+        is_certain = settings.uses_dense_hessian
+        probability_text = "" if is_certain else f" with probability at least {1 - settings.failure_probability:g}"
+        self.confidence_text = probability_text + self.examination.reason_suffix
         self.flat_reason = (
-            f"no curvature is below −{tolerance:.1e}{self.confidence_text}; "
+            f"no curvature is below −{max_zero_curvature:.1e}{self.confidence_text}; "
             "higher derivatives decide along the flat directions"
         )
-        return CurvatureSign.POSITIVE if spectrum.lower > 0 else CurvatureSign.FLAT
 
     def _set_deflated_rows(self, rows: np.ndarray, num_symmetries: int) -> None:
         """Leave out these directions, so many of which belong to symmetries."""
@@ -206,40 +229,51 @@ class _SpectralEvidence(Evidence):
         )
 
     def _dense_spectrum(self, hessian: np.ndarray) -> tuple[Spectrum, float] | None:
-        """Diagonalize the Hessian orthogonal to the rows of `self._deflated_rows`.
+        """Diagonalize the Hessian on the orthogonal complement of the deflated directions, `self._deflated_rows`.
 
-        While the least curvature is flat, the symmetries of a ReLU network are added to these rows, one kind after the
-        other. Return the spectrum and the largest curvature along the left-out rows, or None if no direction is left.
+        A least eigenvalue of 0 may come from a symmetry of a ReLU network. Two searches look for such symmetries. The
+        directions that they find are deflated too, and the Hessian is diagonalized again.
+
+        Return the spectrum and the largest curvature along the deflated directions, or None if no direction is left.
         """
-        exam = self.examination
-        if self._full_spectrum is not None and not len(self._deflated_rows):  # reuse the earlier decomposition
-            spectrum = self._full_spectrum
-            tangent_curvature = 0.0
+        examination = self.examination
+        if self._full_spectrum is not None and not len(self._deflated_rows):  # Reuse the earlier decomposition.
+            spectrum, deflated_curvature = self._full_spectrum, 0.0
         else:
-            spectrum, tangent_curvature = dense_spectrum(hessian, self._deflated_rows)
+            spectrum, deflated_curvature = dense_spectrum(hessian, self._deflated_rows)
 
-        for kind in ("rescaled or inactive units", "duplicate units"):
-            is_flat = abs(spectrum.rayleigh) <= exam.settings.curvature_tolerance * exam.hessian_norm
-            if not is_flat:
-                break
-            if kind == "duplicate units":
-                symmetries = nonsmooth.find_duplicate_unit_symmetries(exam, spectrum)
-            else:
-                symmetries = nonsmooth.find_relu_symmetries(exam, hessian)
-            if not len(symmetries):
-                continue
+        if self._has_zero_least_eigenvalue(spectrum):
+            symmetries = nonsmooth.find_relu_symmetries(examination, hessian)
+            if len(symmetries):
+                self._deflate_symmetries(symmetries)
+                if len(self._deflated_rows) == examination.n:
+                    return None
+                spectrum, deflated_curvature = dense_spectrum(hessian, self._deflated_rows)
 
-            # Of the left-out rows, all but those across kinks count as symmetries.
-            rows = _orthonormal_basis([self._deflated_rows, symmetries])
-            conditions = exam.kink_conditions
-            num_across_kinks = (
-                0 if conditions is None else len(_orthonormal_basis([conditions.normals, conditions.asleep]))
-            )
-            self._set_deflated_rows(rows, len(rows) - num_across_kinks)
-            if len(rows) == exam.n:
-                return None
-            spectrum, tangent_curvature = dense_spectrum(hessian, rows)
-        return spectrum, tangent_curvature
+        if self._has_zero_least_eigenvalue(spectrum):
+            symmetries = nonsmooth.find_duplicate_unit_symmetries(examination, spectrum)
+            if len(symmetries):
+                self._deflate_symmetries(symmetries)
+                if len(self._deflated_rows) == examination.n:
+                    return None
+                spectrum, deflated_curvature = dense_spectrum(hessian, self._deflated_rows)
+        return spectrum, deflated_curvature
+
+    def _has_zero_least_eigenvalue(self, spectrum: Spectrum) -> bool:
+        """Return whether the least eigenvalue is 0, up to the tolerance for curvatures."""
+        least_eigenvalue = spectrum.rayleigh
+        return abs(least_eigenvalue) <= self.examination.settings.curvature_tolerance * self.examination.hessian_norm
+
+    def _deflate_symmetries(self, symmetries: np.ndarray) -> None:
+        """Add the rows of `symmetries` to the deflated directions, which consist of kinks' normals and symmetries."""
+        rows = _orthonormal_basis([self._deflated_rows, symmetries])
+        conditions = self.examination.kink_conditions
+        if conditions is None:
+            num_normals = 0
+        else:
+            normals_of_zero_units = conditions.asleep  # Network units whose weights are all 0 are listed separately.
+            num_normals = len(_orthonormal_basis([conditions.normals, normals_of_zero_units]))
+        self._set_deflated_rows(rows, num_symmetries=len(rows) - num_normals)
 
     def _lanczos_spectrum(self) -> tuple[Spectrum, float]:
         """Run Lanczos' method with the remaining products. Return the spectrum, and the curvature along symmetries."""
@@ -282,60 +316,89 @@ class _SpectralEvidence(Evidence):
         return True
 
     def check_remaining_decrease(self) -> Finding | None:
-        """Return a finding if Newton's step or a flat direction gains significantly, or if rounding hides that.
+        """Return a finding if the value can still fall significantly, and None if the point is stationary.
 
-        The reason why the gain is negligible is stored in `self._why_gain_is_negligible`, which is None if the gain
-        counts.
+        The decrease (gain) that Newton's step predicts is tested first. The reason for dismissing that gain, or None,
+        is stored for later tests. If rounding errors are the only such reason, the verdict may be inconclusive.
         """
-        exam = self.examination
+        examination = self.examination
         newton = self._newton_step
-        self._why_gain_is_negligible = explain_negligible_gain(exam, newton)
-        has_significant_gain = self._why_gain_is_negligible is None
+        self._why_gain_is_negligible = explain_negligible_gain(examination, newton)
+        is_gain_significant = self._why_gain_is_negligible is None
 
-        # Without a positive bound on the curvature there may be flat directions. Newton's step leaves those out, so
-        # measured values decide.
-        if self._spectrum.lower <= 0:
-            if reason := exam.describe_endless_descent() or describe_falling_variable(exam):
-                return Finding(Verdict.NOT_STATIONARY, reason)
-            if lower_point := find_first_order_descent(exam, [newton.step] if has_significant_gain else [], newton):
-                exam.record_descent(lower_point)
-                return report_remaining_gain(exam, lower_point.decrease)
+        eigenvalue_lower_bound = self._spectrum.lower
+        may_be_singular = eigenvalue_lower_bound <= 0
+        if may_be_singular:
+            finding = self._measure_remaining_decrease(is_gain_significant=is_gain_significant)
+        else:
+            finding = report_remaining_gain(examination, newton.predicted_decrease) if is_gain_significant else None
+        if finding is not None:
+            return finding
 
-            # Newton's step counts if it achieves at least half of its promise.
-            min_decrease = exam.settings.tolerance * abs(exam.value) + exam.rise_from_rounding(30)
-            measured_decrease = exam.value - newton.value_after_step
-            if has_significant_gain and measured_decrease > max(min_decrease, 0.5 * newton.predicted_decrease):
-                return report_remaining_gain(exam, measured_decrease)
-        elif has_significant_gain:
-            return report_remaining_gain(exam, newton.predicted_decrease)
-
-        # A gain that only rounding errors excuse leaves the verdict open, unless a minimum is proved to be near.
-        if self._why_gain_is_negligible is NegligibleGainReason.ROUNDING and not newton.proves_minimum:
-            reason = (
-                f"{exam.dtype} does not suffice: rounding errors hide a decrease of "
-                f"{newton.predicted_decrease:.1e} from "
-                f"{exam.value:.1e}; center and scale the variables"
-            )
-            if exam.machine_epsilon > 1e-10:  # the precision is below float64
-                reason += ", or use float64"
-            return Finding(Verdict.INCONCLUSIVE, reason, rests_on_values=True)
+        is_hidden_by_rounding = self._why_gain_is_negligible is NegligibleGainReason.ROUNDING
+        if is_hidden_by_rounding and not newton.proves_minimum:
+            return self._report_insufficient_precision()
         return None
 
-    def meets_lower_bound(self) -> bool:
-        """Whether a short Newton step with a negligible gain ends within the errors of the declared lower bound."""
-        exam = self.examination
+    def _measure_remaining_decrease(self, *, is_gain_significant: bool) -> Finding | None:
+        """Search for lower values at a point whose Hessian may be singular. Return "not stationary", or None.
+
+        Newton's step says nothing about directions without curvature, so measured values decide. The step itself is
+        tried only if `is_gain_significant`, which says that it predicts a significant decrease.
+        """
+        examination = self.examination
         newton = self._newton_step
-        if exam.lower_bound is None:
+        why_there_may_be_no_minimum = examination.describe_endless_descent() or describe_falling_variable(examination)
+        if why_there_may_be_no_minimum:
+            return Finding(Verdict.NOT_STATIONARY, why_there_may_be_no_minimum)
+
+        # This line search covers the directions without curvature, and any extra directions.
+        extra_directions = [newton.step] if is_gain_significant else []
+        if lower_point := find_first_order_descent(examination, extra_directions, newton):
+            examination.record_descent(lower_point)
+            return report_remaining_gain(examination, lower_point.decrease)
+
+        # The full Newton step counts if it achieves at least half of its predicted decrease.
+        error_from_rounding_x = examination.rise_from_rounding(num_epsilons=_POINT_ERROR_IN_EPSILONS)
+        min_decrease = examination.settings.tolerance * abs(examination.value) + error_from_rounding_x
+        measured_decrease = examination.value - newton.value_after_step
+        if is_gain_significant and measured_decrease > max(min_decrease, 0.5 * newton.predicted_decrease):
+            return report_remaining_gain(examination, measured_decrease)
+        return None
+
+    def _report_insufficient_precision(self) -> Finding:
+        """Return "inconclusive" for a point at which rounding errors hide the decrease that Newton's step predicts."""
+        examination = self.examination
+        reason = (
+            f"{examination.dtype} does not suffice: rounding errors hide a decrease of "
+            f"{self._newton_step.predicted_decrease:.1e} from {examination.value:.1e}; center and scale the variables"
+        )
+        if examination.machine_epsilon > _LOW_PRECISION_THRESHOLD:
+            reason += ", or use float64"
+        return Finding(Verdict.INCONCLUSIVE, reason, rests_on_values=True)
+
+    def meets_lower_bound(self) -> bool:
+        """Return whether the point is stationary, and its value equals the declared lower bound up to errors.
+
+        The value after Newton's step may be used instead, if it is lower. The allowed error is recorded as the
+        certificate's `value_tolerance`.
+        """
+        examination = self.examination
+        newton = self._newton_step
+        bound = examination.lower_bound
+        if bound is None:
             return False
 
-        # Allow for rounding errors, and for what further steps could still gain.
-        allowed = min(
-            exam.value_rounding_error(exam.lower_bound) + 0.01 * newton.predicted_decrease,
-            exam.settings.max_excess_over_bound,
-        )
-        exam.certificate_fields.update(value_tolerance=allowed)
-        is_stationary = self._why_gain_is_negligible is not None and is_newton_step_short(exam, newton)
-        return is_stationary and min(exam.value, newton.value_after_step) <= exam.lower_bound + allowed
+        # Allow for rounding errors, and for what further steps could gain. For a data fit, the settings cap this sum.
+        gain_of_further_steps = _RELATIVE_GAIN_ERROR * newton.predicted_decrease
+        estimated_error = examination.value_rounding_error(bound) + gain_of_further_steps
+        allowed_error = min(estimated_error, examination.settings.max_excess_over_bound)
+        examination.certificate_fields.update(value_tolerance=allowed_error)
+
+        # `check_remaining_decrease` has stored a reason if the decrease that Newton's step predicts is negligible.
+        is_gain_negligible = self._why_gain_is_negligible is not None
+        is_stationary = is_gain_negligible and is_newton_step_short(examination, newton)
+        return is_stationary and min(examination.value, newton.value_after_step) <= bound + allowed_error
 
     def check_remaining_distance(self) -> Finding | None:
         """Return "not stationary" unless Newton's step is short beside each variable."""
@@ -351,11 +414,16 @@ class _SpectralEvidence(Evidence):
         return self._newton_step.hessian_change, self._newton_step.contraction
 
     def confirm_by_values(self, finding: Finding) -> Finding:
-        """Return the finding, unless a nearby kink, an adjacent smooth piece, or a lower value contradicts it."""
-        exam = self.examination
-        newton_step = self._cached_newton_step
+        """Return the finding of a minimum or a flat point, weakened if one of three last tests contradicts it.
 
-        # The Hessian predicts the minimum only up to the nearest kink.
+        1. No kink may lie between the point and the predicted minimum.
+        2. At a point on kinks, the smooth pieces on all sides of the kinks must rise.
+        3. A search around the point must find no lower value.
+        """
+        examination = self.examination
+        newton_step = self._cached_newton_step
+        excluded_directions = self._deflated_rows  # the symmetries, and the normals of the kinks
+
         is_local_minimum = finding.verdict in (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY)
         if is_local_minimum and newton_step is not None and newton_step.distance_to_minimum > self._kink_distance:
             reason = (
@@ -364,18 +432,23 @@ class _SpectralEvidence(Evidence):
             )
             return Finding(Verdict.INCONCLUSIVE, reason)
 
-        # At a point on kinks, a smooth piece beside the kinks may object to the finding.
-        objection = None
+        # A value at the declared lower bound needs no test of the pieces.
+        piece_finding = None
         if finding.verdict is not Verdict.GLOBAL_MINIMUM:
-            objection = nonsmooth.check_adjacent_pieces(exam, exam.settings.curvature_tolerance, self._deflated_rows)
-        if objection is not None:
-            if objection.verdict is not Verdict.SECOND_ORDER_STATIONARY:
-                return objection
-            if finding.verdict is not objection.verdict:  # A flat piece weakens the verdict of a minimum.
-                return confirm_by_value_search(
-                    exam, objection.verdict, objection.reason, newton_step=None, deflated_rows=self._deflated_rows
-                )
-        return confirm_by_value_search(exam, finding.verdict, finding.reason, newton_step, self._deflated_rows)
+            curvature_tolerance = examination.settings.curvature_tolerance
+            piece_finding = nonsmooth.check_adjacent_pieces(examination, curvature_tolerance, excluded_directions)
+        if piece_finding is not None:
+            is_piece_flat = piece_finding.verdict is Verdict.SECOND_ORDER_STATIONARY
+            if not is_piece_flat:  # The piece falls, or cannot be tested.
+                return piece_finding
+
+            # A flat piece turns a minimum into a flat point, for which Newton's step predicts nothing.
+            was_flat_already = finding.verdict is Verdict.SECOND_ORDER_STATIONARY
+            if not was_flat_already:
+                finding = piece_finding
+                newton_step = None
+
+        return confirm_by_value_search(examination, finding.verdict, finding.reason, newton_step, excluded_directions)
 
 
 def hessian_if_cheap(examination: Examination) -> np.ndarray | None:
@@ -403,6 +476,26 @@ def _estimate_hessian_norm(examination: Examination) -> None:
     )
     examination.calls += calls
     examination.set_hessian_norm(scale)
+
+
+def _record_finite_difference_errors(examination: Examination) -> None:
+    """Estimate and record the errors of the gradient and of a Hessian–vector product. Exact derivatives have none."""
+    errors = examination.problem.errors(examination.point)
+    examination.derivative_errors = errors
+    examination.calls += errors.calls
+    examination.certificate_fields.update(gradient_error=errors.gradient, product_error=errors.product)
+
+
+def _test_and_restrict_to_kinks(examination: Examination, kinks: Kinks) -> Finding | None:
+    """Test the first-order conditions at a point on kinks, and return the finding if they fail.
+
+    If they hold, return None. `examination.problem` has then been replaced by the smooth function along the kinks.
+    """
+    _estimate_hessian_norm(examination)
+    try:
+        return nonsmooth.judge_first_order_on_kinks(examination, kinks)
+    except FloatingPointError:
+        return examination.judge_by_values("the point is on kinks, and a piece beside them has no finite gradient")
 
 
 def _check_lower_bound(examination: Examination) -> None:

@@ -39,6 +39,24 @@ _NUM_FLAT_DIRECTIONS = 3  # eigenvectors that are searched one by one, beside th
 _MIN_GAIN_BESIDE_ZERO = 0.25  # on any power |x|ᵖ, Newton's step promises at least half of the value
 _MAX_CONTRACTION = 0.01  # the largest ratio of the second Newton step to the first at a point that has arrived
 
+# Errors of the point and of the value.
+_POINT_ERROR_IN_EPSILONS = 30  # a generous relative error of each variable
+_SMALL_POINT_ERROR_IN_EPSILONS = 3  # a tight one
+_RESOLUTION_IN_EPSILONS = 100  # a shorter length, relative to the point, is lost in rounding
+_NOISE_MARGIN_FOR_PREDICTIONS = 3  # times the value's noise, which a predicted decrease must exceed
+_NOISE_MARGIN_FOR_SEARCHES = 10  # the same for a decrease that a line search measures
+
+# The relative error of Newton's step: at least this much, and these multiples of two measures of nonlinearity.
+_MIN_RELATIVE_STEP_ERROR = 0.01
+_STEP_ERROR_PER_CONTRACTION = 30
+_STEP_ERROR_PER_HESSIAN_CHANGE = 15
+
+# The test for a steady fall along one variable.
+_PATH_LENGTH = 0.1  # relative to the variable's size
+_MIN_FALL_IN_EPSILONS = 1e3  # relative to the value
+_MIN_FRACTION_OF_PREDICTED_FALL = 0.5  # the gradient predicts the fall
+_MIN_FRACTION_OF_UNIFORM_FALL = 0.3  # a uniform fall is in proportion to the way so far
+
 
 class NegligibleGainReason(enum.Enum):
     """Why a gain does not count; see the module's docstring."""
@@ -78,32 +96,37 @@ def is_newton_step_short(examination: Examination, newton: NewtonStep) -> bool:
 def explain_negligible_gain(
     examination: Examination, newton: NewtonStep, *, has_scale: bool = False
 ) -> NegligibleGainReason | None:
-    """Return the reason why the gain that Newton's step promises does not count, or None if it does.
+    """Return the reason why the decrease that Newton's step predicts is negligible, or None if it is significant.
 
-    The gain may be small beside the value (VALUE), come from a very short step (STEP), or be lost in rounding errors
-    (ROUNDING). `has_scale` says that the caller has its own scale for gains, such as the depth of a valley. A short
-    step is then no reason.
+    - VALUE: the decrease is small relative to the value.
+    - STEP: the point is very close to the minimum. This is a fallback for a value near 0, to which nothing can be
+      relative. `has_scale` turns it off, for a caller that has another decrease to compare with.
+    - ROUNDING: the decrease is lost in rounding errors.
     """
-    # The error of a gradient by finite differences promises a gain by itself.
-    spurious_gain = 2 * examination.derivative_errors.gradient**2 / newton.min_curvature
-    if is_gain_negligible(newton.predicted_decrease, examination.value, examination.settings.tolerance, spurious_gain):
+    predicted_decrease = newton.predicted_decrease
+
+    # The error of a gradient by finite differences predicts a decrease by itself.
+    spurious_decrease = 2 * examination.derivative_errors.gradient**2 / newton.min_curvature
+    if is_gain_negligible(predicted_decrease, examination.value, examination.settings.tolerance, spurious_decrease):
         return NegligibleGainReason.VALUE
 
-    if not has_scale and _is_short_step_conclusive(examination, newton):
-        uncertainty = np.maximum(np.abs(newton.step), newton.valley_widths)
-        if _is_short_near_zero_minimum(examination, newton, uncertainty):
+    # Both the step and the whole set of lower points must be small in each variable.
+    if not has_scale and _does_step_measure_distance(examination, newton):
+        sublevel_set_widths = newton.valley_widths
+        uncertainty = np.maximum(np.abs(newton.step), sublevel_set_widths)
+        if _is_within_step_tolerance(examination, newton, uncertainty):
             return NegligibleGainReason.STEP
 
-    # `rise_from_rounding(k)` is the rise of the value if each variable is off by k rounding errors.
+    # `rise_from_rounding(k)` is the rise of the value if each variable is off by k machine epsilons.
     measured_decrease = examination.value - newton.value_after_step
-    is_prediction_tiny = newton.predicted_decrease <= examination.rise_from_rounding(30)
-    if is_prediction_tiny and measured_decrease <= examination.rise_from_rounding(3):
+    is_prediction_tiny = predicted_decrease <= examination.rise_from_rounding(_POINT_ERROR_IN_EPSILONS)
+    if is_prediction_tiny and measured_decrease <= examination.rise_from_rounding(_SMALL_POINT_ERROR_IN_EPSILONS):
         return NegligibleGainReason.ROUNDING
-    is_lost_in_noise = newton.predicted_decrease <= 3 * examination.value_noise
+    is_lost_in_noise = predicted_decrease <= _NOISE_MARGIN_FOR_PREDICTIONS * examination.value_noise
     return NegligibleGainReason.ROUNDING if is_lost_in_noise else None
 
 
-def _is_short_step_conclusive(examination: Examination, newton: NewtonStep) -> bool:
+def _does_step_measure_distance(examination: Examination, newton: NewtonStep) -> bool:
     """Return whether a short Newton step would show that the point is close to a minimum.
 
     That is so if the function is nearly quadratic, so that a second step would be far shorter. It is also so near a
@@ -117,30 +140,37 @@ def _is_short_step_conclusive(examination: Examination, newton: NewtonStep) -> b
     return is_convex and newton.curvature_fades and falls_toward_zero
 
 
-def _is_short_near_zero_minimum(examination: Examination, newton: NewtonStep, step: np.ndarray) -> bool:
-    return bool(np.all(np.abs(step) <= examination.step_tolerance * _length_scales(examination, newton)))
+def _is_within_step_tolerance(examination: Examination, newton: NewtonStep, step: np.ndarray) -> bool:
+    return bool(np.all(np.abs(step) <= examination.step_tolerance * _choose_reference_lengths(examination, newton)))
 
 
-def _length_scales(examination: Examination, newton: NewtonStep) -> np.ndarray:
-    """Return for each variable the length beside which Newton's step counts as short, near a minimum of value 0.
+def _choose_reference_lengths(examination: Examination, newton: NewtonStep) -> np.ndarray:
+    """Return a length for each variable, to which the tolerance for Newton's step is relative.
 
-    A variable's length is its own size, at most 1 in the user's units. One whose minimum may be at 0, or which a flat
-    direction leaves undetermined, has no size. `length_scales` gives it that of the others, at equal curvature.
+    A variable's length is usually its own magnitude, capped at 1 in the user's units. That fails for a variable that
+    may be 0 at the minimum, or that the minimum does not determine. Such a variable i borrows from the other variables:
+    its length makes √Hᵢᵢ · length as large as it typically is for them.
     """
-    at_minimum = np.abs(examination.flat_point + newton.step)
-    sizes = np.maximum(np.abs(examination.flat_point), at_minimum)
+    magnitudes_at_minimum = np.abs(examination.flat_point + newton.step)
+    magnitudes = np.maximum(np.abs(examination.flat_point), magnitudes_at_minimum)
 
-    # The minimum may be this far from the end of the step. The error grows with the ratio of the second Newton step to
-    # the first (`contraction`), and with the Hessian's relative change along the step.
+    # The end of the step misses the true minimum by more if the function is less quadratic. Two measures of that are
+    # the ratio of the second Newton step to the first (`contraction`), and the Hessian's relative change.
     hessian_change = newton.hessian_change if np.isfinite(newton.hessian_change) else 0
-    step_error = max(0.01, 30 * newton.contraction, 15 * hessian_change) * np.abs(newton.step)
-    is_nonzero = at_minimum > step_error + 100 * examination.machine_epsilon * examination.point_norm
+    relative_step_error = max(
+        _MIN_RELATIVE_STEP_ERROR,
+        _STEP_ERROR_PER_CONTRACTION * newton.contraction,
+        _STEP_ERROR_PER_HESSIAN_CHANGE * hessian_change,
+    )
+    rounding_error = _RESOLUTION_IN_EPSILONS * examination.machine_epsilon * examination.point_norm
+    is_clearly_nonzero = magnitudes_at_minimum > relative_step_error * np.abs(newton.step) + rounding_error
 
     root_curvatures = np.ones(examination.n)
     if examination.hessian is not None:
         root_curvatures = np.sqrt(np.abs(np.diagonal(examination.hessian), dtype=np.float64))
-    has_size = is_nonzero & newton.is_determined & (root_curvatures > 0)
-    return length_scales(sizes, root_curvatures, has_size, examination.examined.user_unit)
+    has_own_length = is_clearly_nonzero & newton.is_determined & (root_curvatures > 0)
+    max_lengths = examination.examined.user_unit  # what a length of 1 in the user's variables is after rescaling
+    return length_scales(magnitudes, root_curvatures, has_own_length, max_lengths)
 
 
 def report_remaining_gain(examination: Examination, gain: float) -> Finding:
@@ -164,21 +194,23 @@ def report_remaining_gain(examination: Examination, gain: float) -> Finding:
 def find_first_order_descent(
     examination: Examination, directions: list[np.ndarray], newton: NewtonStep | None = None, *, has_scale: bool = False
 ) -> DescentStep | None:
-    """Measure the largest significant decrease of first order along `directions`. Return that point, or None.
+    """Run line searches along `directions` for a significant decrease that is linear in the step length.
 
-    A decrease is of first order as long as it doubles with the step. If `newton` is given, the flat directions that
-    Newton's step leaves out are searched too, since the Hessian does not tell what can be gained along them. A short
-    step toward the value 0 is then ignored, unless the caller has its own scale for gains (`has_scale`).
+    **Arguments:**
+    - `newton`: if Newton's step is given, the directions without curvature are searched too. Two kinds of decrease are
+      then ignored: one that the gradient does not explain, and one over a tiny step near a minimum of value 0.
+    - `has_scale`: if True, the second kind counts after all, since the caller compares it with another decrease.
+
+    Return the step with the largest decrease, or None.
     """
     if newton is not None:
         directions = [*directions, *_flat_directions(examination, newton)]
-    steps = examination.trial_steps[::-1]  # from short to long, by factors of 2
 
     # A decrease must exceed the tolerance, the effect of rounding the point, and the noise of the value.
     min_decrease = (
         examination.settings.tolerance * abs(examination.value)
-        + examination.rise_from_rounding(30)
-        + 10 * examination.value_noise
+        + examination.rise_from_rounding(num_epsilons=_POINT_ERROR_IN_EPSILONS)
+        + _NOISE_MARGIN_FOR_SEARCHES * examination.value_noise
     )
 
     best = None
@@ -187,27 +219,50 @@ def find_first_order_descent(
         if not 0 < length < np.inf:
             continue
         direction = candidate / length
-
-        # Steps that are lost in the rounding of the point count as no decrease.
-        is_resolved = steps > 100 * examination.machine_epsilon * np.linalg.norm(direction * examination.flat_point)
-        decreases = np.where(is_resolved, examination.measure_decreases(direction[None], steps)[0], 0)
-        index = _end_of_first_order(decreases, min_decrease)
-        if index is None:
+        result = _search_linear_decrease(examination, direction, min_decrease)
+        if result is None:
             continue
-        step = steps[index]
-        decrease = decreases[index]
+        step, decrease = result
 
         if newton is not None:
-            may_approach_zero = not has_scale and decrease <= 2 * abs(examination.value)
-            if may_approach_zero and _is_short_near_zero_minimum(examination, newton, step * direction):
+            # Near a minimum of value 0, the decrease is at most about the value itself.
+            may_end_at_zero = not has_scale and decrease <= 2 * abs(examination.value)
+            if may_end_at_zero and _is_within_step_tolerance(examination, newton, step * direction):
                 continue
-            # Negative curvature that fades looks linear for a while, but the gradient does not explain it.
-            max_slope = examination.derivative_errors.gradient - float(direction @ examination.gradient)
-            if decrease > 2 * step * max_slope:
+            if _exceeds_gradient_prediction(examination, direction, step, decrease):
                 continue
         if best is None or decrease > best.decrease:
             best = DescentStep(direction.astype(examination.dtype), float(step), float(decrease))
     return best
+
+
+def _search_linear_decrease(
+    examination: Examination, direction: np.ndarray, min_decrease: float
+) -> tuple[np.float64, np.float64] | None:
+    """Double a step along a unit `direction` for as long as the value falls linearly.
+
+    Return the last such step length and its decrease. Return None if there is no linear decrease above `min_decrease`.
+    """
+    steps = examination.trial_steps[::-1]  # from short to long, by factors of 2
+
+    # Steps that are lost in the rounding of the point count as no decrease.
+    size_along_direction = np.linalg.norm(direction * examination.flat_point)
+    is_resolved = steps > _RESOLUTION_IN_EPSILONS * examination.machine_epsilon * size_along_direction
+    (measured_decreases,) = examination.measure_decreases(direction[None], steps)
+    decreases = np.where(is_resolved, measured_decreases, 0)
+
+    index = _find_end_of_linear_decrease(decreases, min_decrease)
+    return None if index is None else (steps[index], decreases[index])
+
+
+def _exceeds_gradient_prediction(examination: Examination, direction: np.ndarray, step: float, decrease: float) -> bool:
+    """Return whether a `decrease` over a `step` along a unit `direction` is more than twice what the gradient allows.
+
+    Such a decrease comes from negative curvature, even if it happens to look linear over a range of steps.
+    """
+    downhill_slope = -float(direction @ examination.gradient)
+    max_downhill_slope = downhill_slope + examination.derivative_errors.gradient
+    return decrease > 2 * step * max_downhill_slope
 
 
 def _flat_directions(examination: Examination, newton: NewtonStep) -> list[np.ndarray]:
@@ -221,25 +276,31 @@ def _flat_directions(examination: Examination, newton: NewtonStep) -> list[np.nd
     return [-flat @ (flat.T @ examination.gradient), *lowest, *-lowest]
 
 
-def _end_of_first_order(decreases: np.ndarray, min_decrease: float) -> int | None:
-    """Return the last index up to which the `decreases` at doubling steps grow linearly.
+def _find_end_of_linear_decrease(decreases: np.ndarray, min_decrease: float) -> int | None:
+    """Return the last index up to which a decrease is linear in the step length.
 
-    The growth starts at the first change above `min_decrease`. Return None if that change is a rise, or if the growth
-    is not linear there.
+    `decreases` holds f(x) − f(x + step) for steps that double each time, so a linear decrease about doubles too. The
+    test begins at the first entry whose magnitude exceeds `min_decrease`.
+
+    Return None if that entry is negative, or if the decrease is not linear there.
     """
     min_growth, max_growth = _LINEAR_GROWTH_RANGE
 
-    def has_doubled(i: int) -> bool:
+    def is_about_twice_previous(i: int) -> bool:
         if not 0 < i < len(decreases):
             return False
         return min_growth * decreases[i - 1] < decreases[i] < max_growth * decreases[i - 1]
 
     first = int(np.argmax(np.abs(decreases) > min_decrease))
-    starts_linearly = decreases[first] > min_decrease and (has_doubled(first) or has_doubled(first + 1))
-    if not starts_linearly:
+    is_significant_decrease = decreases[first] > min_decrease
+    if not is_significant_decrease:
+        return None
+
+    # The entry before the first may be noise, and the next may be past the linear range. So either neighbor will do.
+    if not (is_about_twice_previous(first) or is_about_twice_previous(first + 1)):
         return None
     last = first
-    while has_doubled(last + 1):
+    while is_about_twice_previous(last + 1):
         last += 1
     return last
 
@@ -252,22 +313,27 @@ def describe_falling_variable(examination: Examination) -> str:
     """
     if examination.n > MAX_AXES_SEARCHED:
         return ""
-    lengths = 0.1 * np.maximum(np.abs(examination.flat_point), examination.examined.user_unit)
+    unit_lengths = examination.examined.user_unit  # what a length of 1 in the user's variables is after rescaling
+    lengths = _PATH_LENGTH * np.maximum(np.abs(examination.flat_point), unit_lengths)
     downhill_steps = np.diag(-np.sign(examination.gradient) * lengths)
 
-    # `decreases` has a row for each variable, and a column for each fraction of the way.
+    # There is a row for each variable, and a column for each fraction of the way. A point without a finite value has
+    # the decrease −∞, which is replaced by 0.
     decreases = np.nan_to_num(examination.measure_decreases(downhill_steps, _PATH_FRACTIONS), neginf=0)
     total_decreases = decreases[:, -1]
 
-    is_measurable = total_decreases > 1e3 * examination.machine_epsilon * abs(examination.value)
-    keeps_slope = total_decreases > 0.5 * np.abs(examination.gradient) * lengths
-    falls_from_start = (decreases >= 0.3 * _PATH_FRACTIONS * total_decreases[:, None]).all(axis=1)
-    is_steady = is_measurable & keeps_slope & falls_from_start
+    is_measurable = total_decreases > _MIN_FALL_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
+    keeps_slope = total_decreases > _MIN_FRACTION_OF_PREDICTED_FALL * np.abs(examination.gradient) * lengths
+
+    # A uniform fall would reach fraction · total at each fraction of the way. The true fall may not lag far behind.
+    min_decreases = _MIN_FRACTION_OF_UNIFORM_FALL * _PATH_FRACTIONS * total_decreases[:, None]
+    falls_all_the_way = (decreases >= min_decreases).all(axis=1)
+    is_steady = is_measurable & keeps_slope & falls_all_the_way
     if not is_steady.any():
         return ""
 
     # Report the variable with the largest fall, in the user's units.
     steepest = int(np.argmax(np.where(is_steady, total_decreases, 0)))
     name = trees.coordinate_names(examination.point)[steepest]
-    coordinate = (examination.flat_point / examination.examined.user_unit)[steepest]
+    coordinate = (examination.flat_point / unit_lengths)[steepest]
     return f"the value falls steadily along {name} = {coordinate:.3g}: keep minimizing; it may have no minimum"

@@ -29,7 +29,7 @@ __all__ = ["check_by_values", "check_module_by_values", "with_lower_point"]
 
 _PROBED_DISTANCES = PROBE_DISTANCES[:2]  # the test of differentiability needs these values too
 _NUM_RAYS_ON_KINKS = 8  # where an exact test has covered the kinks, values only guard against a fault of that test
-_DEGENERATE_MISMATCH = (
+_MAX_RELATIVE_REMAINDER = (
     0.1  # fraction of the predicted change by which the true one differs where the slopes nearly vanish
 )
 _MAX_SHORTENING_RATIO = (
@@ -47,37 +47,40 @@ def check_by_values(
 ) -> Certificate:
     """Return the certificate of a minimum or a flat point, unless values around `x` contradict it.
 
-    If the function follows its derivatives along random rays, a few values on these rays suffice. Otherwise all
-    feasible directions are searched. A lower point turns the verdict into "not stationary".
+    If the verdict is trustworthy, a few values on random rays suffice. Otherwise all feasible directions are searched.
+    A lower point turns the verdict into "not stationary".
 
-    `model` is the quadratic model from which the verdict comes, if there is one. `has_tested_kinks` says that the
-    verdict holds without a derivative at `x`, as that of an exact test of the kinks does.
+    **Arguments:**
+    - `model`: the quadratic model behind the verdict, or None. Its point may be `x` moved onto nearby bounds, and is
+      the center of the search.
+    - `has_tested_kinks`: whether the verdict already accounts for kinks at `x`. If not, the verdict is trustworthy only
+      if the function is differentiable along the rays.
     """
-    if np.all(problem.lower == problem.upper):  # every variable is fixed
+    if np.all(problem.lower == problem.upper):  # Every variable is fixed.
         return certificate
     if model is None:
-        neighborhood = Neighborhood(problem, x, problem.objective.value(x), certificate, None)
+        neighborhood = Neighborhood(problem, x, problem.objective.value(x), certificate, jacobian=None)
     else:
         neighborhood = Neighborhood(problem, model.x, model.value, certificate, model.constraint_jacobian)
     random = np.random.default_rng(0)
 
     if has_tested_kinks:
         rays = [FeasibleRay(neighborhood, neighborhood.draw_direction(random)) for _ in range(_NUM_RAYS_ON_KINKS)]
-        is_differentiable = True  # the verdict needs no derivative, so the short test suffices
+        is_trustworthy = True
     else:
         gradient = _objective_gradient(neighborhood, model)
-        rays = [
-            FeasibleRay(neighborhood, direction) for direction in _draw_two_directions(neighborhood, gradient, random)
-        ]
+        generic_direction, direction_off_bounds = _draw_two_directions(neighborhood, gradient, random)
+        ray_off_bounds = FeasibleRay(neighborhood, direction_off_bounds)
+        rays = [FeasibleRay(neighborhood, generic_direction), ray_off_bounds]
         is_differentiable = all(is_differentiable_along(ray, gradient) for ray in rays)
 
-        # The second ray is the one that leaves the active bounds.
-        is_differentiable = is_differentiable and not _is_degenerate_corner(rays[1], gradient)
+        # In a corner of the bounds, the verdict also needs slopes that outweigh the higher-order terms.
+        is_trustworthy = is_differentiable and not _is_degenerate_corner(ray_off_bounds, gradient)
 
-    lower_point = _probe_rays(rays) if is_differentiable else search_descent_directions(neighborhood, random)
+    lower_point = _probe_rays(rays) if is_trustworthy else search_descent_directions(neighborhood, random)
     if lower_point is not None:
         return _refute_minimum(certificate, problem, x, lower_point)
-    return certificate if is_differentiable else _base_verdict_on_search(certificate, problem)
+    return certificate if is_trustworthy else _base_verdict_on_search(certificate, problem)
 
 
 def check_module_by_values(
@@ -88,31 +91,35 @@ def check_module_by_values(
     JAX cannot see the kinks inside a module. So the problem is wrapped as a `HostProblem` of flat float64 vectors, with
     the flat bounds `lower` and `upper`, and is given to `check_by_values`.
     """
-    traced = prepared.problem
+    module_problem = prepared.problem
     flattener = Flattener(prepared.x)
     x = flattener.flatten(prepared.x).astype(np.float64)
 
     def unflatten(flat: np.ndarray) -> PyTree:
         return flattener.unflatten(flat, keeps_dtypes=True)
 
-    # `Numerical` wraps vector functions, so the value has the shape (1,) and the gradient (1, n).
+    # `Numerical` wraps vector functions of NumPy arrays, so the value has the shape (1,) and the gradient (1, n).
     def value(flat: np.ndarray) -> np.ndarray:
-        return np.reshape(traced.value(unflatten(flat)), 1)
+        return np.reshape(module_problem.value(unflatten(flat)), 1)
 
     def gradient(flat: np.ndarray) -> np.ndarray:
-        return flattener.flatten(traced.gradient(unflatten(flat))).astype(np.float64)[None]
+        return flattener.flatten(module_problem.gradient(unflatten(flat))).astype(np.float64)[None]
 
     constraints = None
-    if isinstance(traced, Constrained):
-        rows = Numerical(lambda flat: np.asarray(traced.constraint(unflatten(flat))), lower, upper)
-        least = np.asarray(traced.least, np.float64)
+    if isinstance(module_problem, Constrained):
+        constraint_function = Numerical(
+            lambda flat: np.asarray(module_problem.constraint(unflatten(flat))), lower, upper
+        )
+        min_constraint_values = np.asarray(module_problem.least, np.float64)
+        max_constraint_values = np.asarray(module_problem.most, np.float64)
+        keep_feasible = np.zeros(len(min_constraint_values), bool)  # The module may be evaluated at infeasible points.
+        constraints = Constraints(constraint_function, min_constraint_values, max_constraint_values, keep_feasible)
 
-        most = np.asarray(traced.most, np.float64)
-        constraints = Constraints(rows, least, most, kept=np.zeros(len(least), bool))
-    objective = Scalar(Numerical(value, lower, upper, jacobian=gradient, is_scalar=True))
+    objective_function = Numerical(value, lower, upper, jacobian=gradient, is_scalar=True)
+    objective = Scalar(objective_function)  # This wrapper counts the calls.
     with np.errstate(all="ignore"):
         problem = HostProblem(objective, lower, upper, prepared.x, constraints)
-        checked = check_by_values(problem, x, certificate, None, has_tested_kinks=False)
+        checked = check_by_values(problem, x, certificate, model=None, has_tested_kinks=False)
     return dataclasses.replace(checked, calls=certificate.calls + problem.calls())
 
 
@@ -140,26 +147,31 @@ def _draw_two_directions(
 
 
 def _is_degenerate_corner(ray: FeasibleRay, gradient: np.ndarray) -> bool:
-    """Return whether several bounds are active, and higher-order terms outweigh the slopes on a ray that leaves them.
+    """Return whether the point is in a corner of the bounds, with slopes too small to prove a minimum.
 
-    Second differences are then no evidence of a minimum, as for x² + y² − 3·min(x, y)². The answer is also True if the
-    value's rounding error would hide such terms, as in single precision. Only small problems with finite differences
-    are tested.
+    `ray` leads from the corner into the box. The slopes are too small if the linear model is inaccurate even over a
+    short step along the ray. The curvature then decides, and finite differences along the axes may get it wrong. For
+    example, x² + y² − 3·min(x, y)² rises along both axes, but falls along x = y.
+
+    Only small problems with finite differences are tested.
     """
     neighborhood = ray.neighborhood
-    is_corner = np.count_nonzero(neighborhood.inward_signs) > 1
+    is_at_bound = neighborhood.inward_signs != 0
+    is_corner = np.count_nonzero(is_at_bound) > 1
     is_small = len(neighborhood.x) <= MAX_DENSE_VARIABLES
     uses_differences = neighborhood.problem.objective.function.is_approximate
     if not (is_corner and is_small and uses_differences):
         return False
 
-    # Compare the change of the value at a short distance with that of the linear model.
-    point = ray.point_in_bounds(_PROBED_DISTANCES[-1])
-    predicted = float(gradient @ (point - neighborhood.x))
-    max_remainder = _DEGENERATE_MISMATCH * abs(predicted)
+    point = ray.point_in_bounds(_PROBED_DISTANCES.min())
+    predicted_change = float(gradient @ (point - neighborhood.x))
+    max_remainder = _MAX_RELATIVE_REMAINDER * abs(predicted_change)
+
+    # If rounding errors would hide such a remainder, the linear model cannot be confirmed.
     if neighborhood.value_rounding_error > max_remainder:
         return True
-    return abs(neighborhood.value_change_at(point) - predicted) > max_remainder + neighborhood.value_rounding_error
+    remainder = abs(neighborhood.value_change_at(point) - predicted_change)
+    return remainder > max_remainder + neighborhood.value_rounding_error
 
 
 def _probe_rays(rays: list[FeasibleRay]) -> LowerPoint | None:

@@ -8,6 +8,7 @@ minimum.
 from __future__ import annotations
 
 import dataclasses
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -37,7 +38,14 @@ _TINY_FRACTION = 1e-5  # a value that falls below this part of the first one, bu
 # The search for small weights that revive a unit whose weights are all 0.
 _NUM_RANDOM_STARTS = 8  # random starts
 _SPHERE_STEPS = 30  # gradient steps from each, after which the steps have shrunk to a twentieth
-_REVIVAL_DISTANCE = 1e-4  # relative size of the weights; terms of degree 2 then keep half of their digits
+_TRIAL_WEIGHT_SIZE = 1e-4  # relative size of the weights; terms of degree 2 then keep half of their digits
+_SPHERE_STEP_DECAY = 0.9  # each gradient step on the sphere is this fraction of the step before
+_VALUE_ERROR_IN_EPSILONS = 100  # the relative rounding error of a long sum
+
+# The noise of the value is a multiple of a typical change over the shortest distances.
+_NUM_NOISE_DISTANCES = 2
+_NOISE_QUANTILE = 0.4
+_NOISE_MARGIN = 30
 
 
 @jit_with_problem
@@ -86,35 +94,57 @@ def search_rays_for_descent(
     - `directional_derivatives`: the slope along each of the `directions`.
     - `min_decrease`: changes up to this size count as rounding errors.
 
-    Return the step to the lowest point on such rays or None, and the calls that were made.
+    Return the step to the lowest point on such rays or None, and the count of evaluations.
     """
-    # The distances grow by factors of 8, from near the rounding error of the point to beyond its norm.
-    num_distances = int(np.log2(0.25 / float(np.finfo(directions.dtype).eps)) / 3)
-    distances = point_scale * 8.0 ** np.arange(2 - num_distances, 2)
+    distances = point_scale * _choose_relative_distances(directions.dtype)
     steps = np.concatenate([distances, -distances])
     values = np.asarray(evaluate_along_rays(problem, x, directions, steps.astype(directions.dtype)), np.float64)
     calls = Calls(value=values.size)
 
-    # Each row gives two rays, forward and then backward. `changes` has the shape (rays, distances).
-    changes = np.where(np.isfinite(values), values, np.inf).reshape(2 * len(directions), num_distances) - value
-    ray_slopes = np.stack([directional_derivatives, -directional_derivatives], 1).reshape(-1, 1)
+    # These arrays have the axes (direction, forward or backward, distance).
+    ray_signs = (1, -1)
+    changes = np.where(np.isfinite(values), values, np.inf).reshape(len(directions), len(ray_signs), -1) - value
+    slopes = np.stack([directional_derivatives, -directional_derivatives], axis=1)[..., None]
 
     # Where large terms cancel, rounding errors are larger than the value suggests. The changes over the shortest
-    # distances show how large they are.
-    min_decrease = max(min_decrease, 30 * float(np.quantile(np.abs(changes[:, :2]), 0.4)))
+    # distances consist of these errors.
+    shortest_changes = np.abs(changes[..., :_NUM_NOISE_DISTANCES])
+    measured_noise = _NOISE_MARGIN * float(np.quantile(shortest_changes, _NOISE_QUANTILE))
+    noise = max(min_decrease, measured_noise)
 
-    # A change is significant if it exceeds the rounding errors plus twice the decrease that the slope explains.
-    is_significant = np.abs(changes) > min_decrease + 2 * np.maximum(0, -ray_slopes * distances)
-    first_changes = changes[np.arange(len(changes)), np.argmax(is_significant, axis=1)]
-    falls_first = is_significant.any(axis=1) & (first_changes < 0)
+    # The caller has already accepted the gradient as small. So a decrease that the slope explains does not count.
+    decreases_from_slope = np.maximum(0, -slopes * distances)
+    is_significant = np.abs(changes) > noise + 2 * decreases_from_slope
+    first_significant = np.argmax(is_significant, axis=-1, keepdims=True)
+    first_changes = np.take_along_axis(changes, first_significant, axis=-1)
+    falls_first = is_significant.any(axis=-1, keepdims=True) & (first_changes < 0)
     if not falls_first.any():
         return None, calls
 
-    # Take the lowest point on the rays that fall first. Even rays run forward, and odd ones backward.
-    ray, distance_index = np.unravel_index(np.argmin(np.where(falls_first[:, None], changes, np.inf)), changes.shape)
-    sign = 1 if ray % 2 == 0 else -1
-    step = sign * float(distances[distance_index])
-    return DescentStep(directions[ray // 2], step=step, decrease=-float(changes[ray, distance_index])), calls
+    # Take the lowest point on the rays that fall first.
+    lowest = np.unravel_index(np.argmin(np.where(falls_first, changes, np.inf)), changes.shape)
+    direction_index, sign_index, distance_index = lowest
+    step = ray_signs[int(sign_index)] * float(distances[distance_index])
+    return DescentStep(directions[direction_index], step=step, decrease=-float(changes[lowest])), calls
+
+
+def _choose_relative_distances(dtype: np.dtype) -> np.ndarray:
+    """Return ascending powers of 8, from somewhat above the machine epsilon of `dtype` up to 8."""
+    usable_bits = np.log2(0.25 / float(np.finfo(dtype).eps))  # all but the last two bits of the mantissa
+    bits_per_distance = 3  # since 8 = 2³
+    num_distances = int(usable_bits / bits_per_distance)
+    largest_exponent = 1
+    smallest_exponent = largest_exponent - num_distances + 1
+    return 8.0 ** np.arange(smallest_exponent, largest_exponent + 1)
+
+
+class _GrowingArrays(NamedTuple):
+    """Some arrays of a point, and the ray on which they are all multiplied by a growing factor."""
+
+    indices: list[int]  # of the arrays, among the leaves of the point
+    norm: float  # of these arrays together
+    direction: np.ndarray  # a flat unit vector
+    slope: float  # of the objective along the direction
 
 
 def find_endless_descent(
@@ -122,53 +152,69 @@ def find_endless_descent(
 ) -> tuple[str, Calls]:
     """Find arrays of the pytree `x` whose growth lowers the value toward 0 without end, as in a cross-entropy loss.
 
-    `flat_point` is `x` as one vector, and `value` and `gradient` belong to that point. A group of arrays is multiplied
-    by up to 10,000: all of them, one, or two neighbors such as weights and biases. Return the names of the first group
-    that qualifies, or an empty string, and the calls that were made.
+    `flat_point` is `x` as one vector, and `value` and `gradient` belong to that point. A few promising groups of arrays
+    are tried in turn. Each group is multiplied by the `_GROWTH_FACTORS`, which go up to 10,000.
+
+    Return the names of the first group that qualifies or an empty string, and the count of evaluations.
     """
     calls = Calls()
     leaves = jax.tree_util.tree_leaves_with_path(x)
-    leaf_of_entry = np.repeat(np.arange(len(leaves)), [np.size(leaf) for _, leaf in leaves])
-    if len(leaf_of_entry) != flat_point.size:  # complex numbers take two entries each, and are not handled
+    paths = [path for path, _ in leaves]
+    array_sizes = [np.size(leaf) for _, leaf in leaves]
+    if sum(array_sizes) != flat_point.size:  # Complex numbers take two entries each, and are not handled.
         return "", calls
 
-    # Keep the groups whose growth lowers the value to first order, as (slope, norm, group, unit direction).
-    indices = range(len(leaves))
-    groups = [list(indices), *([i, i + 1] for i in indices[:-1]), *([i] for i in indices)]
-    candidates = []
-    for group in groups:
-        growth = np.where(np.isin(leaf_of_entry, group), flat_point, 0)
-        norm = float(np.linalg.norm(growth))
-        slope = float(growth @ gradient) / norm if norm > 0 else 0.0
-        if slope < 0:
-            candidates.append((slope, norm, group, growth / norm))
-
-    steepest = sorted(candidates, key=lambda candidate: candidate[0])[:_MAX_ARRAY_GROUPS]
-    for _, norm, group, direction in steepest:
-        steps = (norm * (_GROWTH_FACTORS - 1)).astype(gradient.dtype)
-        rays = direction[None].astype(gradient.dtype)
+    candidates = _list_downhill_groups(array_sizes, flat_point, gradient)
+    for group in sorted(candidates, key=lambda candidate: candidate.slope)[:_MAX_ARRAY_GROUPS]:
+        # Multiplying the group by a factor moves the point by (factor − 1) · norm.
+        steps = (group.norm * (_GROWTH_FACTORS - 1)).astype(gradient.dtype)
+        rays = group.direction[None].astype(gradient.dtype)
         (values,) = np.asarray(evaluate_along_rays(problem, x, rays, steps), np.float64)
         calls += Calls(value=len(steps))
 
-        # A loss that is 0 from some point on, such as a hinge, passes no tiny positive values.
+        # The values must become tiny while still positive. A hinge loss fails this test, since it drops to exactly 0.
         is_monotone = (np.diff(values) <= 0).all()
         has_tiny_value = ((values > 0) & (values < _TINY_FRACTION * value)).any()
         if is_monotone and has_tiny_value:
-            names = ", ".join(jax.tree_util.keystr(leaves[i][0]) or "x" for i in group)
+            names = ", ".join(jax.tree_util.keystr(paths[i]) or "x" for i in group.indices)
             return names, calls
     return "", calls
+
+
+def _list_downhill_groups(array_sizes: list[int], flat_point: np.ndarray, gradient: np.ndarray) -> list[_GrowingArrays]:
+    """List the groups of a point's arrays that lower the value to first order when they are scaled up.
+
+    `flat_point` is the concatenation of arrays with these `array_sizes`. The groups that are tested are all arrays
+    together, each pair of neighbors (such as weights and biases), and each single array.
+    """
+    indices = range(len(array_sizes))
+    array_of_entry = np.repeat(np.arange(len(array_sizes)), array_sizes)
+    pairs = [[i, i + 1] for i in indices[:-1]]
+    singles = [[i] for i in indices]
+
+    downhill_groups = []
+    for group in [list(indices), *pairs, *singles]:
+        masked_point = np.where(np.isin(array_of_entry, group), flat_point, 0)
+        norm = float(np.linalg.norm(masked_point))
+        slope = float(masked_point @ gradient) / norm if norm > 0 else 0.0
+        if slope < 0:
+            downhill_groups.append(_GrowingArrays(indices=group, norm=norm, direction=masked_point / norm, slope=slope))
+    return downhill_groups
 
 
 def search_zero_weights_for_descent(
     problem: Problem, x: PyTree, value: float, indices: np.ndarray, point_scale: float, random: np.random.Generator
 ) -> tuple[DescentStep | None, Calls]:
-    """Search for small values of the coordinates `indices` of `x`, which are all 0, that lower the objective's `value`.
+    """Try to lower the objective's `value` by giving small nonzero weights to the network units that have none.
 
-    Near 0 the objective changes like a homogeneous function of degree 2, so only the direction v matters. It is
-    optimized by gradient steps on the unit sphere, from a few random starts. `point_scale` is the norm of the point.
-    Return the lower point or None, and the calls that were made.
+    `indices` lists the weights that are 0 in `x`, and `point_scale` is the norm of `x`. A ReLU unit's output is the
+    product of its output weight and a function that is linear in the size of its input weights. So a step t·v changes
+    the value by about t² times a function of the direction v, and only v matters. It is optimized by gradient steps on
+    the unit sphere, from a few random starts.
+
+    Return the step to a lower point or None, and the count of evaluations.
     """
-    distance = _REVIVAL_DISTANCE * point_scale
+    distance = _TRIAL_WEIGHT_SIZE * point_scale
     dtype = np.dtype(trees.real_dtype(x))
     n = trees.flat_size(x)
     is_searched = np.isin(np.arange(n), indices)
@@ -191,10 +237,11 @@ def search_zero_weights_for_descent(
             tangent_norm = float(np.linalg.norm(tangent))
             if not tangent_norm > 0:
                 break
-            v -= tangent / tangent_norm * 0.9**iteration
+            v -= tangent / tangent_norm * _SPHERE_STEP_DECAY**iteration
 
     calls = Calls(gradient=_NUM_RANDOM_STARTS * _SPHERE_STEPS)
     decrease = value - best_value
-    if decrease > 100 * float(np.finfo(dtype).eps) * abs(value):
+    rounding_error = _VALUE_ERROR_IN_EPSILONS * float(np.finfo(dtype).eps) * abs(value)
+    if decrease > rounding_error:
         return DescentStep(best_direction.astype(dtype), distance, decrease), calls
     return None, calls

@@ -58,39 +58,81 @@ _MAX_STAGNANT_STEPS = 40  # iterations without a fall of the violation, after wh
 _MAX_RESTORATION_STEPS = 200
 _DIVERGENCE_THRESHOLD = 1e30  # iterates and shifts beyond this count as infinite
 
+_RESTART_DISTANCE = 1e-2  # relative distance of a new start from a point where the violation does not fall
+_HESSIAN_KEY = "earlier/{}"  # the name in a checkpoint of the Hessian that belongs to the i-th past barrier parameter
+
+# The update of the barrier parameter μ.
+_SOLVED_ERROR_FACTOR = 10  # κ_ε: a barrier problem is solved if its optimality error is at most this times μ
+_BARRIER_FACTOR = 0.2  # κ_μ
+_BARRIER_EXPONENT = 1.5  # θ_μ
+_FINAL_BARRIER_MARGIN = 1.5  # μ is not lowered once it is within this factor of its final value
+
+# The tests for convergence. A gain is relative to the objective's value, and an infeasibility is relative too.
+_MIN_VALUE_SCALE = 1e-16
+_NEAR_MIN_VALUE_SCALE = 1e-6
+_NEAR_GAIN = 1e-7
+_NEAR_INFEASIBILITY = 1e-7
+_NEAR_NOISE_FACTOR = 100  # near the solution, gain and infeasibility may be this many times their rounding errors
+_SOLVED_GAIN = 1e-13
+_SOLVED_INFEASIBILITY = 1e-11
+_SOLVED_BARRIER_FRACTION = 0.1  # a gain below this fraction of μ is negligible
+_TINY_STEP_ROUNDINGS = 10  # a relative step of this many machine epsilons is a rounding error
+
+# The line search.
+_SWITCHING_DESCENT_EXPONENT = 2.3  # s_φ
+_SWITCHING_VIOLATION_EXPONENT = 1.1  # s_θ
+_NEGLIGIBLE_VIOLATION = 1e-12
+_CORRECTION_PROGRESS = 0.99  # κ_soc: each second-order correction must lower the violation by this factor
+
+# The restoration phase.
+_FIRST_DAMPING = 1e-4
+_MIN_DAMPING = 1e-14
+_MAX_DAMPING = 1e10  # beyond it, the steps are lost in rounding errors
+_DAMPING_FACTOR = 10
+_SLOW_DECREASE = 1e-5  # a step is slow if it lowers the violation by less than this fraction
+_MAX_SLOW_STEPS = 4  # in a row
+_TARGET_VIOLATION_RATIO = 0.1  # the phase stops at this fraction of the first violation
+_SUFFICIENT_VIOLATION_RATIO = 0.9  # the phase has succeeded if it stops below this fraction
+
 
 def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray:
     """Run the filter interior-point method from `x` or from a checkpoint, and return the constraints' multipliers.
 
-    The `monitor` records the iterates, including the final point, and may end the run at its limits. The method is
-    restarted if its first attempt ends infeasible, or if the scaling of the problem no longer fits at the final point.
+    The `monitor` records the iterates and may end the run at its limits. The final point is left in `monitor.x`.
     """
-    saved_state = monitor.restart_state
-    first_attempt = 0 if saved_state is None else int(saved_state["attempt"])
-    multipliers = np.zeros(0)
-    for attempt in range(first_attempt, _MAX_RESTARTS + 1):
-        if saved_state is not None and attempt == first_attempt:
-            run = _BarrierMethod.resume(problem, saved_state, monitor)
-        else:
-            run = _BarrierMethod.start_at(problem, x, monitor, attempt)
-        is_infeasible = run.solve()
-        x, multipliers = run.final_point()
+    checkpoint = monitor.restart_state
+    if checkpoint is None:
+        run = _BarrierMethod.start_at(problem, x, monitor, attempt=0)
+    else:
+        run = _BarrierMethod.resume(problem, checkpoint, monitor)
+
+    while True:
+        has_ended_infeasible = run.solve()
+        final_x, multipliers = run.final_point()
         if monitor.has_ended:
             return multipliers
 
-        if is_infeasible and attempt == 0:
-            # The point may be a maximum or a saddle of the violation, so try again from a random point nearby.
-            offset = 1e-2 * variable_sizes_of(x) * np.random.default_rng(0).standard_normal(len(x))
-            x = problem.inside(x + offset)
-            continue
-        needs_new_scaling = run.slack_problem.is_scaling_stale(x, _MAX_SCALING_ERROR)
-        if not needs_new_scaling:
+        attempt = int(run.controls.attempt)
+        if has_ended_infeasible and attempt == 0:
+            # The point may be a maximum or a saddle of the violation, so the next attempt starts beside it.
+            next_start = _perturb_within_bounds(problem, final_x)
+        elif run.slack_problem.is_scaling_stale(final_x, _MAX_SCALING_ERROR) and attempt < _MAX_RESTARTS:
+            next_start = final_x  # The next attempt scales the problem anew at this point.
+        else:
             break
+        run = _BarrierMethod.start_at(problem, next_start, monitor, attempt=attempt + 1)
 
-    # Newton's method on the active constraints gives the last digits.
-    x, multipliers = polish_by_newton(problem, x, multipliers)
-    monitor(x, *_compute_metrics(problem, x, multipliers), done=True)
-    return multipliers
+    # Newton's method on the active constraints gives the last digits. The monitor records the result.
+    polished_x, polished_multipliers = polish_by_newton(problem, final_x, multipliers)
+    value, stationarity, infeasibility = _compute_metrics(problem, polished_x, polished_multipliers)
+    monitor(polished_x, value, stationarity, infeasibility, done=True)
+    return polished_multipliers
+
+
+def _perturb_within_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
+    """Return a random point near `x` that is within the bounds. The random seed is fixed."""
+    offset = _RESTART_DISTANCE * variable_sizes_of(x) * np.random.default_rng(0).standard_normal(len(x))
+    return problem.inside(x + offset)
 
 
 def _compute_metrics(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[float, float, float]:
@@ -153,10 +195,10 @@ class _BarrierMethod:
         self.filter: list[tuple[float, float]] = []
 
         # This list records the violation after each of the latest restoration phases.
-        self.restored_violations: list[float] = []
+        self.violations_after_restoration: list[float] = []
 
         # Each entry is an earlier barrier parameter, with the last Hessian of the barrier term for that parameter.
-        self.past_barriers: list[tuple[float, np.ndarray]] = []
+        self.past_barriers_and_hessians: list[tuple[float, np.ndarray]] = []
         self._factor: Factor | None = None
 
     @staticmethod
@@ -190,10 +232,12 @@ class _BarrierMethod:
     @staticmethod
     def resume(problem: HostProblem, state: NamedArrays, monitor: IterationMonitor) -> _BarrierMethod:
         """Rebuild a run from the arrays that `_restart_state` has stored in a checkpoint."""
-        scaling = Scaling(sizes=state["sizes"], objective=float(state["objective"]), rows=state["rows"])
+        variable_sizes, objective_factor, constraint_factors = state["sizes"], state["objective"], state["rows"]
+        scaling = Scaling(variable_sizes, float(objective_factor), constraint_factors)
         slack_problem = SlackProblem(problem, scaling)
 
-        # The derivatives are computed again. The checkpoint has already counted this gradient.
+        # A checkpoint holds no derivatives, so they are computed again. The original run has already counted this
+        # gradient, so the repeated call is taken off the count.
         saved_point = SlackPoint(v=state["v"], value=float(state["value"]), violation=state["violation"])
         point = slack_problem.with_derivatives(saved_point)
         problem.objective.calls["gradient"] -= 1
@@ -203,14 +247,23 @@ class _BarrierMethod:
         run.multipliers = state["multipliers"]
         run.bound_multipliers = state["bound_multipliers"]
         run.filter = list(map(tuple, state["filter"]))
-        run.restored_violations = list(state["restored_violations"])
+        run.violations_after_restoration = list(state["restored_violations"])
+
+        # Each past barrier parameter was stored with the Hessian of its barrier term.
         for i, barrier in enumerate(state["barriers"]):
-            barrier_hessian = state[f"earlier/{i}"]
-            run.past_barriers.append((float(barrier), barrier_hessian))
+            hessian = state[_HESSIAN_KEY.format(i)]
+            run.past_barriers_and_hessians.append((float(barrier), hessian))
         return run
 
     def _restart_state(self) -> dict[str, np.ndarray | float]:
-        """Return all that a checkpoint needs to continue this run bit for bit."""
+        """Return the named arrays from which `resume` can continue this run bit for bit."""
+        # The past barrier parameters form one array, and each of their Hessians gets a numbered key.
+        past_barriers = []
+        past_hessians = {}
+        for i, (barrier, hessian) in enumerate(self.past_barriers_and_hessians):
+            past_barriers.append(barrier)
+            past_hessians[_HESSIAN_KEY.format(i)] = hessian
+
         return {
             **self.slack_problem.scaling._asdict(),
             **vars(self.controls),
@@ -220,9 +273,9 @@ class _BarrierMethod:
             "multipliers": self.multipliers,
             "bound_multipliers": self.bound_multipliers,
             "filter": np.array(self.filter),
-            "restored_violations": np.array(self.restored_violations),
-            "barriers": np.array([barrier for barrier, _ in self.past_barriers]),
-            **{f"earlier/{i}": hessian for i, (_, hessian) in enumerate(self.past_barriers)},
+            "restored_violations": np.array(self.violations_after_restoration),
+            "barriers": np.array(past_barriers),
+            **past_hessians,
         }
 
     def _report_iteration(self) -> bool:
@@ -234,28 +287,30 @@ class _BarrierMethod:
     # ---- the iteration: Algorithm A ----------------------------------------------------------------
 
     def solve(self) -> bool:
-        """Run the main loop of Wächter and Biegler's method, which updates the iterate `self.current`.
+        """Run the main loop of Wächter and Biegler's method, and return whether the run has ended infeasible.
 
-        Each iteration lowers the barrier parameter if possible, computes Newton's step, and searches along the step.
-        If the search fails, a restoration phase lowers only the violation of the constraints.
-
-        Return True if the run ends because the violation could not be lowered.
+        Each iteration lowers the barrier parameter if possible, and moves `self.current` by a line search along
+        Newton's step. If the search fails, a restoration phase lowers only the violation of the constraints. The run
+        ends infeasible if that phase makes no progress.
         """
         while not self.monitor.has_ended and self._is_below_divergence_threshold():
             self._lower_barrier()
-            if self.controls.is_settled:  # The last barrier problem is solved.
-                break
+            is_last_barrier_problem_solved = self.controls.is_settled
+            if is_last_barrier_problem_solved:
+                return False
 
+            # Without a Newton step the run cannot go on. It ends after a last attempt to lower the violation.
             solve_newton_system = self._factorize_with_inertia_shift()
             if solve_newton_system is None:
-                return self._restore_feasibility() is not _RestorationOutcome.SUCCEEDED
+                is_restored = self._restore_feasibility() is _RestorationOutcome.SUCCEEDED
+                return not is_restored
 
             has_moved, needs_restoration = self._try_newton_step(solve_newton_system)
             if needs_restoration:
-                restoration = self._restore_feasibility()
-                if restoration is not _RestorationOutcome.SUCCEEDED:
-                    return restoration is _RestorationOutcome.FAILED
-                if self._is_cycling():
+                outcome = self._restore_feasibility()
+                if outcome is _RestorationOutcome.ENDED:  # The monitor has stopped the run.
+                    return False
+                if outcome is _RestorationOutcome.FAILED or self._is_cycling():
                     return True
 
             has_ended = self._report_iteration()
@@ -283,7 +338,8 @@ class _BarrierMethod:
 
         infeasibility = slack_problem.infeasibility(point)
         value_noise = 10 * eps * max(abs(point.value), 1e-16) + slack_problem.value_noise(point)
-        is_near_solution = self._test_convergence(step, gradient, infeasibility, value_noise)
+        is_near_solution, is_solution = self._test_convergence(step, gradient, infeasibility, value_noise)
+        self._record_convergence(is_near_solution=is_near_solution, is_solution=is_solution)
         is_stagnant = self._update_violation_stagnation(infeasibility)
         has_moved = not is_stagnant and self._line_search(solve_newton_system, step, gradient, value_noise)
 
@@ -309,24 +365,26 @@ class _BarrierMethod:
     def _lower_barrier(self) -> None:
         """Lower the barrier parameter μ for as long as the current point solves the barrier problem for μ.
 
-        The problem counts as solved if the optimality error is at most 10μ, or if the last iteration has set
-        `is_settled`. The update of Wächter and Biegler is
+        The update is that of Wächter and Biegler:
 
-            μ ← max(final barrier, min(0.2μ, μ^1.5)).
+            μ ← max(final μ, min(factor · μ, μ^exponent)).
         """
         controls = self.controls
         final_barrier = self._final_barrier()
-        # μ falls by a factor 1.5 at least in each pass, and a NaN ends the loop.
-        while controls.barrier > 1.5 * final_barrier:
-            is_solved = controls.is_settled or self._optimality_error() <= 10 * controls.barrier
+
+        # A last decrease by less than the margin is not worth another barrier problem.
+        while controls.barrier > _FINAL_BARRIER_MARGIN * final_barrier:
+            barrier = controls.barrier
+            has_converged = controls.is_settled  # This is the result of the last iteration's test.
+            is_solved = has_converged or self._optimality_error() <= _SOLVED_ERROR_FACTOR * barrier
             if not is_solved:
                 return
 
-            # The history of the barrier's curvature later tells which bounds are active.
-            self.past_barriers.append((controls.barrier, self._barrier_hessian()))
-            controls.barrier = max(final_barrier, min(0.2 * controls.barrier, controls.barrier**1.5))
+            # Keep the Hessian of the barrier term. At the end, its growth with 1/μ identifies the active bounds.
+            self.past_barriers_and_hessians.append((barrier, self._barrier_hessian()))
+            controls.barrier = max(final_barrier, min(_BARRIER_FACTOR * barrier, barrier**_BARRIER_EXPONENT))
 
-            # The filter and the tests for convergence belong to one barrier problem, so they start again.
+            # The new barrier problem starts with an empty filter, and with a full countdown of final iterations.
             self.filter = []
             controls.is_settled = False
             controls.patience = _FINAL_ITERATIONS
@@ -371,46 +429,46 @@ class _BarrierMethod:
 
     def _test_convergence(
         self, step: _NewtonStep, gradient: np.ndarray, infeasibility: float, value_noise: float
-    ) -> bool:
-        """Test whether the current barrier problem is solved, and store the answer in `controls.is_settled`.
+    ) -> tuple[bool, bool]:
+        """Return whether the current point is near the solution of the barrier problem, and whether it is a solution.
 
         **Arguments:**
         - `step`: Newton's step.
         - `gradient`: the gradient of the barrier function.
         - `infeasibility`: the largest relative violation of a constraint.
         - `value_noise`: the error of the objective's value.
-
-        Return whether the point passes a looser test, which says that the point is near the solution.
         """
         point = self.current
-        controls = self.controls
+        barrier = self.controls.barrier
         eps = self.slack_problem.problem.rounding
         predicted_gain = abs(gradient @ step.v) + np.abs(self.multipliers * point.violation).sum()
-        value_scale = max(abs(point.value), 1e-16)
+        value_scale = max(abs(point.value), _MIN_VALUE_SCALE)
 
-        # After several iterations in a row near the solution, no more digits are expected.
-        has_small_gain = predicted_gain <= 1e-7 * max(value_scale, 1e-6) + 100 * value_noise
-        is_near_solution = has_small_gain and infeasibility <= max(1e-7, 100 * eps)
-        if is_near_solution:
-            controls.patience -= 1
-        else:
-            controls.patience = _FINAL_ITERATIONS
+        loose_gain_limit = _NEAR_GAIN * max(value_scale, _NEAR_MIN_VALUE_SCALE) + _NEAR_NOISE_FACTOR * value_noise
+        loose_infeasibility_limit = max(_NEAR_INFEASIBILITY, _NEAR_NOISE_FACTOR * eps)
+        passes_loose_test = predicted_gain <= loose_gain_limit and infeasibility <= loose_infeasibility_limit
 
-        has_negligible_gain = predicted_gain <= 1e-13 * value_scale + value_noise + 0.1 * controls.barrier
-        is_solved = has_negligible_gain and infeasibility <= max(1e-11, controls.barrier)
+        strict_gain_limit = _SOLVED_GAIN * value_scale + value_noise + _SOLVED_BARRIER_FRACTION * barrier
+        strict_infeasibility_limit = max(_SOLVED_INFEASIBILITY, barrier)
+        passes_strict_test = predicted_gain <= strict_gain_limit and infeasibility <= strict_infeasibility_limit
 
-        # A step at the level of rounding errors also ends the problem (Wächter and Biegler, section 3.9).
+        # A step at the level of rounding errors also marks a solution (Wächter and Biegler, section 3.9).
         relative_step = np.max(np.abs(step.v) / (1 + np.abs(point.v)))
-        has_tiny_step = relative_step <= 10 * eps and infeasibility <= 1e-7
+        has_tiny_step = relative_step <= _TINY_STEP_ROUNDINGS * eps and infeasibility <= _NEAR_INFEASIBILITY
+        return bool(passes_loose_test), bool(passes_strict_test or has_tiny_step)
 
-        controls.is_settled = bool(is_solved or has_tiny_step or controls.patience == 0)
-        return bool(is_near_solution)
+    def _record_convergence(self, *, is_near_solution: bool, is_solution: bool) -> None:
+        """Mark the barrier problem as settled at a solution, or after several iterations in a row near the solution."""
+        controls = self.controls
+        iterations_left = controls.patience - 1 if is_near_solution else _FINAL_ITERATIONS
+        controls.patience = iterations_left
+        controls.is_settled = is_solution or iterations_left == 0
 
     def _is_cycling(self) -> bool:
         """Record the end of a restoration, and return whether the last four have led to the same violation."""
         self.controls.lowest_violation = np.inf
-        violations = [*self.restored_violations[-3:], self.current.violation_norm]
-        self.restored_violations = violations
+        violations = [*self.violations_after_restoration[-3:], self.current.violation_norm]
+        self.violations_after_restoration = violations
         return len(violations) > 3 and min(violations) > 0.99 * max(violations)
 
     # ---- Newton's system ---------------------------------------------------------------------------
@@ -531,12 +589,12 @@ class _BarrierMethod:
         min_fraction = min(self._min_step_fraction(slope), max_fraction)
 
         def accepts_correction(trial: SlackPoint) -> bool:
-            return self._passes_filter(trial, max_fraction, slope, barrier_noise)
+            return self._test_and_update_filter(trial, max_fraction, slope, barrier_noise)
 
         fraction = max_fraction
         while fraction >= min_fraction and fraction > 0:
             trial = self.slack_problem.evaluate(point.v + fraction * step.v)
-            is_acceptable = self._passes_filter(trial, fraction, slope, barrier_noise)
+            is_acceptable = self._test_and_update_filter(trial, fraction, slope, barrier_noise)
             if is_acceptable and self._accept_trial(trial, step, fraction):
                 return True
 
@@ -559,12 +617,10 @@ class _BarrierMethod:
             margin = min(margin, _VALUE_MARGIN * self.current.violation_norm / -slope)
         return max(0.05 * margin, 1e-10)
 
-    def _passes_filter(
+    def _test_and_update_filter(
         self, trial: SlackPoint, fraction: float, directional_derivative: float, value_noise: float
     ) -> bool:
-        """Return whether a trial point lowers the barrier function or the violation enough to be accepted.
-
-        The filter is a list of pairs (violation, barrier value). No later point may be worse than a pair in both.
+        """Return whether the filter line search accepts a trial point, and extend the filter as that method requires.
 
         **Arguments:**
         - `fraction`: the fraction of the step that leads to `trial`.
@@ -573,30 +629,51 @@ class _BarrierMethod:
         """
         point = self.current
         trial_value = self._barrier_value(trial)
-        if not (np.isfinite(trial_value) and trial.violation_norm <= self.controls.max_violation):
+        if self._is_forbidden_by_filter(trial.violation_norm, trial_value, value_noise):
             return False
-        for entry_violation, entry_value in self.filter:
-            if trial.violation_norm >= entry_violation and trial_value >= entry_value + value_noise:
-                return False
 
-        # From a nearly feasible point, a step that promises enough descent must meet Armijo's condition. This is the
-        # switching condition of Wächter and Biegler, with their exponents.
-        promises_descent = (
-            directional_derivative < 0
-            and fraction * np.float64(-directional_derivative) ** 2.3 > np.float64(point.violation_norm) ** 1.1
-        )
+        # From a nearly feasible point, a step that promises enough descent must meet Armijo's condition.
+        promises_descent = self._meets_switching_condition(fraction, directional_derivative)
         if promises_descent and point.violation_norm <= self.controls.small_violation:
             armijo_bound = self._barrier_value(point) + _ARMIJO_FRACTION * fraction * directional_derivative
             return trial_value <= armijo_bound + value_noise
 
-        # Any other step must lower the violation or the value by a margin. The current point then enters the filter.
-        max_violation, max_value = self._filter_entry(point)
-        is_trial_feasible = trial.violation_norm <= 1e-12
-        allowed_rise = value_noise * is_trial_feasible
-        if trial.violation_norm <= max_violation or trial_value <= max_value + allowed_rise:
-            self.filter.append((max_violation, max_value))
+        # Any other step must lower the violation or the value by a margin. A feasible trial has no violation left to
+        # lower, so its value may miss the target by a rounding error.
+        target_violation, target_value = self._filter_entry(point)
+        is_trial_feasible = trial.violation_norm <= _NEGLIGIBLE_VIOLATION
+        allowed_rise = value_noise * is_trial_feasible  # 0 for an infeasible trial
+        is_accepted = trial.violation_norm <= target_violation or trial_value <= target_value + allowed_rise
+        if is_accepted:
+            self.filter.append((target_violation, target_value))
+        return is_accepted
+
+    def _is_forbidden_by_filter(self, violation: float, value: float, value_noise: float) -> bool:
+        """Return whether a point with this violation and this value of the barrier function must be rejected.
+
+        The filter is a list of pairs (violation, value). A point is rejected if some pair is at least as low in both
+        numbers. `value_noise` is the error of the value.
+        """
+        is_in_range = np.isfinite(value) and violation <= self.controls.max_violation
+        if not is_in_range:
             return True
-        return False
+        return any(
+            violation >= entry_violation and value >= entry_value + value_noise
+            for entry_violation, entry_value in self.filter
+        )
+
+    def _meets_switching_condition(self, fraction: float, directional_derivative: float) -> bool:
+        """Return whether this fraction of a step promises much descent, compared with the current violation.
+
+        This is the switching condition of Wächter and Biegler.
+        """
+        is_descent_direction = directional_derivative < 0
+        if not is_descent_direction:
+            return False
+
+        # NumPy's powers overflow to infinity, where Python's would raise.
+        descent = fraction * np.float64(-directional_derivative) ** _SWITCHING_DESCENT_EXPONENT
+        return bool(descent > np.float64(self.current.violation_norm) ** _SWITCHING_VIOLATION_EXPONENT)
 
     def _filter_entry(self, point: SlackPoint) -> tuple[float, float]:
         """Return θ and φ of a point, each less its margin. Later points must be below one of them."""
@@ -608,37 +685,41 @@ class _BarrierMethod:
         self,
         solve_newton_system: _NewtonSolver,
         gradient: np.ndarray,
-        trial: SlackPoint,
-        fraction: float,
+        rejected_trial: SlackPoint,
+        rejected_fraction: float,
         is_acceptable: Callable[[SlackPoint], bool],
     ) -> bool:
         """Try second-order corrections of a rejected step, and move to the first acceptable point.
 
-        Each correction solves the same Newton system again, for the violation that the trials have accumulated
-        (Wächter and Biegler, section 2.4).
+        Each correction solves Newton's system again, with the violation c replaced as follows (Wächter and Biegler,
+        section 2.4):
+
+            c ← (fraction of the last step) · c + (violation at the last trial point).
 
         **Arguments:**
+        - `solve_newton_system`: returns the step for a gradient of the Lagrangian and a violation.
         - `gradient`: the gradient of the barrier function.
-        - `trial`: the rejected point.
-        - `fraction`: the fraction of Newton's step that has led to `trial`.
+        - `rejected_trial`, `rejected_fraction`: the rejected point, and the fraction of the step that has led to it.
+        - `is_acceptable`: the line search's test of a trial point.
 
         Return whether the iterate has moved.
         """
         point = self.current
-        violation = point.violation
         lagrangian_gradient = gradient + self.slack_problem.constraint_gradient(point, self.multipliers)
+        corrected_violation = point.violation
+        last_trial, last_fraction = rejected_trial, rejected_fraction
         for _ in range(_MAX_CORRECTIONS):
-            violation = fraction * violation + trial.violation
-            previous_norm = trial.violation_norm
-            step = solve_newton_system(lagrangian_gradient, violation)
+            corrected_violation = last_fraction * corrected_violation + last_trial.violation
+            step = solve_newton_system(lagrangian_gradient, corrected_violation)
             fraction = self._max_step_fraction(step)
             trial = self.slack_problem.evaluate(point.v + fraction * step.v)
             if is_acceptable(trial) and self._accept_trial(trial, step, fraction):
                 return True
 
-            # Give up unless the corrections keep lowering the violation's norm (κ_soc = 0.99).
-            if not trial.violation_norm < 0.99 * previous_norm:
+            has_lower_violation = trial.violation_norm < _CORRECTION_PROGRESS * last_trial.violation_norm
+            if not has_lower_violation:
                 break
+            last_trial, last_fraction = trial, fraction
         return False
 
     def _accept_trial(self, trial: SlackPoint, step: _NewtonStep, fraction: float) -> bool:
@@ -675,41 +756,46 @@ class _BarrierMethod:
     # ---- where no step is accepted -----------------------------------------------------------------
 
     def _restore_feasibility(self) -> _RestorationOutcome:
-        """Run the restoration phase, which lowers the violation of the constraints by Levenberg–Marquardt steps.
+        """Run the restoration phase, which moves `self.current` by Levenberg–Marquardt steps to lower the violation.
 
-        The phase moves `self.current`, and aims at a tenth of the violation's norm.
+        The phase stops when the violation reaches a target, or when the steps no longer make progress.
 
-        Return SUCCEEDED if the norm has fallen by at least 10%, ENDED if the monitor stops the run, and else FAILED.
+        Return ENDED if the monitor stops the run. Otherwise return whether the violation has fallen sufficiently
+        (SUCCEEDED) or not (FAILED). A sufficient fall is much less than the target asks for.
         """
-        start = self.current
+        first_violation = self.current.violation_norm
 
         # The filter forbids a return to the point at which the main iteration has failed.
-        self.filter.append(self._filter_entry(start))
+        self.filter.append(self._filter_entry(self.current))
 
-        damping = 1e-4
+        damping = _FIRST_DAMPING
         num_slow_steps = 0
         for _ in range(_MAX_RESTORATION_STEPS):
             trial = self._restoration_step(damping)
             if trial is None:  # The step did not lower the violation.
-                damping *= 10
-                if damping > 1e10:  # The steps are lost in rounding errors.
+                damping *= _DAMPING_FACTOR
+                if damping > _MAX_DAMPING:
                     break
                 continue
 
-            is_slow = np.linalg.norm(trial.violation) > (1 - 1e-5) * np.linalg.norm(self.current.violation)
-            num_slow_steps = num_slow_steps + 1 if is_slow else 0
+            num_slow_steps = num_slow_steps + 1 if self._is_slow_restoration_step(trial) else 0
             self.current = trial
-            damping = max(damping / 10, 1e-14)
-            if trial.violation_norm <= 0.1 * start.violation_norm or num_slow_steps > 4:
+            damping = max(damping / _DAMPING_FACTOR, _MIN_DAMPING)
+            has_reached_target = trial.violation_norm <= _TARGET_VIOLATION_RATIO * first_violation
+            if has_reached_target or num_slow_steps > _MAX_SLOW_STEPS:
                 break
             has_ended = self._report_iteration()
             if has_ended:
                 return _RestorationOutcome.ENDED
 
-        if self.current.violation_norm <= 0.9 * start.violation_norm:
+        if self.current.violation_norm <= _SUFFICIENT_VIOLATION_RATIO * first_violation:
             self._reset_after_restoration()
             return _RestorationOutcome.SUCCEEDED
         return _RestorationOutcome.FAILED
+
+    def _is_slow_restoration_step(self, trial: SlackPoint) -> bool:
+        """Return whether the step to `trial` hardly lowers the 2-norm of the violation, which such steps minimize."""
+        return bool(np.linalg.norm(trial.violation) > (1 - _SLOW_DECREASE) * np.linalg.norm(self.current.violation))
 
     def _reset_after_restoration(self) -> None:
         """Adapt the filter and all multipliers to the point that the restoration phase has found."""
@@ -796,7 +882,7 @@ class _BarrierMethod:
         is_touching = (distances <= 1e-10 * (1 + np.abs(v))) & (self.bound_multipliers > distances)
 
         # Compare the curvature with the curvature for the latest barrier parameter that was much larger.
-        for past_barrier, past_curvature in reversed(self.past_barriers):
+        for past_barrier, past_curvature in reversed(self.past_barriers_and_hessians):
             if past_barrier >= 1e3 * barrier:
                 has_grown = self._barrier_hessian() > np.sqrt(past_barrier / barrier) * past_curvature
                 return is_touching | (has_grown & (distances <= 1e-3))

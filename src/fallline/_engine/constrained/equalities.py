@@ -29,6 +29,9 @@ __all__ = ["Equations"]
 _MAX_LAGRANGIAN_STEPS = 30  # steps of the augmented Lagrangian
 _REPORTED_FIELDS = ("x", "multipliers", "value", "stationarity", "infeasibility", "done")
 
+_VIOLATION_ROUNDINGS = 100  # a violation that this many rounding errors of x can cause is negligible
+_STEP_ROUNDINGS = 10  # a step of this many rounding errors of x is negligible
+
 
 class EquationsState(State):
     """`first` and `second` are the states of the two methods.
@@ -82,23 +85,22 @@ class Equations(Solver):
         InteriorPoint().check(problem, x)
 
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> EquationsState:
-        """Initialize the two methods that this solver runs in turn.
-
-        The `first` method is the exact augmented Lagrangian, whose point and metrics the state reports. The `second`
-        method is an optional interior-point fallback. The initial value and the norm of `x` are kept as scales for the
-        test of convergence.
-        """
-        first = init_solver_state(exact_augmented_lagrangian(), problem, x, None)
-        second = init_solver_state(InteriorPoint(), problem, x, None) if self.falls_back else None
+        """Initialize the exact augmented Lagrangian, and the interior-point method if that serves as a fallback."""
+        lagrangian_state = init_solver_state(exact_augmented_lagrangian(), problem, x, key=None)
+        fallback_state = init_solver_state(InteriorPoint(), problem, x, key=None) if self.falls_back else None
+        fallback_calls = Calls() if fallback_state is None else fallback_state.calls
         return EquationsState(
-            calls=first.calls + (Calls() if second is None else second.calls),
-            first=first,
-            second=second,
+            calls=lagrangian_state.calls + fallback_calls,
+            # The two methods run in this order.
+            first=lagrangian_state,
+            second=fallback_state,
+            # The augmented Lagrangian has taken no step yet, and has not failed.
             tries=jnp.int32(0),
             has_failed=jnp.bool_(False),
-            first_value=first.value,
+            # The initial value and the initial norm of x are scales for the test of convergence.
+            first_value=lagrangian_state.value,
             first_norm=trees.norm(x),
-            **_reported_fields(first),
+            **_reported_fields(lagrangian_state),
         )
 
     def step(self, problem: Any, state: EquationsState, *, key: Array | None) -> EquationsState:
@@ -118,7 +120,7 @@ def _augmented_lagrangian_step(problem: Constrained, state: EquationsState) -> E
     new = trees.cast_like(new, state.first)
     is_finite = jnp.isfinite(new.value) & jnp.isfinite(new.stationarity) & jnp.isfinite(new.infeasibility)
     # The first system knows no multipliers, and so nothing of how the equations bend.
-    is_at_rest = (state.tries > 0) & _is_step_short(new, state) & _is_solved(new, system, residual, state)
+    is_at_rest = (state.tries > 0) & _is_step_short(new, state) & _is_solved(state, new, system, residual)
     is_minimum = is_finite & is_at_rest & system.is_convex
     first = dataclasses.replace(select_tree(is_finite, new, state.first), calls=new.calls, done=is_minimum)
     has_failed = ~is_minimum & (~is_finite | is_at_rest | (state.tries + 1 >= _MAX_LAGRANGIAN_STEPS))
@@ -132,11 +134,13 @@ def _is_step_short(new_state: AugmentedLagrangianState, state: EquationsState) -
     return jnp.linalg.norm(flat - trees.flatten(state.x)) <= SHORT_RELATIVE_STEP * size
 
 
-def _is_solved(new_state: AugmentedLagrangianState, system: System, residual: Array, state: EquationsState) -> Array:
+def _is_solved(
+    old_state: EquationsState, new_state: AugmentedLagrangianState, system: System, residual: Array
+) -> Array:
     """Return whether the equations hold and one more Newton step would gain nothing, both up to rounding errors.
 
-    `system` is the KKT system of the step from `state` to `new_state`. `residual` holds the gradient of the Lagrangian,
-    followed by the violations of the equations. The test does not depend on the user's units.
+    `system` is the KKT system of the step from `old_state` to `new_state`. `residual` holds the gradient of the
+    Lagrangian, followed by the violations of the equations.
     """
     flat_x = trees.flatten(new_state.x)
     n = flat_x.size
@@ -144,13 +148,19 @@ def _is_solved(new_state: AugmentedLagrangianState, system: System, residual: Ar
     gradient, violation = residual[:n], residual[n:]
     step = jnp.linalg.solve(system.matrix, residual)[:n]
 
-    # The system measures the objective in the first of the state's units.
-    value_scale = jnp.maximum(jnp.abs(new_state.value), eps * jnp.abs(state.first_value)) / new_state.units[0]
-    variable_sizes = jnp.maximum(jnp.abs(flat_x), jnp.abs(trees.flatten(state.x)))
+    # The size of the value has a floor for a minimum at 0. The KKT system divides the objective by `objective_unit`.
+    initial_value = old_state.first_value
+    value_size = jnp.maximum(jnp.abs(new_state.value), eps * jnp.abs(initial_value))
+    objective_unit, _ = new_state.units
+    scaled_value_size = value_size / objective_unit
 
-    is_feasible = jnp.all(jnp.abs(violation) <= 100 * eps * jnp.abs(system.jacobian) @ variable_sizes)
-    has_negligible_gain = jnp.abs(jnp.vdot(gradient, step)) <= eps * value_scale
-    has_negligible_step = jnp.all(jnp.abs(step) <= 10 * eps * variable_sizes)
+    # The violation may be as large as the effect of rounding errors in x.
+    variable_sizes = jnp.maximum(jnp.abs(flat_x), jnp.abs(trees.flatten(old_state.x)))
+    max_violation = (_VIOLATION_ROUNDINGS * eps * jnp.abs(system.jacobian)) @ variable_sizes
+    is_feasible = jnp.all(jnp.abs(violation) <= max_violation)
+
+    has_negligible_gain = jnp.abs(jnp.vdot(gradient, step)) <= eps * scaled_value_size
+    has_negligible_step = jnp.all(jnp.abs(step) <= _STEP_ROUNDINGS * eps * variable_sizes)
     return is_feasible & (has_negligible_gain | has_negligible_step)
 
 

@@ -60,6 +60,11 @@ _PENALTY_MARGIN = 0.3  # ρ of Byrd et al.: the part of the predicted reduction 
 _MAX_SCALING_ERROR = 100.0  # by how much ν and the units of the violations may be too large at the end
 _MAX_RESCALINGS = 4  # how often they are measured again
 
+_MARGIN_PER_PROGRESS = 0.1  # late in a run, the fraction of a distance that a step leaves is this times √(μ / μ₀)
+_FIRST_BARRIER_FRACTION = 0.1  # of the mean change of the Lagrangian on the way to a bound
+_VALUE_ROUNDINGS = 10  # the rounding error of the objective's value, in machine epsilons
+_REJECTED_RATIO = -1  # the ratio of actual to predicted reduction with which a rejected step counts for the radius
+
 
 class Point(NamedTuple):
     """The point `place` = v = (x, s), with f, h and their first derivatives there. Checkpoints have these names."""
@@ -70,11 +75,21 @@ class Point(NamedTuple):
     violation: Float[Array, " m"]
     jacobian: Float[Array, "m n"]
 
+    @property
+    def v(self) -> Float[Array, " n"]:
+        """The variables, followed by the slacks."""
+        return self.place
+
+    @property
+    def has_finite_derivatives(self) -> Bool[Array, ""]:
+        """Whether the gradient and the Jacobian are finite."""
+        return jnp.all(jnp.isfinite(self.gradient)) & jnp.all(jnp.isfinite(self.jacobian))
+
 
 class BarrierModel(NamedTuple):
     """The quadratic model of φ and the linear one of h, for steps multiplied by `scale`.
 
-    `scaled_point_norm` is the size of the point in these coordinates.
+    `default_radius` replaces an infinite radius. It is about the size of the point in these coordinates.
     """
 
     hessian: Float[Array, "n n"]
@@ -82,7 +97,7 @@ class BarrierModel(NamedTuple):
     gradient: Float[Array, " n"]
     violation: Float[Array, " m"]
     scale: Float[Array, " n"]
-    scaled_point_norm: Float[Array, ""]
+    default_radius: Float[Array, ""]
 
 
 class CompositeStep(NamedTuple):
@@ -233,37 +248,37 @@ class InteriorPoint(Solver):
     def init(self, problem: Any, x: PyTree, *, key: Array | None) -> InteriorPointState:
         """Return the first state: `x` strictly inside its bounds, with multipliers and a barrier parameter.
 
-        The method's variables are v = (x, slacks), and each slack starts at the value of its inequality. `weights`
-        scale each constraint to the size 1. In the state, `here` is the point with its derivatives, and `forces` are
-        the bound multipliers.
+        The method's variables are v = (x, slacks), and each slack starts at the value of its inequality.
         """
         flat_x = trees.flatten(x)
         lower, upper = self.bounds(problem, flat_x)
         constraint_values = problem.constraint(x).astype(flat_x.dtype)
         inequalities = jnp.asarray(problem.inequalities, jnp.int32)
-        weights = _violation_weights(problem, flat_x, constraint_values, problem.jacobian(x))
+        inverse_constraint_sizes = _violation_weights(problem, flat_x, constraint_values, problem.jacobian(x))
 
         v = jnp.concatenate([flat_x, constraint_values[inequalities]])
-        sizes = _coordinate_sizes(problem, v, weights)
-        point = self._evaluate(problem, _move_strictly_inside(v, lower, upper, sizes), x)
+        typical_sizes = _coordinate_sizes(problem, v, inverse_constraint_sizes)
+        point = self._evaluate(problem, _move_strictly_inside(v, lower, upper, typical_sizes), template=x)
         multipliers = -jnp.linalg.lstsq(point.jacobian.T, point.gradient)[0]  # least squares for ∇f + Jᵀλ = 0
-        barrier, bound_multipliers = _choose_first_barrier(problem, point, multipliers, lower, upper, sizes)
+        barrier, bound_multipliers = _choose_first_barrier(problem, point, multipliers, lower, upper, typical_sizes)
 
         zero = jnp.zeros((), flat_x.dtype)
+        unlimited_radius = jnp.full((), jnp.inf, flat_x.dtype)
+        num_rescalings = jnp.int32(0)
         state = InteriorPointState(
             x=x,
             calls=Calls(gradient=1, constraint=1, hvp=0, value=0),
             here=point,
             multipliers=multipliers,
             forces=bound_multipliers,
-            weights=weights,
-            radius=zero + jnp.inf,  # no limit yet
+            weights=inverse_constraint_sizes,
+            radius=unlimited_radius,
             barrier=barrier,
             first_barrier=barrier,
             penalty=zero,
-            renewals=jnp.int32(0),
+            renewals=num_rescalings,
             first_value=point.value,
-            stationarity=zero,  # this and the next are filled in below
+            stationarity=zero,  # `_with_metrics` fills in the stationarity and the infeasibility.
             infeasibility=zero,
             done=jnp.bool_(False),
         )
@@ -292,104 +307,123 @@ class InteriorPoint(Solver):
         return step_where(~state.done, InteriorPoint.advance, state, self, problem)
 
     def advance(self, problem: Constrained, state: InteriorPointState) -> InteriorPointState:
-        """Take one trust-region step, update the barrier parameter, and test for convergence.
-
-        `state.here` is the current point, and `state.forces` are the bound multipliers. A rejected step changes only
-        the radius.
-        """
-        n = trees.flat_size(state.x)
+        """Take one trust-region step, update the barrier parameter, and test for convergence."""
+        old_point, old_bound_multipliers = state.here, state.forces
         bounds = _Bounds(*self.bounds(problem, trees.flatten(state.x)))
-        model = self._build_model(problem, state, bounds.distances(state.here.place), bounds.is_free)
+        model = self._build_model(problem, state, bounds.distances(old_point.v), bounds.is_free)
         trial = self._try_step(problem, state, model, bounds)
-        is_settled, lowers_barrier, barrier = _update_barrier(state, trial, model.scale, bounds)
-        would_end = _is_last_step(trial, is_settled, lowers_barrier)
+        is_barrier_problem_solved, is_barrier_lowered, barrier = _update_barrier(state, trial, model.scale, bounds)
+        is_last_step = _is_last_step(trial, is_barrier_problem_solved, is_barrier_lowered)
 
         point, multipliers, bound_multipliers = select_tree(
             trial.is_accepted,
             (trial.point, trial.multipliers, trial.bound_multipliers),
-            (state.here, state.multipliers, state.forces),
+            (old_point, state.multipliers, old_bound_multipliers),
         )
 
-        # Before the run ends, the scaling of the merit function is measured again. If it was far off, the run goes on.
-        weights = _violation_weights(
-            problem, point.place[:n], _constraint_values(problem, point), point.jacobian[:, :n]
-        )
-        lagrangian_scale = _value_scale(state) + jnp.linalg.norm(multipliers / weights)
-        rescales = would_end & _has_stale_scaling(state, weights, lagrangian_scale) & (state.renewals < _MAX_RESCALINGS)
-        done = would_end & ~rescales
-
-        dual_residual = jnp.where(bounds.is_free, _dual_residual(point, multipliers, bound_multipliers), 0)
-        is_stationary = _is_stationary(dual_residual / model.scale, model.scale, _value_scale(state), lagrangian_scale)
-        final_radius = _choose_final_radius(trial, is_stationary)
-
-        new_state = dataclasses.replace(
+        # The step has evaluated the Hessian, the merit function at two points, and the derivatives at the new point.
+        calls = Calls(gradient=1, constraint=3, hvp=trees.flat_size(state.x), value=2)
+        stepped_state = dataclasses.replace(
             state,
-            calls=state.calls + Calls(gradient=1, constraint=3, hvp=n, value=2),
+            calls=state.calls + calls,
             here=point,
             multipliers=multipliers,
             forces=bound_multipliers,
-            radius=jnp.where(done, final_radius, trial.radius),
+            radius=trial.radius,
             barrier=barrier,
-            penalty=jnp.where(lowers_barrier | rescales, 0, trial.penalty),
-            weights=jnp.where(would_end, weights, state.weights),
-            renewals=state.renewals + rescales,
-            done=done,
+            penalty=jnp.where(is_barrier_lowered, 0, trial.penalty),  # A new barrier problem chooses its own penalty.
+            done=is_last_step,
         )
-        return self._with_metrics(problem, new_state)
+        checked_state, lagrangian_size = self._continue_if_scaling_is_stale(problem, state, stepped_state)
+
+        # The final radius tells the caller whether the method has converged or given up.
+        lagrangian_gradient = jnp.where(bounds.is_free, _dual_residual(point, multipliers, bound_multipliers), 0)
+        scaled_gradient = lagrangian_gradient / model.scale
+        is_stationary = _is_stationary(scaled_gradient, model.scale, _value_scale(state), lagrangian_size)
+        radius = jnp.where(jnp.asarray(checked_state.done), _choose_final_radius(trial, is_stationary), trial.radius)
+        return self._with_metrics(problem, dataclasses.replace(checked_state, radius=radius))
+
+    def _continue_if_scaling_is_stale(
+        self, problem: Constrained, old_state: InteriorPointState, new_state: InteriorPointState
+    ) -> tuple[InteriorPointState, Array]:
+        """Scale the constraints anew if a step has ended the run, and go on if the old scaling was far off.
+
+        The step has led from `old_state` to `new_state`. Return the corrected new state, and the typical size of the
+        Lagrangian f + λᵀh.
+        """
+        point = new_state.here
+        n = trees.flat_size(new_state.x)
+        constraint_values = _constraint_values(problem, point)
+        inverse_constraint_sizes = _violation_weights(problem, point.v[:n], constraint_values, point.jacobian[:, :n])
+        lagrangian_size = _value_scale(old_state) + jnp.linalg.norm(new_state.multipliers / inverse_constraint_sizes)
+
+        has_ended = jnp.asarray(new_state.done)
+        num_rescalings = old_state.renewals
+        is_stale = _has_stale_scaling(old_state, inverse_constraint_sizes, lagrangian_size)
+        must_continue = has_ended & is_stale & (num_rescalings < _MAX_RESCALINGS)
+        corrected_state = dataclasses.replace(
+            new_state,
+            penalty=jnp.where(must_continue, 0, new_state.penalty),
+            weights=jnp.where(has_ended, inverse_constraint_sizes, old_state.weights),
+            renewals=num_rescalings + must_continue,
+            done=has_ended & ~must_continue,
+        )
+        return corrected_state, lagrangian_size
 
     def _try_step(
         self, problem: Constrained, state: InteriorPointState, model: BarrierModel, bounds: _Bounds
     ) -> _Trial:
         """Compute a trust-region step, accept or reject it by a merit function, and choose the next radius.
 
-        The merit function is the barrier function plus `penalty` times the norm of the constraints' violation.
+        The merit function is the barrier function plus a penalty times the norm of the constraints' violation.
         """
-        point = state.here
+        point, bound_multipliers, constraint_scales = state.here, state.forces, state.weights
+        scaled_step = _composite_step(model, state.radius)
+        step = scaled_step.change / model.scale
 
-        # Shorten the step so that it does not quite reach the bounds.
-        step = _composite_step(model, state.radius)
-        change = step.change / model.scale
-        distances = bounds.distances(point.place)
-        margin = jnp.minimum(_BOUNDARY_MARGIN, 0.1 * _barrier_progress(state))
-        fraction = _fraction_to_boundary(distances, change, margin)
-        slope, penalty, predicted = _predict_merit_reduction(model, step, fraction, state.penalty, _value_scale(state))
+        # Shorten the step so that it keeps a margin from the bounds. The margin falls with the barrier parameter.
+        distances = bounds.distances(point.v)
+        margin = jnp.minimum(_BOUNDARY_MARGIN, _MARGIN_PER_PROGRESS * _barrier_progress(state))
+        fraction = _fraction_to_boundary(distances, step, margin)
+        prediction = _predict_merit_reduction(model, scaled_step, fraction, state.penalty, _value_scale(state))
 
         # Evaluate the end of the step, where a second-order correction may help.
-        merit = _MeritFunction(problem, state, bounds, penalty)
-        current_merit = merit.combine(point.place, point.value, model.violation)
-        plain_v = point.place + fraction * change
-        new_v, new_merit = _correct_poor_step(merit, plain_v, step.pseudoinverse, model.scale, current_merit, predicted)
-
-        # Compare the actual reduction of the merit with the predicted reduction.
+        merit = _MeritFunction(problem, state, bounds, prediction.penalty)
+        old_merit = merit.combine(point.v, point.value, model.violation)
+        uncorrected_v = point.v + fraction * step
+        new_v, new_merit = _correct_poor_step(
+            merit, uncorrected_v, scaled_step.pseudoinverse, model.scale, old_merit, predicted=prediction.reduction
+        )
         merit_error = merit.rounding_error()
-        is_unmeasurable = ~(predicted > merit_error)
-        ratio = jnp.where(is_unmeasurable, 1, (current_merit - new_merit) / predicted)
-        new_point = self._evaluate(problem, new_v, state.x)
-        has_derivatives = jnp.all(jnp.isfinite(new_point.gradient)) & jnp.all(jnp.isfinite(new_point.jacobian))
-        is_better = (
-            jnp.isfinite(new_merit) & (ratio > _MIN_REDUCTION_RATIO) & (new_merit <= current_merit + merit_error)
-        )
-        is_accepted = has_derivatives & is_better
+        is_measurable = prediction.reduction > merit_error
+        ratio = jnp.where(is_measurable, (old_merit - new_merit) / prediction.reduction, 1)
 
-        # For the next radius, a rejected step counts with the ratio −1.
-        length = fraction * jnp.linalg.norm(step.change)
-        counted_ratio = jnp.where(is_accepted, ratio, -1)
+        new_point = self._evaluate(problem, new_v, template=state.x)
+        is_lower = (ratio > _MIN_REDUCTION_RATIO) & (new_merit <= old_merit + merit_error)
+        is_accepted = new_point.has_finite_derivatives & jnp.isfinite(new_merit) & is_lower
         radius = next_radius(
-            step.radius, length, step.on_boundary, counted_ratio, fraction * slope, new_merit - current_merit
+            radius=scaled_step.radius,
+            length=fraction * jnp.linalg.norm(scaled_step.change),
+            on_boundary=scaled_step.on_boundary,
+            ratio=jnp.where(is_accepted, ratio, _REJECTED_RATIO),
+            slope=fraction * prediction.directional_derivative,
+            change=new_merit - old_merit,
         )
-        bound_multipliers = _next_bound_multipliers(
-            state.forces, state.barrier, distances, bounds.distances(new_v), change, margin
-        )
+
+        # The model's multipliers belong to the scaled constraints, and are converted back.
+        multiplier_step = scaled_step.multipliers * constraint_scales - state.multipliers
         return _Trial(
             point=new_point,
-            multipliers=state.multipliers + fraction * (step.multipliers * state.weights - state.multipliers),
-            bound_multipliers=bound_multipliers,
-            change=change,
-            on_boundary=step.on_boundary,
+            multipliers=state.multipliers + fraction * multiplier_step,
+            bound_multipliers=_next_bound_multipliers(
+                bound_multipliers, state.barrier, distances, bounds.distances(new_v), change=step, margin=margin
+            ),
+            change=step,
+            on_boundary=scaled_step.on_boundary,
             is_accepted=is_accepted,
-            is_unmeasurable=is_unmeasurable,
+            is_unmeasurable=~is_measurable,
             merit_error=merit_error,
-            penalty=penalty,
+            penalty=prediction.penalty,
             radius=radius,
         )
 
@@ -402,30 +436,33 @@ class InteriorPoint(Solver):
         - `distances`: two rows with the distances of v = (x, slacks) to its lower and to its upper bounds.
         - `is_free`: the mask of the coordinates of v that are not fixed.
         """
-        point = state.here
-        bound_multipliers = state.forces
-        gradient = point.gradient - state.barrier / distances[0] + state.barrier / distances[1]
+        point, bound_multipliers, constraint_scales = state.here, state.forces, state.weights
+        to_lower, to_upper = distances
+        gradient = point.gradient - state.barrier / to_lower + state.barrier / to_upper
 
         # The Lagrangian is linear in the slacks. The barrier term adds its curvature in primal-dual form.
         x_hessian = problem.lagrangian_hessian(state.x, state.multipliers).astype(gradient.dtype)
         num_slacks = gradient.size - len(x_hessian)
         hessian = jnp.pad(x_hessian, (0, num_slacks)) + jnp.diag(jnp.sum(bound_multipliers / distances, axis=0))
 
-        sizes = _coordinate_sizes(problem, point.place, state.weights)
-        scale = _choose_model_scale(hessian, gradient, sizes, is_free, jnp.finfo(point.place.dtype).eps)
+        # The model's variables are scale · v, where the scale is the square root of each coordinate's curvature.
+        typical_v = _coordinate_sizes(problem, point.v, constraint_scales)
+        scale = _choose_model_scale(hessian, gradient, typical_v, is_free, eps=jnp.finfo(point.v.dtype).eps)
 
         # A fixed coordinate gets unit curvature and no derivatives, so that no step moves it.
         scaled_hessian = jnp.where(jnp.outer(is_free, is_free), hessian / jnp.outer(scale, scale), jnp.eye(scale.size))
         scaled_gradient = jnp.where(is_free, gradient / scale, 0)
-        scaled_jacobian = jnp.where(is_free, point.jacobian / scale, 0) * state.weights[:, None]
-        scaled_point_norm = jnp.maximum(jnp.linalg.norm(scale * sizes), jnp.linalg.norm(scaled_gradient))
+        scaled_jacobian = jnp.where(is_free, point.jacobian / scale, 0) * constraint_scales[:, None]
+
+        # This length replaces an infinite radius. It is the norm of the scaled point, but at least a gradient step.
+        default_radius = jnp.maximum(jnp.linalg.norm(scale * typical_v), jnp.linalg.norm(scaled_gradient))
         return BarrierModel(
             hessian=scaled_hessian,
             jacobian=scaled_jacobian,
             gradient=scaled_gradient,
-            violation=state.weights * point.violation,
+            violation=constraint_scales * point.violation,
             scale=scale,
-            scaled_point_norm=scaled_point_norm,
+            default_radius=default_radius,
         )
 
 
@@ -523,27 +560,30 @@ def _choose_first_barrier(
 ) -> tuple[Array, Array]:
     """Choose the first barrier parameter μ and the first bound multipliers.
 
-    μ is a tenth of the mean of |derivative of the Lagrangian| · distance over all bounds, and is 0 without bounds.
-    `lower`, `upper` and `sizes` are the bounds and the typical magnitudes of v = (x, slacks).
+    μ is a fraction of the Lagrangian's first-order change on the way to the bounds, divided by the number of bounds.
+    Without bounds, μ is 0. `lower`, `upper` and `sizes` are the bounds and the typical magnitudes of v = (x, slacks).
 
     Return μ and the multipliers μ / distance, with one row for the lower bounds and one row for the upper bounds.
     """
-    v = point.place
+    v = point.v
     distances = jnp.stack([v - lower, upper - v])
     is_free = lower < upper
     has_bound = jnp.isfinite(distances) & is_free
     derivative_sizes = jnp.abs(point.gradient + multipliers @ point.jacobian)
     total_change = jnp.sum(jnp.where(has_bound, derivative_sizes * distances, 0))
 
-    # An inequality, such as a ball, also limits the coordinates without bounds. Their sizes serve as distances.
+    # An inequality such as ‖x‖ ≤ 1 also confines coordinates that have no bounds. For each such coordinate, add the
+    # change over a distance of its typical magnitude.
     if problem.inequalities:
         is_unbounded = is_free & ~jnp.any(has_bound, axis=0)
         total_change += jnp.sum(jnp.where(is_unbounded, derivative_sizes * sizes, 0))
 
-    num_bounds = jnp.maximum(jnp.sum(has_bound), 1)
+    # The floor keeps μ well above the rounding error of the value, even where the gradient vanishes.
     eps = jnp.finfo(v.dtype).eps
     min_barrier = eps**0.5 * jnp.maximum(jnp.abs(point.value), eps)
-    positive_barrier = jnp.maximum(0.1 * total_change / num_bounds, min_barrier)
+
+    num_bounds = jnp.maximum(jnp.sum(has_bound), 1)
+    positive_barrier = jnp.maximum(_FIRST_BARRIER_FRACTION * total_change / num_bounds, min_barrier)
     barrier = jnp.where(jnp.any(has_bound), positive_barrier, 0)
     return barrier, jnp.where(has_bound, barrier / distances, 0)
 
@@ -562,36 +602,57 @@ def _barrier_progress(state: InteriorPointState) -> Array:
 def _update_barrier(
     state: InteriorPointState, trial: _Trial, scale: Array, bounds: _Bounds
 ) -> tuple[Array, Array, Array]:
-    """Lower the barrier parameter μ if the current barrier problem is settled.
+    """Lower the barrier parameter μ if a trial step has solved the current barrier problem.
 
-    The problem is settled if the trial point solves it, or if steps gain only rounding errors. `scale` holds the square
-    roots of the model's curvatures.
+    `scale` holds the square roots of the curvatures along the coordinates.
 
-    Return whether the problem is settled, whether μ is lowered, and the new μ.
+    Return whether the barrier problem is solved, whether μ is lowered, and the new μ.
     """
     barrier = state.barrier
-    distances = bounds.distances(trial.point.place)
+    distances = bounds.distances(trial.point.v)
+    num_bounds = jnp.sum(jnp.isfinite(distances))
+    is_solved = _solves_barrier_problem(state, trial, scale, bounds.is_free, distances)
+
+    # The barrier changes the value by about μ for each bound. That change need not fall below the rounding error.
+    eps = jnp.finfo(trial.point.v.dtype).eps
+    initial_value = state.first_value
+    value_size = jnp.maximum(_value_scale(state), eps * jnp.abs(initial_value))
+    value_error = _VALUE_ROUNDINGS * eps * value_size
+    min_barrier = value_error / jnp.maximum(num_bounds, 1)
+
+    # With the initial parameter μ₀, the factor is at most √(μ / μ₀), so that μ falls ever faster.
+    reduction_factor = jnp.minimum(_BARRIER_FACTOR, _barrier_progress(state))
+    smaller_barrier = jnp.maximum(reduction_factor * barrier, min_barrier)
+    is_lowered = is_solved & (barrier > min_barrier)
+    return is_solved, is_lowered, jnp.where(is_lowered, smaller_barrier, barrier)
+
+
+def _solves_barrier_problem(
+    state: InteriorPointState, trial: _Trial, scale: Array, is_free: Array, distances: Array
+) -> Array:
+    """Return whether a trial point solves the problem for the barrier parameter μ, or steps gain only rounding errors.
+
+    **Arguments:**
+    - `scale`: the square roots of the curvatures along the coordinates.
+    - `is_free`: the mask of the coordinates that are not fixed.
+    - `distances`: the distances of the trial point to its lower and upper bounds.
+    """
+    barrier, constraint_scales = state.barrier, state.weights
     has_bound = jnp.isfinite(distances)
-    num_bounds = jnp.sum(has_bound)
 
     # The remaining gain must be less than the effect of the barrier on the value, which is about μ for each bound.
-    dual_residual = _dual_residual(trial.point, trial.multipliers, trial.bound_multipliers) / scale
-    gain_by_descent = jnp.sum(jnp.where(bounds.is_free, dual_residual, 0) ** 2) / 2
-    gain_by_feasibility = trial.penalty * jnp.linalg.norm(trial.point.violation * state.weights)
-    has_small_gain = gain_by_descent + gain_by_feasibility <= jnp.maximum(barrier * num_bounds, trial.merit_error)
+    scaled_gradient = _dual_residual(trial.point, trial.multipliers, trial.bound_multipliers) / scale
+    gain_by_descent = jnp.sum(jnp.where(is_free, scaled_gradient, 0) ** 2) / 2
+    gain_by_feasibility = trial.penalty * jnp.linalg.norm(trial.point.violation * constraint_scales)
+    max_gain = jnp.maximum(barrier * jnp.sum(has_bound), trial.merit_error)
+    has_small_gain = gain_by_descent + gain_by_feasibility <= max_gain
 
     # For each bound, the product multiplier · distance must be near μ.
     centering_error = trial.bound_multipliers * jnp.where(has_bound, distances, 0) - barrier
     is_centered = jnp.max(jnp.where(has_bound, jnp.abs(centering_error), 0)) <= _COMPLEMENTARITY_FACTOR * barrier
-    is_settled = (trial.is_accepted & has_small_gain & is_centered) | trial.is_unmeasurable
 
-    # μ falls ever faster, until it changes the value by only a rounding error.
-    eps = jnp.finfo(trial.point.place.dtype).eps
-    value_error = 10 * eps * jnp.maximum(_value_scale(state), eps * jnp.abs(state.first_value))
-    min_barrier = value_error / jnp.maximum(num_bounds, 1)
-    is_lowered = is_settled & (barrier > min_barrier)
-    smaller_barrier = jnp.maximum(jnp.minimum(_BARRIER_FACTOR, _barrier_progress(state)) * barrier, min_barrier)
-    return is_settled, is_lowered, jnp.where(is_lowered, smaller_barrier, barrier)
+    gains_only_rounding_errors = trial.is_unmeasurable
+    return (trial.is_accepted & has_small_gain & is_centered) | gains_only_rounding_errors
 
 
 def _fraction_to_boundary(distances: Array, change: Array, margin: Array) -> Array:
@@ -683,26 +744,29 @@ def _move_strictly_inside(v: Array, lower: Array, upper: Array, sizes: Array) ->
 def _composite_step(model: BarrierModel, radius: Array) -> CompositeStep:
     """Return the step that minimizes the quadratic model subject to the linearized constraints, within the `radius`.
 
-    Usually this is Newton's step of the KKT system, cut off at the radius. With the Hessian H and the Jacobian J, that
-    step needs the Cholesky factors of M = H + JᵀJ and of the Schur complement S = J M⁻¹ Jᵀ. If a factorization fails,
-    Byrd and Omojokun's step is taken instead.
+    Usually this is Newton's step, cut off at the radius. With the Hessian H, the Jacobian J, the gradient g and the
+    violation h, Newton's step s and the multipliers λ solve
+
+        M s + Jᵀ(λ + h) = −g,    J s = −h,    where M = H + JᵀJ.
+
+    M can be positive definite even if H is not. If a Cholesky factorization fails, Byrd and Omojokun's step is taken.
     """
-    hessian, jacobian, gradient, violation, _, _ = model
+    hessian, jacobian, gradient, violation = model.hessian, model.jacobian, model.gradient, model.violation
 
-    # Adding JᵀJ to H can make H positive definite, and only shifts the multipliers by the violation.
-    factor = jax.scipy.linalg.cho_factor(hessian + jacobian.T @ jacobian, lower=True)
-    solutions = jax.scipy.linalg.cho_solve(factor, jnp.concatenate([jacobian.T, gradient[:, None]], axis=1))
-    solved_normals, solved_gradient = solutions[:, :-1], solutions[:, -1]  # M⁻¹Jᵀ and M⁻¹ gradient
+    m_factor = jax.scipy.linalg.cho_factor(hessian + jacobian.T @ jacobian, lower=True)
+    solutions = jax.scipy.linalg.cho_solve(m_factor, jnp.concatenate([jacobian.T, gradient[:, None]], axis=1))
+    m_inverse_jt, m_inverse_g = solutions[:, :-1], solutions[:, -1]  # M⁻¹Jᵀ and M⁻¹g
 
-    schur_factor = jax.scipy.linalg.cho_factor(jacobian @ solved_normals, lower=True)
-    shifted_multipliers = jax.scipy.linalg.cho_solve(schur_factor, violation - jacobian @ solved_gradient)
-    full_change = -solved_gradient - solved_normals @ shifted_multipliers
-    pseudoinverse = jax.scipy.linalg.cho_solve(schur_factor, solved_normals.T).T  # M⁻¹JᵀS⁻¹
+    # Eliminating s leaves a system for λ + h, with the Schur complement S = J M⁻¹ Jᵀ.
+    schur_factor = jax.scipy.linalg.cho_factor(jacobian @ m_inverse_jt, lower=True)
+    multipliers_plus_violation = jax.scipy.linalg.cho_solve(schur_factor, violation - jacobian @ m_inverse_g)
+    full_step = -m_inverse_g - m_inverse_jt @ multipliers_plus_violation
+    pseudoinverse = jax.scipy.linalg.cho_solve(schur_factor, m_inverse_jt.T).T  # M⁻¹JᵀS⁻¹
 
-    length = jnp.linalg.norm(full_change)
+    length = jnp.linalg.norm(full_step)
     newton_step = CompositeStep(
-        change=full_change * jnp.minimum(1, radius / jnp.where(length > 0, length, 1)),
-        multipliers=shifted_multipliers - violation,
+        change=full_step * jnp.minimum(1, radius / jnp.where(length > 0, length, 1)),
+        multipliers=multipliers_plus_violation - violation,
         pseudoinverse=pseudoinverse,
         radius=radius,
         on_boundary=length > radius,
@@ -711,7 +775,7 @@ def _composite_step(model: BarrierModel, radius: Array) -> CompositeStep:
     # A failed factorization gives NaN. If H is 0, rounding errors alone may let a factorization succeed.
     has_factors = jnp.isfinite(length) & jnp.all(jnp.isfinite(pseudoinverse)) & jnp.any(hessian != 0)
 
-    # `rarely` is a `cond` that computes the fallback only for the members of a batch that need it.
+    # This is `newton_step if has_factors else _byrd_omojokun_step(model, radius)`, in a form that is cheap in `vmap`.
     return rarely(~has_factors, _byrd_omojokun_step, newton_step, model, radius)
 
 
@@ -721,7 +785,7 @@ def _byrd_omojokun_step(model: BarrierModel, radius: Array) -> CompositeStep:
     The step has two parts. A normal step moves toward the linearized constraints, within a fraction of the `radius`. A
     tangential step then minimizes the quadratic model along the constraints, within the rest of the radius.
     """
-    finite_radius = jnp.where(jnp.isfinite(radius), radius, model.scaled_point_norm)
+    finite_radius = jnp.where(jnp.isfinite(radius), radius, model.default_radius)
     pseudoinverse, normal_basis = _invert_by_truncated_svd(model.jacobian, jnp.finfo(model.gradient.dtype).eps)
 
     full_normal_step = -pseudoinverse @ model.violation

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+
 import jax
 import numpy as np
 from jaxtyping import PyTree
@@ -35,29 +37,33 @@ def interior_point_on_host(problem: HostProblem, x: np.ndarray, monitor: Iterati
     The `monitor` records each iterate, and ends the run. No multipliers are returned, because the iterates stay off
     their bounds and so the multipliers would not show the active set.
     """
-    prepared = problem.traced()
-    assert prepared is not None
+    jax_form = problem.traced()
+    assert jax_form is not None
+    jax_problem = jax_form.problem
     method = InteriorPoint(*problem.traced_bounds)
-    start = problem.tree(x)
-    state = jax.device_get(_compiled_init(prepared.problem, start, method))
+    x0_pytree = problem.tree(x)
+    state = jax.device_get(_compiled_init(jax_problem, x0_pytree, method))
 
-    def restart_state() -> dict[str, np.ndarray]:
-        """Return the state's arrays for a checkpoint, named by their positions in its pytree."""
-        return {str(index): leaf for index, leaf in enumerate(jax.tree.leaves(state))}
-
-    if monitor.restart_state is None:
+    checkpoint = monitor.restart_state
+    if checkpoint is None:
         _report_state(problem, monitor, state, previous_calls={})
     else:
         # Fill the structure of the initial state with the checkpoint's arrays.
         structure = jax.tree.structure(state)
-        state = structure.unflatten([monitor.restart_state[str(index)] for index in range(structure.num_leaves)])
+        state = structure.unflatten([checkpoint[str(index)] for index in range(structure.num_leaves)])
 
     while not monitor.has_ended:
         previous_calls = state.calls.as_dict()
-        state = jax.device_get(_compiled_step(prepared.problem, start, method, state))
+        # The step takes the initial point only because its size selects the compiler's level of optimization.
+        state = jax.device_get(_compiled_step(jax_problem, x0_pytree, method, state))
         has_ended = _report_state(problem, monitor, state, previous_calls)
         if not has_ended:
-            monitor.mark_restart_point(restart_state)
+            monitor.mark_restart_point(functools.partial(_checkpoint_arrays, state))
+
+
+def _checkpoint_arrays(state: InteriorPointState) -> dict[str, np.ndarray]:
+    """Return the state's arrays for a checkpoint, named by their positions in its pytree."""
+    return {str(index): leaf for index, leaf in enumerate(jax.tree.leaves(state))}
 
 
 def _report_state(

@@ -38,22 +38,23 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     jacobian = constraints.function.jacobian(x)
     multipliers = np.zeros(len(is_active))
 
-    # Each entry of d is relative to the size of its variable.
-    sizes = variable_sizes_of(x)
-    gradient = np.nan_to_num(problem.objective.gradient(x) * sizes, posinf=0, neginf=0)
-    normals = scaled(submatrix(jacobian, is_active, None), right=sizes)
-    gradient_size = float(np.max(np.abs(gradient)))
-    if not (is_active.any() and gradient_size and np.isfinite(entries(normals)).all()):
+    # Each entry of d is relative to the size of its variable, so the columns of the derivatives are scaled.
+    variable_sizes = variable_sizes_of(x)
+    gradient = np.nan_to_num(problem.objective.gradient(x) * variable_sizes, posinf=0, neginf=0)
+    active_jacobian = scaled(submatrix(jacobian, rows=is_active, columns=None), right=variable_sizes)
+    gradient_norm = float(np.max(np.abs(gradient)))
+    if not is_active.any() or gradient_norm == 0 or not np.isfinite(entries(active_jacobian)).all():
         return multipliers
 
     # d must not lower a constraint that is at its lower limit, nor raise a constraint that is at its upper limit.
-    cone = Constraints(
-        Linear(normals),
-        least=np.where(at_lower, 0, -np.inf)[is_active],
-        most=np.where(at_upper, 0, np.inf)[is_active],
-        kept=np.zeros(normals.shape[0], bool),
-    )
-    multipliers[is_active] = gradient_size * _find_projection_multipliers(-gradient / gradient_size, cone, problem, x)
+    lower_limits = np.where(at_lower, 0, -np.inf)[is_active]
+    upper_limits = np.where(at_upper, 0, np.inf)[is_active]
+    keep_feasible = np.zeros(len(lower_limits), bool)
+    cone = Constraints(Linear(active_jacobian), lower_limits, upper_limits, keep_feasible)
+
+    # The multipliers are proportional to the gradient, so the projection is computed for a gradient of the norm 1.
+    unit_multipliers = _find_projection_multipliers(-gradient / gradient_norm, cone, problem, x)
+    multipliers[is_active] = gradient_norm * unit_multipliers
     return multipliers
 
 
@@ -84,14 +85,18 @@ def refine_multipliers(model: ActiveSetModel) -> np.ndarray | None:
     """
     constraints = model.problem.constraints
     assert constraints is not None
-    if not (model.is_finite and model.num_free and model.num_active):
+    if not model.is_finite or model.num_free == 0 or model.num_active == 0:
         return None
-    factor = model.factorize_shifted(model.problem.rounding)
+
+    # A tiny shift of the Hessian's diagonal lets the factorization succeed even if the Hessian is singular.
+    machine_epsilon = model.problem.rounding
+    factor = model.factorize_shifted(shift=machine_epsilon)
     if factor is None:
         return None
 
     _, refined_multipliers = model.newton_step(factor)
-    is_inequality = constraints.least < constraints.most
+    lower_limits, upper_limits = constraints.least, constraints.most
+    is_inequality = lower_limits < upper_limits
     changes_sign = is_inequality & (refined_multipliers * model.multipliers < 0)
     return None if changes_sign.any() else refined_multipliers
 

@@ -113,30 +113,32 @@ class SlackProblem:
     """
 
     def __init__(self, problem: HostProblem, scaling: Scaling):
-        """Give each inequality a slack variable, and compute the bounds of the scaled variables v = (x, slacks).
-
-        x is divided by `scaling.sizes`, which is 0 for a fixed variable. Each constraint and its slack are multiplied
-        by an entry of `scaling.rows`.
-        """
+        """Give each inequality a slack variable, and compute the bounds of the scaled variables v = (x, slacks)."""
         constraints = problem.constraints
         assert constraints is not None
         self.problem = problem
         self.constraints = constraints
         self.scaling = scaling
         self.n = len(problem.lower)
-        self.units = np.where(scaling.sizes > 0, scaling.sizes, 1)
 
-        inequalities = np.flatnonzero(constraints.least < constraints.most)
+        lower_limits, upper_limits, keep_feasible = constraints.least, constraints.most, constraints.kept
+        inequalities = np.flatnonzero(lower_limits < upper_limits)
         self.inequality_indices = inequalities
-        self._keep_feasible_slacks = np.flatnonzero(constraints.kept[inequalities])
+        self._keep_feasible_slack_indices = np.flatnonzero(keep_feasible[inequalities])
+
+        # Each entry of v is measured in its own unit. A fixed variable has the size 0, and gets the unit 1. A slack has
+        # the same unit as its constraint.
+        constraint_factors = scaling.rows
+        self.units = np.where(scaling.sizes > 0, scaling.sizes, 1)
+        slack_units = 1 / constraint_factors[inequalities]
 
         # A slack is bounded by the limits of its inequality.
-        lower = np.concatenate([problem.lower, constraints.least[inequalities]])
-        upper = np.concatenate([problem.upper, constraints.most[inequalities]])
-        slack_units = 1 / scaling.rows[inequalities]
+        lower = np.concatenate([problem.lower, lower_limits[inequalities]])
+        upper = np.concatenate([problem.upper, upper_limits[inequalities]])
         self.bounds = np.array([lower, upper]) / np.concatenate([self.units, slack_units])
 
-        # Only the finite bounds of variables that are not fixed need a barrier.
+        # Only the finite bounds of variables that are not fixed need a barrier. Like `bounds`, the mask has a row for
+        # the lower bounds and a row for the upper bounds.
         scaled_lower, scaled_upper = self.bounds
         self.is_bounded = np.isfinite(self.bounds) & (scaled_lower < scaled_upper)
         self.num_bounds = int(self.is_bounded.sum())
@@ -155,7 +157,9 @@ class SlackProblem:
         (lower, upper) = self.bounds[:, self.n :]
         rows = (self.constraints.function.values(x) * self.scaling.rows)[self.inequality_indices]
         slacks = _move_strictly_inside(rows, lower, upper)
-        slacks[self._keep_feasible_slacks] = np.clip(rows, lower + 1e-8, upper - 1e-8)[self._keep_feasible_slacks]
+        slacks[self._keep_feasible_slack_indices] = np.clip(rows, lower + 1e-8, upper - 1e-8)[
+            self._keep_feasible_slack_indices
+        ]
         return np.concatenate([x / self.units, slacks])
 
     def to_user_point(self, v: np.ndarray) -> np.ndarray:
@@ -178,21 +182,27 @@ class SlackProblem:
     def evaluate(self, v: np.ndarray) -> SlackPoint:
         """Evaluate the scaled objective and the scaled violations of the constraints at v = (x, slacks).
 
-        The value is infinite if v is not finite, or if x violates a constraint with `keep_feasible`. The slacks of such
-        constraints may be changed in the returned point.
+        The value is infinite if v is not finite, or if x violates a constraint with `keep_feasible`.
         """
+        constraint_factors = self.scaling.rows
         if not np.isfinite(v).all():
-            return SlackPoint(v, value=np.inf, violation=np.full(len(self.scaling.rows), np.inf))
+            return SlackPoint(v, value=np.inf, violation=np.full(len(constraint_factors), np.inf))
         x = self.to_user_point(v)
         self.problem.objective.calls["constraint"] += 1
-        constraint_values = self.constraints.function.values(x) * self.scaling.rows
-        if self._keep_feasible_slacks.size:
+        constraint_values = self.constraints.function.values(x) * constraint_factors
+
+        # The slack of a `keep_feasible` constraint is set to the constraint's value. The barrier on the slack then
+        # keeps the constraint itself within its limits.
+        if self._keep_feasible_slack_indices.size > 0:
             v = self._reset_keep_feasible_slacks(v, constraint_values)
 
-        # An equation must equal its limit, and an inequality must equal its slack.
-        targets = self.constraints.least * self.scaling.rows
+        # An equation must equal its lower limit, which is also its upper limit. An inequality must equal its slack.
+        lower_limits = self.constraints.least
+        targets = lower_limits * constraint_factors
         targets[self.inequality_indices] = v[self.n :]
-        value = self.scaling.objective * self.problem.objective.value(x) if self.meets_kept_constraints(x) else np.inf
+
+        may_evaluate_objective = self.meets_kept_constraints(x)
+        value = self.scaling.objective * self.problem.objective.value(x) if may_evaluate_objective else np.inf
         return SlackPoint(v, value, violation=constraint_values - targets)
 
     def _reset_keep_feasible_slacks(self, v: np.ndarray, constraint_values: np.ndarray) -> np.ndarray:
@@ -200,8 +210,8 @@ class SlackProblem:
 
         The barrier on the slack then keeps the constraint itself inside its limits.
         """
-        indices = self.n + self._keep_feasible_slacks
-        exact_slacks = constraint_values[self.inequality_indices[self._keep_feasible_slacks]]
+        indices = self.n + self._keep_feasible_slack_indices
+        exact_slacks = constraint_values[self.inequality_indices[self._keep_feasible_slack_indices]]
         lower, upper = self.bounds[:, indices]
         is_inside = (exact_slacks > lower) & (exact_slacks < upper)
         new_v = v.copy()

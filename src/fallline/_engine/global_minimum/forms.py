@@ -36,28 +36,29 @@ def is_compiled(problem: HostProblem) -> bool:
 
 
 def _make_flat_function(
-    problem: HostProblem, *, is_exact: bool = False
+    problem: HostProblem, *, for_intervals: bool = False
 ) -> tuple[Callable[[Array], list[Array]], Interval]:
     """Return a JAX function from a flat point to [objective, constraints], and the limits of the constraints.
 
-    Both results of the function are vectors: of length 1, and empty without constraints. With `is_exact`, the objective
-    has the form that suits interval arithmetic. JAX must have traced the problem.
+    The objective has the shape (1,). The m constraints have the shape (m,), where m may be 0. With `for_intervals`, the
+    objective is written in a form that suits interval arithmetic. JAX must be able to trace the problem.
     """
-    prepared = problem.traced()
-    assert prepared is not None
-    traced = prepared.problem
-    objective = traced.objective if isinstance(traced, Constrained) else traced
+    jax_form = problem.traced()
+    assert jax_form is not None
+    jax_problem, x_template = jax_form.problem, jax_form.x
+    objective = jax_problem.objective if isinstance(jax_problem, Constrained) else jax_problem
 
     def function(flat_x: Array) -> list[Array]:
-        x = trees.unflatten(flat_x.astype(problem.dtype), prepared.x)
-        value = _exact_value(objective, x) if is_exact else traced.value(x)
-        no_constraints = flat_x[:0]
-        constraint_values = traced.constraint(x) if isinstance(traced, Constrained) else no_constraints
+        x = trees.unflatten(flat_x.astype(problem.dtype), x_template)
+        value = _exact_value(objective, x) if for_intervals else jax_problem.value(x)
+        empty_vector = flat_x[:0]
+        constraint_values = jax_problem.constraint(x) if isinstance(jax_problem, Constrained) else empty_vector
         return [jnp.reshape(value, 1), constraint_values]
 
     if problem.constraints is None:
         return function, Interval(np.zeros(0), np.zeros(0))
-    return function, Interval(problem.constraints.least, problem.constraints.most)
+    lower_limits, upper_limits = problem.constraints.least, problem.constraints.most
+    return function, Interval(lower_limits, upper_limits)
 
 
 def _exact_value(objective: Problem, x: PyTree) -> Array:
@@ -81,7 +82,7 @@ def make_interval_bounder(problem: HostProblem) -> IntervalBounder:
         culprit = "the objective" if is_objective else "a constraint, or it has keep_feasible"
         needs = "jax.numpy, jnp.where in the place of if and try, and no noise"
         raise Untranslatable(f"JAX cannot trace {culprit} (a proof needs {needs})")
-    function, limits = _make_flat_function(problem, is_exact=True)
+    function, limits = _make_flat_function(problem, for_intervals=True)
     translation = translate_to_graph(function, jax.ShapeDtypeStruct(problem.lower.shape, problem.dtype))
     compare_with_jax(translation, Interval(problem.lower, problem.upper))
     objective, constraints = translation.results

@@ -90,13 +90,16 @@ class Incumbent:
     def best_result(self, value_slack: float, *, accepts_same_point: bool) -> Solved | None:
         """Return the best solution that the local runs have found.
 
-        The first of these that exists is returned:
+        `self.x` is the lowest feasible point seen so far, and `self.value` is its value. A solution with a certificate
+        is preferred to that point if it is nearly as good. The first of these that exists is returned:
 
-        1. A certified solution within `value_slack` of the best value. A converged solution is preferred.
-        2. With `accepts_same_point`, a certified solution at the best point. A value of 0 leaves no relative slack.
-        3. The best feasible point, without a certificate.
+        1. A certified solution whose value is within `value_slack` of `self.value`.
+        2. Only if `accepts_same_point`: a certified solution that is very close to `self.x`, whatever its value.
+        3. The point `self.x` itself, without a certificate.
         4. The least infeasible solution.
         5. None.
+
+        Among certified solutions, one that has converged is preferred.
         """
         certified = [solved for solved in self._feasible_results if solved.certificate]
         candidates = [solved for solved in certified if solved.run.value <= self.value + value_slack]
@@ -107,7 +110,8 @@ class Incumbent:
             converged = [solved for solved in candidates if solved.termination is Ending.CONVERGED]
             return (converged or candidates)[0]
         if self.x is not None:
-            return Solved(self.result_without_steps(self.x, self.value))
+            run_of_zero_steps = self.result_without_steps(self.x, self.value)
+            return Solved(run=run_of_zero_steps, certificate=None)
         return min(
             self._infeasible_results, key=lambda solved: float(solved.run.measures["infeasibility"]), default=None
         )

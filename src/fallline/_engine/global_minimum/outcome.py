@@ -20,44 +20,49 @@ def conclude_run(solver: DefaultSolver, best_result: Solved, proof: Proof, *, wa
 
     A complete `proof` makes the solution a global minimum. `was_interrupted` says that the user has stopped the run.
     """
-    ending = best_result.termination
-    cause = best_result.run.status.cause
+    has_feasible_point = proof.value != np.inf  # The proof's value stays infinite until a feasible point is found.
+    local_ending = best_result.termination
     if was_interrupted and not proof.is_complete:
-        ending = Ending.INTERRUPTED
-        cause = ""
-    elif proof.value == np.inf:  # This is the best value of a feasible point.
-        ending = Ending.INFEASIBLE
-        cause = "no feasible point was found"
+        result = _with_status(best_result, Ending.INTERRUPTED, cause="")
+    elif not has_feasible_point:
+        result = _with_status(best_result, Ending.INFEASIBLE, cause="no feasible point was found")
     elif proof.is_complete:
-        best_result = _with_proof(solver, best_result, proof)
-        ending = Ending.CONVERGED
-        cause = ""
-    elif ending is Ending.INTERRUPTED:  # not by the user, but by the time limit of a local run
-        ending = Ending.UNCERTIFIED
-        cause = "the time limit has ended the default solver"
+        result = _with_status(_with_proof(solver, best_result, proof), Ending.CONVERGED, cause="")
+    elif local_ending is Ending.INTERRUPTED:  # not by the user, but by the time limit of a local run
+        result = _with_status(best_result, Ending.UNCERTIFIED, cause="the time limit has ended the default solver")
+    else:
+        result = _with_status(best_result, local_ending, cause=best_result.run.status.cause)
 
-    # `SOLVER_TEST_INDEX` says that no stopping rule of the user's has ended the run.
+    if result.certificate is not None:
+        return result
+    return result._replace(certificate=_inconclusive_certificate(solver, result))
+
+
+def _with_status(result: Solved, ending: Ending, cause: str) -> Solved:
+    """Return the `result` with this `ending` as its status code, and with `cause` as the explanation."""
+    # `test` is the index of the stopping rule that has ended a run. This special index stands for the solver itself.
     status = dataclasses.replace(
-        best_result.run.status, code=np.int32(ending), cause=cause, test=np.int32(SOLVER_TEST_INDEX)
+        result.run.status, code=np.int32(ending), cause=cause, test=np.int32(SOLVER_TEST_INDEX)
     )
-    concluded = best_result._replace(run=best_result.run._replace(status=status))
-    if concluded.certificate is not None:
-        return concluded
-    return concluded._replace(certificate=_inconclusive_certificate(solver, concluded))
+    run = result.run._replace(status=status)
+    return result._replace(run=run)
 
 
 def _inconclusive_certificate(solver: DefaultSolver, best_result: Solved) -> Certificate:
-    """Return the certificate of a point that was not examined, since a limit was reached or the solver left it."""
+    """Return an inconclusive certificate for a result whose point was never tested for optimality."""
     problem = solver.problem
     run = best_result.run
+    parameters = problem.tree(run.x)  # the flat vector as a pytree of arrays
+    user_point = problem.rebuild(parameters)  # these arrays within the structure of the user's starting point
+    machine_epsilon = problem.rounding
     return Certificate(
         verdict=Verdict.INCONCLUSIVE,
         reason=str(run.status.cause) or "the run was stopped before its best point was examined",
-        x=problem.rebuild(problem.tree(run.x)),
+        x=user_point,
         value=run.value,
         gradient_norm=np.nan,
         gradient_scale=np.nan,
-        tolerance=default_tolerance(problem.rounding),
+        tolerance=default_tolerance(machine_epsilon),
         dimension=len(run.x),
     )
 

@@ -36,9 +36,9 @@ __all__ = ["GlobalOptions", "GlobalResult", "solve_globally"]
 _CALLS_PER_VARIABLE = 5000  # of a search without a proof, as in `blackbox.search`
 _FIRST_CALLS_PER_VARIABLE = 300  # of the search before a proof, which finds lower points itself
 _SEARCH_FRACTION = 0.1  # of the time for further searches, and as much for local runs, while a proof is open
-_FINISH_FRACTION = 0.2  # of calls and time at most, for the default solver after a search without a proof
+_LOCAL_SOLVER_FRACTION = 0.2  # of calls and time at most, for the default solver after a search without a proof
 _NOISE_CALLS = 3  # with which the result checks whether the function is noisy
-_GRACE_SECONDS = 1.0  # seconds that the last local run may take beyond the limit
+_OVERTIME_SECONDS = 1.0  # seconds that the last local run may take beyond the limit
 # seconds of a short local run: at least, and as a fraction of the time so far
 _MIN_SHORT_RUN_SECONDS = 0.3
 _SHORT_RUN_TIME_FRACTION = 0.03
@@ -119,7 +119,7 @@ class _GlobalRun:
         self._incumbent = Incumbent(DefaultSolver(problem))  # the best feasible point so far
         self._random = np.random.default_rng(options.seed)
         self._search_calls = 0
-        self._fallback_point: np.ndarray | None = None  # the best point of the first search, feasible or not
+        self._best_of_first_search: np.ndarray | None = None  # the best point of the first search, feasible or not
 
         # The proof.
         self._gap_tolerance = GapTolerance(options.gap, options.absolute_gap, problem, self._evaluator)
@@ -149,7 +149,7 @@ class _GlobalRun:
         return self._is_interrupted() or self._elapsed_seconds > self._options.seconds
 
     def _is_overdue(self) -> bool:
-        return self._elapsed_seconds > self._options.seconds + _GRACE_SECONDS
+        return self._elapsed_seconds > self._options.seconds + _OVERTIME_SECONDS
 
     @property
     def _allowed_gap(self) -> float:
@@ -177,10 +177,8 @@ class _GlobalRun:
             values[:1] = objective(points[:1], lambda: False)
         return values
 
-    def _search_without_derivatives(self, calls: int, seconds: float) -> Points:
-        """Search the box without derivatives, for at most these `calls` and `seconds`.
-
-        The search updates the incumbent, which is the best feasible point so far.
+    def _search_without_derivatives(self, max_calls: int, max_seconds: float) -> Points:
+        """Search the box without derivatives, and update the incumbent, which is the best feasible point so far.
 
         Return the best distinct points, the lowest first.
         """
@@ -194,7 +192,8 @@ class _GlobalRun:
             self._show_progress()
             return self._evaluator.add_penalties(values, violations)
 
-        center = problem.lower / 2 + problem.upper / 2  # users often put their guess there
+        # Users often center the box on their best guess. Halving before adding avoids an overflow.
+        center = problem.lower / 2 + problem.upper / 2
         starts = np.array([center if incumbent.x is None else incumbent.x])
         search = search_box(
             merit,
@@ -202,18 +201,23 @@ class _GlobalRun:
             problem.upper,
             seed=self._random,
             starts=starts,
-            calls=calls,
-            seconds=seconds,
+            calls=max_calls,
+            seconds=max_seconds,
             stop=self._must_stop,
         )
-
         self._search_calls += search.calls
-        self._gap_tolerance.measure_range(search.sample_values, search.values[0])
 
-        # Keep only the points that have a value.
-        points = np.array([problem.inside(point) for point in search.points[search.values < np.inf]])
-        if len(points) and self._fallback_point is None:
-            self._fallback_point = points[0]
+        # The search begins with a space-filling sample. Its values show the objective's range, which the proof's
+        # tolerance depends on.
+        self._gap_tolerance.measure_range(search.sample_values, best_value=search.values[0])
+
+        clip_to_bounds = problem.inside
+        has_value = search.values < np.inf
+        points = np.array([clip_to_bounds(point) for point in search.points[has_value]])
+
+        # This point is reported if the run finds nothing better, even if the point is infeasible.
+        if len(points) and self._best_of_first_search is None:
+            self._best_of_first_search = points[0]
         return points
 
     def _update_incumbent(self, points: Points, values: Values, violations: np.ndarray) -> None:
@@ -232,45 +236,50 @@ class _GlobalRun:
                         start, max(_MIN_SHORT_RUN_SECONDS, _SHORT_RUN_TIME_FRACTION * self._elapsed_seconds)
                     )
 
-    def _run_certified_descents(self, starts: Points, seconds: float) -> None:
-        """Run and certify the local solver from the best point, for at most `seconds`, and then from other points.
+    def _find_local_minima(self, starts: Points, main_run_seconds: float) -> None:
+        """Run the local solver to the end from the best point, and then from other points, and certify each result.
 
-        The other points are the ends of earlier short runs and the rows of `starts`. A point at a known minimum is
-        skipped. These further runs may add only a fraction to the time so far. The incumbent records all results.
+        The run from the best point may take `main_run_seconds`. The other runs start at the ends of earlier short runs
+        and at the rows of `starts`. Together they get a fixed fraction of the time that has passed so far.
         """
-        incumbent = self._incumbent
+        incumbent = self._incumbent  # It holds the best feasible point, and runs and records the local solver.
         if incumbent.x is not None:
-            incumbent.run_and_certify(incumbent.x, seconds)
+            incumbent.run_and_certify(incumbent.x, main_run_seconds)
 
-        extra_seconds = max(_MIN_SHORT_RUN_SECONDS, _FINISH_FRACTION * self._elapsed_seconds)
-        deadline = self._elapsed_seconds + extra_seconds
+        other_runs_seconds = max(_MIN_SHORT_RUN_SECONDS, _LOCAL_SOLVER_FRACTION * self._elapsed_seconds)
+        other_runs_deadline = self._elapsed_seconds + other_runs_seconds
         for start in [*incumbent.short_run_endpoints()[:MAX_MINIMA], *starts[:MAX_MINIMA]]:
-            has_feasible_point = incumbent.x is not None  # until there is one, the runs get all the time
-            if self._must_stop() or (has_feasible_point and self._elapsed_seconds > deadline):
+            # Until a feasible point is known, the deadline is waived, and each run is treated like the main run.
+            has_feasible_point = incumbent.x is not None
+            if self._must_stop() or (has_feasible_point and self._elapsed_seconds > other_runs_deadline):
                 return
             if not incumbent.is_near_minimum(start):
-                incumbent.run_and_certify(start, extra_seconds if has_feasible_point else seconds)
+                incumbent.run_and_certify(start, other_runs_seconds if has_feasible_point else main_run_seconds)
 
     def _minimize_without_proof(self) -> None:
-        """Minimize without a proof: one derivative-free search gets most calls and time, and local runs get the rest.
+        """Minimize without a proof of global optimality: by one derivative-free search, and then by the local solver.
 
-        The results go to the incumbent, which holds the best point.
+        The search gets most of the calls and of the time. The results go to the incumbent, which holds the best point.
         """
         options = self._options
-        search_calls = self._search_budget()
-        search_seconds = (1 - _FINISH_FRACTION) * (options.seconds - self._elapsed_seconds)
-        starts = self._search_without_derivatives(search_calls, search_seconds)
+        max_search_calls = self._search_budget()
+        max_search_seconds = (1 - _LOCAL_SOLVER_FRACTION) * (options.seconds - self._elapsed_seconds)
+        starts = self._search_without_derivatives(max_search_calls, max_search_seconds)
 
-        # The meter counts the calls of the user's function. At its limit it ends a local run by raising
-        # `CallsExhausted` from within that function. A few calls are kept for the result's check of noise.
+        # The meter counts the local solver's calls of the user's function, and raises `CallsExhausted` at its limit.
+        # A few calls are reserved, because the caller finally tests whether the function is noisy.
         meter = options.meter
         if meter is not None:
-            meter.max_calls = math.inf if options.calls is None else options.calls - self._search_calls - _NOISE_CALLS
+            calls_spent = self._search_calls
+            meter.max_calls = math.inf if options.calls is None else options.calls - calls_spent - _NOISE_CALLS
             meter.should_stop = lambda: self._is_interrupted() or self._is_overdue()
         with contextlib.suppress(CallsExhausted):
-            if self._problem.constraints is not None:  # short runs first, to find feasible points
+            if self._problem.constraints is not None:  # Short runs come first, to find feasible points.
                 self._run_short_descents(starts[:_NUM_FIRST_STARTS])
-            self._run_certified_descents(starts, max(options.seconds - self._elapsed_seconds, _GRACE_SECONDS))
+
+            # The local solver gets a little time even if the time limit has passed.
+            remaining_seconds = options.seconds - self._elapsed_seconds
+            self._find_local_minima(starts, max(remaining_seconds, _OVERTIME_SECONDS))
 
         # Lift the meter's limits again.
         if meter is not None:
@@ -286,37 +295,42 @@ class _GlobalRun:
             return _CALLS_PER_VARIABLE * n
 
         # Differences for a few Newton steps and a certificate take about 6n² + 50n + 120 calls.
-        reserve = 0 if is_compiled(self._problem) else min(_FINISH_FRACTION * options.calls, 6 * n * n + 50 * n + 120)
+        reserve = (
+            0 if is_compiled(self._problem) else min(_LOCAL_SOLVER_FRACTION * options.calls, 6 * n * n + 50 * n + 120)
+        )
         calls_so_far = options.meter.calls if options.meter else 0
         return max(options.calls - int(reserve) - _NOISE_CALLS - calls_so_far, 1)
 
     # ---- the proof ---------------------------------------------------------------------------------
 
     def _minimize_with_proof(self, bounder: IntervalBounder) -> str:
-        """Search for a low point, prove by branch and bound that none is lower beyond the gap, and certify it.
+        """Search for a low point, and prove by branch and bound that it is a global minimum up to the tolerance.
 
-        `bounder` gives lower bounds of the objective on boxes. Return a sentence that says why the proof is incomplete,
-        or an empty string if it is complete.
+        `bounder` gives lower bounds of the objective on boxes.
+
+        Return a sentence that says why the proof is incomplete, or an empty string if it is complete.
         """
-        calls = min(_FIRST_CALLS_PER_VARIABLE * len(self._problem.lower), self._options.calls or math.inf)
-        starts = self._search_without_derivatives(int(calls), _SEARCH_FRACTION * self._options.seconds)
+        max_calls = min(_FIRST_CALLS_PER_VARIABLE * len(self._problem.lower), self._options.calls or math.inf)
+        starts = self._search_without_derivatives(int(max_calls), _SEARCH_FRACTION * self._options.seconds)
         self._run_short_descents(starts[:_NUM_FIRST_STARTS])
 
-        # An earlier, higher value may have had a wider tolerance, with which boxes were discarded. The gap is then
-        # still open when no box is left, and branch and bound starts again.
+        # The tolerance depends on the best point, and may shrink during a pass. The boxes that were discarded early may
+        # then have been discarded too readily. In that case the gap is not closed, and another pass follows.
         while True:
-            tree = BranchAndBound(bounder, *_unrounded_box(self._problem))
-            obstacle = self._run_branch_and_bound(tree, bounder)
+            tree = BranchAndBound(bounder, *_box_widened_for_rounding(self._problem))
+            why_stopped_early = self._run_branch_and_bound(tree, bounder)
             self._num_boxes_examined += tree.num_examined
             self._adapt_gap_tolerance(bounder)
-            if obstacle or self._is_gap_closed:
+            if why_stopped_early or self._is_gap_closed:
                 break
 
-        self._run_certified_descents(starts, _GRACE_SECONDS)
+        # Polish the best point, even if the time limit has passed.
+        self._find_local_minima(starts, main_run_seconds=_OVERTIME_SECONDS)
         self._record_history()
-        if obstacle and not self._is_gap_closed:
-            return obstacle
-        return self._check_rounding(bounder)
+        if why_stopped_early and not self._is_gap_closed:
+            return why_stopped_early
+        flaw_or_empty = self._find_rounding_flaw(bounder)
+        return flaw_or_empty
 
     @property
     def _is_gap_closed(self) -> bool:
@@ -375,21 +389,23 @@ class _GlobalRun:
         self._gap_tolerance.measure_scales_at(incumbent.x, incumbent.value, bounder)
 
     def _try_midpoints(self, candidates: Points, *, may_explore: bool) -> None:
-        """Evaluate the `candidates`, which are midpoints of open boxes, and start a short local run.
+        """Evaluate the `candidates`, which are midpoints of boxes not yet discarded, and start a short local run.
 
         If a midpoint lowers the best value by more than the tolerance, the run starts there. Otherwise the run starts
         at a random midpoint, but only with `may_explore`.
         """
         if not len(candidates):
             return
-        incumbent = self._incumbent
-        previous_cutoff = self._cutoff
+        value_to_beat = self._incumbent.value - self._allowed_gap
         points = np.clip(candidates, self._problem.lower, self._problem.upper)
         values, violations = self._evaluator(points)
         self._update_incumbent(points, values, violations)
 
-        if incumbent.x is not None and -np.inf < incumbent.value < previous_cutoff:
-            self._run_short_descents(incumbent.x[None])
+        best_point, best_value = self._incumbent.x, self._incumbent.value
+        has_clearly_improved = best_value < value_to_beat
+        can_fall_further = best_value > -np.inf
+        if best_point is not None and has_clearly_improved and can_fall_further:
+            self._run_short_descents(best_point[None])
         elif may_explore:
             self._run_short_descents(points[self._random.integers(len(points), size=1)])
 
@@ -407,30 +423,34 @@ class _GlobalRun:
             return _describe_stuck_box(branch_and_bound)
         return ""
 
-    def _check_rounding(self, bounder: IntervalBounder) -> str:
+    def _find_rounding_flaw(self, bounder: IntervalBounder) -> str:
         """Check that rounding errors do not void the proof.
 
         The best value was computed in floating point, while the lower bound holds in exact arithmetic. So the exact
-        value at the best point is enclosed by interval arithmetic. The exact value may exceed the computed value by at
-        most the tolerance.
+        value at the reported point is enclosed by interval arithmetic. The exact value may exceed the computed value by
+        at most the tolerance.
 
         Return a sentence that says why the proof is void, or an empty string.
         """
-        best = self._best_result()
-        if best is None or not np.isfinite(self._incumbent.value):
+        result = self._best_result()
+        has_finite_best_value = np.isfinite(self._incumbent.value)
+        if result is None or not has_finite_best_value:
             return ""
+        x, computed_value = result.run.x, result.run.value
+        _, max_exact_value = bounder.value_range(x)
 
-        _, max_exact_value = bounder.value_range(best.run.x)
-
-        # An exact value below the lower bound is a contradiction, so the bound is withdrawn.
+        # The lower bound holds at every feasible point where the exact function is defined. With constraints, a point
+        # below the bound may just be slightly infeasible. Without constraints, the exact function must be undefined at
+        # that point, and the bound is withdrawn.
         if max_exact_value < self._lower_bound and self._problem.constraints is None:
             self._lower_bound = -np.inf
             return (
                 "the best point contradicts the bound: it has a value in floating point, but none in exact arithmetic"
             )
 
-        self._gap_tolerance.allow_rounding_at(best.run.x, best.run.value, bounder)
-        error = max_exact_value - best.run.value
+        # Widen the tolerance (`_allowed_gap`) by the rounding errors that are normal at this point, and then compare.
+        self._gap_tolerance.allow_rounding_at(x, computed_value, bounder)
+        error = max_exact_value - computed_value
         return "" if error <= self._allowed_gap else f"rounding errors may have lowered the value by {error:.2g}"
 
     def _record_history(self) -> None:
@@ -453,19 +473,14 @@ class _GlobalRun:
         point had a finite value.
         """
         incumbent = self._incumbent
-        best = self._best_result()
-
-        # Without any solution of the local solver, report the best point of the first search, feasible or not.
-        if best is None:
-            if self._fallback_point is None:
-                got = f"NaN or infinity at all of the {self._search_calls} points that were tried"
-                raise InputError("problem", got, expected="a function with a value somewhere between the bounds")
-            best = Solved(incumbent.result_without_steps(self._fallback_point, np.nan))
-
-        is_feasible = incumbent.x is not None  # the incumbent keeps only feasible points
-        value = best.run.value if is_feasible else np.inf
+        solution = self._best_result() or self._make_last_resort_solution()
+        has_feasible_point = incumbent.x is not None
+        value = solution.run.value if has_feasible_point else np.inf
         lower_bound = min(self._lower_bound, incumbent.value)
-        if not is_feasible and lower_bound < np.inf:  # an infinite bound would prove that none exists
+
+        # A lower bound of +∞ is a complete proof that the problem is infeasible.
+        may_be_feasible = lower_bound < np.inf
+        if not has_feasible_point and may_be_feasible:
             no_proof_reason = no_proof_reason or "no feasible point was found"
 
         seconds, values, bounds = np.transpose(self._history)
@@ -473,17 +488,28 @@ class _GlobalRun:
         proof = Proof(
             lower_bound=float(lower_bound),
             value=float(value),
-            tolerance=self._allowed_gap,
+            tolerance=self._allowed_gap,  # the largest difference between value and bound in a complete proof
             obstacle=no_proof_reason,
             boxes=self._num_boxes_examined,
             history=history,
         )
 
-        best = conclude_run(incumbent.solver, best, proof, was_interrupted=self._is_interrupted())
-        return GlobalResult(best, incumbent.distinct_minima(best), proof)
+        final_solution = conclude_run(incumbent.solver, solution, proof, was_interrupted=self._is_interrupted())
+        return GlobalResult(final_solution, incumbent.distinct_minima(final_solution), proof)
+
+    def _make_last_resort_solution(self) -> Solved:
+        """Return the best point of the first search, feasible or not, as a solution with an unknown value.
+
+        This is for a run in which the local solver has no result. Raise an `InputError` if the search has none either.
+        """
+        if self._best_of_first_search is None:
+            got = f"NaN or infinity at all of the {self._search_calls} points that were tried"
+            raise InputError("problem", got, expected="a function with a value somewhere between the bounds")
+        run_of_zero_steps = self._incumbent.result_without_steps(self._best_of_first_search, value=np.nan)
+        return Solved(run=run_of_zero_steps, certificate=None)
 
 
-def _unrounded_box(problem: HostProblem) -> tuple[np.ndarray, np.ndarray]:
+def _box_widened_for_rounding(problem: HostProblem) -> tuple[np.ndarray, np.ndarray]:
     """A box that contains the user's, whose bounds a problem in float32 has rounded."""
     margin = 0.0 if problem.dtype == np.float64 else problem.rounding
     return problem.lower - margin * np.abs(problem.lower), problem.upper + margin * np.abs(problem.upper)

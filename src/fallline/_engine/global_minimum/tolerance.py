@@ -19,21 +19,31 @@ from .forms import BatchEvaluator
 __all__ = ["DEFAULT_GAP", "GapTolerance"]
 
 DEFAULT_GAP = 1e-6  # the tolerance of a local certificate
-_MIN_GAP_IN_EPSILONS = 100  # machine epsilons, as the rounding error of a long sum
+_VALUE_ERROR_IN_EPSILONS = 100  # machine epsilons, as the rounding error of a long sum
 _ROUNDING_SAFETY_FACTOR = 8  # the enclosure of a small box is wider than that of a point
-_MAX_ROUNDING_IN_GAPS = 1000  # relative gaps; rounding errors up to this size always widen the gap
+_MAX_ERROR_RATIO = 1000  # relative gaps; rounding errors up to this size always widen the gap
 _NUM_PROBES = 16  # directions around the best point: one block of the sampler
-_SOLVER_RESOLUTION = 1e-9  # relative distance within which a local solver finds a zero, up to a condition number of 1e7
+_LOCAL_SOLVER_ACCURACY = (
+    1e-9  # relative distance within which a local solver finds a zero, up to a condition number of 1e7
+)
 _VIOLATION_TOLERANCE = 1e-7  # ten times the relative violation that the best point may have
 _UNDERFLOW_ALLOWANCE = 1e-280  # above what the enclosures allow for it
+_POINT_ERROR_IN_EPSILONS = 4  # the relative rounding error of each variable
+_MAX_WIDTH_RATIO = 1000  # an enclosure that is wider than this many times a nearby one is taken to contain a jump
+_RESOLUTION_MARGIN = 2  # times the smallest value that a local solver can tell from 0
 
 
 class GapTolerance:
     """The options `gap` and `absolute_gap`, with what has been measured at the best point."""
 
     def __init__(self, gap: float, absolute_gap: float | None, problem: HostProblem, evaluator: BatchEvaluator):
-        """Store the options, and draw the directions in which the objective is probed."""
-        self._relative_gap = max(gap, _MIN_GAP_IN_EPSILONS * problem.rounding)
+        """Store the tolerances, and draw the directions in which the objective is probed.
+
+        `gap` and `absolute_gap` are the user's relative and absolute tolerances for best value − lower bound. The
+        relative tolerance is raised to the rounding error of the value, if it is smaller.
+        """
+        machine_epsilon = problem.rounding
+        self._relative_gap = max(gap, _VALUE_ERROR_IN_EPSILONS * machine_epsilon)
         self._absolute_gap = absolute_gap
         self._problem = problem
         self._evaluator = evaluator
@@ -41,65 +51,87 @@ class GapTolerance:
         shape = _NUM_PROBES, len(problem.lower)
         self._directions = random.uniform(0.5, 1, shape) * random.choice([-1, 1], shape)
 
-        # These scales are measured during the run.
-        self._value_range = math.inf  # the difference between typical values and the best value
-        self._typical_variation = math.inf  # the change of the value when each variable moves by its size
+        # These are measured during the run.
+        self._global_variation = math.inf  # how much the objective varies over the whole box
+        self._local_variation = math.inf  # how much the objective varies around the best point
         self._rounding_error = 0.0  # the rounding error of the best value
-        self._zero_gap = 0.0  # the absolute gap for a best value that cannot be told from 0
+        self._tolerance_near_zero = 0.0  # an absolute tolerance, which is set only if the best value is about 0
 
     def measure_range(self, sample: np.ndarray, best_value: float) -> None:
         """Take the objective's range from the first sample that has one."""
         differences = sample - best_value
         differences = differences[(differences > 0) & np.isfinite(differences)]
-        if len(differences) and self._value_range == math.inf:
-            self._value_range = float(np.median(differences))
-            if self._typical_variation == math.inf:  # a search without a proof measures no other
-                self._typical_variation = self._value_range
+        if len(differences) and self._global_variation == math.inf:
+            self._global_variation = float(np.median(differences))
+            if self._local_variation == math.inf:  # a search without a proof measures no other
+                self._local_variation = self._global_variation
 
     def measure_scales_at(self, x: np.ndarray, value: float, bounder: IntervalBounder) -> None:
-        """Measure the scales of the gap's tolerance around a new best point `x`, whose objective is `value`.
+        """Adapt the tolerance to a new best point `x`, whose objective is `value`.
 
-        This sets `_typical_variation`, the typical change of the objective when the variables move by their sizes, and
-        `_rounding_error`, the value's rounding error. If the value cannot be told from 0, it also sets `_zero_gap`, an
-        absolute tolerance that stands in for the relative one. `bounder` encloses exact values by interval arithmetic.
+        Three things are measured: how much the objective varies around `x`, the rounding error of the value, and the
+        absolute tolerance for a value near 0. `bounder` encloses exact values by interval arithmetic.
         """
-        problem = self._problem
-        widths = problem.upper - problem.lower
-        sizes = np.minimum(np.abs(x), widths)
-        values, _ = self._evaluator(self._points_around(x, sizes))
-        self._typical_variation = _finite_median(np.abs(values - value))
+        box_widths = self._problem.upper - self._problem.lower
+        variable_sizes = np.minimum(np.abs(x), box_widths)
+        nearby_values, _violations = self._evaluator(self._points_around(x, variable_sizes))
+        self._local_variation = _finite_median(np.abs(nearby_values - value))
 
-        self._rounding_error = 0.0
+        self._rounding_error = 0.0  # Forget the error at the previous best point.
         self.allow_rounding_at(x, value, bounder)
+        self._tolerance_near_zero = self._choose_tolerance_near_zero(x, value, variable_sizes)
 
-        # A local solver cannot tell a value below this from 0, since it finds the point and meets the constraints only
-        # to some accuracy.
-        resolution = self._smallest_change(x, _SOLVER_RESOLUTION * sizes) + self._effect_of_violations(x, sizes)
-        self._zero_gap = 0.0
-        if abs(value) <= resolution + self._rounding_error:
-            # A homogeneous function has no scale at the origin. There the rounding error of the bounds is the step.
-            self._zero_gap = 2 * resolution + self._typical_change(x, np.where(x == 0, EPS * widths, 0))
+    def _choose_tolerance_near_zero(self, x: np.ndarray, value: float, variable_sizes: np.ndarray) -> float:
+        """Return an absolute tolerance if the best `value` at `x` cannot be told from 0, and otherwise return 0.
+
+        A relative tolerance is useless at the value 0. What counts instead is the accuracy of a local solver, which
+        misses both the minimum and the constraints slightly.
+        """
+        error_from_point = self._smallest_change(x, steps=_LOCAL_SOLVER_ACCURACY * variable_sizes)
+        error_from_constraints = self._effect_of_violations(x, variable_sizes)
+        solver_error = error_from_point + error_from_constraints
+        is_about_zero = abs(value) <= solver_error + self._rounding_error
+        if not is_about_zero:
+            return 0.0
+
+        # A variable that is exactly 0 has added no error so far. Move it by the rounding error of the box.
+        box_widths = self._problem.upper - self._problem.lower
+        error_from_zero_variables = self._typical_change(x, steps=np.where(x == 0, EPS * box_widths, 0))
+        return _RESOLUTION_MARGIN * solver_error + error_from_zero_variables
 
     def allow_rounding_at(self, x: np.ndarray, value: float, bounder: IntervalBounder) -> None:
-        """Raise `_rounding_error`, the tolerance's part for rounding errors, to cover the `value` computed at `x`.
+        """Increase `_rounding_error`, if need be, so that it covers the error of the `value` computed at `x`.
 
-        The error is estimated as the width of the interval in which `bounder` encloses the exact value, plus the effect
-        of rounding `x` itself.
+        That error has two parts: the effect of rounding `x`, and the rounding errors of evaluating the objective.
+        """
+        machine_epsilon = self._problem.rounding
+        error_from_x = self._typical_change(x, steps=_POINT_ERROR_IN_EPSILONS * machine_epsilon * np.abs(x))
+        evaluation_error = self._estimate_evaluation_error(x, value, bounder, error_from_x)
+        if np.isfinite(evaluation_error):
+            total_error = _ROUNDING_SAFETY_FACTOR * float(evaluation_error + error_from_x)
+            self._rounding_error = max(self._rounding_error, total_error)
+
+    def _estimate_evaluation_error(
+        self, x: np.ndarray, value: float, bounder: IntervalBounder, error_from_x: float
+    ) -> float:
+        """Estimate the rounding error of the `value` at `x`, as the width of an interval that encloses the exact value.
+
+        If the objective jumps at `x`, that interval is as wide as the jump. So its width is capped at a large multiple
+        of an ordinary error. An ordinary error is the width at a nearby point, plus `error_from_x`.
         """
         problem = self._problem
-        point_error = self._typical_change(x, 4 * problem.rounding * np.abs(x))
         lower, upper = bounder.value_range(x)
 
-        # At a jump, the enclosure at a point is as wide as the jump. So cap it by a multiple of the width beside the
-        # point.
-        nearby = self._points_around(x, _SOLVER_RESOLUTION * (problem.upper - problem.lower))[0]
-        nearby_width = np.ptp(bounder.value_range(nearby))
-        error = np.fmin(upper - lower, _MAX_ROUNDING_IN_GAPS * (nearby_width + point_error))
-        if problem.dtype != np.float64:  # the enclosure is in float64, and the value may lie outside it
-            error += max(lower - value, value - upper, 0)
+        tiny_steps = _LOCAL_SOLVER_ACCURACY * (problem.upper - problem.lower)
+        nearby_point, *_ = self._points_around(x, tiny_steps)
+        nearby_width = np.ptp(bounder.value_range(nearby_point))
+        capped_width = np.fmin(upper - lower, _MAX_WIDTH_RATIO * (nearby_width + error_from_x))
+        if problem.dtype == np.float64:
+            return capped_width
 
-        if np.isfinite(error):
-            self._rounding_error = max(self._rounding_error, _ROUNDING_SAFETY_FACTOR * float(error + point_error))
+        # The interval is computed in float64, so a value in lower precision may lie outside of it.
+        distance_to_interval = max(lower - value, value - upper, 0)
+        return capped_width + distance_to_interval
 
     def _smallest_change(self, x: np.ndarray, steps: np.ndarray) -> float:
         """Return the change of the objective over the step of the variable that matters least.
@@ -131,23 +163,43 @@ class GapTolerance:
         terms = abs(problem.constraints.function.jacobian(x)) @ sizes
         if not (np.isfinite(terms).all() and np.isfinite(problem.objective.gradient(x)).all()):
             return 0.0
-        multipliers = estimate_multipliers(problem, x, max(DEFAULT_GAP, _MIN_GAP_IN_EPSILONS * problem.rounding))
+        multipliers = estimate_multipliers(problem, x, max(DEFAULT_GAP, _VALUE_ERROR_IN_EPSILONS * problem.rounding))
         return max(_VIOLATION_TOLERANCE, 10 * problem.rounding) * float(np.abs(multipliers) @ terms)
 
     def allowed_gap(self, value: float) -> float:
-        """Return how far the lower bound may lie below this best `value` in a complete proof."""
+        """Return how far the lower bound may lie below this best `value` in a complete proof.
+
+        The result is the largest of the relative tolerance, the errors of the value, and the user's absolute tolerance.
+        """
         if not math.isfinite(value):
             return 0.0
+        relative_allowance = self._apply_relative_tolerance(value)
+        error_allowance = self._capped_value_error(relative_allowance)
+        absolute_allowance = self._absolute_gap or 0.0
+        return float(max(relative_allowance, error_allowance, absolute_allowance, _UNDERFLOW_ALLOWANCE))
 
-        # The gap is relative to the value. If a constant inflates the value, the objective's variation counts instead.
-        size = abs(value)
-        min_gap = _MIN_GAP_IN_EPSILONS * self._problem.rounding * size
-        scaled_gap = max(self._relative_gap * min(size, self._typical_variation), min_gap)
+    def _apply_relative_tolerance(self, value: float) -> float:
+        """Return the relative tolerance times |value|, but at least the rounding error of the value.
 
-        # The errors of the value widen the gap. They are capped, so that lost digits cannot excuse a wide gap.
-        errors = self._rounding_error + (self._zero_gap if self._absolute_gap is None else 0.0)
-        max_errors = max(self._relative_gap * self._value_range, _MAX_ROUNDING_IN_GAPS * scaled_gap)
-        return float(max(scaled_gap, min(errors, max_errors), self._absolute_gap or 0.0, _UNDERFLOW_ALLOWANCE))
+        Adding a large constant to the objective must not loosen the proof. So |value| is replaced by the objective's
+        variation around the best point, if that is smaller.
+        """
+        scale = min(abs(value), self._local_variation)
+        machine_epsilon = self._problem.rounding
+        rounding_error = _VALUE_ERROR_IN_EPSILONS * machine_epsilon * abs(value)
+        return max(self._relative_gap * scale, rounding_error)
+
+    def _capped_value_error(self, relative_allowance: float) -> float:
+        """Return the measured error of the best value, capped so that a very inexact objective gets no proof.
+
+        The cap is a large multiple of `relative_allowance`, the gap that the relative tolerance allows. It is at least
+        the relative tolerance times the objective's variation over the whole box.
+        """
+        # An absolute tolerance from the user replaces the automatic one for values near 0.
+        tolerance_near_zero = self._tolerance_near_zero if self._absolute_gap is None else 0.0
+        error = self._rounding_error + tolerance_near_zero
+        cap = max(self._relative_gap * self._global_variation, _MAX_ERROR_RATIO * relative_allowance)
+        return min(error, cap)
 
 
 def _finite_median(values: np.ndarray) -> float:

@@ -35,10 +35,18 @@ _MAX_SPLITTING_ITERATIONS = 3000  # Douglas–Rachford iterations, each two prod
 _FAR_PROBE_DISTANCE = 1e-3  # relative distance at which an effect that is 0 is not merely lost in rounding errors
 # the sets are shrunk by this fraction, which halves after so many iterations
 _FIRST_MARGIN = 0.1
-_HALVING_INTERVAL = 30
+_MARGIN_HALVING_INTERVAL = 30
 _SEPARATION_INTERVAL = 5  # iterations between tests for a separating hyperplane, each of which costs about one
 _MARGIN_DIVISOR = 8  # divisor of a margin that is shown to be too wide; seven such steps reach the slopes' error
 _MIN_SEPARATION = 1e-7  # relative; the far point for a smaller one would lose it in rounding errors
+
+_MIN_RELATIVE_ERROR = 1e-7  # the floor of the relative tolerances in this module
+_SLOPE_ROUNDINGS = 1e4  # the error that a subgradient may have, in machine epsilons
+_POINT_ROUNDINGS = 1e3  # a relative distance just beyond the error of the point, in machine epsilons
+_LONG_SUM_ROUNDINGS = 100  # the rounding error of a long sum, in machine epsilons
+_MULTIPLIER_ROUNDINGS = 1e3  # a multiplier up to this many rounding errors of the subgradients counts as 0
+_CLEAR_EXCESS = 10  # a distance clearly exceeds a tolerance if it is this many times larger
+_NUM_ALTERNATING_PROJECTIONS = 30  # iterations that remove what is left of the margin
 
 
 class KinkLocation(NamedTuple):
@@ -76,53 +84,93 @@ class Face(NamedTuple):
 def solve_kink_conditions(
     relaxation: Relaxation, x: np.ndarray, location: KinkLocation, tolerance: float
 ) -> Face | None:
-    """Solve the first-order conditions at a point on kinks. Return None if they fail, or if a kink there is not convex.
+    """Find subgradients of the kinks at `x`, and multipliers, with which the gradient of the Lagrangian vanishes.
 
-    Each kink σ(z) is replaced by θ·z, with a slope θ from its subdifferential. The unknowns are the slopes of the kinks
-    at the point (`location.is_on_kink`) and the constraints' multipliers, such that the Lagrangian L is stationary.
-    Constraints count as active within `tolerance`.
+    `location` says which kinks `x` lies on. A constraint counts as active within `tolerance` of a limit.
 
-    A kink's weight is the derivative of L with respect to its value, and its normal is the gradient of z. In nested
-    kinks these depend on other slopes, so the linear conditions are solved again until they settle.
+    Return the solution, with the tangent space of the kinks on which a minimum must stay. Return None if there is no
+    solution, or if a kink at `x` is not convex.
     """
-    problem = relaxation.problem
-    layout = relaxation.layout
+    slope_error = max(_MIN_RELATIVE_ERROR, _SLOPE_ROUNDINGS * relaxation.problem.rounding)
+    solution = _solve_stationarity(relaxation, x, location, tolerance, slope_error)
+    if solution is None:
+        return None
+    state, multipliers, weights, argument_gradients = solution
 
-    # Start from the derivative of each kink, with the arguments of those at the point set to exactly 0.
-    slopes = layout.map_blocks(SubgradientSet.subgradient, _snap_gaps(layout, location))
-    # A norm away from its kink is smooth, and keeps its exact form.
-    penalties = np.where(layout.has_slope_set(SubgradientSet.BALL) & ~location.is_on_kink, relaxation.exact_penalty, 0)
-    state = RelaxationState(slopes, penalties)
-    signs = _allowed_multiplier_signs(problem, x, tolerance)
-    multipliers = _guess_multipliers(relaxation.relaxed_problem(state), x, signs)
-    slope_error = max(1e-7, 1e4 * problem.rounding)  # Newton's step on the smooth piece later judges what remains.
-
-    previous_terms = None
-    is_stationary = False
-    for _ in range(_MAX_NEWTON_ROUNDS):
-        weights = relaxation.kink_weights(x, state, multipliers)
-        normals = relaxation.gap_gradients(x, state, location.is_on_kink)
-        terms = scaled(normals, weights[location.is_on_kink])  # the derivatives of ∇L with respect to the slopes
-        if not np.isfinite(entries(terms)).all():
-            return None
-        if previous_terms is not None and abs(terms - previous_terms).max() <= slope_error * abs(terms).max():
-            break  # they have settled
-        system = _StationarityEquations(relaxation.relaxed_problem(state), x, layout, location.is_on_kink, terms, signs)
-        slopes, multipliers, is_stationary = system.solve(slopes, multipliers, slope_error)
-        state = RelaxationState(slopes, penalties)
-        previous_terms = terms
-    else:
+    if not _are_kinks_convex(relaxation, x, state, multipliers, weights, location):
         return None
 
-    if not is_stationary or not _are_kinks_convex(relaxation, x, state, multipliers, weights, location):
-        return None
-
-    # Hinges are kinks that are written with `where`.
+    # A hinge is a `where` that has been treated as the maximum of its branches. That assumption must hold at `x`.
     if relaxation.has_hinges and not _hinges_are_maxima(relaxation, x, state, location):
         return None
 
-    equations = _select_held_equations(layout, location, slopes, weights, min_margin=10 * slope_error) @ normals
-    return Face(state, multipliers, equations, _value_error_from_gaps(relaxation, x, location, weights))
+    # Leaving a kink raises the value if the kink's subgradient is strictly inside its subdifferential. Each such kink
+    # gives an equation, and the gradients of these equations are normal to the tangent space.
+    min_margin = _CLEAR_EXCESS * slope_error
+    equations = _select_held_equations(relaxation.layout, location, state.slopes, weights, min_margin=min_margin)
+    return Face(
+        relaxation_state=state,
+        multipliers=multipliers,
+        normals=equations @ argument_gradients,
+        value_rounding_error=_value_error_from_gaps(relaxation, x, location, weights),
+    )
+
+
+class _StationaryPoint(NamedTuple):
+    """Subgradients and multipliers with which the gradient of the Lagrangian L vanishes."""
+
+    state: RelaxationState  # holds the subgradients
+    multipliers: np.ndarray
+    weights: np.ndarray  # the derivative of L with respect to the value of each kink
+    argument_gradients: Matrix  # the gradients of the arguments of the kinks at the point, as rows
+
+
+def _solve_stationarity(
+    relaxation: Relaxation, x: np.ndarray, location: KinkLocation, tolerance: float, slope_error: float
+) -> _StationaryPoint | None:
+    """Solve ∇L = 0 for the subgradients θ and the multipliers by Newton's method. Return None if that fails.
+
+    In the Lagrangian L, each kink σ(z) is replaced by θ·z. The equations are linear in θ unless kinks are nested, so
+    the iteration ends when their Jacobian no longer changes.
+
+    `tolerance` decides which constraints are active, and `slope_error` is the error that θ may have.
+    """
+    is_on_kink = location.is_on_kink
+    state = _linearize_kinks(relaxation, location)
+    allowed_signs = _allowed_multiplier_signs(relaxation.problem, x, tolerance)
+    multipliers = _guess_multipliers(relaxation.relaxed_problem(state), x, allowed_signs)
+
+    last_jacobian = None
+    is_stationary = False
+    for _ in range(_MAX_NEWTON_ROUNDS):
+        # By the chain rule, the derivative of ∇L with respect to θ is (∂L/∂σ) ∇z.
+        weights = relaxation.kink_weights(x, state, multipliers)
+        argument_gradients = relaxation.gap_gradients(x, state, is_on_kink)
+        jacobian = scaled(argument_gradients, left=weights[is_on_kink])
+        if not np.isfinite(entries(jacobian)).all():
+            return None
+
+        # If the Jacobian is unchanged, the outcome of the last solve is final.
+        if last_jacobian is not None and abs(jacobian - last_jacobian).max() <= slope_error * abs(jacobian).max():
+            return _StationaryPoint(state, multipliers, weights, argument_gradients) if is_stationary else None
+
+        smooth_problem = relaxation.relaxed_problem(state)
+        equations = _StationarityEquations(smooth_problem, x, relaxation.layout, is_on_kink, jacobian, allowed_signs)
+        subgradients, multipliers, is_stationary = equations.solve(state.slopes, multipliers, slope_error)
+        state = state._replace(slopes=subgradients)
+        last_jacobian = jacobian
+    return None
+
+
+def _linearize_kinks(relaxation: Relaxation, location: KinkLocation) -> RelaxationState:
+    """Return the state that replaces each kink σ(z) by θ·z, with a subgradient θ at the point of `location`."""
+    layout = relaxation.layout
+    arguments = _snap_gaps(layout, location)
+    subgradients = layout.map_blocks(SubgradientSet.subgradient, arguments)
+
+    # The penalty 0 makes a kink linear. A norm away from 0 has curvature, which a huge penalty preserves.
+    is_smooth_norm = layout.has_slope_set(SubgradientSet.BALL) & ~location.is_on_kink
+    return RelaxationState(slopes=subgradients, penalties=np.where(is_smooth_norm, relaxation.exact_penalty, 0))
 
 
 def _select_held_equations(
@@ -173,92 +221,128 @@ def _are_kinks_convex(
     weights: np.ndarray,
     location: KinkLocation,
 ) -> bool:
-    """Return whether each kink at `x` enters the Lagrangian with a weight that stays positive nearby, or has no effect.
+    """Return whether each kink at `x` is convex, like +|z|, or has no effect on the Lagrangian L.
 
-    A weight is the derivative of the Lagrangian with respect to a kink's value. `weights` holds the weights at `x`, for
-    the slopes in `state` and these `multipliers`.
-
-    The probes move the point, and also add offsets to the values of the kinks. The offsets are needed for a function
-    such as −|x|·|y|, whose two weights are 0 all over the smooth piece.
+    The weight of a kink σ(z) is ∂L/∂σ, such as 3 in 3|z|. `weights` holds the weights at `x`, for the subgradients in
+    `state` and these `multipliers`. A kink is convex if its weight stays positive under a small perturbation.
     """
-    problem = relaxation.problem
-    layout = relaxation.layout
-    is_on = location.is_on_kink
-    random_factors = layout.max_per_kink(np.random.default_rng(1).uniform(0.5, 1, layout.size) * is_on)
+    is_on_kink = location.is_on_kink
 
-    def draw_probe(lengths: np.ndarray, gap_changes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return a point at about these lengths from `x`, and offsets of about the size of `gap_changes`."""
-        return next(draw_nearby_points(problem, x, lengths)), random_factors * layout.max_per_kink(gap_changes * is_on)
-
-    distance = max(1e-7, 1e3 * problem.rounding)  # just beyond the error of the point
-    point, offsets = draw_probe(distance * rounding_length_scales(x), distance * location.term_sizes)
-    near_weights = relaxation.kink_weights(point, state, multipliers, offsets)
-    is_convex = (weights > 0) & (np.abs(near_weights - weights) <= weights / 2)
-    if is_convex[is_on].all():
+    # The first perturbation is just larger than the errors of `x` and of the kinks' arguments.
+    distance = max(_MIN_RELATIVE_ERROR, _POINT_ROUNDINGS * relaxation.problem.rounding)
+    near_point, near_offsets = _perturb_point_and_kinks(
+        relaxation, x, is_on_kink, lengths=distance * rounding_length_scales(x), changes=distance * location.term_sizes
+    )
+    near_weights = relaxation.kink_weights(near_point, state, multipliers, near_offsets)
+    stays_positive = (weights > 0) & (np.abs(near_weights - weights) <= weights / 2)
+    if stays_positive[is_on_kink].all():
         return True
 
-    # A kink is harmless too if its weight is 0 even at a distance.
+    # A kink has no effect if its weight is 0 even after a larger perturbation.
     sizes = variable_sizes_of(x)
-    far_gap_changes = _FAR_PROBE_DISTANCE * relaxation.typical_gap_changes(x, sizes)
-    point, offsets = draw_probe(_FAR_PROBE_DISTANCE * sizes, far_gap_changes)
-    far_weights = relaxation.kink_weights(point, state, multipliers, offsets)
-    has_no_weight = (weights == 0) & (near_weights == 0) & (far_weights == 0)
-    if (is_convex | has_no_weight)[is_on].all():
+    far_changes = _FAR_PROBE_DISTANCE * relaxation.typical_gap_changes(x, sizes)
+    far_point, far_offsets = _perturb_point_and_kinks(
+        relaxation, x, is_on_kink, lengths=_FAR_PROBE_DISTANCE * sizes, changes=far_changes
+    )
+    far_weights = relaxation.kink_weights(far_point, state, multipliers, far_offsets)
+    stays_zero = (weights == 0) & (near_weights == 0) & (far_weights == 0)
+    if (stays_positive | stays_zero)[is_on_kink].all():
         return True
 
-    # A kink whose argument (gap) is constant is harmless as well.
-    gap_changes = relaxation.offset_gaps(point, state, offsets) - relaxation.offset_gaps(x, state, 0 * offsets)
-    is_constant = layout.max_per_kink(np.abs(gap_changes)) == 0
-    return bool((is_convex | has_no_weight | is_constant)[is_on].all())
+    # A kink also has no effect if none of its arguments z changes.
+    far_arguments = relaxation.offset_gaps(far_point, state, far_offsets)
+    arguments = relaxation.offset_gaps(x, state, offsets=0 * far_offsets)
+    is_constant = relaxation.layout.max_per_kink(np.abs(far_arguments - arguments)) == 0
+    return bool((stays_positive | stays_zero | is_constant)[is_on_kink].all())
+
+
+def _perturb_point_and_kinks(
+    relaxation: Relaxation, x: np.ndarray, is_on_kink: np.ndarray, *, lengths: np.ndarray, changes: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return a random point at about these `lengths` from `x`, and random offsets to add to the kinks at `x`.
+
+    An offset turns |z| into |z| + offset, and has about the size of the kink's entry of `changes`. The offsets reveal
+    that −|x|·|y| is not convex, although its derivatives with respect to |x| and |y| are 0 at the origin.
+    """
+    layout = relaxation.layout
+    point = next(draw_nearby_points(relaxation.problem, x, lengths))
+
+    # The arrays have an entry for each argument of a kink. All arguments of one kink get their largest number.
+    random_numbers = np.random.default_rng(1).uniform(0.5, 1, layout.size)
+    random_factors = layout.max_per_kink(random_numbers * is_on_kink)
+    offset_sizes = layout.max_per_kink(changes * is_on_kink)
+    return point, random_factors * offset_sizes
 
 
 def _hinges_are_maxima(relaxation: Relaxation, x: np.ndarray, state: RelaxationState, location: KinkLocation) -> bool:
-    """Return whether each `where(a > b, p, q)` that is treated as a maximum of its branches really is one around `x`.
+    """Return whether each `where(a > b, p, q)` that is treated as max(p, q) really equals that maximum around `x`.
 
-    The gap is the difference of the branches p and q, and the margin is the compared difference a − b. The `where` is
-    a maximum if its gap is a nonnegative multiple of its margin, or if it does not switch nearby. `state` holds the
-    slopes of the kinks.
+    This holds if p − q is a nonnegative multiple of a − b. A `where` that does not switch near `x` passes too. Both
+    differences are sampled at random perturbations of `x`, with the subgradients in `state`.
     """
-    # These arrays have a row for each probe. The first probe is the point itself.
-    probes = _draw_hinge_probes(relaxation, x, location)
-    gaps = np.array([relaxation.offset_gaps(point, state, offsets) for point, offsets in probes])
-    margins = np.array(
-        [relaxation.offset_gaps(point, state, offsets, "comparison_margins") for point, offsets in probes]
+    # Each array has a row for each sample, and a column for each kink. The first sample is `x` itself.
+    samples = _draw_perturbations(relaxation, x, location)
+    p_minus_q = np.array([relaxation.offset_gaps(point, state, offsets, output="gaps") for point, offsets in samples])
+    a_minus_b = np.array(
+        [relaxation.offset_gaps(point, state, offsets, output="comparison_margins") for point, offsets in samples]
     )
-    is_far_from_switch = ~location.is_on_kink & (np.abs(margins[0]) > _FAR_PROBE_DISTANCE * np.ptp(margins, axis=0))
 
-    # Fit gap = factor · margin by least squares, with a factor that is not negative.
-    squares = np.sum(margins**2, axis=0)
-    factors = np.maximum(np.sum(gaps * margins, axis=0), 0) / np.where(squares > 0, squares, 1)
-    residuals = np.abs(gaps - factors * margins).max(axis=0)
+    # A `where` is far from its switch if |a − b| at `x` is not negligible beside its spread over the samples.
+    distances_to_switch = np.abs(a_minus_b[0])
+    negligible_distances = _FAR_PROBE_DISTANCE * np.ptp(a_minus_b, axis=0)
+    is_far_from_switch = ~location.is_on_kink & (distances_to_switch > negligible_distances)
 
-    # The residual may be as large as the rounding error of a long sum, relative to the distance of a probe.
-    relative_error = 100 * relaxation.problem.rounding / _FAR_PROBE_DISTANCE
-    is_proportional = residuals <= max(relative_error, 1e-7) * np.abs(gaps).max(axis=0)
-    return bool(np.all(is_far_from_switch | is_proportional))
+    # The differences are only as large as the perturbations, which magnifies their relative rounding error.
+    relative_error = _LONG_SUM_ROUNDINGS * relaxation.problem.rounding / _FAR_PROBE_DISTANCE
+    is_multiple = _is_nonnegative_multiple(p_minus_q, a_minus_b, tolerance=max(relative_error, _MIN_RELATIVE_ERROR))
+    return bool(np.all(is_far_from_switch | is_multiple))
 
 
-def _draw_hinge_probes(
+def _is_nonnegative_multiple(y: np.ndarray, x: np.ndarray, *, tolerance: float) -> np.ndarray:
+    """Return for each column whether y = c·x for some c ≥ 0, within a relative `tolerance`."""
+    # The factor c is the nonnegative least-squares estimate.
+    squares = np.sum(x**2, axis=0)
+    factors = np.maximum(np.sum(y * x, axis=0), 0) / np.where(squares > 0, squares, 1)
+    residuals = np.abs(y - factors * x).max(axis=0)
+    return residuals <= tolerance * np.abs(y).max(axis=0)
+
+
+def _draw_perturbations(
     relaxation: Relaxation, x: np.ndarray, location: KinkLocation
 ) -> list[tuple[np.ndarray, np.ndarray]]:
-    """Return pairs of a point near `x` and of random offsets for the values of the kinks at `x`.
+    """Return pairs (point, offsets) that sample the problem around `x`. The first pair is `x` with offsets of 0.
 
-    The offsets reach narrow pieces that the points alone would miss. The first pair is `x` itself, without offsets.
+    An offset is added to the output of a kink at `x`, so that |z| becomes |z| + offset. The offsets reach narrow
+    regions between kinks that random points alone would miss.
     """
     layout = relaxation.layout
+    variable_sizes = variable_sizes_of(x)
+    max_offsets = _choose_max_offsets(relaxation, x, variable_sizes, location.is_on_kink)
+
     random = np.random.default_rng(2)
-    sizes = variable_sizes_of(x)
+    perturbations = [(x, 0 * max_offsets)]
+    for point in draw_nearby_points(relaxation.problem, x, lengths=_FAR_PROBE_DISTANCE * variable_sizes):
+        # A kink may have several arguments, which must all get the same random fraction.
+        fractions = layout.max_per_kink(random.random(layout.size))
+        perturbations.append((point, max_offsets * fractions))
+    return perturbations
 
-    # An offset is in proportion to the typical change of its kink's gap. A constant gap gets a default size.
-    gap_changes = relaxation.typical_gap_changes(x, sizes) * location.is_on_kink
-    measured_sizes = _FAR_PROBE_DISTANCE * layout.max_per_kink(gap_changes)
-    default_sizes = _FAR_PROBE_DISTANCE * layout.max_per_kink(location.is_on_kink)
-    offset_sizes = np.where(measured_sizes > 0, measured_sizes, default_sizes)
 
-    probes = [(x, 0 * offset_sizes)]
-    for point in draw_nearby_points(relaxation.problem, x, _FAR_PROBE_DISTANCE * sizes):
-        probes.append((point, offset_sizes * layout.max_per_kink(random.random(layout.size))))
-    return probes
+def _choose_max_offsets(
+    relaxation: Relaxation, x: np.ndarray, variable_sizes: np.ndarray, is_on_kink: np.ndarray
+) -> np.ndarray:
+    """Return the size of a small perturbation of each kink's output, and 0 for the kinks that `x` is not on.
+
+    The size is in proportion to the change of the kink's arguments when x changes by `variable_sizes`. It is repeated
+    for each argument of the kink.
+    """
+    layout = relaxation.layout
+    argument_changes = relaxation.typical_gap_changes(x, variable_sizes) * is_on_kink
+    offsets = _FAR_PROBE_DISTANCE * layout.max_per_kink(argument_changes)
+
+    # A kink at `x` with constant arguments is treated as if they changed by 1.
+    is_kink_at_x = layout.max_per_kink(is_on_kink)
+    return np.where(offsets > 0, offsets, _FAR_PROBE_DISTANCE * is_kink_at_x)
 
 
 def _value_error_from_gaps(relaxation: Relaxation, x: np.ndarray, location: KinkLocation, weights: np.ndarray) -> float:
@@ -281,59 +365,69 @@ class _StationarityEquations:
 
     def __init__(
         self,
-        smooth_piece: HostProblem,
+        smooth_problem: HostProblem,
         x: np.ndarray,
         layout: KinkLayout,
         is_on_kink: np.ndarray,
         slope_derivatives: Matrix,
         allowed_signs: np.ndarray,
     ):
-        """Assemble and factorize the linear equations ∇L = 0 for the kinks' slopes and the active multipliers.
+        """Assemble and factorize the linear equations ∇L = 0 for the subgradients and the active multipliers.
 
         **Arguments:**
-        - `smooth_piece`: the smooth problem whose Lagrangian is L.
-        - `is_on_kink`: marks the entries of `layout` that are on a kink.
-        - `slope_derivatives`: the derivative of ∇L with respect to the slope of each such entry, as rows.
+        - `smooth_problem`: the problem with each kink σ(z) replaced by θ·z. Its Lagrangian is L.
+        - `layout`: describes the vector of all kinks' arguments z. For example, max(a, b, c) has three arguments.
+        - `is_on_kink`: marks the arguments whose subgradient θ is unknown, because `x` is on their kink.
+        - `slope_derivatives`: the derivative of ∇L with respect to each unknown subgradient, as rows.
         - `allowed_signs`: two masks over the constraints and then the bounds. The first mask says where a multiplier
           may be negative, and the second mask where it may be positive.
         """
-        from scipy import sparse
-
-        self.piece = smooth_piece
+        self.smooth_problem = smooth_problem
         self.x = x
         self.is_on_kink = is_on_kink
         self.num_slopes = slope_derivatives.shape[0]
+
         may_be_negative, may_be_positive = allowed_signs
         self.is_active = may_be_negative | may_be_positive
+        lower_limits = np.where(may_be_negative[self.is_active], -np.inf, 0)
+        upper_limits = np.where(may_be_positive[self.is_active], np.inf, 0)
+        self.multiplier_limits = lower_limits, upper_limits
 
-        # The first row holds the lower limits of the multipliers, and the second row the upper limits.
-        self.multiplier_limits = np.where(allowed_signs[:, self.is_active], [[-np.inf], [np.inf]], 0)
+        # Keep all arguments of each kink at `x`. In max(a, b, c) with a = b > c, only a and b have free subgradients.
+        belongs_to_kink_at_x = layout.max_per_kink(is_on_kink)
+        self.layout = _restrict_layout(layout, belongs_to_kink_at_x)
+        self.is_free = is_on_kink[belongs_to_kink_at_x]
 
-        # Only the kinks at the point matter. The entries of a maximum that are below its largest have no free slope.
-        is_involved = layout.max_per_kink(is_on_kink)
-        self.layout = _restrict_layout(layout, is_involved)
-        self.is_free = is_on_kink[is_involved]
+        # The transposed Jacobian has a row for each unknown, and a column for each equation ∂L/∂xᵢ = 0.
+        transposed_jacobian, self.row_scales = self._stack_and_scale_derivatives(slope_derivatives)
+        self.unknown_scales = self._choose_unknown_scales(transposed_jacobian)
+        jacobian = scaled(transposed_jacobian, left=1 / self.unknown_scales).T
 
-        # Each unknown multiplies one gradient: that of a kink's gap, of an active constraint, or of an active bound.
-        gradients = sparse.vstack([as_csr(slope_derivatives), self._stack_active_normals()])
+        # Further equations keep the sum of each maximum's subgradients at 1.
+        self.matrix = stacked([jacobian, self._build_simplex_sums()])
+        self.least_norm_solver = LeastNormSolver(self.matrix)
 
-        # Scale each equation by the terms of its kinks. An equation without kinks is scaled by all of its terms.
-        kink_scales = inverse_row_sizes(slope_derivatives.T)
-        self.row_scales = np.where(kink_scales > 0, kink_scales, inverse_row_sizes(gradients.T))
-        scaled_gradients = scaled(as_csr(gradients), None, self.row_scales)
-        self.unknown_scales = self._choose_unknown_scales(scaled_gradients)
+    def _stack_and_scale_derivatives(self, slope_derivatives: Matrix) -> tuple[Matrix, np.ndarray]:
+        """Return the derivatives of ∇L with respect to all unknowns as rows, with scaled columns, and those scales.
 
-        # The matrix has a row for each variable and each maximum, and a column for each unknown.
-        self.matrix = stacked([scaled(scaled_gradients, 1 / self.unknown_scales).T, self._build_simplex_sums()])
-        self.solver = LeastNormSolver(self.matrix)
+        The given `slope_derivatives` are the rows of the subgradients. The rows of the active multipliers follow.
+        """
+        from scipy import sparse
+
+        derivatives = sparse.vstack([as_csr(slope_derivatives), self._stack_active_normals()])
+
+        # In each column, the largest entry of a subgradient becomes 1. If there is none, the largest entry becomes 1.
+        subgradient_scales = inverse_row_sizes(slope_derivatives.T)
+        column_scales = np.where(subgradient_scales > 0, subgradient_scales, inverse_row_sizes(derivatives.T))
+        return scaled(as_csr(derivatives), right=column_scales), column_scales
 
     def _stack_active_normals(self) -> Matrix:
         """Return the gradients of the active constraints and then of the active bounds, as sparse rows."""
         from scipy import sparse
 
         normals = [as_csr(sparse.eye_array(len(self.x)))]
-        if self.piece.constraints is not None:
-            normals.insert(0, as_csr(self.piece.constraints.function.jacobian(self.x)))
+        if self.smooth_problem.constraints is not None:
+            normals.insert(0, as_csr(self.smooth_problem.constraints.function.jacobian(self.x)))
         return submatrix(sparse.vstack(normals, format="csr"), self.is_active, None)
 
     def _choose_unknown_scales(self, gradients: Matrix) -> np.ndarray:
@@ -361,7 +455,7 @@ class _StationarityEquations:
         all_entries[self.is_free] = slopes
         return all_entries
 
-    def _project(self, unknowns: np.ndarray, margin: float) -> np.ndarray:
+    def _project_onto_sets(self, unknowns: np.ndarray, margin: float) -> np.ndarray:
         """Project the unknowns onto their sets. Those of the slopes are shrunk by the fraction `margin`."""
         slopes, multipliers = np.split(unknowns / self.unknown_scales, [self.num_slopes])
         centers = self.layout.map_blocks(SubgradientSet.subgradient, self._embed_in_all_entries(0 * slopes, -1))[
@@ -375,97 +469,123 @@ class _StationarityEquations:
 
     def _is_separated(self, solution: np.ndarray, margin: float) -> bool:
         """Whether a hyperplane near a solution of the equations separates all solutions from the shrunk sets."""
-        nearest = self._project(solution, margin)
-        normal = self.solver(self.matrix @ (nearest - solution))
+        nearest = self._project_onto_sets(solution, margin)
+        normal = self.least_norm_solver(self.matrix @ (nearest - solution))
         length = np.linalg.norm(normal)
         reach = np.linalg.norm(self.unknown_scales)
         if not length > _MIN_SEPARATION * reach:
             return False
         # The projection of a far point minimizes a linear function, here to an eighth of the separation.
-        lowest = self._project(nearest - 16 * (reach / length) ** 2 * normal, margin)
+        lowest = self._project_onto_sets(nearest - 16 * (reach / length) ** 2 * normal, margin)
         return bool(normal @ (lowest - solution) > length**2 / 2)
 
     def solve(
-        self, slopes: np.ndarray, multipliers: np.ndarray, slope_error: float
+        self, subgradients: np.ndarray, multipliers: np.ndarray, subgradient_error: float
     ) -> tuple[np.ndarray, np.ndarray, bool]:
-        """Solve ∇L = 0 for the slopes of the kinks at the point and the active multipliers, within their allowed sets.
+        """Solve ∇L = 0 for subgradients within their subdifferentials, and for multipliers of the allowed signs.
 
-        `slopes` and `multipliers` are the first guess, and `slope_error` is the error that a slope may have. The
-        unknowns are the slopes and then the multipliers, times `self.unknown_scales`.
+        `subgradients` and `multipliers` are the first guess. A subgradient may be off by `subgradient_error`.
 
-        Return the new slopes and multipliers, and whether they solve the equations in the least-squares sense.
+        Return the new subgradients and multipliers, and whether they solve the equations in the least-squares sense.
         """
         residual = self._compute_residual(multipliers)
-        all_multipliers = np.pad(multipliers, (0, len(self.x)))  # with those of the bounds
-        start = self.unknown_scales * np.concatenate([slopes[self.is_on_kink], all_multipliers[self.is_active]])
+        all_multipliers = np.pad(multipliers, (0, len(self.x)))  # The multipliers of the bounds start at 0.
+
+        # The unknowns are the subgradients of the kinks at the point, followed by the active multipliers.
+        guess = np.concatenate([subgradients[self.is_on_kink], all_multipliers[self.is_active]])
+        scaled_solution, is_solved = self._solve_scaled(self.unknown_scales * guess, residual, subgradient_error)
+        solution = self._zero_tiny_multipliers(scaled_solution) / self.unknown_scales
+        free_subgradients, active_multipliers = np.split(solution, [self.num_slopes])
+
+        new_subgradients = subgradients.copy()
+        new_subgradients[self.is_on_kink] = free_subgradients
+        all_multipliers[self.is_active] = active_multipliers
+        return new_subgradients, all_multipliers[: len(multipliers)], is_solved
+
+    def _solve_scaled(
+        self, start: np.ndarray, residual: np.ndarray, subgradient_error: float
+    ) -> tuple[np.ndarray, bool]:
+        """Solve A (u − start) + residual = 0 for the scaled unknowns u, each within its convex set.
+
+        A is `self.matrix`. The unknowns are subgradients and then multipliers. Return u, and whether u is a solution.
+        """
 
         def project_onto_equations(unknowns: np.ndarray) -> np.ndarray:
             """Return the least-squares solution of the equations that is nearest to `unknowns`."""
-            return unknowns - self.solver(self.matrix @ (unknowns - start) + residual)
+            return unknowns - self.least_norm_solver(self.matrix @ (unknowns - start) + residual)
 
-        # The scale of a multiplier has the units of the objective. Only those of the slopes say what is small.
-        is_slope = np.arange(len(start)) < self.num_slopes
+        # A subgradient has a size of about 1, but a multiplier has no natural size. So the multipliers get the largest
+        # tolerance of a subgradient.
+        is_subgradient = np.arange(len(start)) < self.num_slopes
         largest_scale = np.max(self.unknown_scales[: self.num_slopes] if self.num_slopes else self.unknown_scales)
-        errors = slope_error * np.where(is_slope, self.unknown_scales, largest_scale)
-        unknowns, is_solved, margin = self._douglas_rachford(project_onto_equations, start, errors)
+        tolerances = subgradient_error * np.where(is_subgradient, self.unknown_scales, largest_scale)
+        unknowns, is_solved, margin = self._douglas_rachford(project_onto_equations, start, tolerances)
 
-        # A constraint may force a slope onto the edge of its set, where the remaining margin would look like a
-        # gradient. Alternating projections without a margin remove it.
-        if is_solved and margin <= 10 * slope_error and not is_slope.all():
-            for _ in range(_HALVING_INTERVAL):
-                unknowns = self._project(project_onto_equations(unknowns), 0.0)
+        # The search keeps the subgradients inside their sets by a margin. If a constraint forces a subgradient onto the
+        # boundary, a tiny margin remains and leaves a residual. Alternating projections remove that residual.
+        has_tiny_margin = margin <= _CLEAR_EXCESS * subgradient_error
+        has_multipliers = not is_subgradient.all()
+        if is_solved and has_tiny_margin and has_multipliers:
+            for _ in range(_NUM_ALTERNATING_PROJECTIONS):
+                unknowns = self._project_onto_sets(project_onto_equations(unknowns), margin=0.0)
+        return unknowns, is_solved
 
-        # A multiplier that is a rounding error of the slopes would hold its constraint, and hide a saddle behind it.
-        noise = 1e3 * self.piece.rounding * np.max(self.unknown_scales[: self.num_slopes], initial=0)
-        unknowns = np.where(~is_slope & (np.abs(unknowns) <= noise), 0, unknowns)
+    def _zero_tiny_multipliers(self, unknowns: np.ndarray) -> np.ndarray:
+        """Return the scaled unknowns, with 0 for each multiplier that is only a rounding error of the subgradients.
 
-        free_slopes, active_multipliers = np.split(unknowns / self.unknown_scales, [self.num_slopes])
-        new_slopes = slopes.copy()
-        new_slopes[self.is_on_kink] = free_slopes
-        all_multipliers[self.is_active] = active_multipliers
-        return new_slopes, all_multipliers[: len(multipliers)], is_solved
+        A nonzero multiplier would exclude directions from the test of curvature, which could then miss a saddle.
+        """
+        eps = self.smooth_problem.rounding
+        largest_subgradient_scale = np.max(self.unknown_scales[: self.num_slopes], initial=0)
+        rounding_error = _MULTIPLIER_ROUNDINGS * eps * largest_subgradient_scale
+        is_multiplier = np.arange(len(unknowns)) >= self.num_slopes
+        return np.where(is_multiplier & (np.abs(unknowns) <= rounding_error), 0, unknowns)
 
     def _compute_residual(self, multipliers: np.ndarray) -> np.ndarray:
         """Return the scaled gradient of the Lagrangian, followed by a 0 for each equation on a sum of slopes."""
-        gradient = self.piece.objective.gradient(self.x)
-        if self.piece.constraints is not None:
-            gradient = gradient + multipliers @ self.piece.constraints.function.jacobian(self.x)
+        gradient = self.smooth_problem.objective.gradient(self.x)
+        if self.smooth_problem.constraints is not None:
+            gradient = gradient + multipliers @ self.smooth_problem.constraints.function.jacobian(self.x)
         residual = np.nan_to_num(self.row_scales * gradient, posinf=INFINITY_SUBSTITUTE, neginf=-INFINITY_SUBSTITUTE)
         return np.pad(residual, (0, self.matrix.shape[0] - len(gradient)))
 
     def _douglas_rachford(
-        self, project_onto_equations: Callable[[np.ndarray], np.ndarray], start: np.ndarray, errors: np.ndarray
+        self, project_onto_equations: Callable[[np.ndarray], np.ndarray], start: np.ndarray, tolerances: np.ndarray
     ) -> tuple[np.ndarray, bool, float]:
-        """Look for a solution of the linear equations in the unknowns' convex sets, by Douglas–Rachford splitting.
+        """Look for a solution of the linear equations within a convex set C, by Douglas–Rachford splitting.
 
-        The iteration shrinks the sets by a margin, so that the solution lies well inside them if possible. The margin
-        falls over time.
+        C restricts the subgradients to their subdifferentials, and the multipliers to their signs. The iteration uses
+        a copy of C that is shrunk by a falling margin, so that the solution lies well inside C if possible.
 
-        Return the last point in the sets, whether that point is within `errors` of a solution, and the last margin.
+        Return the last point in C, whether that point is within `tolerances` of a solution, and the last margin.
         """
         iterate = start
-        in_sets = start
+        feasible_point = start
         margin = _FIRST_MARGIN
 
         # If the equations have only one solution, a single test settles the question.
-        max_iterations = 1 if self.solver.is_unique else _MAX_SPLITTING_ITERATIONS
+        max_iterations = 1 if self.least_norm_solver.is_unique else _MAX_SPLITTING_ITERATIONS
         for iteration in range(1, 1 + max_iterations):
             solution = project_onto_equations(iterate)
-            in_sets = self._project(solution, 0.0)
-            distances = np.abs(in_sets - solution)
-            if np.all(distances <= errors):
-                return in_sets, True, margin
+            feasible_point = self._project_onto_sets(solution, margin=0.0)
+            distances = np.abs(feasible_point - solution)
+            if np.all(distances <= tolerances):
+                return feasible_point, True, margin
 
-            # If a hyperplane separates the solutions from the shrunk sets, the margin is too wide.
-            if iteration % _SEPARATION_INTERVAL == 0 and self._is_separated(solution, margin):
-                if np.any(distances > 10 * errors) and self._is_separated(solution, 0.0):
-                    break  # not even the whole sets contain a solution
+            # The margin is too wide if a hyperplane separates all solutions from the shrunk set.
+            is_margin_too_wide = iteration % _SEPARATION_INTERVAL == 0 and self._is_separated(solution, margin)
+            if is_margin_too_wide:
+                is_far_outside = np.any(distances > _CLEAR_EXCESS * tolerances)
+                if is_far_outside and self._is_separated(solution, margin=0.0):
+                    break  # Even the whole of C contains no solution.
                 margin /= _MARGIN_DIVISOR
                 iterate = solution
-            elif iteration % _HALVING_INTERVAL == 0:
+            elif iteration % _MARGIN_HALVING_INTERVAL == 0:  # Without such a proof, the margin falls slowly.
                 margin /= 2
-            iterate = iterate + self._project(2 * solution - iterate, margin) - solution  # Douglas–Rachford's update
-        return in_sets, False, margin
+
+            reflection = 2 * solution - iterate
+            iterate = iterate + self._project_onto_sets(reflection, margin) - solution
+        return feasible_point, False, margin
 
 
 def _restrict_layout(layout: KinkLayout, is_involved: np.ndarray) -> KinkLayout:

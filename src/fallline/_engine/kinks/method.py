@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from typing import NamedTuple
 
 import numpy as np
 
@@ -52,72 +53,112 @@ _PROXIMAL_WEIGHT = 10.0  # times that error: it lets a network rescale its units
 _MAX_STAGES = 200  # a convex problem takes about ten
 _MAX_RETRIES = 2  # from the best point, each with widths a thousand times narrower, after an end above it
 
+_MIN_GRADIENT_REDUCTION = 1e-2  # a stage may end early only after its gradient has fallen to this fraction
+_RETRY_WIDTH_FACTOR = 1e-3  # each retry multiplies the first widths by this
+
+
+class _Tolerance(NamedTuple):
+    """A relative tolerance of several machine epsilons, with a floor."""
+
+    floor: float
+    num_roundings: float
+
+    def at_precision(self, eps: float) -> float:
+        """Return the tolerance for the machine epsilon `eps`."""
+        return max(self.floor, self.num_roundings * eps)
+
+
+_ARGUMENT_TOLERANCE = _Tolerance(floor=1e-10, num_roundings=10)  # of the distance of an argument from its kink
+_SUBGRADIENT_TOLERANCE = _Tolerance(floor=1e-6, num_roundings=1e4)  # of the change of a subgradient in one stage
+_MIN_RELATIVE_WIDTH = _Tolerance(floor=1e-9, num_roundings=1e3)  # a narrower width leaves a subgradient too few digits
+
 
 def solve_with_kinks(
     smooth_method: HostMethod, problem: HostProblem, x: np.ndarray, monitor: IterationMonitor
 ) -> np.ndarray | None:
-    """Run a method for smooth problems from `x`, and switch to the method of multipliers if the run meets kinks.
+    """Run a method for smooth problems from `x`, and switch to a method for kinks if the run comes near a kink.
 
-    The `monitor` records the iterates and ends the run. Its `x` is the last point.
+    The `monitor` records the iterates and ends the run. `monitor.x` is the latest iterate.
 
-    Return the multipliers of the constraints, or None if they are not known.
+    Return the Lagrange multipliers of the constraints, or None if they are not known.
     """
     relaxation = Relaxation.from_problem(problem, x)
     if relaxation is None:  # The problem has no kinks that can be smoothed.
         return smooth_method(problem, x, monitor)
 
-    # A checkpoint with slopes was written by the method of multipliers, which then continues.
-    if monitor.restart_state is not None and "slopes" in monitor.restart_state:
-        return _MethodOfMultipliers(relaxation, monitor, SmoothingStage.from_checkpoint(monitor.restart_state)).solve()
+    # Only the method for kinks writes slopes into a checkpoint.
+    checkpoint = monitor.restart_state
+    if checkpoint is not None and "slopes" in checkpoint:
+        return _MethodOfMultipliers(relaxation, monitor, SmoothingStage.from_checkpoint(checkpoint)).solve()
 
-    def is_near_kink() -> bool:
-        """Return, at every few iterations, whether the smooth method has approached a kink since the start."""
-        is_time_to_check = (monitor.step + 1) % _KINK_CHECK_INTERVAL == 0
-        return is_time_to_check and _has_met_kink(relaxation, x, monitor.x, _APPROACHED_KINK_FRACTION)
+    if _should_start_relaxed(relaxation, x):
+        return _run_kink_method(relaxation, x, monitor)
 
-    start = x
-    if not _should_start_relaxed(relaxation, x):
-        # The monitor ends the smooth method as soon as this test is true.
-        monitor.should_hand_over = is_near_kink
-        multipliers = smooth_method(problem, x, monitor)
-        monitor.should_hand_over = lambda: False
+    multipliers, is_near_kink = _run_until_near_kink(smooth_method, problem, relaxation, x, monitor)
+    if not is_near_kink:
+        return multipliers
 
-        # `reopen` lets the run go on, unless it has ended by a limit or by a stopping rule of the user's.
-        has_met_kink = is_near_kink() or _has_met_kink(relaxation, x, monitor.x, _REACHED_KINK_FRACTION)
-        if not (has_met_kink and monitor.reopen()):
-            return multipliers
-        start = monitor.x
+    # The run cannot be reopened if a limit or a stopping rule of the user has ended it.
+    may_continue = monitor.reopen()
+    return _run_kink_method(relaxation, monitor.x, monitor) if may_continue else multipliers
 
-    method = _MethodOfMultipliers(relaxation, monitor, SmoothingStage.initial(relaxation, start))
-    return None if method.ends_at_start() else method.solve()
+
+def _run_until_near_kink(
+    smooth_method: HostMethod, problem: HostProblem, relaxation: Relaxation, x0: np.ndarray, monitor: IterationMonitor
+) -> tuple[np.ndarray | None, bool]:
+    """Run a method for smooth problems from `x0`, until it ends or a periodic check finds it near a kink.
+
+    Return the method's Lagrange multipliers, and whether its last iterate `monitor.x` is near a kink.
+    """
+
+    def periodic_check_finds_kink() -> bool:
+        is_check_due = (monitor.step + 1) % _KINK_CHECK_INTERVAL == 0
+        return is_check_due and _has_met_kink(relaxation, x0, monitor.x, fraction=_APPROACHED_KINK_FRACTION)
+
+    # The monitor ends the method as soon as `should_hand_over` returns True.
+    monitor.should_hand_over = periodic_check_finds_kink
+    multipliers = smooth_method(problem, x0, monitor)
+    monitor.should_hand_over = lambda: False
+    if periodic_check_finds_kink():
+        return multipliers, True
+
+    # A method that ends on a kink by itself gets much closer to the kink, so this test is stricter.
+    return multipliers, _has_met_kink(relaxation, x0, monitor.x, fraction=_REACHED_KINK_FRACTION)
+
+
+def _run_kink_method(relaxation: Relaxation, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
+    """Run the method for kinks from `x`, and return the constraints' Lagrange multipliers if they are known."""
+    method = _MethodOfMultipliers(relaxation, monitor, SmoothingStage.initial(relaxation, x))
+    has_ended = method.ends_at_start()  # This happens, for example, if `x` is a minimum already.
+    return None if has_ended else method.solve()
 
 
 def _should_start_relaxed(relaxation: Relaxation, x: np.ndarray) -> bool:
-    """Return whether to skip the smooth method, and to begin at once with the method of multipliers for kinks.
-
-    The smooth method is skipped in three cases:
-
-    - `x` is on a kink.
-    - The problem is large, so that the smooth method's steps are costly.
-    - `x` lies among many kinks, as in a network, where long steps switch units off. A fit or a constrained problem is
-      an exception. In a fit, Gauss–Newton finds the way from a poor start.
-    """
+    """Return whether to skip the method for smooth problems, and to begin at once with the method for kinks."""
     problem = relaxation.problem
     location = locate_kinks(relaxation, x)
 
-    # A kink with a constant argument has the size 0, and does not count.
-    if np.any(location.is_on_kink & (location.term_sizes > 0)):
+    # A smooth method cannot start on a kink. A kink whose argument is constant does not count.
+    has_varying_argument = location.term_sizes > 0
+    if np.any(location.is_on_kink & has_varying_argument):
         return True
 
+    # In a large problem, the smooth method's steps are too costly to try on a function that is known to be nonsmooth.
     if len(x) > MAX_DENSE_VARIABLES:
         return not all(function.is_smooth for function in problem.functions)
 
-    # There are many kinks if more ReLUs and absolute values are on each side of 0 than there are variables. These are
-    # the kinks whose slopes form an interval, and the gaps are their arguments.
-    arguments = location.gaps[relaxation.layout.has_slope_set(SubgradientSet.INTERVAL)]
-    has_many_kinks = min(np.count_nonzero(arguments > 0), np.count_nonzero(arguments < 0)) > len(x)
-    is_fit = problem.statistics is not None
-    return bool(has_many_kinks) and not is_fit and problem.constraints is None
+    # A model fit starts with Gauss–Newton steps, which find the way from a poor start.
+    is_model_fit = problem.statistics is not None
+    if is_model_fit or problem.constraints is not None:
+        return False
+
+    # Among many kinks, as in a ReLU network, the smooth method's long steps would switch neurons off.
+    is_relu_or_abs = relaxation.layout.has_slope_set(SubgradientSet.INTERVAL)
+    arguments = location.gaps[is_relu_or_abs]
+    num_positive = np.count_nonzero(arguments > 0)
+    num_negative = np.count_nonzero(arguments < 0)
+    has_many_kinks = min(num_positive, num_negative) > len(x)
+    return bool(has_many_kinks)
 
 
 def _has_met_kink(relaxation: Relaxation, start: np.ndarray, x: np.ndarray, fraction: float) -> bool:
@@ -188,119 +229,143 @@ class _MethodOfMultipliers:
     # ---- a stage -----------------------------------------------------------------------------------
 
     def _run_stage(self) -> bool:
-        """Minimize one smoothed problem, and update `self.stage` for the next. Return whether the method has ended.
-
-        It ends if the monitor stops it, if a stage diverges, if slopes and multipliers have settled, if nothing changes
-        any more, or after `_MAX_STAGES` stages.
-        """
+        """Minimize one smoothed problem, and update `self.stage` for the next. Return whether the method has ended."""
         stage = self.stage
-        state = stage.relaxation_state
+        smoothed_problem, update_curvature = self._smooth_kinks()
+        unconstrained_problem = move_constraints_to_objective(smoothed_problem, stage.multipliers, stage.penalties)
+        proximal_weight = stage.anchor
+        proximal_curvatures = proximal_weight / variable_sizes_of(stage.x) ** 2
+        subproblem = add_proximal_term(unconstrained_problem, center=stage.x, stiffness=proximal_curvatures)
 
-        # Smooth the kinks, move the constraints into an augmented Lagrangian, and add a proximal term of the weight
-        # `stage.anchor`. The dual iterate's `stiffness` is extra curvature, which changes no value or gradient.
-        dual = DualIterate(self.relaxation, state, stage.x)
-        smooth = self.relaxation.relaxed_problem(state._replace(stiffness=dual.stiffness))
-        unconstrained = move_constraints_to_objective(smooth, stage.multipliers, stage.penalties)
-        subproblem = add_proximal_term(unconstrained, stage.x, stage.anchor / variable_sizes_of(stage.x) ** 2)
-
-        def update_dual(x: np.ndarray, fraction: float) -> None:
-            """Move the dual iterate after an accepted step to `x`, and give `smooth` its new stiffness in place."""
-            dual.take_dual_step(x, fraction)
-            self.relaxation.set_stiffness(smooth, state._replace(stiffness=dual.stiffness))
-
-        inner_run = self._solve_subproblem(subproblem, update_dual)
+        inner_run = self._solve_subproblem(subproblem, update_curvature)
         if self.monitor.has_ended or inner_run.termination is Ending.DIVERGED:
             return True
 
-        # Each update changes `stage` in place, and returns whether its part has settled.
+        # Each update changes `stage` in place, and returns whether the updated quantities have converged.
         x = inner_run.x
-        is_solved = inner_run.step < _MAX_STAGE_STEPS  # it has ended before its step limit
+        is_solved = inner_run.step < _MAX_STAGE_STEPS
         has_moved = not np.array_equal(x, stage.x)
-        is_settled, has_narrowed = self._update_slopes_and_widths(x, is_solved)
-        if stage.anchor:
-            is_settled &= self._update_proximal_weight(x, smooth.objective.uncounted_value(x))
-        lagrangian = unconstrained.objective.function
-        if isinstance(lagrangian, AugmentedLagrangian):
-            is_settled &= self._update_multipliers(x, lagrangian, is_solved)
+        have_updates_converged, has_narrowed = self._update_slopes_and_widths(x, is_solved)
+        if proximal_weight != 0:
+            smoothed_value = smoothed_problem.objective.uncounted_value(x)  # This adds nothing to the count of calls.
+            have_updates_converged &= self._update_proximal_weight(x, smoothed_value)
+
+        # The objective has become an augmented Lagrangian only if the problem has constraints.
+        objective_function = unconstrained_problem.objective.function
+        if isinstance(objective_function, AugmentedLagrangian):
+            have_updates_converged &= self._update_multipliers(x, objective_function, is_solved)
         stage.x = x
         stage.number += 1
 
-        has_converged = is_settled and inner_run.termination is Ending.CONVERGED
+        has_converged = have_updates_converged and inner_run.termination is Ending.CONVERGED
         is_stuck = not has_moved and not has_narrowed
         return has_converged or is_stuck or stage.number >= _MAX_STAGES
 
+    def _smooth_kinks(self) -> tuple[HostProblem, Callable[[np.ndarray, float], None]]:
+        """Return the problem with its kinks smoothed for this stage, and a callback that updates its Hessian.
+
+        A smoothed kink is curved only in a narrow zone. As in a primal–dual Newton method, a dual iterate adds
+        curvature (`stiffness`) outside of that zone. Values and gradients do not change.
+        """
+        smoothing = self.stage.relaxation_state
+        dual_iterate = DualIterate(self.relaxation, smoothing, self.stage.x)
+        problem = self.relaxation.relaxed_problem(smoothing._replace(stiffness=dual_iterate.stiffness))
+
+        def update_curvature(x: np.ndarray, step_fraction: float) -> None:
+            """Update `problem` in place, after this fraction of Newton's step has led to `x`."""
+            dual_iterate.take_dual_step(x, step_fraction)
+            self.relaxation.set_stiffness(problem, smoothing._replace(stiffness=dual_iterate.stiffness))
+
+        return problem, update_curvature
+
     def _solve_subproblem(
-        self, subproblem: HostProblem, update_dual: Callable[[np.ndarray, float], None]
+        self, subproblem: HostProblem, update_curvature: Callable[[np.ndarray, float], None]
     ) -> IterationMonitor:
-        """Run the trust-region method on a stage's smooth problem, and return the monitor of that inner run.
+        """Run the trust-region method on a stage's smoothed problem, and return the monitor of that inner run.
 
         Each inner iteration is reported as an iteration of the whole run. After each accepted step,
-        `update_dual(x, fraction)` is called with the fraction of the step that the line search has kept.
+        `update_curvature(x, fraction)` is called with the fraction of the step that the line search has kept.
         """
-        # The gradient of a smoothed problem vanishes at the end of each stage. Report a floor instead, so that this
-        # does not trigger the user's stopping rule.
+        # The gradient of a smoothed problem vanishes in each stage, which must not trigger the user's stopping rule.
+        # So the reported norm may fall only as fast as the widths of the smoothing do.
         min_reported_norm = _WIDTH_NARROWING_FACTOR * self._last_gradient_norm()
+        options = RunOptions(stop=None, progress=False)
+        inner_run = IterationMonitor(name="", problem=subproblem, max_steps=_MAX_STAGE_STEPS, options=options)
 
         def after_step(x: np.ndarray, smoothed_value: float) -> bool:
             """Report a step, and return whether the stage ends with it."""
-            history = inner.history_rows  # Each row begins with an iteration's value and its gradient norm.
-            gradient_norm = float(history[-1][1])
-            if self._report_iteration(x, max(gradient_norm, min_reported_norm)):
+            _, gradient_norm, *_ = inner_run.history_rows[-1]
+            has_run_ended = self._report_iteration(x, max(float(gradient_norm), min_reported_norm))
+            if has_run_ended:
                 return True
-            was_accepted = inner.method_scalars["is_new"]
-            if was_accepted:
-                update_dual(x, float(inner.method_scalars["fraction"]))
 
-            # End the stage if a decrease is far below the error of the smoothing. The gradient must have fallen too,
-            # or else the step was merely short.
-            previous_value = history[-2][0]
-            first_gradient_norm = history[0][1]
-            smoothing_error = abs(self.last_value - smoothed_value)
-            is_slow = 0 < previous_value - smoothed_value <= _MIN_STAGE_DECREASE * smoothing_error
-            return bool(is_slow and gradient_norm <= 1e-2 * first_gradient_norm)
+            was_step_accepted = inner_run.method_scalars["is_new"]
+            if was_step_accepted:
+                update_curvature(x, float(inner_run.method_scalars["fraction"]))
 
-        inner = IterationMonitor("", subproblem, _MAX_STAGE_STEPS, RunOptions(stop=None, progress=False), after_step)
-        with inner.loop:
-            trust_region_on_host(subproblem, self.stage.x, inner)
+            exact_value = self.last_value  # The report has evaluated the original objective at `x`.
+            return self._is_progress_negligible(inner_run, smoothed_value, exact_value)
+
+        inner_run.step_callback = after_step
+        with inner_run.loop:
+            trust_region_on_host(subproblem, self.stage.x, inner_run)
 
         # Pass an interruption on to the whole run, so that an unfinished stage does not become a restart point.
-        if inner.loop.stop_reason:
-            self.monitor.termination = inner.loop.stop_reason
-        return inner
+        if inner_run.loop.stop_reason:
+            self.monitor.termination = inner_run.loop.stop_reason
+        return inner_run
+
+    @staticmethod
+    def _is_progress_negligible(inner_run: IterationMonitor, smoothed_value: float, exact_value: float) -> bool:
+        """Return whether the last step has lowered the smoothed objective by far less than the error of the smoothing.
+
+        The gradient must have fallen too, since otherwise the step was merely short. Both values are at the new point.
+        """
+        _, first_gradient_norm, *_ = inner_run.history_rows[0]
+        previous_value, *_ = inner_run.history_rows[-2]
+        _, gradient_norm, *_ = inner_run.history_rows[-1]
+
+        smoothing_error = abs(exact_value - smoothed_value)
+        is_decrease_small = 0 < previous_value - smoothed_value <= _MIN_STAGE_DECREASE * smoothing_error
+        return bool(is_decrease_small and float(gradient_norm) <= _MIN_GRADIENT_REDUCTION * first_gradient_norm)
 
     def _last_gradient_norm(self) -> float:
         """Return the gradient norm, or the stationarity, of the last iteration that was reported."""
         return float(self.monitor.history_rows[-1][1])
 
     def _update_slopes_and_widths(self, x: np.ndarray, is_solved: bool) -> tuple[bool, bool]:
-        """Update the kinks' slopes in `self.stage` by θ ← P(θ + z / width), where P projects onto the subdifferential.
+        """Update the kinks' subgradients (slopes) in `self.stage`, and narrow the smoothing if the stage `is_solved`.
 
-        z is a kink's argument (gap) at `x`, and the width is that of the zone in which the kink is smoothed. If the
-        stage's problem `is_solved`, the widths are narrowed too.
+        With a kink's argument z at `x`, and the projection P onto the kink's subdifferential, the update is
 
-        Return whether the slopes have settled, and whether any width has become narrower.
+            θ ← P(θ + z / width).
+
+        Return whether the slopes have converged, and whether any width has become narrower.
         """
         stage = self.stage
         layout = self.relaxation.layout
         eps = self.problem.rounding
-        gaps = layout.map_blocks(SubgradientSet.ascent_direction, self.relaxation.gaps(x, stage.relaxation_state))
-        slopes = layout.map_blocks(SubgradientSet.project, stage.slopes + gaps / stage.widths)
-        slope_changes = np.abs(slopes - stage.slopes)
-        gap_sizes = self.relaxation.typical_gap_changes(x, rounding_length_scales(x))
 
-        # An argument is off its kink by its width times the change of its slope. A kink has settled if this distance,
-        # or the change of the slope itself, is down to its errors.
-        is_on_kink = stage.widths * slope_changes <= max(1e-10, 10 * eps) * gap_sizes
-        has_fixed_slope = slope_changes <= max(1e-6, 1e4 * eps)
+        # The arguments of a maximum are measured from the largest of them. Other arguments stay as they are.
+        raw_arguments = self.relaxation.gaps(x, stage.relaxation_state)
+        arguments = layout.map_blocks(SubgradientSet.ascent_direction, raw_arguments)
+        new_slopes = layout.map_blocks(SubgradientSet.project, stage.slopes + arguments / stage.widths)
+        slope_changes = np.abs(new_slopes - stage.slopes)
 
-        widths = stage.widths
+        # Where P has no effect, |z| = width · |Δθ|. A kink has converged if this distance or Δθ itself is negligible.
+        argument_scales = self.relaxation.typical_gap_changes(x, rounding_length_scales(x))
+        is_on_kink = stage.widths * slope_changes <= _ARGUMENT_TOLERANCE.at_precision(eps) * argument_scales
+        has_fixed_slope = slope_changes <= _SUBGRADIENT_TOLERANCE.at_precision(eps)
+
+        # A width shrinks by a fixed factor down to its minimum, and never grows.
+        new_widths = stage.widths
         if is_solved:
-            min_widths = max(1e-9, 1e3 * eps) * gap_sizes  # below this, rounding errors leave a slope too few digits
-            widths = np.clip(min_widths, _WIDTH_NARROWING_FACTOR * widths, widths)
-        has_narrowed = not np.array_equal(widths, stage.widths)
+            min_widths = _MIN_RELATIVE_WIDTH.at_precision(eps) * argument_scales
+            new_widths = np.minimum(np.maximum(min_widths, _WIDTH_NARROWING_FACTOR * stage.widths), stage.widths)
+        has_narrowed = not np.array_equal(new_widths, stage.widths)
 
-        stage.slopes = slopes
-        stage.widths = widths
+        stage.slopes = new_slopes
+        stage.widths = new_widths
         return bool(np.all(is_on_kink | has_fixed_slope)), has_narrowed
 
     def _update_proximal_weight(self, x: np.ndarray, relaxed_value: float) -> bool:
@@ -326,23 +391,29 @@ class _MethodOfMultipliers:
         return are_met
 
     def _finish_on_kinks(self) -> None:
-        """Project the stage's last point exactly onto its kinks, and end the run there.
+        """Project the stage's last point exactly onto its kinks, and end the run there unless a better point is known.
 
-        If an earlier point (`stage.best`) is clearly lower, replace `self.stage` to start again from that one, with a
-        thousand times narrower smoothing. After `_MAX_RETRIES` such attempts, end at the earlier point.
+        If an earlier point is clearly better, the method starts again from that point with a narrower smoothing. After
+        `_MAX_RETRIES` such attempts, the run ends at the earlier point.
         """
         stage = self.stage
-        problem = self.problem
-        x = project_onto_kinks(self.relaxation, stage, self.constraint_tolerance)
+        best_point = stage.best
+        final_point = project_onto_kinks(self.relaxation, stage, self.constraint_tolerance)
 
-        max_value = stage.best_value + default_tolerance(problem.rounding) * abs(stage.best_value)
-        is_higher = not problem.objective.value(x) <= max_value
-        is_other_point = np.any(np.abs(x - stage.best) > problem.rounding**0.5 * variable_sizes_of(x))
-        is_worse = is_higher and is_other_point
-
-        if is_worse and stage.retries < _MAX_RETRIES:
-            retries = stage.retries + 1
-            narrower_stage = SmoothingStage.initial(self.relaxation, stage.best, width_factor=1e-3**retries)
-            self.stage = dataclasses.replace(narrower_stage, best_value=stage.best_value, retries=retries)
+        if self._is_as_good_as_best_point(final_point):
+            self._report_iteration(final_point, self._last_gradient_norm(), done=True)
+        elif stage.retries >= _MAX_RETRIES:
+            self._report_iteration(best_point, self._last_gradient_norm(), done=True)
         else:
-            self._report_iteration(stage.best if is_worse else x, self._last_gradient_norm(), done=True)
+            # The new first stage remembers the best value and the number of retries.
+            retries = stage.retries + 1
+            first_stage = SmoothingStage.initial(self.relaxation, best_point, width_factor=_RETRY_WIDTH_FACTOR**retries)
+            self.stage = dataclasses.replace(first_stage, best_value=stage.best_value, retries=retries)
+
+    def _is_as_good_as_best_point(self, x: np.ndarray) -> bool:
+        """Return whether `x` has about the best value so far, or equals the best point to half of the digits."""
+        best_point, best_value = self.stage.best, self.stage.best_value
+        eps = self.problem.rounding
+        has_best_value = self.problem.objective.value(x) <= best_value + default_tolerance(eps) * abs(best_value)
+        is_elsewhere = np.any(np.abs(x - best_point) > eps**0.5 * variable_sizes_of(x))
+        return bool(has_best_value or not is_elsewhere)

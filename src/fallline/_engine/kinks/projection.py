@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import numpy as np
 
 from ...core.tracing._slope_sets import SubgradientSet
@@ -19,59 +21,93 @@ _CANCELLATION_FRACTION = 1e-3  # a variable that its step reduces below this fra
 
 
 def project_onto_kinks(relaxation: Relaxation, stage: SmoothingStage, tolerance: float) -> np.ndarray:
-    """Return the stage's point moved exactly onto the kinks that hold it, by Gauss–Newton steps of least norm.
+    """Return the stage's point moved exactly onto its active kinks, by Gauss–Newton steps of least norm.
 
-    The variables at bounds stay there, and so do the constraints that are active within `tolerance`. A gap is the
-    argument of a kink, and its normal is its gradient.
+    For example, an active kink |z| gives the equation z = 0, and an active max(a, b) gives a − b = 0. The constraints
+    that are within `tolerance` of a limit give further equations, and variables at their bounds stay there.
     """
     problem = relaxation.problem
     x = stage.x
-    is_held = _find_held_kinks(relaxation, stage)
+    is_active_kink = _find_held_kinks(relaxation, stage)
 
-    # The point is on these kinks if `equations @ gaps` is 0.
-    equations = relaxation.layout.held_kink_equations(is_held)
-    if not equations.shape[0]:
+    # The kinks' equations are T z(x) = 0, for a constant matrix T and the vector z of all kinks' arguments.
+    kink_matrix = relaxation.layout.held_kink_equations(is_active_kink)
+    num_equations, _ = kink_matrix.shape
+    if num_equations == 0:
         return x
-    normals = as_csr(
-        equations[:, np.flatnonzero(is_held)] @ relaxation.gap_gradients(x, stage.relaxation_state, is_held)
-    )
+    argument_gradients = relaxation.gap_gradients(x, stage.relaxation_state, is_active_kink)
+    kink_jacobian = as_csr(kink_matrix[:, np.flatnonzero(is_active_kink)] @ argument_gradients)
 
-    # Add the active constraints to the equations.
-    jacobian = normals
-    is_active = np.zeros(0, bool)
-    limits = np.zeros(0)
-    if problem.constraints is not None:
-        smoothed = relaxation.relaxed_problem(stage.relaxation_state).constraints
-        assert smoothed is not None
-        at_lower, at_upper = problem.constraints.find_active_limits(x, tolerance)
-        is_active = at_lower | at_upper
-        limits = np.where(at_lower, smoothed.least, smoothed.most)
-        jacobian = stacked([normals, submatrix(as_csr(smoothed.function.jacobian(x)), is_active, None)])
+    def kink_residuals(point: np.ndarray) -> np.ndarray:
+        return kink_matrix @ relaxation.gaps(point)
 
-    # Equilibrate the system. A column scale of 0 keeps a variable at its bound.
-    is_free = (x > problem.lower) & (x < problem.upper)
+    if problem.constraints is None:
+        residuals, jacobian = kink_residuals, kink_jacobian
+    else:
+        residuals, jacobian = _append_active_constraints(relaxation, stage, tolerance, kink_residuals, kink_jacobian)
+    solution = _solve_with_fixed_jacobian(problem, x, residuals, jacobian)
+
+    # A kink in a single variable, as in a lasso, can be met exactly.
+    return _snap_single_variables(problem, solution, kink_jacobian, kink_residuals(solution))
+
+
+def _append_active_constraints(
+    relaxation: Relaxation,
+    stage: SmoothingStage,
+    tolerance: float,
+    residuals: Callable[[np.ndarray], np.ndarray],
+    jacobian: Matrix,
+) -> tuple[Callable[[np.ndarray], np.ndarray], Matrix]:
+    """Extend a system of equations by c(x) = limit, for each constraint c that is active at the stage's point.
+
+    A constraint is active within `tolerance` of a limit. Return the extended residual function and Jacobian.
+    """
+    constraints = relaxation.problem.constraints
+    smoothed_constraints = relaxation.relaxed_problem(stage.relaxation_state).constraints
+    assert constraints is not None
+    assert smoothed_constraints is not None
+
+    lower_limits, upper_limits = constraints.least, constraints.most
+    at_lower, at_upper = constraints.find_active_limits(stage.x, tolerance)
+    is_active = at_lower | at_upper
+    limits = np.where(at_lower, lower_limits, upper_limits)
+
+    def extended_residuals(point: np.ndarray) -> np.ndarray:
+        violations = constraints.function.values(point) - limits
+        return np.concatenate([residuals(point), violations[is_active]])
+
+    # A constraint has no derivative on its own kinks, so the Jacobian comes from the smoothed constraints.
+    constraint_jacobian = as_csr(smoothed_constraints.function.jacobian(stage.x))
+    return extended_residuals, stacked([jacobian, submatrix(constraint_jacobian, rows=is_active, columns=None)])
+
+
+def _solve_with_fixed_jacobian(
+    problem: HostProblem, x0: np.ndarray, residuals: Callable[[np.ndarray], np.ndarray], jacobian: Matrix
+) -> np.ndarray:
+    """Solve residuals(x) = 0 by least-norm Gauss–Newton steps from `x0`, and return the point of least residual.
+
+    All steps use the same `jacobian`. The variables that are at a bound of the `problem` do not move.
+    """
+    # Scale the largest entry of each column to 1, and then that of each row. A column scale of 0 fixes a variable.
+    is_free = (x0 > problem.lower) & (x0 < problem.upper)
     column_scales = is_free * inverse_row_sizes(jacobian.T)
-    row_scales = inverse_row_sizes(scaled(jacobian, None, column_scales))
-    solve = LeastNormSolver(scaled(jacobian, row_scales, column_scales))
+    row_scales = inverse_row_sizes(scaled(jacobian, right=column_scales))
+    solve = LeastNormSolver(scaled(jacobian, left=row_scales, right=column_scales))
+    clip_to_bounds = problem.inside
 
-    def residual_at(point: np.ndarray) -> np.ndarray:
-        values = np.zeros(0) if problem.constraints is None else problem.constraints.function.values(point)
-        return row_scales * np.concatenate([equations @ relaxation.gaps(point), (values - limits)[is_active]])
-
-    # Iterate with this one Jacobian for as long as the residual falls.
-    best_x = x
+    x = x0
+    best_x = x0
     best_norm = np.inf
     for _ in range(_MAX_GAUSS_NEWTON_STEPS):
-        residual = residual_at(x)
-        norm = np.linalg.norm(residual)
-        if not norm < best_norm:
+        scaled_residuals = row_scales * residuals(x)
+        norm = np.linalg.norm(scaled_residuals)
+        has_improved = norm < best_norm
+        if not has_improved:
             break
         best_x = x
         best_norm = float(norm)
-        x = problem.inside(x - column_scales * solve(residual))
-
-    # A kink in a single variable, as in a lasso, can be met exactly.
-    return _snap_single_variables(problem, best_x, normals, equations @ relaxation.gaps(best_x))
+        x = clip_to_bounds(x - column_scales * solve(scaled_residuals))
+    return best_x
 
 
 def _find_held_kinks(relaxation: Relaxation, stage: SmoothingStage) -> np.ndarray:

@@ -35,6 +35,8 @@ _MAX_GAPS = 5_000_000  # the host keeps about twenty vectors of this length: 0.8
 _NUM_PROBES = 4  # random steps that show how much each gap changes; all are 20 times too small with probability 1e-5
 _HINGE_STEP = 0.1  # relative distance of the points at which the branches of a hinge are compared
 
+_NUM_HINGE_OUTPUTS = 3  # a − b, p and q, for a hinge `where(a > b, p, q)`
+
 
 class RelaxationState(NamedTuple):
     """For each entry of the gaps: the slope θ, the penalty ρ, and a curvature that changes no value or gradient."""
@@ -160,10 +162,10 @@ def _shared_trace(
 
 
 def _trace_function_kinks(function: Function, problem: HostProblem, x: np.ndarray) -> _FunctionWithKinks | None:
-    """Trace a function of the problem, and return it with those of its kinks that can be smoothed.
+    """Trace a function of the problem, and return it together with the kinks that can be smoothed.
 
-    Return None if it is not compiled, has no such kinks, or has too many for the memory. `x` is the point around which
-    it is probed.
+    Return None if the function is not compiled or has no such kinks, or if the kinks would need too much memory. Tests
+    of continuity evaluate the function near `x`.
     """
     if not (isinstance(function, Compiled) and _may_have_kinks(function)):
         return None
@@ -171,43 +173,60 @@ def _trace_function_kinks(function: Function, problem: HostProblem, x: np.ndarra
     point_type = jax.ShapeDtypeStruct((function.n,), function.dtype)
     trace = _shared_trace(function.signature, data_types, point_type)
 
-    # Each operation has `number` kinks, with `length` arguments (gaps) each.
-    num_gaps = sum(kink.block.number * kink.block.length for kink in trace.program.kink_candidates.values())
-    if num_gaps > _MAX_GAPS:
+    num_arguments = 0
+    for operation in trace.program.kink_candidates.values():
+        num_kinks, arguments_per_kink = operation.block.number, operation.block.length
+        num_arguments += num_kinks * arguments_per_kink
+    if num_arguments > _MAX_GAPS:
         return None
 
-    # A hinge is a `where` with a comparison. It counts as a kink only if it is continuous.
-    orientations = _find_continuous_hinges(function, trace, problem, x) if trace.program.hinges else {}
-    program = RelaxedProgram(trace, frozenset(orientations))
-    return _FunctionWithKinks(function, program, tuple(orientations.values())) if program.kinks else None
+    # A hinge `where(a > b, p, q)` counts as a kink only if it is continuous. Its orientation is +1 if it then equals
+    # max(p, q), and −1 if it equals min(p, q).
+    orientations_by_hinge = _find_continuous_hinges(function, trace, problem, x) if trace.program.hinges else {}
+    continuous_hinges = frozenset(orientations_by_hinge)
+    relaxed_program = RelaxedProgram(trace, continuous_hinges)
+    if not relaxed_program.kinks:
+        return None
+    return _FunctionWithKinks(function, relaxed_program, orientations=tuple(orientations_by_hinge.values()))
 
 
 def _find_continuous_hinges(
     function: Compiled, trace: FlatTrace, problem: HostProblem, x: np.ndarray
 ) -> dict[int, np.ndarray]:
-    """Find the hinges `where(a > b, p, q)` that are continuous, since p − q is a constant multiple of a − b.
+    """Find the hinges `where(a > b, p, q)` that are continuous, because p − q = c · (a − b) for a constant c.
 
-    The branches are compared at a few points around `x`. Return a dictionary from the index of each continuous hinge in
-    the `trace` to the signs of its multiples, with one sign for each entry of its arrays.
+    The test uses a few points around `x`. Return a dictionary from the index of each continuous hinge in the `trace`
+    to the sign of c, with one sign for each entry of the hinge's arrays.
     """
-    hinges = trace.program.hinges
-    hinge_sizes = [trace.program.kink_candidates[index].block.number for index in hinges]
-
-    # For each hinge, this function returns three vectors: a − b, p and q.
-    sampler = function.derive_function(
-        Compiled, _ProgramMethod(trace, "hinge_differences"), Parameters(function.data), 3 * sum(hinge_sizes)
-    )
-    points = draw_nearby_points(problem, x, _HINGE_STEP * (np.abs(x) + 1))
-    samples = np.array([sampler.values_without_derivatives(point) for point in points])
-    samples_by_hinge = np.split(samples, 3 * np.cumsum(hinge_sizes)[:-1], axis=1)
-
-    orientations = {}
-    for index, hinge_samples in zip(hinges, samples_by_hinge, strict=True):
-        margins, if_true, if_false = np.split(hinge_samples, 3, axis=1)
-        signs = _find_signs_of_multiples(margins, if_true, if_false, problem.rounding)
+    samples_by_hinge = _sample_hinges(function, trace, problem, x)
+    signs_by_hinge = {}
+    for index, samples in zip(trace.program.hinges, samples_by_hinge, strict=True):
+        a_minus_b, p, q = np.split(samples, _NUM_HINGE_OUTPUTS, axis=1)
+        signs = _find_signs_of_multiples(a_minus_b, p, q, eps=problem.rounding)
         if signs is not None:
-            orientations[index] = signs.astype(function.dtype)
-    return orientations
+            signs_by_hinge[index] = signs.astype(function.dtype)
+    return signs_by_hinge
+
+
+def _sample_hinges(function: Compiled, trace: FlatTrace, problem: HostProblem, x: np.ndarray) -> list[np.ndarray]:
+    """Evaluate a − b, p and q of each `where(a > b, p, q)` in the traced function, at a few random points near `x`.
+
+    Return one matrix for each `where`. It has a row for each point, with the three vectors side by side.
+    """
+    operations = [trace.program.kink_candidates[index] for index in trace.program.hinges]
+    array_sizes = [operation.block.number for operation in operations]
+
+    # Compile the trace's method `hinge_differences`, which returns all of these vectors concatenated.
+    hinge_function = function.derive_function(
+        function_class=Compiled,
+        output=_ProgramMethod(trace, name="hinge_differences"),
+        problem=Parameters(function.data),
+        size=_NUM_HINGE_OUTPUTS * sum(array_sizes),
+    )
+    points = draw_nearby_points(problem, x, lengths=_HINGE_STEP * (np.abs(x) + 1))
+    samples = np.array([hinge_function.values_without_derivatives(point) for point in points])
+    split_columns = _NUM_HINGE_OUTPUTS * np.cumsum(array_sizes)[:-1]
+    return np.split(samples, split_columns, axis=1)
 
 
 def _find_signs_of_multiples(
@@ -245,34 +264,43 @@ class Relaxation:
         # With this penalty the relaxation is exact, and the square of a penalty times a gap does not overflow.
         self.exact_penalty = 1e100 if problem.dtype == np.float64 else 1e12
         self._exact_state = RelaxationState(np.zeros(self.layout.size), np.full(self.layout.size, self.exact_penalty))
-        self._cached_normals: tuple[tuple[bytes, ...], Matrix] = (), None
+        self._cached_gradients: tuple[tuple[bytes, ...], Matrix] = (), None
 
     @staticmethod
     def from_problem(problem: HostProblem, x: np.ndarray) -> Relaxation | None:
-        """Find the kinks of a problem that can be smoothed, by probes around `x`, and return their relaxation.
+        """Find the kinks of a problem that can be smoothed, by evaluations near `x`, and return their relaxation.
 
-        Return None if there are no such kinks, and in two unsupported cases:
-
-        - A stacked function takes only some of the variables.
-        - A constraint has `keep_feasible`. Its smoothed form would let the iterates violate it.
+        Return None if there are no such kinks, or if the problem has a form that is not supported.
         """
-        has_partial_functions = any(
-            isinstance(function, Stacked) and function.places is not None for function in problem.functions
-        )
-        must_stay_feasible = problem.constraints is not None and problem.constraints.kept.any()
-        if has_partial_functions or must_stay_feasible or not any(map(_may_have_kinks, problem.unstacked_functions)):
+        if not Relaxation._supports(problem):
+            return None
+        if not any(map(_may_have_kinks, problem.unstacked_functions)):  # the objective and each constraint function
             return None
 
-        # Treat a sum of squares as a scalar function if it has that form, whose gradient is cheaper.
+        # A sum of squares may also be available as one scalar function, whose gradient is cheaper to compute.
         objective = problem.objective
         if isinstance(objective, Squares) and objective.as_scalar is not None:
-            problem = dataclasses.replace(problem, objective=Scalar(objective.as_scalar()))
-            problem.objective.calls = objective.calls
+            scalar_objective = Scalar(objective.as_scalar())
+            scalar_objective.calls = objective.calls
+            problem = dataclasses.replace(problem, objective=scalar_objective)
 
         with np.errstate(all="ignore"):
-            candidates = [_trace_function_kinks(function, problem, x) for function in problem.unstacked_functions]
-        parts = [part for part in candidates if part is not None]
-        return Relaxation(problem, parts, x) if parts else None
+            traced = [_trace_function_kinks(function, problem, x) for function in problem.unstacked_functions]
+        functions_with_kinks = [function for function in traced if function is not None]
+        return Relaxation(problem, functions_with_kinks, x) if functions_with_kinks else None
+
+    @staticmethod
+    def _supports(problem: HostProblem) -> bool:
+        """Return whether all functions of the problem take all variables, and no constraint has `keep_feasible`.
+
+        The iterates could violate a constraint with `keep_feasible` if only its smoothed form were enforced.
+        """
+        for function in problem.functions:
+            takes_subsets_of_variables = isinstance(function, Stacked) and function.places is not None
+            if takes_subsets_of_variables:
+                return False
+        has_keep_feasible = problem.constraints is not None and problem.constraints.kept.any()
+        return not has_keep_feasible
 
     @property
     def has_hinges(self) -> bool:
@@ -299,31 +327,39 @@ class Relaxation:
         return functions
 
     def relaxed_problem(self, state: RelaxationState) -> HostProblem:
-        """Return a copy of the problem with its kinks smoothed, for the slopes and penalties in `state`.
+        """Return a copy of the problem with its kinks smoothed, for the subgradients and penalties in `state`.
 
         The copy shares its count of calls with the problem itself, and has no traced form for JAX.
         """
         problem = self.problem
+        smoothed_by_original = self._smooth_functions(state)
 
-        # Map each function that has kinks to its smoothed form, with its own entries of the state.
-        substitutes: dict[Function, Function] = {
-            part.function: self._relaxed_functions[part.function].with_data(part.program_parameters(part_state))
-            for part, part_state in self._split_state(state)
-        }
+        def smooth(function: Function) -> Function:
+            return _substitute_parts(function, substitute=smoothed_by_original.get)
 
-        objective = copy.copy(problem.objective)
-        if isinstance(objective, Squares) and objective.function in substitutes:
-            # A new object has no cached factors.
-            objective = Squares(objective.function, objective.loss, objective.magnitude)
-            objective.calls = problem.objective.calls
-        objective.function = _substitute_parts(objective.function, substitutes.get)
+        # A copy of a sum of squares would keep the cached factorizations of the original residuals, so it is rebuilt.
+        original = problem.objective
+        if isinstance(original, Squares) and original.function in smoothed_by_original:
+            objective = Squares(original.function, original.loss, original.magnitude)
+            objective.calls = original.calls
+        else:
+            objective = copy.copy(original)
+        objective.function = smooth(original.function)
 
-        constraints = problem.constraints
-        if constraints is not None:
-            constraints = dataclasses.replace(
-                constraints, function=_substitute_parts(constraints.function, substitutes.get)
-            )
+        constraints = None
+        if problem.constraints is not None:
+            constraints = dataclasses.replace(problem.constraints, function=smooth(problem.constraints.function))
         return dataclasses.replace(problem, objective=objective, constraints=constraints, traced=lambda: None)
+
+    def _smooth_functions(self, state: RelaxationState) -> dict[Function, Function]:
+        """Return a dictionary from each function that has kinks to its smoothed form for this `state`."""
+        smoothed_by_original: dict[Function, Function] = {}
+        for function_with_kinks, own_state in self._split_state(state):
+            original = function_with_kinks.function
+            template = self._relaxed_functions[original]  # All states share this compiled code.
+            parameters = function_with_kinks.program_parameters(own_state)
+            smoothed_by_original[original] = template.with_data(parameters)
+        return smoothed_by_original
 
     def set_stiffness(self, relaxed_problem: HostProblem, state: RelaxationState) -> None:
         """Give a relaxed problem the stiffness of a state with the same slopes and penalties."""
@@ -355,27 +391,36 @@ class Relaxation:
         return self.layout.max_per_kink(np.nan_to_num(np.fmax.reduce(changes))) / fraction
 
     def gap_gradients(self, x: np.ndarray, state: RelaxationState, is_selected: np.ndarray) -> Matrix:
-        """Return the gradients at `x` of the kinks' arguments (gaps) that the mask `is_selected` selects, as rows.
+        """Return the gradients at `x` of the kinks' arguments that the mask `is_selected` selects, as rows.
 
-        Inner kinks are smoothed with the slopes and penalties in `state`. The last result is cached.
+        An argument may contain another kink, as in ||x| − 1|. `state` says how such a nested kink is smoothed. The
+        last result is cached.
         """
-        # Most gaps do not depend on the state. So the cache's key holds the gaps at a nearby point, and not the state.
-        probe_lengths = rounding_length_scales(x) * self.problem.rounding ** (1 / 3)
-        nearby_point = next(draw_nearby_points(self.problem, x, probe_lengths))
-        key = x.tobytes(), is_selected.tobytes(), self.gaps(nearby_point, state).tobytes()
-        cached_key, cached_normals = self._cached_normals
+        key = x.tobytes(), is_selected.tobytes(), self._fingerprint_gaps(x, state)
+        cached_key, cached_gradients = self._cached_gradients
         if key == cached_key:
-            return cached_normals
+            return cached_gradients
 
-        # Each function with kinks (a part) contributes the rows of its own entries.
+        # Each function with kinks contributes the rows of its own selected arguments.
         blocks = []
         selections = np.split(is_selected, self._part_ends)
-        for (part, part_state), selection in zip(self._split_state(state), selections, strict=True):
+        for (function, own_state), selection in zip(self._split_state(state), selections, strict=True):
             if selection.any():
-                blocks.append(part.gap_function.jacobian_rows(x, selection, part.program_parameters(part_state)))
-        normals = stacked(blocks)
-        self._cached_normals = key, normals
-        return normals
+                parameters = function.program_parameters(own_state)
+                blocks.append(function.gap_function.jacobian_rows(x, selection, parameters))
+        gradients = stacked(blocks)
+        self._cached_gradients = key, gradients
+        return gradients
+
+    def _fingerprint_gaps(self, x: np.ndarray, state: RelaxationState) -> bytes:
+        """Return bytes that change with `state` only if the kinks' arguments near `x` change with it.
+
+        The arguments depend on the state only if kinks are nested. So this fingerprint is a better cache key than the
+        state. It holds the arguments at one nearby point, which is drawn with a fixed seed.
+        """
+        difference_step = self.problem.rounding ** (1 / 3)  # the usual relative step of a central difference
+        nearby_point = next(draw_nearby_points(self.problem, x, lengths=rounding_length_scales(x) * difference_step))
+        return self.gaps(nearby_point, state).tobytes()
 
     def offset_gaps(
         self, x: np.ndarray, state: RelaxationState, offsets: np.ndarray, output: str = "gaps"
@@ -389,56 +434,79 @@ class Relaxation:
     def kink_weights(
         self, x: np.ndarray, state: RelaxationState, multipliers: np.ndarray, offsets: np.ndarray | None = None
     ) -> np.ndarray:
-        """Return the derivative of the Lagrangian at `x` with respect to the value of each kink.
+        """Return the derivative of the Lagrangian at `x` with respect to each kink's output, such as 3 for 3|z|.
 
-        The result has an entry for each argument of a kink, in the order of `self.layout`. The kinks are smoothed with
-        the slopes and penalties in `state`, and their values are first raised by `offsets`, if there are any.
-        `multipliers` are those of the constraints.
+        A kink with several arguments, such as max(a, b), has its derivative repeated for each argument.
+
+        **Arguments:**
+        - `state`: says how the kinks are smoothed.
+        - `multipliers`: the Lagrange multipliers of the constraints.
+        - `offsets`: numbers that are added to the kinks' outputs, so that |z| becomes |z| + offset. The default is 0.
         """
-        if offsets is None:
-            offsets = np.zeros(self.layout.size)
+        all_offsets = np.zeros(self.layout.size) if offsets is None else offsets
+        offsets_by_function = np.split(all_offsets, self._part_ends)
+        cotangents = self._lagrangian_cotangents(x, state, multipliers)
 
-        # Collect the derivative of the Lagrangian with respect to each function's outputs. For a sum of squares,
-        # `forces` gives it for the residuals.
+        # Propagate the derivatives backward, from the outputs of each function to its kinks.
+        weights = []
+        for index, (function_with_kinks, own_state) in enumerate(self._split_state(state)):
+            cotangent = cotangents[function_with_kinks.function]
+            weights.append(function_with_kinks.kink_weights(x, own_state, cotangent, offsets_by_function[index]))
+        return np.concatenate(weights)
+
+    def _lagrangian_cotangents(
+        self, x: np.ndarray, state: RelaxationState, multipliers: np.ndarray
+    ) -> dict[Function, np.ndarray]:
+        """Map each function of the problem to the derivative of the Lagrangian with respect to that function's outputs.
+
+        The derivatives are taken at `x`, with the kinks smoothed as `state` says.
+        """
+        # The outputs of a sum of squares are its residuals, and `forces` differentiates with respect to them.
         objective = self.relaxed_problem(state).objective
         cotangents = [objective.forces(x) if isinstance(objective, Squares) else np.ones(1)]
-        if self.problem.constraints is not None:
-            function = self.problem.constraints.function
-            cotangents += np.split(multipliers, function.part_ends) if isinstance(function, Stacked) else [multipliers]
-        cotangent_of = dict(zip(self.problem.unstacked_functions, cotangents, strict=True))
 
-        # Pull these back to the kinks of each function that has some.
-        weights = []
-        parts = zip(self._split_state(state), np.split(offsets, self._part_ends), strict=True)
-        for (part, part_state), part_offsets in parts:
-            weights.append(part.kink_weights(x, part_state, cotangent_of[part.function], part_offsets))
-        return np.concatenate(weights)
+        # For a constraint function, the derivatives are its multipliers.
+        constraints = self.problem.constraints
+        if constraints is not None and isinstance(constraints.function, Stacked):
+            cotangents.extend(np.split(multipliers, constraints.function.part_ends))
+        elif constraints is not None:
+            cotangents.append(multipliers)
+        return dict(zip(self.problem.unstacked_functions, cotangents, strict=True))
 
     def distance_to_other_kinks(self, x: np.ndarray, state: RelaxationState) -> float:
         """Estimate the distance from `x` to the nearest kink that this relaxation does not smooth.
 
-        It is 0 if `x` is on such a kink or if one cannot be located, and infinite without any. `state` holds the slopes
-        of the smoothed kinks. `nearest_kinks` takes a scalar problem, so each function's outputs are summed.
+        The distance is infinite if there is no such kink. It is 0 if the position of some kink is unknown. `state`
+        holds the subgradients of the smoothed kinks.
         """
-        relaxed_parts = {part.function: (part, part_state) for part, part_state in self._split_state(state)}
         distance = np.inf
-        for function in self.problem.unstacked_functions:
+        for function in self.problem.unstacked_functions:  # the objective and each constraint function
             if function.is_smooth or not isinstance(function, Compiled):
                 continue
 
-            # With the relaxed kinks replaced by linear functions, only the others are left to find.
-            if function in relaxed_parts:
-                part, part_state = relaxed_parts[function]
-                program = dataclasses.replace(part.program, is_linear=True)
-                summed_outputs = _Sum(_ProgramMethod(program, "values"), part.program_parameters(part_state))
-            else:
-                summed_outputs = _Sum(_ProgramMethod(function.signature, "call"), function.data)
-
+            scalar_problem = self._sum_without_smoothed_kinks(function, state)
             kinks = nearest_kinks(
-                summed_outputs, x.astype(function.dtype), np.random.default_rng(0), float(np.linalg.norm(x))
+                scalar_problem, x.astype(function.dtype), random=np.random.default_rng(0), size=float(np.linalg.norm(x))
             )
-            distance = min(distance, 0.0 if kinks.on or kinks.unknown else kinks.clearance)
+            may_be_on_kink = kinks.on or kinks.unknown
+            nearest_distance = 0.0 if may_be_on_kink else kinks.clearance
+            distance = min(distance, nearest_distance)
         return distance
+
+    def _sum_without_smoothed_kinks(self, function: Compiled, state: RelaxationState) -> _Sum:
+        """Return the sum of a function's outputs, as a scalar problem that has only the kinks that are not smoothed.
+
+        Each smoothed kink σ(z) is replaced by θ·z, with its subgradient θ from `state`.
+        """
+        for function_with_kinks, own_state in self._split_state(state):
+            if function_with_kinks.function is function:
+                linearized_program = dataclasses.replace(function_with_kinks.program, is_linear=True)
+                linearized_outputs = _ProgramMethod(linearized_program, name="values")
+                return _Sum(output=linearized_outputs, parameters=function_with_kinks.program_parameters(own_state))
+
+        # The function has no smoothed kinks, so it is evaluated as it is.
+        original_outputs = _ProgramMethod(function.signature, name="call")
+        return _Sum(output=original_outputs, parameters=function.data)
 
 
 def _substitute_parts(function: Function, substitute: Callable[[Function], Function | None]) -> Function:

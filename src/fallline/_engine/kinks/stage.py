@@ -18,6 +18,8 @@ __all__ = ["SmoothingStage"]
 _CONCAVE_WIDTH = 1e-2  # of a gap's own size; a wider relaxation of a network is another function, with other minima
 _FIRST_PROXIMAL_COST = 1e-2  # of the value: what it costs in the first stage to move a variable by its size
 
+_NEGLIGIBLE_FRACTION = 1e-3  # a length below this fraction of another one is too small to serve as a width
+
 
 @dataclasses.dataclass
 class SmoothingStage:
@@ -47,32 +49,46 @@ class SmoothingStage:
     def initial(relaxation: Relaxation, x: np.ndarray, width_factor: float = 1.0) -> SmoothingStage:
         """Return the first stage of the method of multipliers for kinks, at the point `x`.
 
-        The slopes start as the derivatives at `x`. `width_factor` multiplies the widths over which the kinks are
-        smoothed, and divides the constraints' penalties.
+        Each kink is smoothed over some width around it. `width_factor` multiplies these widths, and divides the
+        penalties of the constraints.
         """
         problem = relaxation.problem
-        layout = relaxation.layout
-        gaps = relaxation.gaps(x)
-
-        # The kinks of one operation share a width: the mean distance of their arguments (gaps) from the kinks. If that
-        # distance is tiny, the width is the mean change of the gaps when each variable moves by its size.
-        mean_distances = layout.map_blocks(_finite_mean, layout.map_blocks(SubgradientSet.distance_to_kink, gaps))
-        mean_changes = layout.map_blocks(_finite_mean, relaxation.typical_gap_changes(x, variable_sizes_of(x)))
-        base_widths = np.where(mean_distances > 1e-3 * mean_changes, mean_distances, mean_changes)
-        widths = width_factor * np.where(base_widths > 0, base_widths, 1)
-
+        arguments = relaxation.gaps(x)
+        widths = width_factor * SmoothingStage._choose_widths(relaxation, x, arguments)
         penalties = _first_penalties(problem, x) / width_factor
-        slopes = layout.map_blocks(SubgradientSet.subgradient, gaps)
-        stage = SmoothingStage(x, slopes, widths, multipliers=np.zeros(len(penalties)), penalties=penalties, best=x)
+        subgradients = relaxation.layout.map_blocks(SubgradientSet.subgradient, arguments)
+        stage = SmoothingStage(
+            x=x, slopes=subgradients, widths=widths, multipliers=np.zeros(len(penalties)), penalties=penalties, best=x
+        )
 
-        # A kink is concave if the objective falls with its value. Wide smoothing would then change the minima, so all
-        # kinks get narrow widths, and a proximal term of the weight `anchor` is added.
-        has_concave_kinks = np.any(relaxation.kink_weights(x, stage.relaxation_state, stage.multipliers) < 0)
-        if has_concave_kinks:
-            gap_sizes = width_factor * relaxation.typical_gap_changes(x, rounding_length_scales(x))
-            stage.widths = _CONCAVE_WIDTH * np.where(gap_sizes > 1e-3 * widths, gap_sizes, widths)
-            stage.anchor = _FIRST_PROXIMAL_COST * abs(problem.objective.value(x))
-        return stage
+        # A concave kink, such as −|z|, enters the objective with a negative weight.
+        weights = relaxation.kink_weights(x, stage.relaxation_state, stage.multipliers)
+        has_concave_kinks = np.any(weights < 0)
+        if not has_concave_kinks:
+            return stage
+
+        # Wide smoothing of concave kinks would change the minima. So use narrow widths, and add a proximal term.
+        argument_sizes = width_factor * relaxation.typical_gap_changes(x, rounding_length_scales(x))
+        has_usable_size = argument_sizes > _NEGLIGIBLE_FRACTION * widths
+        narrow_widths = _CONCAVE_WIDTH * np.where(has_usable_size, argument_sizes, widths)
+        proximal_weight = _FIRST_PROXIMAL_COST * abs(problem.objective.value(x))
+        return dataclasses.replace(stage, widths=narrow_widths, anchor=proximal_weight)
+
+    @staticmethod
+    def _choose_widths(relaxation: Relaxation, x: np.ndarray, arguments: np.ndarray) -> np.ndarray:
+        """Choose the width over which each kink is smoothed, from the kinks' `arguments` at `x`.
+
+        The kinks of one array operation, such as abs(z) for a vector z, share one width: their mean distance from the
+        kink. If that distance is tiny, the width is the mean change of z when each xᵢ changes by max(|xᵢ|, 1).
+        """
+        layout = relaxation.layout  # It has one block for each array operation.
+        distances = layout.map_blocks(SubgradientSet.distance_to_kink, arguments)
+        mean_distances = layout.map_blocks(_finite_mean, distances)
+        changes = relaxation.typical_gap_changes(x, variable_sizes_of(x))
+        mean_changes = layout.map_blocks(_finite_mean, changes)
+
+        widths = np.where(mean_distances > _NEGLIGIBLE_FRACTION * mean_changes, mean_distances, mean_changes)
+        return np.where(widths > 0, widths, 1)
 
     @staticmethod
     def from_checkpoint(state: NamedArrays) -> SmoothingStage:

@@ -31,6 +31,12 @@ _MAX_CONDITION = 1e11  # of the scaled JᵀJ; the steps then agree with those fr
 _MAX_ROOT_STEPS = 40
 _RADIUS_TOLERANCE = 0.01
 
+_VALUE_ROUNDINGS = 10  # the rounding error of a value, in machine epsilons
+_RESIDUAL_ROUNDINGS = 100  # a change of the residuals by this many machine epsilons may be a rounding error
+_MIN_EIGENVALUE_ERROR = _TINY / _EPS  # keeps divisions by the eigenvalues' error from overflowing
+_REJECTED_RATIO = -1  # the ratio of actual to predicted reduction with which a rejected step counts for the radius
+_UNSET_RADIUS = 0.0  # of a fit that has not taken a step yet
+
 
 class NormalEquations(NamedTuple):
     """½‖r‖², JᵀJ and Jᵀr of each problem, which are on the first axis."""
@@ -76,6 +82,10 @@ class _DiagonalizedModels(NamedTuple):
         """Convert scaled vectors to the eigenvector coordinates."""
         return np.einsum("kij,k...i->k...j", self.eigenvectors, scaled)
 
+    def coordinates_of(self, steps: np.ndarray) -> np.ndarray:
+        """Convert steps in the user's variables to the eigenvector coordinates. This is the inverse of `to_steps`."""
+        return self.to_coordinates(self.scale * steps)
+
     def predicted_reduction(self, coordinates: np.ndarray) -> np.ndarray:
         """Return the reduction of each model after a step, or after each of several on a second axis."""
         step_axes = tuple(range(1, coordinates.ndim - 1))
@@ -99,15 +109,18 @@ def trust_region_in_batch(
 ) -> tuple[np.ndarray, NormalEquations]:
     """Run a Gauss–Newton trust-region fit from each row of `starts`, within shared bounds.
 
+    There are two modes. With a `geodesic_term`, the fits are accurate: they use geodesic acceleration, and a fit stops
+    if JᵀJ is too ill-conditioned. Without it, the fits are only rough, so an ill-conditioned JᵀJ is regularized.
+
     **Arguments:**
     - `evaluate`: `evaluate(indices, x)` returns ½‖r‖², JᵀJ and Jᵀr for the fits with these indices.
     - `steps`: the largest number of iterations.
     - `tolerance`: a fit ends if Newton's step promises less than this fraction of the value.
-    - `geodesic_term`: gives the residuals' curvature for geodesic acceleration. Without it, the fits are rough: they
-      have no acceleration, and they go on where JᵀJ is ill-conditioned.
+    - `geodesic_term`: gives the curvature of the residuals along a step.
 
     Return the last points and their normal equations.
     """
+    is_rough_mode = geodesic_term is None
     box = Box(lower, upper)
     points = starts.copy()
     first_equations = evaluate(np.arange(len(points)), points)
@@ -115,19 +128,19 @@ def trust_region_in_batch(
         x=points,
         equations=NormalEquations(*(np.array(field) for field in first_equations)),
         scales=np.zeros_like(points),
-        radii=np.zeros(len(points)),
+        radii=np.full(len(points), _UNSET_RADIUS),
     )
 
-    running = np.flatnonzero(fits.equations.is_finite)  # These fits have not ended.
+    running = np.flatnonzero(fits.equations.is_finite)  # the indices of the fits that have not ended
     for _ in range(steps):
-        running, models, is_free = _model_unconverged_fits(
-            fits, running, box, tolerance, caps_condition=geodesic_term is None
-        )
+        running, models, is_free = _select_unconverged_fits(fits, running, box, tolerance, regularize=is_rough_mode)
         if not running.size:
             break
         fits.scales[running] = models.scale
         proposal = _propose_steps(fits, running, models, is_free, box, geodesic_term)
         _accept_or_reject_steps(fits, running, models, proposal, box, evaluate)
+
+        # A fit also ends once the reduction that its model predicts is lost in rounding errors.
         running = running[proposal.is_measurable]
     return fits.x, fits.equations
 
@@ -151,28 +164,31 @@ class _Proposal(NamedTuple):
     is_measurable: np.ndarray  # whether the predicted reduction exceeds the rounding errors of the value
 
 
-def _model_unconverged_fits(
-    fits: _Fits, indices: np.ndarray, box: Box, tolerance: float, *, caps_condition: bool
+def _select_unconverged_fits(
+    fits: _Fits, indices: np.ndarray, box: Box, tolerance: float, *, regularize: bool
 ) -> tuple[np.ndarray, _DiagonalizedModels, np.ndarray]:
-    """Build the Gauss–Newton models of the fits with these `indices`, and select the fits that go on.
+    """Build the Gauss–Newton models of the fits with these `indices`, and select the fits that must continue.
 
-    A fit goes on if its model is usable and promises more than `tolerance` times the value. With `caps_condition`, the
-    small eigenvalues of an ill-conditioned model are raised, so that the model stays usable.
+    A fit continues if its model is well conditioned and promises more than `tolerance` times the value. With
+    `regularize`, small eigenvalues are raised until the model is well conditioned.
 
-    Return the indices of the selected fits, their models, and the masks of their variables that no bound holds.
+    Return the indices of the selected fits, their models, and the masks of their variables without an active bound.
     """
     x = fits.x[indices]
     equations = NormalEquations(*(field[indices] for field in fits.equations))
     is_free = box.is_free(x, equations.gradient)
     models = _gauss_newton_models(x, equations, is_free, fits.scales[indices])
-    if caps_condition:
-        floor = models.eigenvalues[:, -1:] / _MAX_CONDITION
-        models = models._replace(eigenvalues=np.maximum(models.eigenvalues, floor), is_usable=floor[:, 0] > 0)
+    if regularize:
+        largest_eigenvalues = models.eigenvalues[:, -1]
+        min_eigenvalues = largest_eigenvalues / _MAX_CONDITION
+        raised_eigenvalues = np.maximum(models.eigenvalues, min_eigenvalues[:, None])
+        is_nonzero = min_eigenvalues > 0  # A zero matrix cannot be regularized in this way.
+        models = models._replace(eigenvalues=raised_eigenvalues, is_usable=is_nonzero)
 
     curvatures = np.maximum(models.eigenvalues, models.eigenvalue_error[:, None])
-    newton_gains = 0.5 * np.sum(models.gradient_coordinates**2 / curvatures, axis=1)
-    goes_on = models.is_usable & (newton_gains > tolerance * equations.value)
-    return indices[goes_on], models.take(goes_on), is_free[goes_on]
+    newton_reductions = 0.5 * np.sum(models.gradient_coordinates**2 / curvatures, axis=1)
+    must_continue = models.is_usable & (newton_reductions > tolerance * equations.value)
+    return indices[must_continue], models.take(must_continue), is_free[must_continue]
 
 
 def _propose_steps(
@@ -185,25 +201,29 @@ def _propose_steps(
 ) -> _Proposal:
     """Minimize the `models` of the fits with these `indices`, within their trust regions and within the bounds.
 
-    `is_free` masks the variables that no bound holds. With a `geodesic_term`, the steps get geodesic acceleration.
+    `is_free` masks the variables without an active bound. With a `geodesic_term`, the steps get geodesic acceleration.
     """
     x = fits.x[indices]
     value = fits.equations.value[indices]
-    has_radius = fits.radii[indices] > 0
+    has_radius = fits.radii[indices] > _UNSET_RADIUS
     radius = np.where(has_radius, fits.radii[indices], _first_radii(x, value, models))
-    coordinates, shift = _solve_subproblems(models, radius)
-    is_measurable = models.predicted_reduction(coordinates) > 10 * _EPS * value
+
+    # Each step is found in the eigenbasis of its model. The shift is the μ in (JᵀJ + μD²) step = −Jᵀr.
+    eigen_step, shift = _solve_subproblems(models, radius)
+    value_error = _VALUE_ROUNDINGS * _EPS * value
+    is_measurable = models.predicted_reduction(eigen_step) > value_error
 
     if geodesic_term is None:
-        step = models.to_steps(coordinates)
+        step = models.to_steps(eigen_step)
     else:
-        step = _accelerate_steps(geodesic_term, box, indices, x, models, coordinates, shift)
+        step = _accelerate_steps(geodesic_term, box, indices, x, models=models, eigen_steps=eigen_step, shift=shift)
 
     has_bounds = np.isfinite(box.lower).any() or np.isfinite(box.upper).any()
     if has_bounds:
-        step = _project_steps_into_bounds(box, x, is_free, models, np.where(is_free, step, 0), radius, shift)
-        coordinates = models.to_coordinates(models.scale * step)
-    return _Proposal(step, coordinates, radius, shift, is_measurable)
+        free_step = np.where(is_free, step, 0)
+        step = _project_steps_into_bounds(box, x, is_free, models, steps=free_step, radius=radius, shift=shift)
+        eigen_step = models.coordinates_of(step)
+    return _Proposal(step=step, coordinates=eigen_step, radius=radius, shift=shift, is_measurable=is_measurable)
 
 
 def _accept_or_reject_steps(
@@ -219,24 +239,41 @@ def _accept_or_reject_steps(
     value = fits.equations.value[indices]
     trial_x = box.snap_to_bounds(x, x + proposal.step, _EPS)
     trial = evaluate(indices, trial_x)
-    predicted = models.predicted_reduction(proposal.coordinates)
-    ratio = (value - trial.value) / predicted
-    is_accepted = (ratio > MIN_REDUCTION_RATIO) & (predicted > 0) & trial.is_finite
+    step_in_eigenbasis = proposal.coordinates
+    predicted_reduction = models.predicted_reduction(step_in_eigenbasis)
+    ratio = (value - trial.value) / predicted_reduction
+    is_accepted = (ratio > MIN_REDUCTION_RATIO) & (predicted_reduction > 0) & trial.is_finite
 
     accepted_fits = indices[is_accepted]
     fits.x[accepted_fits] = trial_x[is_accepted]
-    for field, trial_field in zip(fits.equations, trial, strict=True):
-        field[accepted_fits] = trial_field[is_accepted]
+    fits.equations.value[accepted_fits] = trial.value[is_accepted]
+    fits.equations.gram[accepted_fits] = trial.gram[is_accepted]
+    fits.equations.gradient[accepted_fits] = trial.gradient[is_accepted]
 
-    # For the next radius, a rejected step counts with the ratio −1.
-    length = np.linalg.norm(proposal.coordinates, axis=1)
-    slope = np.sum(proposal.coordinates * models.gradient_coordinates, axis=1)
-    on_boundary = proposal.shift > 0
-    outcome = proposal.radius, length, on_boundary, np.where(is_accepted, ratio, -1), slope, trial.value - value
+    counted_ratio = np.where(is_accepted, ratio, _REJECTED_RATIO)
+    fits.radii[indices] = _next_radii(models, proposal, is_accepted, counted_ratio, value_change=trial.value - value)
+
+
+def _next_radii(
+    models: _DiagonalizedModels,
+    proposal: _Proposal,
+    is_accepted: np.ndarray,
+    ratio: np.ndarray,
+    value_change: np.ndarray,
+) -> np.ndarray:
+    """Return each fit's trust-region radius after its proposed step. `ratio` is actual over predicted reduction."""
+    step_in_eigenbasis, gradient_in_eigenbasis = proposal.coordinates, models.gradient_coordinates
+    length = np.linalg.norm(step_in_eigenbasis, axis=1)
+    slope = np.sum(step_in_eigenbasis * gradient_in_eigenbasis, axis=1)
+
+    # The trust region's Lagrange multiplier is positive exactly if the radius has limited the step.
+    multiplier = proposal.shift
+    on_boundary = multiplier > 0
+    radius = next_radius(proposal.radius, length, on_boundary, ratio, slope, value_change)  # pyright: ignore[reportArgumentType]
 
     # After a step inside the radius, the next step may be only a little longer.
-    max_radius = np.where(is_accepted & (proposal.shift == 0), INTERIOR_RADIUS_GROWTH * length, np.inf)
-    fits.radii[indices] = np.minimum(next_radius(*outcome), max_radius)  # pyright: ignore[reportArgumentType]
+    max_radius = np.where(is_accepted & (multiplier == 0), INTERIOR_RADIUS_GROWTH * length, np.inf)
+    return np.minimum(radius, max_radius)
 
 
 def _gauss_newton_models(
@@ -244,24 +281,19 @@ def _gauss_newton_models(
 ) -> _DiagonalizedModels:
     """Scale and diagonalize the Gauss–Newton matrix JᵀJ of each fit.
 
-    `normal_equations` holds ½‖r‖², JᵀJ and Jᵀr at the points `x`. `is_free` masks the variables that no bound holds.
-    The scale of a variable is the norm of its column of J, but at least its `earlier_scale`.
+    `normal_equations` holds ½‖r‖², JᵀJ and Jᵀr at the points `x`. `is_free` masks the variables without an active
+    bound. The scale of a variable is the norm of its column of J, but at least its `earlier_scale`.
     """
-    n = x.shape[1]
+    _, n = x.shape
     column_norms = np.sqrt(np.einsum("kii->ki", normal_equations.gram))
     largest_norms = np.maximum(earlier_scale, column_norms)
     scale = np.where(largest_norms > 0, largest_norms, 1)
 
-    # A variable's effect is the change of the residuals when the variable moves by its size. A variable cannot move if
-    # its effect is lost in rounding errors.
-    effects = column_norms * np.maximum(np.abs(x), 1)
-    residual_norms = np.sqrt(2 * normal_equations.value)
-    min_effect = 100 * _EPS * np.minimum(residual_norms, effects.max(axis=1))[:, None]
-    can_move = (effects > min_effect) & is_free
-    inverse_scale = can_move / scale
-    raw_eigenvalues, raw_vectors = np.linalg.eigh(
-        normal_equations.gram * inverse_scale[:, None] * inverse_scale[..., None]
-    )
+    # A variable that cannot move gets a row and a column of zeros.
+    can_move = is_free & _affects_residuals(x, column_norms, residual_norms=np.sqrt(2 * normal_equations.value))
+    inverse_scale = np.where(can_move, 1 / scale, 0)
+    scaled_gram = normal_equations.gram * inverse_scale[:, None] * inverse_scale[..., None]
+    raw_eigenvalues, raw_vectors = np.linalg.eigh(scaled_gram)
 
     # Each variable that cannot move adds a zero eigenvalue. These eigenvalues come first, and are ignored.
     num_immobile = n - can_move.sum(axis=1)
@@ -271,14 +303,28 @@ def _gauss_newton_models(
     eigenvectors = np.where(can_move[..., None], raw_vectors, 0)
     gradient_coordinates = np.einsum("kij,ki->kj", eigenvectors, normal_equations.gradient * inverse_scale)
 
+    # The eigenvalues are the squared singular values of J, whose error is n · ε times the largest singular value.
+    eigenvalue_error = (n * _EPS) ** 2 * eigenvalues[:, -1]
     return _DiagonalizedModels(
         scale=scale,
         eigenvalues=eigenvalues,
         eigenvectors=eigenvectors,
         gradient_coordinates=np.where(is_ignored, 0, gradient_coordinates),
-        eigenvalue_error=np.maximum((n * _EPS) ** 2 * eigenvalues[:, -1], _TINY / _EPS),
+        eigenvalue_error=np.maximum(eigenvalue_error, _MIN_EIGENVALUE_ERROR),
         is_usable=is_well_conditioned,
     )
+
+
+def _affects_residuals(x: np.ndarray, column_norms: np.ndarray, residual_norms: np.ndarray) -> np.ndarray:
+    """Return for each fit the mask of the variables whose effect on the residuals exceeds the rounding errors.
+
+    The effect of xᵢ is the change of the residuals when xᵢ changes by max(|xᵢ|, 1). `column_norms` are those of J.
+    """
+    effects = column_norms * np.maximum(np.abs(x), 1)
+
+    # An effect is negligible only if it is tiny beside both the residuals and the largest effect of any variable.
+    reference = np.minimum(residual_norms, effects.max(axis=1))
+    return effects > _RESIDUAL_ROUNDINGS * _EPS * reference[:, None]
 
 
 def _first_radii(x: np.ndarray, value: np.ndarray, models: _DiagonalizedModels) -> np.ndarray:
@@ -334,41 +380,50 @@ def _accelerate_steps(
     indices: np.ndarray,
     x: np.ndarray,
     models: _DiagonalizedModels,
-    coordinates: np.ndarray,
+    eigen_steps: np.ndarray,
     shift: np.ndarray,
 ) -> np.ndarray:
     """Return each fit's step in the user's variables, with geodesic acceleration (Transtrum and Sethna 2012).
 
-    Only steps on the boundary of the trust region or in a narrow valley are accelerated. Half of the acceleration is
-    added to such a step, unless the acceleration is too large.
+    Only steps on the boundary of the trust region or in a narrow valley are accelerated.
 
     **Arguments:**
-    - `geodesic_term`: `geodesic_term(indices, x, steps)` returns Jᵀr'' for the fits with these indices, where r'' is
-      the second derivative of the residuals along the step.
-    - `coordinates`: the steps in the eigenbases of the `models`.
+    - `geodesic_term`: `geodesic_term(indices, x, steps)` returns Jᵀr'', where r'' is the second derivative of the
+      residuals along the step.
+    - `indices`: the positions of these fits in the whole batch.
+    - `eigen_steps`: the steps in the eigenbases of the `models`.
     - `shift`: the multiplier μ of each trust region, which is positive for a step on the boundary.
     """
-    steps = models.to_steps(coordinates)
+    steps = models.to_steps(eigen_steps)
     is_narrow_valley = models.eigenvalues[:, 0] < NARROW_VALLEY_RATIO * models.eigenvalues[:, -1]
-    curved = np.flatnonzero((shift > 0) | is_narrow_valley)
-    if not curved.size:
+    selected = np.flatnonzero((shift > 0) | is_narrow_valley)
+    if not selected.size:
         return steps
 
-    x = x[curved]
-    models = models.take(curved)
-    velocity = steps[curved]
-
-    # The acceleration solves the same shifted system as the step: (JᵀJ + μD²) a = −Jᵀr''.
-    right_side = geodesic_term(indices[curved], x, np.clip(x + velocity, box.lower, box.upper) - x)
-    acceleration = models.to_steps(
-        -models.to_coordinates(right_side / models.scale) / models.shifted_eigenvalues(shift[curved])
-    )
-
-    acceleration_norm = np.linalg.norm(models.scale * acceleration, axis=1)
-    velocity_norm = np.linalg.norm(models.scale * velocity, axis=1)
-    is_small = 2 * acceleration_norm / velocity_norm <= MAX_ACCELERATION
-    steps[curved] += np.where(is_small[:, None], 0.5 * acceleration, 0)
+    # The residuals are differentiated along the part of each step that stays within the bounds.
+    clipped_steps = np.clip(x[selected] + steps[selected], box.lower, box.upper) - x[selected]
+    curvature_terms = geodesic_term(indices[selected], x[selected], clipped_steps)
+    steps[selected] += _geodesic_corrections(models.take(selected), steps[selected], curvature_terms, shift[selected])
     return steps
+
+
+def _geodesic_corrections(
+    models: _DiagonalizedModels, steps: np.ndarray, curvature_terms: np.ndarray, shift: np.ndarray
+) -> np.ndarray:
+    """Return the second-order correction a/2 of each fit's step, or 0 where the acceleration a is too large.
+
+    With the `curvature_terms` Jᵀr'', the `shift` μ and the models' scale D, the acceleration solves
+
+        (JᵀJ + μD²) a = −Jᵀr''.
+    """
+    right_side_in_eigenbasis = -models.to_coordinates(curvature_terms / models.scale)
+    acceleration = models.to_steps(right_side_in_eigenbasis / models.shifted_eigenvalues(shift))
+
+    # Transtrum and Sethna's test is 2‖a‖ / ‖step‖ ≤ α, in the scaled norm.
+    acceleration_norm = np.linalg.norm(models.scale * acceleration, axis=1)
+    step_norm = np.linalg.norm(models.scale * steps, axis=1)
+    is_small = 2 * acceleration_norm / step_norm <= MAX_ACCELERATION
+    return np.where(is_small[:, None], 0.5 * acceleration, 0)
 
 
 def _project_steps_into_bounds(
@@ -380,33 +435,46 @@ def _project_steps_into_bounds(
     radius: np.ndarray,
     shift: np.ndarray,
 ) -> np.ndarray:
-    """Replace each fit's step by a projected step if it leaves the bounds or does not lower the fit's model.
+    """Replace each fit's step by the result of a projected search, if it leaves the bounds or does not lower the model.
 
-    Three directions are searched: the step, a direction along the bounds that the step meets, and the negative
-    gradient. `is_free` masks the variables that can move, and `shift` is the multiplier of each trust region.
+    `is_free` masks the variables that can move, and `shift` is the multiplier of each trust region.
 
     Return `steps`, which is changed in place.
     """
-    excess = x + steps - np.clip(x + steps, box.lower, box.upper)
-    is_descent = models.predicted_reduction(models.to_coordinates(models.scale * steps)) > 0
-    indices = np.flatnonzero(excess.any(axis=1) | ~is_descent)
-    if not indices.size:
+    overshoot = x + steps - np.clip(x + steps, box.lower, box.upper)
+    is_descent = models.predicted_reduction(models.coordinates_of(steps)) > 0
+    selected = np.flatnonzero(overshoot.any(axis=1) | ~is_descent)
+    if not selected.size:
         return steps
 
-    # Go on with only the fits that need a search.
-    is_free = is_free[indices]
-    models = models.take(indices)
-    old_steps = steps[indices]
-
-    # The gradient step has the length of the radius.
-    gradient_multiple = radius[indices] / np.maximum(np.linalg.norm(models.gradient_coordinates, axis=1), _TINY)
-    downhill = np.where(is_free, -models.to_steps(models.gradient_coordinates) * gradient_multiple[:, None], 0)
-    corrected_steps = np.where(is_free, old_steps - _bound_corrections(models, shift[indices], excess[indices]), 0)
-    along_bounds = np.where(np.isfinite(corrected_steps), corrected_steps, old_steps)
-
-    directions = np.stack([old_steps, along_bounds, downhill], axis=1)
-    steps[indices] = _search_projected_steps(box, x[indices], models, directions)
+    # Search along three directions: the step itself, the step corrected for the bounds, and the negative gradient.
+    selected_models = models.take(selected)
+    downhill = _steepest_descent_steps(selected_models, is_free[selected], radius[selected])
+    corrected = _steps_without_overshoot(
+        selected_models, steps[selected], overshoot[selected], is_free[selected], shift[selected]
+    )
+    directions = np.stack([steps[selected], corrected, downhill], axis=1)
+    steps[selected] = _search_projected_steps(box, x[selected], selected_models, directions)
     return steps
+
+
+def _steepest_descent_steps(models: _DiagonalizedModels, is_free: np.ndarray, radius: np.ndarray) -> np.ndarray:
+    """Return each fit's step along the negative scaled gradient, to the boundary of its trust region."""
+    gradient_norm = np.maximum(np.linalg.norm(models.gradient_coordinates, axis=1), _TINY)
+    step_size = radius / gradient_norm
+    direction = -models.to_steps(models.gradient_coordinates)
+    return np.where(is_free, direction * step_size[:, None], 0)
+
+
+def _steps_without_overshoot(
+    models: _DiagonalizedModels, steps: np.ndarray, overshoot: np.ndarray, is_free: np.ndarray, shift: np.ndarray
+) -> np.ndarray:
+    """Remove each step's `overshoot` over the bounds, and adapt the other free variables so as to minimize the model.
+
+    `shift` is the multiplier of each trust region. Where the correction overflows, the entry of the step is kept.
+    """
+    corrected_steps = np.where(is_free, steps - _bound_corrections(models, shift, overshoot), 0)
+    return np.where(np.isfinite(corrected_steps), corrected_steps, steps)
 
 
 def _search_projected_steps(box: Box, x: np.ndarray, models: _DiagonalizedModels, directions: np.ndarray) -> np.ndarray:

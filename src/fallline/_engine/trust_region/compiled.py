@@ -46,6 +46,13 @@ _EQUILIBRATION_SWEEPS = (
     2  # of equilibration at each step, since the state holds no scale; one is exact for a diagonal Hessian
 )
 
+_MIN_FAR_PROBE_IN_STEPS = 4 * _NEAR_PROBE_IN_STEPS  # the far probe lies well beyond the near one
+_VALUE_ROUNDINGS = 10  # the rounding error of a value, in machine epsilons
+_ESCAPE_ROUNDINGS = 100  # an escape from a saddle must lower the value by this many machine epsilons
+_POINT_ROUNDINGS = 30  # the rounding error of a final point, in machine epsilons
+_ESCAPE_NOISE = 1e-3  # the size of the random part of the unit direction in which a saddle is left
+_ZERO_MINIMUM_GAIN = 0.1  # a Newton step that promises this fraction of the value points to a minimum near 0
+
 
 class TrustRegionState(State):
     """`gradient` is a flat vector; `Iterate` describes the other fields. With many coordinates there is no model."""
@@ -86,36 +93,29 @@ class TrustRegion(Solver):
         return None  # it ends by `done`
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> TrustRegionState:
-        """Evaluate the initial point, and return the first state.
-
-        The first step chooses the radius and builds the model. The state's gradient is a flat vector, and its norm
-        leaves out the variables that a bound holds.
-        """
+        """Evaluate the initial point, and return the first state. The first step will choose the radius."""
         flat_x = trees.flatten(x)
-        value, gradient = _TracedOracle(problem, x).first_order(flat_x)
-        gradient_norm = jnp.linalg.norm(self.box.projected_gradient(flat_x, gradient))
+        value, flat_gradient = _TracedOracle(problem, x).first_order(flat_x)
+        gradient_norm = jnp.linalg.norm(self.box.projected_gradient(flat_x, flat_gradient))
 
-        # A sum of squares also counts the products with its Jacobian (tangents).
+        # A sum of squares will also use products with its Jacobian (tangents), so their counter starts here at 0.
         calls = Calls(gradient=1, tangent=0) if isinstance(problem, LeastSquares) else Calls(gradient=1)
 
-        # The state keeps its shapes, so a problem that is small enough for a dense model starts with an empty one.
-        zero = jnp.zeros((), flat_x.dtype)
-        model = None
-        if flat_x.size <= MAX_DENSE_VARIABLES:
-            zeros = jnp.zeros_like(flat_x)
-            vectors = jnp.zeros((flat_x.size, flat_x.size), flat_x.dtype)
-            model = Model(scale=zeros, eigenvalues=zeros, vectors=vectors, slopes=zeros, flat=zero, noise=zero)
-
+        # The shapes in the state must not change, so a small problem starts with a placeholder for its dense model.
+        model = _placeholder_model(flat_x) if flat_x.size <= MAX_DENSE_VARIABLES else None
+        needs_new_model = jnp.bool_(True)
+        unset_radius = jnp.zeros((), flat_x.dtype)
         return TrustRegionState(
             x=x,
             calls=calls,
             model=model,
-            radius=zero,  # 0 means not yet chosen
-            is_new=jnp.bool_(True),  # the model does not belong to this point yet
+            radius=unset_radius,
+            is_new=needs_new_model,
+            # The initial value and gradient norm later serve as references for what is small.
             first_value=value,
             first_gradient=gradient_norm,
             value=value,
-            gradient=gradient,
+            gradient=flat_gradient,
             gradient_norm=gradient_norm,
             done=jnp.bool_(False),
         )
@@ -132,30 +132,33 @@ class TrustRegion(Solver):
         """
         oracle = _TracedOracle(problem, state.x)
         box = self.box
-        flat_x = trees.flatten(state.x)
-        shared_fields = {name: getattr(state, name) for name in Iterate._fields if name != "x"}
-        old = Iterate(x=flat_x, **shared_fields)
-
+        old = _iterate_from_state(state)
         model, trial, scale, calls = _propose_step(oracle, box, old)
         new = accept_or_reject_step(oracle, box, old, model, trial)
 
-        # The method is stuck if it ends with a rejected step at the radius, at a point that is not stationary.
-        was_accepted = new.is_new
-        has_radius_collapsed = new.done & trial.on_boundary & ~was_accepted
-        is_stuck = has_radius_collapsed & ~_is_stationary(box, new, scale, oracle.rounding)
+        # The radius has collapsed if the run ends by rejecting a step that the radius has limited.
+        has_radius_collapsed = new.done & trial.on_boundary & ~new.was_accepted
+        is_stuck = has_radius_collapsed & ~_is_stationary(box, new, scale, eps=oracle.rounding)
 
-        # Conjugate gradients may miss negative curvature, so a final point gets a search for it.
-        if model is None and self.leaves_saddles:
-            done = new.done
-            calls += Calls(gradient=done, value=done * 2 * _ESCAPE_HALVINGS, hvp=done * 2 * _LANCZOS_STEPS)
-            new = jax.lax.cond(done, lambda: self._escape_saddle(oracle, new), lambda: new)
+        # Conjugate gradients may miss negative curvature, so the solver may have to check its final point for that.
+        must_check_for_saddle = model is None and self.leaves_saddles
+        if must_check_for_saddle:
+            new, escape_calls = self._escape_saddle_if_done(oracle, new)
+            calls += escape_calls
 
-        # A final radius of exactly 0 reports that the method has given up. Any other final radius is kept positive.
-        positive_radius = jnp.where(new.done, jnp.maximum(new.radius, jnp.finfo(flat_x.dtype).tiny), new.radius)
-        radius = jnp.where(new.done & is_stuck, 0, positive_radius)
-        fields = new._replace(x=trees.unflatten(new.x, state.x), radius=radius)._asdict()
+        fields = new._asdict()
+        fields["x"] = trees.unflatten(new.x, state.x)
+        fields["radius"] = _reported_radius(new, is_stuck)
         gradient_norm = jnp.linalg.norm(box.projected_gradient(new.x, new.gradient))
         return TrustRegionState(calls=state.calls + calls + Calls(gradient=1), gradient_norm=gradient_norm, **fields)
+
+    def _escape_saddle_if_done(self, oracle: _TracedOracle, current: Iterate) -> tuple[Iterate, Calls]:
+        """Search for a lower point along negative curvature if the run has ended. Return the iterate and the cost."""
+        num_searches = current.done  # The boolean counts as 0 or 1.
+        calls = Calls(
+            gradient=num_searches, value=num_searches * 2 * _ESCAPE_HALVINGS, hvp=num_searches * 2 * _LANCZOS_STEPS
+        )
+        return jax.lax.cond(current.done, lambda: self._escape_saddle(oracle, current), lambda: current), calls
 
     def falls_beyond_newton_step(self, problem: Problem, state: TrustRegionState) -> Bool[Array, ""]:
         """Return whether the value is lower at two points along Newton's step from a final state, one near and one far.
@@ -168,55 +171,60 @@ class TrustRegion(Solver):
         gradient = self.box.projected_gradient(flat_x, state.gradient)
         model = state.model
         if model is None:
-            curvature = jnp.vdot(gradient, oracle.products(flat_x)(gradient))
+            hessian_product = oracle.products(flat_x)
+            curvature = jnp.vdot(gradient, hessian_product(gradient))
             step = -gradient * jnp.vdot(gradient, gradient) / jnp.abs(curvature)  # to the Cauchy point
         else:
-            step = model.newton_step(model.vectors.T @ (gradient / model.scale))  # from the gradient in the eigenbasis
+            gradient_in_eigenbasis = model.vectors.T @ (gradient / model.scale)
+            step = model.newton_step(gradient_in_eigenbasis)
 
-        # Probe at a fixed multiple of the step, and at one that moves some variable by at least `_FAR_PROBE_DISTANCE`
-        # of its size.
-        relative_length = jnp.max(jnp.abs(step) / jnp.maximum(jnp.abs(flat_x), 1))
-        multiples = jnp.stack(
-            [_NEAR_PROBE_IN_STEPS, jnp.maximum(4 * _NEAR_PROBE_IN_STEPS, _FAR_PROBE_DISTANCE / relative_length)]
-        )
+        # The probes are multiples of the step. The far probe has both a minimum multiple and a minimum relative length.
+        relative_step_length = jnp.max(jnp.abs(step) / jnp.maximum(jnp.abs(flat_x), 1))
+        far_multiple = jnp.maximum(_MIN_FAR_PROBE_IN_STEPS, _FAR_PROBE_DISTANCE / relative_step_length)
+        multiples = jnp.stack([_NEAR_PROBE_IN_STEPS, far_multiple])
         points = self._project(flat_x + multiples[:, None] * step)
         values = jax.vmap(lambda point: problem.value(oracle.unflatten(point)))(points)
-        return jnp.all(values < state.value - 10 * oracle.rounding * jnp.abs(state.value))
+
+        value_error = _VALUE_ROUNDINGS * oracle.rounding * jnp.abs(state.value)
+        return jnp.all(values < state.value - value_error)
 
     def _project(self, x: Array) -> Array:
         """Return the nearest point within the bounds."""
         return x if self.lower is None else jnp.clip(x, self.lower, self.upper)
 
     def _escape_saddle(self, oracle: _TracedOracle, current: Iterate) -> Iterate:
-        """Search along the most negative curvature at a final iterate.
+        """Search for a lower point along the direction of the most negative curvature, from a final iterate.
 
-        Return a lower iterate if there is one, or the same. A lower one has `done` reset, so that the run continues
-        from there. Only the variables that no bound holds move.
+        If the search succeeds, return an iterate from which the run continues. Otherwise return `current` unchanged.
         """
         x = current.x
-        free = self.box.is_free(x, current.gradient)
-        product = oracle.products(x)
+        is_free = self.box.is_free(x, current.gradient)
+        hessian_product = oracle.products(x)
 
-        # Lanczos' method finds the largest eigenvalue of −H, from a random start.
-        start = jax.random.normal(jax.random.key(0), x.shape, x.dtype)
-        start = start / jnp.linalg.norm(start)
-        _, direction = leading_eigenvector(lambda v: -product(free * v) * free, start, _LANCZOS_STEPS)
-        direction = direction + 1e-3 * free * start  # opens the other descent directions of the saddle too
+        # Lanczos' method finds the largest eigenvalue of −H in the variables without an active bound.
+        random_vector = jax.random.normal(jax.random.key(0), x.shape, x.dtype)
+        start = random_vector / jnp.linalg.norm(random_vector)
+        _, eigenvector = leading_eigenvector(lambda v: -hessian_product(is_free * v) * is_free, start, _LANCZOS_STEPS)
+
+        # A small random part breaks symmetries, so that later steps can also use other directions of descent.
+        direction = eigenvector + _ESCAPE_NOISE * is_free * start
 
         def point_at(length: Array) -> Array:
             return self._project(x + length * direction)
 
         # Try both signs, with lengths that halve from the size of the point.
-        lengths = jnp.maximum(jnp.linalg.norm(x), 1) * 2.0 ** -jnp.arange(_ESCAPE_HALVINGS, dtype=x.dtype)
-        lengths = jnp.concatenate([lengths, -lengths])
+        positive_lengths = jnp.maximum(jnp.linalg.norm(x), 1) * 2.0 ** -jnp.arange(_ESCAPE_HALVINGS, dtype=x.dtype)
+        lengths = jnp.concatenate([positive_lengths, -positive_lengths])
         values = jax.lax.map(lambda length: oracle.problem.value(oracle.unflatten(point_at(length))), lengths)
         lowest_point = point_at(lengths[jnp.nanargmin(values)])
 
         value, gradient = oracle.first_order(lowest_point)
-        is_lower = value < current.value - 100 * oracle.rounding * jnp.abs(current.value)
-        escapes = is_lower & jnp.all(jnp.isfinite(gradient))
-        escaped = current._replace(x=lowest_point, value=value, gradient=gradient, is_new=escapes, done=~escapes)
-        return select_tree(escapes, escaped, current)
+        min_decrease = _ESCAPE_ROUNDINGS * oracle.rounding * jnp.abs(current.value)
+        has_succeeded = (value < current.value - min_decrease) & jnp.all(jnp.isfinite(gradient))
+        lower_iterate = current._replace(
+            x=lowest_point, value=value, gradient=gradient, is_new=jnp.bool_(True), done=jnp.bool_(False)
+        )
+        return select_tree(has_succeeded, lower_iterate, current)
 
 
 def _propose_step(oracle: _TracedOracle, box: Box, current: Iterate) -> tuple[Model | None, TrialStep, Array, Calls]:
@@ -238,10 +246,7 @@ def _propose_step(oracle: _TracedOracle, box: Box, current: Iterate) -> tuple[Mo
 
 
 def _is_stationary(box: Box, current: Iterate, scale: Array, eps: float) -> Array:
-    """Return whether the iterate is a stationary point, judged by Newton's step from it.
-
-    The step must gain almost nothing, or be short near a minimum whose value is 0. With clearly negative curvature, the
-    step says nothing about the possible gain, and the answer is False.
+    """Return whether the iterate is a stationary point without clearly negative curvature, judged by Newton's step.
 
     Without a dense model, the Hessian is approximated by diag(`scale`²). `eps` is the machine epsilon.
     """
@@ -252,18 +257,42 @@ def _is_stationary(box: Box, current: Iterate, scale: Array, eps: float) -> Arra
         gain = jnp.vdot(scaled_gradient, scaled_gradient) / 2
         is_convex = True
     else:
-        step = model.newton_step(model.slopes)
-        gain = model.gain(model.slopes)
+        step = model.newton_step(model.gradient_coordinates)
+        gain = model.gain(model.gradient_coordinates)
         is_convex = model.eigenvalues[0] >= -_CLEARLY_NEGATIVE_FRACTION * jnp.abs(model.eigenvalues).max()
 
+    # Usually the gain must be negligible beside the value, or beside the change that rounding errors in x cause.
     tolerance = default_tolerance(eps)
-    rounding_rise = jnp.sum((30 * eps * scale * current.x) ** 2) / 2  # of the value, if x is off by 30 roundings
+    change_by_rounding = jnp.sum((_POINT_ROUNDINGS * eps * scale * current.x) ** 2) / 2
+    has_negligible_gain = is_gain_negligible(gain, current.value, tolerance, change_by_rounding)
 
-    # Toward a minimum of value 0 the gain stays comparable to the value, whose rounding errors are unknown if terms
-    # cancel. There only the length of the step can tell.
-    is_beside_zero = is_step_short(step, jnp.zeros_like(step), tolerance) & (gain >= 0.1 * jnp.abs(current.value))
-    is_negligible = is_gain_negligible(gain, current.value, tolerance, rounding_rise)
-    return jnp.asarray(is_negligible | is_beside_zero) & is_convex
+    # Near a minimum with the value 0, the gain is never small beside the value. There the step must be short instead.
+    # Measuring the step at the origin makes that test absolute.
+    is_minimum_value_zero = gain >= _ZERO_MINIMUM_GAIN * jnp.abs(current.value)
+    has_short_step = is_step_short(step, x=jnp.zeros_like(step), tolerance=tolerance)
+    return jnp.asarray(has_negligible_gain | (has_short_step & is_minimum_value_zero)) & is_convex
+
+
+def _placeholder_model(flat_x: Array) -> Model:
+    """Return a dense model of zeros, with the shapes and the dtype that a model at `flat_x` has."""
+    scalar = jnp.zeros((), flat_x.dtype)
+    vector = jnp.zeros_like(flat_x)
+    matrix = jnp.zeros((flat_x.size, flat_x.size), flat_x.dtype)
+    return Model(scale=vector, eigenvalues=vector, vectors=matrix, slopes=vector, flat=scalar, noise=scalar)
+
+
+def _iterate_from_state(state: TrustRegionState) -> Iterate:
+    """Return the `Iterate` with the same fields as the state, except that its point is a flat vector."""
+    fields = {name: getattr(state, name) for name in Iterate._fields}
+    fields["x"] = trees.flatten(state.x)
+    return Iterate(**fields)
+
+
+def _reported_radius(iterate: Iterate, is_stuck: Array) -> Array:
+    """Return the radius for the state. A final radius is 0 if the method has given up, and is otherwise positive."""
+    smallest_positive = jnp.finfo(iterate.x.dtype).tiny
+    radius = jnp.where(iterate.done, jnp.maximum(iterate.radius, smallest_positive), iterate.radius)
+    return jnp.where(iterate.done & is_stuck, 0, radius)
 
 
 class _TracedOracle:

@@ -16,6 +16,12 @@ _MIN_LENGTH_TO_RADIUS = 0.7
 _MAX_LENGTH_TO_RADIUS = 1.2
 _INVERSE_ITERATIONS = 6  # in the hard case the shift is within a factor 2 of the eigenvalue
 
+_MIN_NORM_BOUND = 1e-100  # keeps the bound of a zero Hessian positive
+_EIGENVALUE_ROUNDINGS = 10  # the relative error of an eigenvalue, in machine epsilons
+_NORM_BOUND_MARGIN = 1.01  # a shift of this many times the bound of the eigenvalues makes the Hessian definite
+_MIN_BRACKET_FRACTION = 1e-3  # a safeguarded shift lies at least this fraction of the bracket above its lower end
+_CLIPPING_TOLERANCE = 1e-12  # a smaller relative change of a step by clipping is a rounding error
+
 
 class FactorizedModel:
     """The quadratic model in the coordinates D s, with the held variables decoupled.
@@ -33,7 +39,7 @@ class FactorizedModel:
         shift: float,
         previous: FactorizedModel | None,
     ):
-        """Build the quadratic model in the variables times `scale`, factorize its Hessian, and compute Newton's step.
+        """Build the quadratic model in the scaled variables y = scale · x, and factorize its Hessian H.
 
         **Arguments:**
         - `is_free`: the mask of the variables that can move.
@@ -44,25 +50,32 @@ class FactorizedModel:
         self.gradient = gradient / scale
         self.is_free = is_free
         self.shift = shift
-
-        # The entries for variables that cannot move become 0, as do entries that are not finite.
-        inverse_scale = is_free / scale
-        self.scaled_hessian = scaled(hessian, inverse_scale, inverse_scale)
-        np.nan_to_num(entries(self.scaled_hessian), copy=False, nan=0.0, posinf=0.0, neginf=0.0)
+        self.scaled_hessian = self._scale_hessian(hessian, scale, is_free)
 
         # The largest absolute row sum bounds the eigenvalues, by Gershgorin's theorem.
-        self.norm_bound = max(float(abs(self.scaled_hessian).sum(axis=1).max()), 1e-100)
-        self.eigenvalue_error = 10 * np.finfo(float).eps * self.norm_bound
+        self.norm_bound = max(float(abs(self.scaled_hessian).sum(axis=1).max()), _MIN_NORM_BOUND)
+        self.eigenvalue_error = _EIGENVALUE_ROUNDINGS * np.finfo(float).eps * self.norm_bound
 
-        # The first factor is of the Hessian H, up to rounding errors. The second is the latest factor of H + μI.
-        previous_factor = None if previous is None else previous.unshifted_factor
-        self.unshifted_factor = self._factorize(self.eigenvalue_error, previous_factor)
+        # Adding the rounding error to the diagonal lets a semidefinite H count as definite.
+        previous_factor = None if previous is None else previous.hessian_factor
+        self.hessian_factor = self._factorize(shift=self.eigenvalue_error, previous=previous_factor)
+        self.is_convex = self.hessian_factor.has_inertia(negative=0)
+
+        # This will be the latest factor of H + μI. Until then it only supplies the sparse ordering.
         self.shifted_factor: Factor | None = None if previous is None else previous.shifted_factor
 
-        # Unless the Hessian is positive definite, the negative gradient replaces Newton's step.
-        self.is_convex = self.unshifted_factor.has_inertia(negative=0)
-        self.newton_step = -self.unshifted_factor.solve(self.gradient) if self.is_convex else -self.gradient
-        self.newton_gain = np.float64(-self.gradient @ self.newton_step / 2)
+        # The descent step is Newton's step for a convex model, and otherwise the negative gradient.
+        self.descent_step = -self.hessian_factor.solve(self.gradient) if self.is_convex else -self.gradient
+        self.newton_gain = np.float64(-self.gradient @ self.descent_step / 2)
+
+    @staticmethod
+    def _scale_hessian(hessian: Matrix, scale: np.ndarray, is_free: np.ndarray) -> Matrix:
+        """Return Hᵢⱼ / (scaleᵢ · scaleⱼ), with 0 for variables that are not free and for nonfinite entries."""
+        inverse_scale = is_free / scale  # The mask counts as 0 or 1.
+        scaled_hessian = scaled(hessian, left=inverse_scale, right=inverse_scale)
+        stored_entries = entries(scaled_hessian)  # This is a view, for a dense or a sparse matrix.
+        stored_entries[~np.isfinite(stored_entries)] = 0.0
+        return scaled_hessian
 
     def _factorize(self, shift: float, previous: Factor | None) -> Factor:
         """Factorize H + shift · I, with 1 on the diagonal for the variables that cannot move."""
@@ -102,61 +115,55 @@ class FactorizedModel:
     ) -> np.ndarray:
         """Replace a `step` from `x` that leaves the bounds by the best step of three projected searches.
 
-        The searches go along the step, along the bounds that the step meets, and along the negative gradient.
-        `on_boundary` says whether the trust-region radius has limited the step.
+        `step` and the result are in the user's variables. The model and the `radius` refer to scaled steps, which are
+        steps times `self.scale`. `on_boundary` says whether the radius has limited the step.
         """
-        # The gradient step has the length of the radius.
-        gradient_multiple = radius / max(float(np.linalg.norm(self.gradient)), np.finfo(float).tiny)
-        downhill = -self.gradient / self.scale * gradient_multiple
+        # One search follows the negative scaled gradient, up to the radius.
+        scaled_gradient = self.gradient
+        step_size = radius / max(float(np.linalg.norm(scaled_gradient)), np.finfo(float).tiny)
+        steepest_descent_step = -scaled_gradient / self.scale * step_size
 
-        # Hold the variables that a bound blocks, and minimize over the remaining variables.
+        # Another search fixes the variables that hit a bound there, and minimizes the model over the other variables.
         clipped_step = np.clip(x + step, box.lower, box.upper) - x
-        is_blocked = np.abs(clipped_step - step) > 1e-12 * np.abs(step)
-        along_bounds = self._step_along_bounds(clipped_step * self.scale, is_blocked, on_boundary) / self.scale
+        hits_bound = np.abs(clipped_step - step) > _CLIPPING_TOLERANCE * np.abs(step)
+        scaled_corrected_step = self._step_along_bounds(clipped_step * self.scale, hits_bound, is_shifted=on_boundary)
+        corrected_step = scaled_corrected_step / self.scale
 
         def predict_reduction(steps: np.ndarray) -> np.ndarray:
-            return self._predicted_reduction(steps * self.scale)
+            return self._predicted_reduction(scaled_steps=steps * self.scale)
 
-        return box.best_projected_step(x, [step, along_bounds, downhill], predict_reduction)
+        return box.best_projected_step(x, [step, corrected_step, steepest_descent_step], predict_reduction)
 
     def _newton_gain_for(self, gradient: np.ndarray) -> np.float64:
         """The reduction of Newton's step for another gradient; with negative curvature, that of a gradient step."""
         gradient = gradient / self.scale
-        return np.float64(gradient @ (self.unshifted_factor.solve(gradient) if self.is_convex else gradient) / 2)
+        return np.float64(gradient @ (self.hessian_factor.solve(gradient) if self.is_convex else gradient) / 2)
 
     def _predicted_reduction(self, scaled_steps: np.ndarray) -> np.ndarray:
         """The reduction of the model after a step, or after each row of steps."""
         return -np.sum(scaled_steps * (self.gradient + 0.5 * (self.scaled_hessian @ scaled_steps.T).T), axis=-1)
 
     def _minimize_within_radius(self, radius: float) -> tuple[np.ndarray, bool]:
-        """Return the scaled step that minimizes the model within about the radius, and whether it is on the boundary.
+        """Return the scaled step that minimizes the model within about the radius, and whether the radius limits it."""
+        if self.is_convex and np.linalg.norm(self.descent_step) <= _MAX_LENGTH_TO_RADIUS * radius:
+            return self.descent_step, False
+        return self._find_boundary_step(radius), True
 
-        With the scaled Hessian H and the scaled gradient g, a step on the boundary is
+    def _find_boundary_step(self, radius: float) -> np.ndarray:
+        """Return the scaled step s = −(H + μI)⁻¹ g whose length is about the radius.
 
-            s = −(H + μI)⁻¹ g.
-
-        Moré and Sorensen's safeguarded Newton iteration finds the shift μ in the bracket from `low` to `high`.
+        Moré and Sorensen's safeguarded Newton iteration finds the shift μ in a bracket from `low` to `high`. If no
+        shift fits, the result is a shorter step. `self.shift` remembers the last shift for the next search.
         """
-        if self.is_convex and np.linalg.norm(self.newton_step) <= _MAX_LENGTH_TO_RADIUS * radius:
-            return self.newton_step, False
-
-        gradient_norm = float(np.linalg.norm(self.gradient))
-        low = self.eigenvalue_error
-        high = gradient_norm / radius + (0 if self.is_convex else 1.01 * self.norm_bound)
-        shift = (
-            _next_shift(self.unshifted_factor, self.eigenvalue_error, self.newton_step, radius)
-            if self.is_convex
-            else self.shift
-        )
-
-        # If no shift fits, return the last step inside the radius, or else a safe gradient step.
-        fallback = -self.gradient * min(1 / self.norm_bound, radius / gradient_norm) if gradient_norm else self.gradient
+        low, high, shift = self._bracket_shift(radius)
+        short_step = self._safe_gradient_step(radius)
         for _ in range(_MAX_SHIFTS):
-            if not low < shift <= high:  # the safeguard of Moré and Sorensen
-                shift = max(np.sqrt(low * high), low + 1e-3 * (high - low))
-            factor = self._factorize(shift, self.shifted_factor)
+            if not low < shift <= high:
+                shift = max(np.sqrt(low * high), low + _MIN_BRACKET_FRACTION * (high - low))
+            factor = self._factorize(shift, previous=self.shifted_factor)
             self.shifted_factor = factor
-            if not factor.has_inertia():  # H + μI is not positive definite
+            is_positive_definite = factor.has_inertia(negative=0)
+            if not is_positive_definite:
                 low = shift
                 continue
 
@@ -164,19 +171,38 @@ class FactorizedModel:
             length = float(np.linalg.norm(step))
             self.shift = shift
             if _MIN_LENGTH_TO_RADIUS * radius <= length <= _MAX_LENGTH_TO_RADIUS * radius:
-                return step, True
+                return step
 
             if length > radius:
                 low = shift
             else:
-                fallback = step
+                short_step = step
                 high = shift
 
-                # The hard case: the step is too short although μ is close to −λ_min.
+                # In the hard case, the step is too short although μ is within a factor 2 of −λ_min.
                 if not self.is_convex and high <= 2 * low:
-                    return self._solve_hard_case(factor, step, radius), True
+                    return self._solve_hard_case(factor, step, radius)
             shift = _next_shift(factor, shift, step, radius)
-        return fallback, True
+        return short_step
+
+    def _bracket_shift(self, radius: float) -> tuple[float, float, float]:
+        """Return a lower and an upper bound of the μ for which ‖(H + μI)⁻¹ g‖ equals the radius, and a first guess."""
+        # The Hessian's factor was computed with this tiny shift, and a smaller shift would be lost in rounding errors.
+        low = self.eigenvalue_error
+        high_if_convex = float(np.linalg.norm(self.gradient)) / radius
+        if self.is_convex:
+            return low, high_if_convex, _next_shift(self.hessian_factor, low, self.descent_step, radius)
+
+        # The shift must also outweigh the negative eigenvalues. The guess is the shift of the last search.
+        return low, high_if_convex + _NORM_BOUND_MARGIN * self.norm_bound, self.shift
+
+    def _safe_gradient_step(self, radius: float) -> np.ndarray:
+        """Return a step along the negative gradient that stays within the radius and surely lowers the model."""
+        gradient_norm = float(np.linalg.norm(self.gradient))
+        if gradient_norm == 0:
+            return self.gradient
+        step_size = min(1 / self.norm_bound, radius / gradient_norm)  # `norm_bound` bounds the Hessian's eigenvalues.
+        return -self.gradient * step_size
 
     def _solve_hard_case(self, factor: Factor, scaled_step: np.ndarray, radius: float) -> np.ndarray:
         """Lengthen a step to the boundary along the direction v of least curvature, which inverse iteration finds."""

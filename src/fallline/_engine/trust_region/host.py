@@ -44,6 +44,10 @@ _FIRST_EQUILIBRATION_SWEEPS = (
     6  # of equilibration at the first point, enough for 20 decades; later points take one more each
 )
 
+_MAX_CHEAP_HESSIAN_VARIABLES = 2  # up to here a Hessian by differences costs no more than a line search
+_MAX_FIRST_RADIUS_GROWTH = 1e3  # the first radius grows by at most this factor in order to admit Newton's step
+_UNSET_RADIUS = np.float64(0)  # until the first step chooses the radius
+
 
 class _ScaleAndShift(NamedTuple):
     """What one model passes to the next: the scale D, and the shift μ of its last step."""
@@ -55,30 +59,30 @@ class _ScaleAndShift(NamedTuple):
 def trust_region_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
     """Run the trust-region method from `x`, or from the monitor's checkpoint, until the `monitor` ends the run.
 
-    The monitor records the iterates, including the last one, so nothing is returned. Where second derivatives would
-    come from finite differences, L-BFGS runs first.
+    The monitor records the iterates, including the last one, so nothing is returned. If Hessians would need costly
+    finite differences, L-BFGS runs first.
     """
     oracle = _HostOracle(problem)
     function = problem.objective.function
     box = Box(problem.lower, problem.upper) if problem.is_bounded else Box()
 
-    # A checkpoint with a radius is this method's own, and any other is one of L-BFGS. Its entry "vanished" counts the
-    # iterations at the value 0.
-    state = monitor.restart_state
-    if state is not None and "radius" in state:
-        _run_iterations(oracle, box, _restore_iterate(monitor.x, state), int(state["vanished"]), monitor)
+    # Only the trust-region phase saves a radius. A checkpoint without a radius is resumed by L-BFGS below.
+    checkpoint = monitor.restart_state
+    if checkpoint is not None and "radius" in checkpoint:
+        iterate = _restore_iterate(monitor.x, checkpoint)
+        _run_iterations(oracle, box, iterate, steps_at_zero=int(checkpoint["vanished"]), monitor=monitor)
         return
 
-    # With two variables a Hessian by differences costs no more than a line search.
-    has_costly_hessian = isinstance(function, Numerical) and function.is_approximate and len(x) > 2
-    if has_costly_hessian and not oracle.is_squares:
-        x = run_bounded_lbfgs(problem, box, x, monitor)
+    # A sum of squares needs no L-BFGS, because Gauss–Newton steps use only first derivatives.
+    uses_finite_differences = isinstance(function, Numerical) and function.is_approximate
+    has_costly_hessian = uses_finite_differences and len(x) > _MAX_CHEAP_HESSIAN_VARIABLES
+    start = run_bounded_lbfgs(problem, box, x, monitor) if has_costly_hessian and not oracle.is_squares else x
     if monitor.has_ended:
         return
 
-    first = _first_iterate(oracle, box, x, monitor)
-    if first is not None:
-        _run_iterations(oracle, box, first, 0, monitor)
+    iterate = _first_iterate(oracle, box, start, monitor)
+    if iterate is not None:
+        _run_iterations(oracle, box, iterate, steps_at_zero=0, monitor=monitor)
 
 
 def _run_iterations(
@@ -92,30 +96,47 @@ def _run_iterations(
     function = oracle.objective.function
     uses_products = choose_plan(oracle.problem, current.x).linear_algebra is LinearAlgebra.PRODUCTS
     propose_step = _step_by_products if uses_products else _step_by_matrices
-    has_many_residuals = oracle.is_squares and len(function.values(current.x)) > _MANY_RESIDUALS
+    is_large_least_squares = oracle.is_squares and len(function.values(current.x)) > _MANY_RESIDUALS
+    has_hessian_jumps = oracle.is_piecewise
 
     while not monitor.has_ended:
-        # A large fit gets its exact Hessian only after Gauss–Newton steps have proved slow.
-        is_hessian_worthwhile = not has_many_residuals or monitor.step > _SLOW_GAUSS_NEWTON_STEPS
-        oracle.may_use_hessian = is_hessian_worthwhile and not function.is_approximate
+        # Tell `propose_step` whether a least-squares model may use the exact Hessian. A large problem gets that
+        # Hessian only after Gauss–Newton steps have proved slow.
+        uses_finite_differences = function.is_approximate
+        is_hessian_worthwhile = not is_large_least_squares or monitor.step > _SLOW_GAUSS_NEWTON_STEPS
+        oracle.may_use_hessian = is_hessian_worthwhile and not uses_finite_differences
         model, trial = propose_step(oracle, box, current)
 
-        # If the Hessian has jumps, a line search may keep only a fraction of the step.
-        fraction = 1.0
-        if oracle.is_piecewise:
-            trial, fraction = shorten_step(oracle, current, trial)
+        step_fraction = 1.0
+        if has_hessian_jumps:
+            trial, step_fraction = shorten_step(oracle, current, trial)
         current = accept_or_reject_step(oracle, box, current, model, trial)
 
-        is_at_zero = abs(current.value) <= oracle.rounding**2 * abs(current.first_value)
-        steps_at_zero = steps_at_zero + 1 if is_at_zero else 0
+        steps_at_zero = steps_at_zero + 1 if _has_value_vanished(current, eps=oracle.rounding) else 0
         done = current.done or steps_at_zero > _MAX_STEPS_AT_ZERO or _is_below_resolution(oracle, current, trial)
-
-        gradient_norm = np.linalg.norm(box.projected_gradient(current.x, current.gradient))
-        scalars = {"radius": current.radius, "is_new": current.is_new, "first_gradient": current.first_gradient}
-        has_ended = monitor(current.x, current.value, gradient_norm, done=done, fraction=fraction, **scalars)
-        was_accepted = current.is_new
-        if was_accepted and not has_ended:
+        has_ended = _report_iterate(monitor, box, current, step_fraction, done=done)
+        if current.was_accepted and not has_ended:
             monitor.mark_restart_point(functools.partial(_restart_state, current, steps_at_zero))
+
+
+def _has_value_vanished(current: Iterate, *, eps: float) -> bool:
+    """Return whether the value has fallen to ε² times the first value, where ε is the machine epsilon."""
+    return abs(current.value) <= eps**2 * abs(current.first_value)
+
+
+def _report_iterate(monitor: IterationMonitor, box: Box, current: Iterate, step_fraction: float, *, done: bool) -> bool:
+    """Record an iterate with the method's scalars, and return whether the monitor ends the run."""
+    gradient_norm = np.linalg.norm(box.projected_gradient(current.x, current.gradient))
+    return monitor(
+        current.x,
+        current.value,
+        gradient_norm,
+        done=done,
+        fraction=step_fraction,
+        radius=current.radius,
+        is_new=current.was_accepted,
+        first_gradient=current.first_gradient_norm,
+    )
 
 
 def _is_below_resolution(oracle: _HostOracle, current: Iterate, trial: TrialStep) -> bool:
@@ -131,29 +152,38 @@ def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: Iterat
 
     The point is reported to the `monitor`, unless an earlier method of the same run has begun the history.
     """
-    # Measuring the noise at `x` also resets the steps of finite differences, which may be left from another run.
-    oracle.objective.function.noise(x)
-    value, gradient = oracle.first_order(x, np.inf)  # with no limit on the value, the gradient is always computed
+    _calibrate_finite_differences(oracle, x)
+    value, gradient = oracle.first_order(x, above=np.inf)  # The gradient is skipped only for values above this limit.
     gradient_norm = np.linalg.norm(box.projected_gradient(x, gradient))
 
-    if monitor.step < 0:  # no other method has recorded the initial point
+    is_history_empty = monitor.step < 0
+    if is_history_empty:
         has_ended = monitor(
             x, value, gradient_norm, radius=0.0, is_new=True, first_value=value, first_gradient=gradient_norm
         )
         if has_ended:
             return None
 
+    # The first step will build a model. Until then, a scale of 0 stands for the scale that a model would pass on.
+    placeholder_model = _ScaleAndShift(scale=np.zeros(len(x)))
+    needs_new_model = np.True_
     return Iterate(
         x=x,
         value=value,
         gradient=gradient,
-        model=_ScaleAndShift(scale=np.zeros(len(x))),
-        radius=np.float64(0),  # the first step chooses it
-        is_new=np.True_,
+        model=placeholder_model,
+        radius=_UNSET_RADIUS,
+        is_new=needs_new_model,
+        # The initial value and gradient norm later serve as references for what is small.
         first_value=np.float64(monitor.first_value),
         first_gradient=gradient_norm,
         done=np.False_,
     )
+
+
+def _calibrate_finite_differences(oracle: _HostOracle, x: np.ndarray) -> None:
+    """Measure the objective's noise at `x`, which resets any steps of finite differences from an earlier run."""
+    oracle.objective.function.noise(x)
 
 
 def _restart_state(current: Iterate, steps_at_zero: int) -> dict[str, np.ndarray | float]:
@@ -234,34 +264,44 @@ class _HostOracle:
 def _step_by_matrices(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[Model | FactorizedModel, TrialStep]:
     """Return the quadratic model at the iterate and its trust-region step, from a dense or sparse Hessian.
 
-    The step comes from eigenvalues for a small problem, and for a medium problem with negative curvature. Otherwise
-    it comes from factorizations. A model is built only at a new point, and is reused after a rejected step.
+    The step comes from an eigendecomposition where that is cheap or needed, and otherwise from Cholesky factors.
     """
+    # For least squares the decomposition works on J itself and keeps more digits, so it is used for more variables.
     n = len(current.x)
-    model = current.model
-    is_small = n <= (MAX_DENSE_VARIABLES if oracle.is_squares else MAX_SMALL_MATRIX_ROWS)
-    has_eigenvalues = isinstance(model, Model) and not current.is_new  # from the step that was just rejected
-    if is_small or has_eigenvalues:
+    max_diagonalized_size = MAX_DENSE_VARIABLES if oracle.is_squares else MAX_SMALL_MATRIX_ROWS
+    if n <= max_diagonalized_size:
         return _step_by_eigenvalues(oracle, box, current)
 
-    if current.is_new:
-        model = _factorized_model(oracle, box, current)
-        if n <= MAX_DENSE_VARIABLES and not model.is_convex:
+    # After a rejected step the point is the same, so its model is used again.
+    if not current.was_accepted:
+        if isinstance(current.model, Model):
             return _step_by_eigenvalues(oracle, box, current)
-    assert isinstance(model, FactorizedModel)
+        assert isinstance(current.model, FactorizedModel)
+        return current.model, _step_by_factorization(oracle, box, current, current.model)
 
-    radius = current_or_initial_radius(oracle, current, model.scale, np.linalg.norm(model.gradient))
-    is_first_step = not current.radius > 0  # the radius is 0 until the first step chooses it
-    if is_first_step and model.is_convex and not oracle.is_squares:  # try Newton's step, unless it is huge
-        radius = max(radius, min(np.linalg.norm(model.newton_step), 1e3 * radius))
+    # Negative curvature is better handled by eigenvalues, if a dense matrix is affordable.
+    model = _factorized_model(oracle, box, current)
+    if not model.is_convex and n <= MAX_DENSE_VARIABLES:
+        return _step_by_eigenvalues(oracle, box, current)
+    return model, _step_by_factorization(oracle, box, current, model)
+
+
+def _step_by_factorization(oracle: _HostOracle, box: Box, current: Iterate, model: FactorizedModel) -> TrialStep:
+    """Return the trust-region step of a factorized model at the iterate."""
+    radius = current_or_initial_radius(oracle, current, model.scale, gradient_norm=np.linalg.norm(model.gradient))
+
+    # Widen the first radius so that it admits Newton's step, unless that step is huge.
+    has_taken_step = current.radius > _UNSET_RADIUS
+    if not has_taken_step and model.is_convex and not oracle.is_squares:
+        newton_length = np.linalg.norm(model.descent_step)
+        radius = max(radius, min(newton_length, _MAX_FIRST_RADIUS_GROWTH * radius))
     trial = model.trial(box, current, radius)
+    if model.is_convex:
+        return trial
 
-    # With negative curvature no minimum limits the step. Shrink it if a variable would move too far for its size.
-    if not model.is_convex:
-        excess = step_length_excess(current.x, trial.step)
-        if excess > 1:
-            trial = model.trial(box, current, radius / excess)
-    return model, trial
+    # With negative curvature no minimum limits the step. Shrink the radius if the step is longer than allowed.
+    length_to_limit = step_length_excess(current.x, trial.step)
+    return model.trial(box, current, radius / length_to_limit) if length_to_limit > 1 else trial
 
 
 def _step_by_eigenvalues(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[Model, TrialStep]:
@@ -271,32 +311,40 @@ def _step_by_eigenvalues(oracle: _HostOracle, box: Box, current: Iterate) -> tup
 
 
 def _factorized_model(oracle: _HostOracle, box: Box, current: Iterate) -> FactorizedModel:
-    """Build and factorize the quadratic model at a new point, in the variables that no bound holds.
+    """Build and factorize the quadratic model at a new point, in the variables without an active bound.
 
-    A sum of squares gets the Gauss–Newton matrix JᵀJ for as long as that promises a decrease. `current.model` still
-    belongs to the previous point. Its shift μ, its scale and its sparse orderings are carried over where it has them.
+    A least-squares problem gets the Gauss–Newton matrix JᵀJ for as long as that promises a decrease.
     """
     x = current.x
-    free = np.broadcast_to(box.is_free(x, current.gradient), len(x))
+    eps = oracle.rounding
+    is_free = np.broadcast_to(box.is_free(x, current.gradient), len(x))
     gradient = box.projected_gradient(x, current.gradient)
-    shift = getattr(current.model, "shift", 0.0)
-    previous = current.model if isinstance(current.model, FactorizedModel) else None
 
-    if not oracle.is_squares:
+    # The model of the previous point supplies a first guess of the shift μ, and sparse orderings, if it has them.
+    old_model = current.model
+    shift = getattr(old_model, "shift", 0.0)
+    old_factorized_model = old_model if isinstance(old_model, FactorizedModel) else None
+
+    def factorize(matrix: Matrix, scale: np.ndarray, orderings_from: FactorizedModel | None) -> FactorizedModel:
+        return FactorizedModel(matrix, gradient, scale=scale, is_free=is_free, shift=shift, previous=orderings_from)
+
+    is_least_squares = oracle.is_squares
+    if not is_least_squares:
         hessian = oracle.dense_or_sparse_hessian(x)
-        diagonal = np.where(free & np.isfinite(hessian.diagonal()), hessian.diagonal(), 0)
-        scale = newton_scale(diagonal, x, gradient, oracle.rounding)
-        return FactorizedModel(hessian, gradient, scale, free, shift, previous)
+        diagonal = np.where(is_free & np.isfinite(hessian.diagonal()), hessian.diagonal(), 0)
+        return factorize(hessian, newton_scale(diagonal, x, gradient, eps), orderings_from=old_factorized_model)
 
     # The scale of a variable is the largest norm that its column of J has had (Moré 1978).
     gram = oracle.squares_objective.gauss_newton(x)
-    scale = np.fmax(current.model.scale, np.sqrt(np.where(free, gram.diagonal(), 0)))
-    model = FactorizedModel(gram, gradient, np.where(scale > 0, scale, 1), free, shift, previous)
+    largest_norms = np.fmax(old_model.scale, np.sqrt(np.where(is_free, gram.diagonal(), 0)))
+    scale = np.where(largest_norms > 0, largest_norms, 1)
+    gauss_newton_model = factorize(gram, scale, orderings_from=old_factorized_model)
 
-    # Near a stationary point, only the exact Hessian shows whether it is a minimum.
-    if oracle.may_use_hessian and model.newton_gain <= oracle.rounding**0.5 * current.value:
-        return FactorizedModel(oracle.dense_or_sparse_hessian(x), gradient, model.scale, free, shift, model)
-    return model
+    # Once a step would change only the second half of the value's digits, the exact Hessian must show whether this is
+    # a minimum.
+    if oracle.may_use_hessian and gauss_newton_model.newton_gain <= eps**0.5 * current.value:
+        return factorize(oracle.dense_or_sparse_hessian(x), scale, orderings_from=gauss_newton_model)
+    return gauss_newton_model
 
 
 def _step_by_products(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[_ScaleAndShift, TrialStep]:

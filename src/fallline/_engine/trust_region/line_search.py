@@ -20,6 +20,10 @@ _MAX_DERIVATIVE_FRACTION = 0.2  # fraction of the first slope at which the searc
 _MAX_TRIALS = 20  # even by bisection, enough for a zone that is a millionth of the step
 _MAX_RADIUS_GROWTH = 1000.0  # of the next radius, in lengths of this step: the model has failed in one direction only
 
+_MIN_REDUCTION_ROUNDINGS = 1e3  # a search needs a predicted reduction of this many rounding errors of the value
+_PARABOLA_TOLERANCE = 0.05  # the tangents of a near-parabola cross within this part of the bracket from its middle
+_MIN_DISTANCE_TO_ENDS = 1e-3  # of a new trial point, relative to the bracket, so that the bracket shrinks
+
 
 class _LinePoint(NamedTuple):
     """The value and the directional derivative at a fraction of the step."""
@@ -37,11 +41,14 @@ def shorten_step(oracle: Oracle, current: Iterate, trial: TrialStep) -> tuple[Tr
 
     def evaluate(fraction: float) -> _LinePoint:
         """Return the value and the derivative along the step at this fraction of it."""
-        value, gradient = oracle.first_order(oracle.rounded(current.x + fraction * trial.step), np.inf)
+        point_in_working_precision = oracle.rounded(current.x + fraction * trial.step)
+        # The oracle may skip the gradient where the value is `above` a limit, so there must be no limit.
+        value, gradient = oracle.first_order(point_in_working_precision, above=np.inf)
         return _LinePoint(fraction, float(value), float(gradient @ trial.step))
 
-    start = _LinePoint(0.0, float(current.value), float(current.gradient @ trial.step))
-    is_measurable = trial.predicted_reduction > 1e3 * oracle.rounding * abs(current.value)
+    start = _LinePoint(fraction=0.0, value=float(current.value), derivative=float(current.gradient @ trial.step))
+    eps = oracle.rounding
+    is_measurable = trial.predicted_reduction > _MIN_REDUCTION_ROUNDINGS * eps * abs(current.value)
     if not (start.derivative < 0 and is_measurable):
         return trial, 1.0
 
@@ -55,10 +62,13 @@ def shorten_step(oracle: Oracle, current: Iterate, trial: TrialStep) -> tuple[Tr
     if best.fraction == 0:
         return trial, 1.0
 
+    # The model has failed in one direction only, so the radius may stay much larger than the shortened step.
+    max_radius = _MAX_RADIUS_GROWTH * best.fraction * trial.scaled_length
+
     # The prediction becomes the measured decrease, so that the shorter step is accepted.
     shorter_trial = trial._replace(
         step=best.fraction * trial.step,
-        radius=min(trial.radius, _MAX_RADIUS_GROWTH * best.fraction * trial.scaled_length),
+        radius=min(trial.radius, max_radius),
         predicted_reduction=np.float64(start.value - best.value),
         on_boundary=np.False_,
     )
@@ -90,20 +100,21 @@ def _minimize_in_bracket(evaluate: Callable[[float], _LinePoint], start: _LinePo
 
 
 def _interpolate_minimum(low: _LinePoint, high: _LinePoint) -> float:
-    """Estimate the position of the minimum between the two ends of a bracket, from their values and derivatives.
+    """Estimate the step length of the minimum between the two ends of a bracket, from their values and derivatives.
 
     The estimate is the vertex of a parabola if a parabola fits, and otherwise the point where the tangents cross.
     """
-    width = high.fraction - low.fraction
+    low_length, high_length = low.fraction, high.fraction
+    width = high_length - low_length
     derivative_change = high.derivative - low.derivative
-    can_interpolate = high.derivative > 0 and np.isfinite(high.value + derivative_change)
+    are_both_finite = np.isfinite(high.value + derivative_change)  # A sum is finite only if both terms are.
+    can_interpolate = high.derivative > 0 and are_both_finite
     if not can_interpolate:
-        return low.fraction + width / 2
+        return low_length + width / 2
 
-    # These positions run from 0 at `low` to 1 at `high`. The tangents of a parabola cross at 0.5.
-    crossing = (low.value - high.value + high.derivative * width) / (derivative_change * width)
-    is_parabola = abs(crossing - 0.5) < 0.05
-    position = -low.derivative / derivative_change if is_parabola else crossing
-
-    # The estimate stays strictly inside, so that the bracket shrinks.
-    return low.fraction + width * float(np.clip(position, 1e-3, 1 - 1e-3))
+    # The coordinate t runs from 0 at `low` to 1 at `high`. The tangents of a parabola cross at t = 0.5.
+    t_crossing = (low.value - high.value + high.derivative * width) / (derivative_change * width)
+    is_parabola = abs(t_crossing - 0.5) < _PARABOLA_TOLERANCE
+    t_minimum = -low.derivative / derivative_change if is_parabola else t_crossing
+    t_inside = float(np.clip(t_minimum, _MIN_DISTANCE_TO_ENDS, 1 - _MIN_DISTANCE_TO_ENDS))
+    return low_length + width * t_inside

@@ -7,6 +7,7 @@ Source: Nocedal and Wright, *Numerical Optimization*, 2nd ed. (2006), Algorithms
 
 from __future__ import annotations
 
+import functools
 from typing import NamedTuple
 
 import numpy as np
@@ -27,6 +28,8 @@ _MIN_DECREASE = 1e-10  # relative; below it, Newton's method takes over too
 _STEPS_PER_VARIABLE = 10  # a Hessian by differences costs n gradients: after ten of these it is worth its price
 _MIN_CURVATURE = 1e-12  # sᵀy of a pair, relative to the sum of its terms' magnitudes; less is a rounding error
 
+_MIN_COUNTED_VARIABLES = 10  # a smaller problem gets as many iterations as one of this size
+
 
 class _Point(NamedTuple):
     x: np.ndarray
@@ -37,42 +40,57 @@ class _Point(NamedTuple):
 def run_bounded_lbfgs(problem: HostProblem, box: Box, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray:
     """Run L-BFGS within the bounds from `x` until it stops making progress, and return its last point.
 
-    The `monitor` records each iterate and may end the run. If the monitor has a state from a checkpoint, the run
-    continues from that state.
+    The `monitor` records each iterate and may end the run. If the monitor has a checkpoint, the run continues from it.
     """
-    state = monitor.restart_state
-    if state is None:
+    checkpoint = monitor.restart_state
+    if checkpoint is None:
         current = _point_with_gradient(problem, x, problem.objective.value(x))
-        if not np.isfinite(current.value + current.gradient.sum()) or _report_iteration(monitor, box, current):
+        if not np.isfinite(current.value + current.gradient.sum()):
             return x
-        steps = list[np.ndarray]()
+        has_ended = _report_iteration(monitor, box, current)
+        if has_ended:
+            return x
+        x_changes = list[np.ndarray]()
         gradient_changes = list[np.ndarray]()
     else:
-        current = _Point(monitor.x, float(state["value"]), state["gradient"])
-        steps = list(state["steps"])
-        gradient_changes = list(state["changes"])
+        current = _Point(monitor.x, float(checkpoint["value"]), checkpoint["gradient"])
+        x_changes = list(checkpoint["steps"])
+        gradient_changes = list(checkpoint["changes"])
 
-    def restart_state() -> dict[str, np.ndarray | float]:
-        pairs = {"steps": np.array(steps), "changes": np.array(gradient_changes)}
-        return {"value": current.value, "gradient": current.gradient, **pairs}
-
-    # If the Hessian is too large to compute, only the monitor limits the iterations.
-    has_hessian = problem.objective.function.has_matrices(x)
-    max_steps = _STEPS_PER_VARIABLE * max(len(x), 10) if has_hessian else np.inf
-    while monitor.step < max_steps:
-        direction = _search_direction(box, current, steps, gradient_changes)
+    max_iterations = _iteration_limit(problem, x)
+    while monitor.step < max_iterations:
+        direction = _search_direction(box, current, x_changes, gradient_changes)
         accepted = _line_search(problem, current, direction)
         if accepted is None:
             break
 
         has_stalled = _has_stalled(current, accepted)
-        steps = [*steps, accepted.x - current.x][-_MAX_PAIRS:]
+        x_changes = [*x_changes, accepted.x - current.x][-_MAX_PAIRS:]
         gradient_changes = [*gradient_changes, accepted.gradient - current.gradient][-_MAX_PAIRS:]
         current = accepted
-        if _report_iteration(monitor, box, current) or has_stalled:
+        has_ended = _report_iteration(monitor, box, current)
+        if has_ended or has_stalled:
             break
-        monitor.mark_restart_point(restart_state)  # offers a checkpoint
+        monitor.mark_restart_point(functools.partial(_checkpoint_arrays, current, x_changes, gradient_changes))
     return current.x
+
+
+def _iteration_limit(problem: HostProblem, x: np.ndarray) -> float:
+    """Return the number of iterations after which Newton's method takes over, or infinity if that is too costly."""
+    is_hessian_affordable = problem.objective.function.has_matrices(x)
+    return _STEPS_PER_VARIABLE * max(len(x), _MIN_COUNTED_VARIABLES) if is_hessian_affordable else np.inf
+
+
+def _checkpoint_arrays(
+    point: _Point, x_changes: list[np.ndarray], gradient_changes: list[np.ndarray]
+) -> dict[str, np.ndarray | float]:
+    """Return what a checkpoint stores of the current point and of the L-BFGS memory."""
+    return {
+        "value": point.value,
+        "gradient": point.gradient,
+        "steps": np.array(x_changes),
+        "changes": np.array(gradient_changes),
+    }
 
 
 def _has_stalled(previous: _Point, current: _Point) -> bool:
@@ -135,24 +153,41 @@ def _search_direction(
 def _line_search(problem: HostProblem, current: _Point, direction: np.ndarray) -> _Point | None:
     """Search along `direction`, projected onto the bounds, for a point that meets the weak Wolfe conditions.
 
-    Return it with its gradient, or one that meets at least Armijo's condition, or None. `wolfe_line_search` chooses the
-    step lengths, and calls `differentiate` only on a trial whose value it accepts.
+    Return the new point with its gradient. If no point meets both conditions, Armijo's condition suffices. Return None
+    if no point meets even that condition.
     """
+    clip_to_bounds = problem.inside
 
-    def evaluate(length: Scalar) -> tuple[tuple[np.ndarray, float], float, float]:
-        """Return the trial (x, value) at this length, its value, and the change that the linear model predicts."""
-        x = problem.inside(current.x + float(length) * direction)
-        predicted = np.nan if np.array_equal(x, current.x) else float(current.gradient @ (x - current.x))
-        # The value NaN rejects a step that does not descend after its projection, without a call.
-        value = problem.objective.value(x) if -np.inf < predicted < 0 else np.nan
-        return (x, value), value, predicted
+    def evaluate(length: Scalar) -> tuple[_TrialPoint, float, float]:
+        """Return what the search needs at this step length: the trial, its value, and the linear model's change."""
+        x = clip_to_bounds(current.x + float(length) * direction)
+        if np.array_equal(x, current.x):
+            return _TrialPoint(x, np.nan), np.nan, np.nan  # A predicted change of NaN ends the search.
 
-    def differentiate(trial: tuple[np.ndarray, float]) -> tuple[_Point, float]:
-        """Return the trial point with its gradient, and the derivative there along the whole step."""
-        point = _point_with_gradient(problem, *trial)
+        # After its projection, the step may no longer descend. The value NaN then rejects it without an evaluation.
+        predicted_change = float(current.gradient @ (x - current.x))
+        is_descent = np.isfinite(predicted_change) and predicted_change < 0
+        trial = _TrialPoint(x, value=problem.objective.value(x) if is_descent else np.nan)
+        return trial, trial.value, predicted_change
+
+    def differentiate(trial: _TrialPoint) -> tuple[_Point, float]:
+        """Return a trial of an acceptable value with its gradient, and the derivative there along the whole step."""
+        point = _point_with_gradient(problem, trial.x, trial.value)
         return point, float(point.gradient @ (point.x - current.x))
 
     point, _ = wolfe_line_search(
-        None, float(current.value), evaluate, differentiate, max_trials=_MAX_LINE_SEARCH_TRIALS, is_smooth=True
+        start=None,  # A search that fails returns this.
+        value=float(current.value),
+        evaluate=evaluate,
+        differentiate=differentiate,
+        max_trials=_MAX_LINE_SEARCH_TRIALS,
+        is_smooth=True,
     )
     return point
+
+
+class _TrialPoint(NamedTuple):
+    """A point of a line search whose gradient has not been computed yet."""
+
+    x: np.ndarray
+    value: float

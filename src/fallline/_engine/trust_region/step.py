@@ -56,6 +56,10 @@ _MIN_UNSTABLE_PART = 0.01  # share of the unstable direction in that step, below
 _MAX_CG_STEPS = 500  # of conjugate gradients for one step; beyond, a new model is worth more
 _NUM_PROBES = 4  # random vectors that estimate the norms of the rows to about a third
 
+_VALUE_ROUNDINGS = 10  # the rounding error of a value, in machine epsilons
+_RESIDUAL_ROUNDINGS = 100  # a change of the residuals by this many machine epsilons may be a rounding error
+_MAX_CG_TOLERANCE = 0.1  # the relative residual at which conjugate gradients stop far from a solution
+
 
 class Oracle(Protocol):
     """The value and the derivatives of an objective, as functions of a flat point.
@@ -97,6 +101,11 @@ class Box(NamedTuple):
 
     lower: Array = None
     upper: Array = None
+
+    @property
+    def has_bounds(self) -> bool:
+        """Whether bounds were given."""
+        return self.lower is not None
 
     def is_free(self, x: Array, gradient: Array) -> Array:
         """Mask of the variables that can move: those whose bound the objective does not push against."""
@@ -148,6 +157,16 @@ class Iterate(NamedTuple):
     first_gradient: Array
     done: Array
 
+    @property
+    def was_accepted(self) -> Array:
+        """Whether the last step was accepted, or no step has been tried yet."""
+        return self.is_new
+
+    @property
+    def first_gradient_norm(self) -> Array:
+        """The norm of the gradient at the start."""
+        return self.first_gradient
+
 
 class TrialStep(NamedTuple):
     """A step from the point, and what the model says about it."""
@@ -167,43 +186,62 @@ class TrialStep(NamedTuple):
 def accept_or_reject_step(oracle: Oracle, box: Box, current: Iterate, model: object, trial: TrialStep) -> Iterate:
     """Evaluate a `trial` step, accept or reject it, choose the next radius, and test for convergence.
 
-    This is Algorithm 4.1 of Nocedal and Wright.
-
-    Return the next iterate. It stores `model`, and its flag `is_new` says whether the step was accepted.
+    This is Algorithm 4.1 of Nocedal and Wright. Return the next iterate, which stores `model`.
     """
-    xp, select, _, _ = backend_of(current.x)
+    backend = backend_of(current.x)
+    xp, select = backend.xp, backend.select
     eps = oracle.rounding
-
-    # The error of the value is relative to the value, with a floor for a value that has fallen almost to 0.
-    value_scale = xp.maximum(xp.abs(current.value), eps**2 * xp.abs(current.first_value))
-    value_error = 10 * eps * value_scale + oracle.noise(current.x)
+    value_scale, value_error = _value_scale_and_error(oracle, current)
 
     # Evaluate the end of the step. The oracle may skip the gradient if the value is clearly higher.
-    snapped_x = box.snap_to_bounds(current.x, oracle.rounded(current.x + trial.step), eps)
-    new_x = select(xp.isfinite(snapped_x).all(), snapped_x, current.x)
+    new_x = _end_of_step(oracle, box, current.x, trial.step)
     has_moved = (new_x != current.x).any()
-    is_unmeasurable = ~(trial.predicted_without_bounds > value_error) | ~has_moved  # NaN is unmeasurable too.
-    new_value, new_gradient = oracle.first_order(new_x, current.value + value_error)
+    max_value = current.value + value_error
+    new_value, new_gradient = oracle.first_order(new_x, above=max_value)
     projected_gradient = box.projected_gradient(new_x, new_gradient)
 
-    # If the values cannot measure the predicted reduction, the step must halve the Newton decrement instead.
-    needs_decrement = is_unmeasurable & (new_value <= current.value + value_error)
-    halves_decrement = _halves_newton_decrement(current, trial, projected_gradient, is_needed=needs_decrement)
-    ratio = select(is_unmeasurable, xp.ones_like(new_value), (current.value - new_value) / trial.predicted_reduction)
+    # Values can judge the step only if the model promises more than their error, before the bounds shorten the step.
+    can_compare_values = (trial.predicted_without_bounds > value_error) & has_moved
+    actual_reduction = current.value - new_value
+    ratio = select(can_compare_values, actual_reduction / trial.predicted_reduction, xp.ones_like(new_value))
     lowers_value = (ratio > MIN_REDUCTION_RATIO) & (trial.predicted_reduction > 0)
-    is_better = select(is_unmeasurable, halves_decrement, lowers_value)
+
+    # Otherwise the step must halve the Newton decrement, and must not clearly raise the value.
+    needs_decrement = ~can_compare_values & (new_value <= max_value)
+    halves_decrement = _halves_newton_decrement(current, trial, projected_gradient, is_needed=needs_decrement)
+
+    is_better = select(can_compare_values, lowers_value, halves_decrement)
     is_accepted = is_better & has_moved & xp.isfinite(new_value) & xp.isfinite(projected_gradient).all()
     radius = _choose_next_radius(oracle, current, trial, new_value, ratio, is_accepted)
 
-    # The run is done if Newton's step would gain only a rounding error, or if an unmeasurable step was rejected.
+    # The run is done if a full Newton step would gain only a rounding error, or if no test can show progress any more.
     is_at_minimum = (trial.newton_gain <= eps * value_scale) & trial.is_convex
-    done = is_at_minimum | (is_unmeasurable & ~is_accepted)
+    can_still_progress = can_compare_values | is_accepted
+    done = is_at_minimum | ~can_still_progress
     x, value, gradient = select(
         is_accepted, (new_x, new_value, new_gradient), (current.x, current.value, current.gradient)
     )
     return current._replace(
         x=x, value=value, gradient=gradient, model=model, radius=radius, is_new=is_accepted, done=done
     )
+
+
+def _value_scale_and_error(oracle: Oracle, current: Iterate) -> tuple[Array, Array]:
+    """Return the magnitude of the iterate's value, and the error of that value from rounding and from noise."""
+    xp = backend_of(current.x).xp
+    eps = oracle.rounding
+
+    # Without a floor, a value that converges to 0 would seem to become ever more accurate.
+    floor = eps**2 * xp.abs(current.first_value)
+    value_scale = xp.maximum(xp.abs(current.value), floor)
+    return value_scale, _VALUE_ROUNDINGS * eps * value_scale + oracle.noise(current.x)
+
+
+def _end_of_step(oracle: Oracle, box: Box, x: Array, step: Array) -> Array:
+    """Return x + step in the working precision, and exactly on any bound that it reaches. Return `x` on overflow."""
+    backend = backend_of(x)
+    new_x = box.snap_to_bounds(x, oracle.rounded(x + step), machine_epsilon=oracle.rounding)
+    return backend.select(backend.xp.isfinite(new_x).all(), new_x, x)
 
 
 def _halves_newton_decrement(current: Iterate, trial: TrialStep, new_gradient: Array, *, is_needed: Array) -> Array:
@@ -270,6 +308,16 @@ class Model(NamedTuple):
     flat: Array  # eigenvalues up to this are rounding errors
     noise: Array  # and along those directions, slopes up to this
 
+    @property
+    def gradient_coordinates(self) -> Array:
+        """The scaled gradient in the basis of the eigenvectors."""
+        return self.slopes
+
+    @property
+    def eigenvalue_error(self) -> Array:
+        """The rounding error of the eigenvalues."""
+        return self.flat
+
     def gain(self, gradient_coordinates: Array) -> Array:
         """The reduction that Newton's step would promise if the gradient had these slopes."""
         xp = backend_of(gradient_coordinates).xp
@@ -304,42 +352,49 @@ def _drop_noisy_gradient(
 def spectral_step(oracle: Oracle, box: Box, current: Iterate) -> tuple[Model, TrialStep, Array]:
     """Minimize the diagonalized quadratic model at the iterate, within the trust region and the bounds.
 
-    The model is built only at a new point, and is reused after a rejected step. `model.slopes` is the gradient in the
-    model's eigenbasis, and `model.flat` is the rounding error of the eigenvalues.
+    The model is built only at a new point, and is reused after a rejected step.
 
     Return the model, the trial step, and whether the exact Hessian was computed.
     """
-    xp, _, cond, _ = backend_of(current.x)
+    backend = backend_of(current.x)
+    xp = backend.xp
     is_free = box.is_free(current.x, current.gradient)
-    model, used_hessian = cond(
-        current.is_new, lambda: _choose_model(oracle, current, is_free), lambda: (current.model, xp.bool_(False))
+    model, used_hessian = backend.cond(
+        current.was_accepted, lambda: _choose_model(oracle, current, is_free), lambda: (current.model, xp.bool_(False))
     )
     radius = _radius_for_model(oracle, current, model)
 
-    # `coordinates` is the step in the eigenbasis. The `shift` of the Hessian is positive if the radius limits the step.
-    coordinates, shift = boundary_step(model.eigenvalues, model.slopes, radius, model.flat)
-    predicted_without_bounds = decrease_of(coordinates, model.eigenvalues, model.slopes)
-    predicted = predicted_without_bounds
-    step = model.vectors @ coordinates / model.scale
+    # The step is found in the model's eigenbasis. The shift of the Hessian is positive if the radius limits the step.
+    eigen_gradient = model.gradient_coordinates
+    eigen_step, shift = boundary_step(model.eigenvalues, eigen_gradient, radius, model.eigenvalue_error)
+    reduction_without_bounds = decrease_of(eigen_step, model.eigenvalues, eigen_gradient)
+    reduction = reduction_without_bounds
+    step = model.vectors @ eigen_step / model.scale
+
+    # A least-squares step gets geodesic acceleration, a second-order correction that follows curved valleys.
     if oracle.is_squares:
         step = _accelerate_step(oracle, box, current.x, step, model, shift)
 
-    if box.lower is not None:
+    if box.has_bounds:
         step = _project_step_into_bounds(box, current.x, is_free, model, xp.where(is_free, step, 0), radius, shift)
-        coordinates = (model.scale * step) @ model.vectors
-        predicted = model.reduction(step)
+        eigen_step = (model.scale * step) @ model.vectors
+        reduction = model.reduction(step)
+
+    def newton_reduction_for(gradient: Array) -> Array:
+        """Return the reduction that a full Newton step would promise for another gradient."""
+        return model.gain(model.vectors.T @ (gradient / model.scale))
 
     trial = TrialStep(
         step=step,
         radius=radius,
-        scaled_length=xp.linalg.norm(coordinates),
-        directional_derivative=coordinates @ model.slopes,
-        predicted_reduction=predicted,
-        predicted_without_bounds=predicted_without_bounds,
+        scaled_length=xp.linalg.norm(eigen_step),
+        directional_derivative=eigen_step @ eigen_gradient,
+        predicted_reduction=reduction,
+        predicted_without_bounds=reduction_without_bounds,
         on_boundary=shift > 0,
-        is_convex=model.eigenvalues[0] >= -model.flat,
-        newton_gain=model.gain(model.slopes),
-        newton_gain_for=lambda gradient: model.gain(model.vectors.T @ (gradient / model.scale)),
+        is_convex=model.eigenvalues[0] >= -model.eigenvalue_error,
+        newton_gain=model.gain(eigen_gradient),
+        newton_gain_for=newton_reduction_for,
     )
     return model, trial, used_hessian
 
@@ -375,53 +430,61 @@ def step_length_excess(x: Array, step: Array) -> Array:
 def _radius_at_negative_curvature(current: Iterate, model: Model) -> Array:
     """Return the largest trust-region radius for a model with negative curvature.
 
-    Such a model has no minimum, so a long step could leave the basin of the point. The radius is the length of
+    Such a model has no minimum, so a long step could leave the basin of the point. With the scaled Hessian H and the
+    scaled gradient g, the radius is the length of an implicit Euler step along the gradient flow (Higham 1999):
 
-        (H + 2|λ_min| I)⁻¹ g,
-
-    where H and g are the scaled Hessian and gradient. This is an implicit Euler step that follows the gradient flow
-    (Higham 1999). `model.slopes` is g in the eigenbasis of H, whose first axis belongs to the lowest eigenvalue λ_min.
+        (H + 2|λ_min| I)⁻¹ g.
     """
-    xp, select, _, _ = backend_of(current.x)
-    flow_step = model.slopes / (model.eigenvalues - 2 * xp.minimum(model.eigenvalues[0], -model.flat))
-    length = xp.linalg.norm(flow_step)
-    gain = flow_step @ model.slopes
+    backend = backend_of(current.x)
+    xp = backend.xp
 
-    # On a ridge or at a saddle the flow would creep, and the step goes along the lowest eigenvector instead.
-    is_off_ridge = xp.abs(flow_step[0]) > _MIN_UNSTABLE_PART * length
-    follows_flow = is_off_ridge & (gain > _MIN_FLOW_GAIN * xp.abs(current.value))
-    lowest_eigenvector = xp.eye(1, current.x.size, dtype=current.x.dtype)[0]
-    coordinates = select(follows_flow, flow_step, lowest_eigenvector)
+    # All vectors are in the eigenbasis of H, whose first axis belongs to λ_min. |λ_min| is at least its rounding error.
+    lowest_eigenvalue = xp.minimum(model.eigenvalues[0], -model.eigenvalue_error)
+    flow_step = model.gradient_coordinates / (model.eigenvalues - 2 * lowest_eigenvalue)
+    flow_length = xp.linalg.norm(flow_step)
+    flow_gain = flow_step @ model.gradient_coordinates
 
-    # Shorten the flow's step, or scale the unit eigenvector, so that no variable moves too far for its size.
-    excess = step_length_excess(current.x, model.vectors @ coordinates / model.scale)
-    return select(follows_flow, length / xp.maximum(excess, 1), 1 / excess)
+    # The flow is too slow if it hardly moves along the first axis, or hardly gains. That axis is then used instead.
+    moves_along_first_axis = xp.abs(flow_step[0]) > _MIN_UNSTABLE_PART * flow_length
+    follows_flow = moves_along_first_axis & (flow_gain > _MIN_FLOW_GAIN * xp.abs(current.value))
+    first_axis = xp.eye(1, current.x.size, dtype=current.x.dtype)[0]
+    step = backend.select(follows_flow, flow_step, first_axis)
+
+    # No variable may move too far for its size. A flow step is only shortened, while the unit vector along the first
+    # axis is scaled to exactly the limit.
+    length_to_limit = step_length_excess(current.x, model.vectors @ step / model.scale)
+    flow_radius = flow_length / xp.maximum(length_to_limit, 1)
+    first_axis_radius = 1 / length_to_limit
+    return backend.select(follows_flow, flow_radius, first_axis_radius)
 
 
 def _project_step_into_bounds(
     box: Box, x: Array, is_free: Array, model: Model, step: Array, radius: Array, shift: Array
 ) -> Array:
-    """Return the `step` from `x` if it stays within the bounds and lowers the model, and otherwise a projected one.
+    """Return the `step` from `x` if it stays within the bounds and lowers the model, or else the best projected step.
 
-    That is the best point of three projected searches: along the step, along the bounds that it meets, and along the
-    negative gradient. `is_free` masks the variables that can move, and `shift` is the multiplier μ of the trust region.
-    `model.slopes` is the gradient in the model's scaled eigenbasis.
+    `is_free` masks the variables that can move, and `shift` is the multiplier μ of the trust region.
     """
-    xp, _, cond, _ = backend_of(x)
-    excess = x + step - xp.clip(x + step, box.lower, box.upper)
+    backend = backend_of(x)
+    xp = backend.xp
+    overshoot = x + step - xp.clip(x + step, box.lower, box.upper)
 
-    def search() -> Array:
-        # The gradient step has the length of the radius.
-        gradient_multiple = radius / xp.maximum(xp.linalg.norm(model.slopes), _smallest_normal(x))
-        downhill = xp.where(is_free, -(model.vectors @ model.slopes) / model.scale * gradient_multiple, 0)
+    def search_projected_steps() -> Array:
+        """Search along the step, along the step corrected for the bounds, and along the negative gradient."""
+        # In the scaled variables, the steepest descent step has the length of the radius.
+        gradient_norm = xp.maximum(xp.linalg.norm(model.gradient_coordinates), _smallest_normal(x))
+        step_size = radius / gradient_norm
+        scaled_gradient = model.vectors @ model.gradient_coordinates
+        steepest_descent_step = xp.where(is_free, -scaled_gradient / model.scale * step_size, 0)
 
-        # Remove the excess over the bounds at the least cost in the model.
-        along_bounds = xp.where(is_free, step - _bound_correction(model, shift, excess), 0)
-        along_bounds = xp.where(xp.isfinite(along_bounds), along_bounds, step)
-        return box.best_projected_step(x, [step, along_bounds, downhill], model.reduction)
+        # Remove the overshoot at the least cost in the model. Where that correction overflows, keep the step's entry.
+        corrected_step = xp.where(is_free, step - _bound_correction(model, shift, overshoot), 0)
+        finite_corrected_step = xp.where(xp.isfinite(corrected_step), corrected_step, step)
+        return box.best_projected_step(x, [step, finite_corrected_step, steepest_descent_step], model.reduction)
 
-    needs_search = (excess != 0).any() | ~(model.reduction(step) > 0)
-    return cond(needs_search, search, lambda: step)
+    leaves_bounds = (overshoot != 0).any()
+    lowers_model = model.reduction(step) > 0
+    return backend.cond(leaves_bounds | ~lowers_model, search_projected_steps, lambda: step)
 
 
 def _bound_correction(model: Model, shift: Array, excess: Array) -> Array:
@@ -464,8 +527,7 @@ def newton_scale(diagonal: Array, x: Array, gradient: Array, machine_epsilon: fl
 def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array | None = None) -> Model:
     """Return the quadratic model with the exact Hessian at the iterate, scaled and diagonalized.
 
-    `is_free` masks the variables that can move, and is a plain True without bounds. By default the variables' `scale`
-    comes from the Hessian's diagonal.
+    `is_free` masks the variables that can move. By default the variables' `scale` comes from the Hessian's diagonal.
     """
     xp = backend_of(current.x).xp
     eps = oracle.rounding
@@ -474,21 +536,27 @@ def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array
         scale = newton_scale(xp.diagonal(hessian), current.x, gradient, eps)
 
     scaled_hessian = hessian / scale / xp.expand_dims(scale, 1)
-    has_bounds = is_free is not True
+    has_bounds = not isinstance(is_free, bool)  # Without bounds, the mask is the constant True.
     if has_bounds:  # A variable that cannot move gets the curvature 1.
         scaled_hessian = scaled_hessian + xp.diag(xp.where(is_free, 0, xp.ones_like(scale)))
-    eigenvalues, vectors = xp.linalg.eigh((scaled_hessian + scaled_hessian.T) / 2)
+    eigenvalues, eigenvectors = xp.linalg.eigh((scaled_hessian + scaled_hessian.T) / 2)
+    rounding_error = current.x.size * eps * xp.abs(eigenvalues).max()
+    eigenvalue_error = xp.maximum(rounding_error, _min_eigenvalue_error(current.x, eps))
 
-    # The gradient's rounding error is the eigenvalues' error times the size of the scaled point. The narrow zones of a
-    # piecewise function would inflate that size, so its value gives the size instead.
-    eigenvalue_error = current.x.size * eps * xp.abs(eigenvalues).max()
-    point_size = xp.sqrt(xp.abs(current.value)) if oracle.is_piecewise else xp.linalg.norm(scale * current.x)
-    flat_curvature = xp.maximum(eigenvalue_error, _smallest_normal(current.x) / eps)
-    gradient_error = eigenvalue_error * point_size
+    # The gradient's error is the eigenvalues' error times the size of the scaled point. A smoothed kink has a huge
+    # curvature, which would inflate that size. So a function with such kinks uses √|value| as the size.
+    has_smoothed_kinks = oracle.is_piecewise
+    point_size = xp.sqrt(xp.abs(current.value)) if has_smoothed_kinks else xp.linalg.norm(scale * current.x)
+    gradient_error = rounding_error * point_size
 
-    # The slopes are the gradient in the eigenbasis, with 0 where both gradient and curvature are rounding errors.
-    slopes = _drop_noisy_gradient(vectors.T @ (gradient / scale), eigenvalues, flat_curvature, gradient_error)
-    return Model(scale, eigenvalues, vectors, slopes, flat=flat_curvature, noise=gradient_error)
+    raw_coordinates = eigenvectors.T @ (gradient / scale)
+    gradient_coordinates = _drop_noisy_gradient(raw_coordinates, eigenvalues, eigenvalue_error, gradient_error)
+    return Model(scale, eigenvalues, eigenvectors, gradient_coordinates, eigenvalue_error, gradient_error)
+
+
+def _min_eigenvalue_error(x: Array, eps: float) -> float:
+    """Return a tiny positive floor for the error of eigenvalues in the dtype of `x`, so that it can be a divisor."""
+    return _smallest_normal(x) / eps
 
 
 def _derivatives_of_free_variables(oracle: Oracle, current: Iterate, is_free: Array) -> tuple[Array, Array]:
@@ -510,37 +578,49 @@ def _gauss_newton_model(oracle: Oracle, current: Iterate, is_free: Array) -> Mod
     """Return the Gauss–Newton model ½‖r + J s‖² at the iterate, scaled and diagonalized.
 
     The model comes from the SVD of J, because forming JᵀJ would lose half of the digits. `is_free` masks the variables
-    that no bound holds.
+    without an active bound.
     """
     xp = backend_of(current.x).xp
     eps = oracle.rounding
     n = current.x.size
-    triangle = oracle.triangle(current.x)  # [R, Qᵀr] for J = QR
+
+    # For J = QR, the oracle returns R with Qᵀr as a further column. R has the same singular values as J.
+    augmented_r_factor = oracle.triangle(current.x)
+    r_factor, rotated_residuals = augmented_r_factor[:, :n], augmented_r_factor[:, n]
     residual_norm = xp.sqrt(2 * xp.abs(current.value))
-    column_norms = xp.linalg.norm(triangle[:, :n], axis=0)
+    column_norms = xp.linalg.norm(r_factor, axis=0)
 
     # The scale of a variable is the largest norm that its column of J has had so far (Moré 1978).
     largest_norms = xp.maximum(current.model.scale, column_norms)
     scale = xp.where(largest_norms > 0, largest_norms, 1)
-
-    # A variable's effect is the change of the residuals when the variable moves by its size. A variable cannot move if
-    # its effect is lost in rounding errors.
-    effects = column_norms * xp.maximum(xp.abs(current.x), 1)
-    can_move = (effects > 100 * eps * xp.minimum(residual_norm, effects.max())) & is_free
-    left, singular_values, right = xp.linalg.svd(xp.where(can_move, triangle[:, :n] / scale, 0))
+    can_move = _affects_residuals(current.x, column_norms, residual_norm, eps) & is_free
+    left_vectors, singular_values, right_vectors = xp.linalg.svd(xp.where(can_move, r_factor / scale, 0))
 
     singular_value_error = n * eps * singular_values[0]
-    eigenvalue_error = xp.maximum(singular_value_error**2, _smallest_normal(current.x) / eps)
+    eigenvalue_error = xp.maximum(singular_value_error**2, _min_eigenvalue_error(current.x, eps))
     gradient_error = singular_value_error * residual_norm
 
-    # The slopes are the gradient Jᵀr in the basis of the right singular vectors.
-    raw_slopes = singular_values * (left.T @ triangle[:, n])
-    slopes = _drop_noisy_gradient(raw_slopes, singular_values**2, eigenvalue_error, gradient_error)
+    # The coordinates are those of the gradient Jᵀr in the basis of the right singular vectors.
+    raw_coordinates = singular_values * (left_vectors.T @ rotated_residuals)
+    gradient_coordinates = _drop_noisy_gradient(raw_coordinates, singular_values**2, eigenvalue_error, gradient_error)
 
-    # The singular values descend, but the eigenvalues of a model ascend.
-    vectors = xp.where(can_move[:, None], right[::-1].T, 0)
-    eigenvalues = singular_values[::-1] ** 2
-    return Model(scale, eigenvalues, vectors, slopes[::-1], flat=eigenvalue_error, noise=gradient_error)
+    # The SVD is in descending order, but a model lists its eigenvalues in ascending order.
+    ascending = slice(None, None, -1)
+    eigenvectors = xp.where(can_move[:, None], right_vectors[ascending].T, 0)
+    eigenvalues = singular_values[ascending] ** 2
+    return Model(scale, eigenvalues, eigenvectors, gradient_coordinates[ascending], eigenvalue_error, gradient_error)
+
+
+def _affects_residuals(x: Array, column_norms: Array, residual_norm: Array, eps: float) -> Array:
+    """Return the mask of the variables whose effect on the residuals exceeds the rounding errors.
+
+    The effect of xᵢ is the change of the residuals when xᵢ changes by max(|xᵢ|, 1). `column_norms` are those of J.
+    """
+    xp = backend_of(x).xp
+    effects = column_norms * xp.maximum(xp.abs(x), 1)
+
+    # An effect is negligible only if it is tiny beside both the residuals and the largest effect of any variable.
+    return effects > _RESIDUAL_ROUNDINGS * eps * xp.minimum(residual_norm, effects.max())
 
 
 def _geodesic_correction(oracle: Oracle, box: Box, x: Array, velocity: Array, model: Model, shift: Array) -> Array:
@@ -597,7 +677,8 @@ def truncated_cg_step(
 
     Return the trial step and the number of products with the Hessian.
     """
-    xp, select, _, _ = backend_of(current.x)
+    backend = backend_of(current.x)
+    xp = backend.xp
     is_free = box.is_free(current.x, current.gradient)
     projected_gradient = box.projected_gradient(current.x, current.gradient)
     scaled_gradient = projected_gradient / scale
@@ -606,36 +687,38 @@ def truncated_cg_step(
         return is_free * hessian_product(is_free * v / scale) / scale
 
     gradient_norm = xp.linalg.norm(scaled_gradient)
-    radius = select(current.radius > 0, current.radius, gradient_norm)  # The radius is 0 before the first step.
+    has_radius = current.radius > 0  # The radius is 0 before the first step.
+    radius = backend.select(has_radius, current.radius, gradient_norm)
 
     # This relative residual gives superlinear convergence (Nocedal and Wright, Theorem 7.2).
-    initial_gradient_norm = current.first_gradient
-    relative_tolerance = xp.minimum(0.1, xp.sqrt(xp.linalg.norm(projected_gradient) / initial_gradient_norm))
-    scaled_step, predicted_without_bounds, on_boundary, num_products = truncated_step(
+    relative_gradient_norm = xp.linalg.norm(projected_gradient) / current.first_gradient_norm
+    relative_tolerance = xp.minimum(_MAX_CG_TOLERANCE, xp.sqrt(relative_gradient_norm))
+    scaled_step, reduction_without_bounds, on_boundary, num_products = truncated_step(
         scaled_product, scaled_gradient, radius, relative_tolerance, _MAX_CG_STEPS
     )
 
-    predicted = predicted_without_bounds
-    if box.lower is not None:
+    reduction = reduction_without_bounds
+    if box.has_bounds:
         scaled_step = (xp.clip(current.x + scaled_step / scale, box.lower, box.upper) - current.x) * scale
-        predicted = -scaled_step @ (scaled_gradient + scaled_product(scaled_step) / 2)
+        reduction = -scaled_step @ (scaled_gradient + scaled_product(scaled_step) / 2)
         num_products = num_products + 1
 
-    def estimate_gain(other_gradient: Array) -> Array:
-        """Estimate the reduction for another gradient, in proportion to its squared norm."""
+    def newton_reduction_for(other_gradient: Array) -> Array:
+        """Estimate the reduction of Newton's step for another gradient, in proportion to its squared norm."""
         squared_norm = ((other_gradient / scale) ** 2).sum()
-        return predicted_without_bounds * squared_norm / xp.maximum(gradient_norm**2, _smallest_normal(current.x))
+        return reduction_without_bounds * squared_norm / xp.maximum(gradient_norm**2, _smallest_normal(current.x))
 
     trial = TrialStep(
         step=scaled_step / scale,
         radius=radius,
         scaled_length=xp.linalg.norm(scaled_step),
         directional_derivative=scaled_step @ scaled_gradient,
-        predicted_reduction=predicted,
-        predicted_without_bounds=predicted_without_bounds,
+        predicted_reduction=reduction,
+        predicted_without_bounds=reduction_without_bounds,
         on_boundary=on_boundary,
         is_convex=~on_boundary,  # An interior step has met no negative curvature.
-        newton_gain=predicted_without_bounds,
-        newton_gain_for=estimate_gain,
+        # The test for convergence needs the reduction of a full Newton step. The computed step stands in for that step.
+        newton_gain=reduction_without_bounds,
+        newton_gain_for=newton_reduction_for,
     )
     return trial, num_products

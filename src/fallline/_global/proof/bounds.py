@@ -34,6 +34,8 @@ _MAX_MAGNITUDE = 1e100  # of a row of the relaxation, whose square must not over
 _CONVEX_WEIGHT = 0.1  # of quadratic terms in the choice of a variable, where the third bound makes up for most of them
 _NUM_FIXED_ARRAYS = 8  # of a Taylor model beside its terms, for the estimate of the work
 
+_SQUARE_CURVATURE = 4  # the second derivative of the basis function 2d² − 1
+
 
 class BoxBounds(NamedTuple):
     """What is known of each box. Below, d ∈ [−1, 1]ⁿ are the coordinates of the scaled box.
@@ -44,7 +46,7 @@ class BoxBounds(NamedTuple):
       none.
     - `affine_gradient`, `affine_minimum`: the objective is at least the affine function at_corner + Σ (gradientⱼdⱼ +
       |gradientⱼ|).
-    - `looseness`: how much each variable adds to the distance between the bound and the true minimum.
+    - `split_scores`: how much each variable adds to the distance between the bound and the true minimum.
     - `midpoint_estimate`: about the value at the midpoint.
     - `work_per_box`: the count of numbers that were computed for one box.
     """
@@ -53,7 +55,7 @@ class BoxBounds(NamedTuple):
     narrowed_boxes: Interval
     affine_gradient: np.ndarray
     affine_minimum: np.ndarray
-    looseness: np.ndarray
+    split_scores: np.ndarray
     midpoint_estimate: np.ndarray
     work_per_box: int
 
@@ -64,7 +66,7 @@ class BoxBounds(NamedTuple):
             narrowed_boxes=self.narrowed_boxes.map(lambda corners: corners[boxes]),
             affine_gradient=self.affine_gradient[boxes],
             affine_minimum=self.affine_minimum[boxes],
-            looseness=self.looseness[boxes],
+            split_scores=self.split_scores[boxes],
             midpoint_estimate=self.midpoint_estimate[boxes],
             work_per_box=self.work_per_box,
         )
@@ -102,7 +104,7 @@ class _Minorant(NamedTuple):
         return _subtract_rounding(self.center - radius, np.abs(self.center) + radius, self.terms.shape[1])
 
 
-class _RowModels(NamedTuple):
+class _ShiftedModels(NamedTuple):
     """The residuals and then the constraints, each as center + terms · basis ± error, with a bound on its magnitude."""
 
     center: np.ndarray
@@ -120,37 +122,42 @@ def _subtract_rounding(sums: np.ndarray, magnitude: np.ndarray, num_operations: 
 class IntervalBounder:
     """Bounds the node `objective` of a graph from below, subject to the nodes `constraints` lying within `limits`.
 
-    The objective is split into Σ weight · residual² + rest. The residuals and the constraints together are the *rows*.
+    The objective is split into Σ weight · residual² + remainder.
     """
 
     def __init__(self, graph: ExpressionGraph, objective: int, constraints: Sequence[int], limits: Interval):
-        """Split the objective into Σ weight · residual² + rest, and schedule the evaluation of all these parts.
+        """Split the objective into Σ weight · residual² + remainder, and schedule the evaluation of all these parts.
 
         `objective` and `constraints` are nodes of the expression `graph`, and `limits` are those of the constraints.
-        The residuals and the constraints together are called the rows.
         """
         # Write the objective as offset + Σ weight · node, and pick out the squares with positive weights.
         weights, offset = expand_linear(graph, objective)
         squares = {node: weight for node, weight in weights.items() if weight > 0 and _is_square(graph, node)}
         other_terms = [graph.scale(weight, node) for node, weight in weights.items() if node not in squares]
-        rest = graph.sum([*other_terms, graph.scale(offset, graph.constant(1.0))])
+        offset_node = graph.scale(offset, graph.constant(1.0))  # A factor stays an exact fraction, unlike a constant.
+        remainder = graph.sum([*other_terms, offset_node])
         residuals = [graph.nodes[node].operands[0] for node in squares]
-        rows = [*residuals, *constraints]
-
-        self._schedule = Schedule(graph, [objective, rest, *rows])
-        (self._objective,) = self._schedule.group_rows([objective])
-        (self._rest,) = self._schedule.group_rows([rest])
-        self._row_groups = self._schedule.group_rows(rows)
-        self._constraint_groups = self._schedule.group_rows(constraints)
-        self._limits = limits
         self._residual_weights = np.array([round_factor(weight) for weight in squares.values()])
+        self._limits = limits
+
+        # The schedule evaluates the graph by array operations. A group says where some nodes are found among the
+        # results of one such operation, so a single node makes exactly one group.
+        self._schedule = Schedule(graph, [objective, remainder, *residuals, *constraints])
+        find_groups = self._schedule.group_rows
+        self._objective_group = find_groups([objective])[0]
+        self._remainder_group = find_groups([remainder])[0]
+        self._residual_and_constraint_groups = find_groups([*residuals, *constraints])
+        self._constraint_groups = find_groups(constraints)
 
     @property
     def integer_variables(self) -> list[int]:
         """The variables that occur only as `floor(x)`, so that their integers give all values."""
         steps = self._schedule.steps
         used_directly = {operand.step_index for step in steps if step.operation != "floor" for operand in step.operands}
-        used_directly.update(group.operand.step_index for group in (self._objective, self._rest, *self._row_groups))
+        used_directly.update(
+            group.operand.step_index
+            for group in (self._objective_group, self._remainder_group, *self._residual_and_constraint_groups)
+        )
         variables = {index: step for index, step in enumerate(steps) if step.operation == "variable"}
         return [int(step.parameter) for index, step in variables.items() if index not in used_directly]
 
@@ -158,40 +165,43 @@ class IntervalBounder:
         """Return an interval that contains the exact value at a point."""
         with np.errstate(all="ignore"):
             results = enclose_steps(self._schedule.steps, Interval(point[None], point[None]))
-        lower, upper = gather_operand_models(results, self._objective.operand).range
+        lower, upper = gather_operand_models(results, self._objective_group.operand).range
         return lower.item(), upper.item()
 
     def __call__(self, boxes: Interval, cutoff: float) -> BoxBounds:
-        """Bound the objective from below on boxes, whose corners have the shape `(boxes, variables)`.
+        """Bound the objective from below on boxes, whose corners have the shape (number of boxes, number of variables).
 
         A box whose bound exceeds `cutoff` will be discarded. The other boxes are called open. The bounds are improved
         in stages of growing cost, and each stage treats only the boxes that are still open.
         """
-        n = boxes.lower.shape[1]
+        _, n = boxes.lower.shape
 
-        # Enclose every step of the computation in a Taylor model. Their ranges give the first bounds.
+        # Enclose every intermediate result in a Taylor model. The models' ranges give the first bounds.
         models = enclose_steps(self._schedule.steps, boxes)
-        bounds = self._bound_by_ranges(models, boxes)
-        open_boxes = np.flatnonzero(bounds.lower <= cutoff)
-        if len(open_boxes) == 0:
-            return bounds
+        result = self._bound_by_ranges(models, boxes)
+        objective_bounds = result.lower
+        open_indices = np.flatnonzero(objective_bounds <= cutoff)
+        if len(open_indices) == 0:
+            return result
 
-        # Shrink each box to the part that can be feasible and reach the cutoff. Crossed corners mean that none can.
-        lower, upper = self._narrow_by_propagation(models, boxes, open_boxes, cutoff)
-        bounds.narrowed_boxes.lower[open_boxes] = lower
-        bounds.narrowed_boxes.upper[open_boxes] = upper
-        open_boxes = open_boxes[(lower <= upper).all(axis=1)]
-        bounds.looseness[open_boxes] = self._attribute_looseness(models, open_boxes, n, cutoff)  # to choose a split
-        if not np.isfinite(cutoff) or len(open_boxes) == 0:
-            return bounds
+        # Shrink each box to the part that can be feasible and reach the cutoff. That part may be empty.
+        lower_corners, upper_corners = self._narrow_by_propagation(models, boxes, open_indices, cutoff)
+        result.narrowed_boxes.lower[open_indices] = lower_corners
+        result.narrowed_boxes.upper[open_indices] = upper_corners
+        is_nonempty = (lower_corners <= upper_corners).all(axis=1)
+        open_indices = open_indices[is_nonempty]
+        result.split_scores[open_indices] = self._score_variables(models, open_indices, n, cutoff)
+        if not np.isfinite(cutoff) or len(open_indices) == 0:
+            return result
 
-        if self._row_groups:  # The problem has squared residuals or constraints.
-            open_boxes = self._improve_by_lagrangian(bounds, models, open_boxes, n, cutoff)
+        if self._residual_and_constraint_groups:
+            open_indices = self._improve_by_lagrangian(result, models, open_indices, n, cutoff)
 
         # Finally, minimize the convex part of a quadratic that lies below the objective itself.
-        minorant = self._build_minorant(models, open_boxes, n)
-        bounds.improve_affine_bounds(open_boxes, *_bound_by_convexity(minorant, n, cutoff))
-        return bounds
+        quadratic = self._build_minorant(models, open_indices, n)
+        affine_minimum, affine_gradient = _bound_by_convexity(quadratic, n, cutoff)
+        result.improve_affine_bounds(open_indices, affine_minimum, affine_gradient)
+        return result
 
     def _improve_by_lagrangian(
         self, bounds: BoxBounds, step_models: list[TaylorModel], boxes: np.ndarray, n: int, cutoff: float
@@ -217,26 +227,36 @@ class IntervalBounder:
     def _bound_by_ranges(self, step_models: list[TaylorModel], boxes: Interval) -> BoxBounds:
         """Return the first bounds on the `boxes`, from the ranges of the objective and of the constraints alone.
 
-        `step_models` has the Taylor model of each step of the schedule, with arrays of the shape (entries, boxes). The
-        lower bound is infinite where the objective is defined nowhere or no point is feasible. The other fields get
-        starting values, which later stages improve.
+        `step_models` holds the Taylor models of all intermediate results. The lower bound is infinite where the
+        objective is defined nowhere or no point is feasible. The other fields get values that later stages improve.
         """
-        count, n = boxes.lower.shape
-        objective = gather_operand_models(step_models, self._objective.operand)
-        objective_lower = np.where(objective.defined == NOWHERE, np.inf, objective.range.lower)[0]
-        lower = np.where(self._is_infeasible(step_models), np.inf, np.broadcast_to(objective_lower, count))
+        num_boxes, n = boxes.lower.shape
 
-        steps = zip(self._schedule.steps, step_models, strict=True)
-        numbers_per_box = sum(step.num_nodes * (len(model.terms) + _NUM_FIXED_ARRAYS) for step, model in steps)
+        # The arrays of a model have a row for each function. The objective is a single function.
+        objective = gather_operand_models(step_models, self._objective_group.operand)
+        (range_bound,) = np.where(objective.defined == NOWHERE, np.inf, objective.range.lower)
+        lower_bounds = np.where(self._is_infeasible(step_models), np.inf, np.broadcast_to(range_bound, num_boxes))
+
+        # The model's constant term estimates the value at the midpoint. Adding the error makes the estimate cautious.
+        (midpoint_estimate,) = objective.center + objective.error
         return BoxBounds(
-            lower=lower,
+            lower=lower_bounds,
             narrowed_boxes=boxes.map(np.ndarray.copy),
-            affine_gradient=np.zeros((count, n)),
-            affine_minimum=np.full(count, -np.inf),  # There is no affine bound yet.
-            looseness=np.zeros((count, n)),
-            midpoint_estimate=np.broadcast_to(objective.center[0] + objective.error[0], count),
-            work_per_box=numbers_per_box,
+            affine_gradient=np.zeros((num_boxes, n)),
+            affine_minimum=np.full(num_boxes, -np.inf),  # There is no affine bound yet.
+            split_scores=np.zeros((num_boxes, n)),
+            midpoint_estimate=np.broadcast_to(midpoint_estimate, num_boxes),
+            work_per_box=self._count_numbers_per_box(step_models),
         )
+
+    def _count_numbers_per_box(self, step_models: list[TaylorModel]) -> int:
+        """Count the numbers that the Taylor models of all intermediate results hold for one box."""
+        count = 0
+        for operation, model in zip(self._schedule.steps, step_models, strict=True):
+            # A model has an array for each of its terms, and further arrays such as its center, error and range.
+            numbers_per_node = len(model.terms) + _NUM_FIXED_ARRAYS
+            count += operation.num_nodes * numbers_per_node
+        return count
 
     def _select_limits(self, constraints: RowGroup) -> Interval:
         """Return the limits of a group of constraints as columns, which broadcast over boxes."""
@@ -257,73 +277,91 @@ class IntervalBounder:
     ) -> Interval:
         """Shrink some boxes to the part in which the constraints can hold and the objective can reach the cutoff."""
         up_to_cutoff = Interval(np.full((1, 1), -np.inf), np.full((1, 1), cutoff))
-        allowed = [(self._objective.operand, up_to_cutoff)]
+        allowed = [(self._objective_group.operand, up_to_cutoff)]
         allowed += [(group.operand, self._select_limits(group)) for group in self._constraint_groups]
         ranges = [model.range.map(lambda array: _select_boxes(array, indices)) for model in step_models]
         return narrow_boxes(self._schedule.steps, ranges, allowed, boxes.map(lambda corners: corners[indices]))
 
     def _build_minorant(self, step_models: list[TaylorModel], boxes: np.ndarray, n: int) -> _Minorant:
         """Lower the polynomial of the objective's Taylor model by its error, on the boxes with these indices."""
-        monomials = _list_monomials([step_models[self._objective.operand.step_index]], n)
-        model = _to_dense(step_models, [self._objective], boxes, monomials)
+        monomials = _list_monomials([step_models[self._objective_group.operand.step_index]], n)
+        model = _to_dense(step_models, [self._objective_group], boxes, monomials)
         center = _subtract_rounding(model.center - model.error, np.abs(model.center) + model.error, 1)
         return _Minorant(center[:, 0], model.terms[:, 0], monomials)
 
-    def _build_lagrangian(self, step_models: list[TaylorModel], boxes: np.ndarray, n: int, cutoff: float) -> _Minorant:
-        """Return a quadratic polynomial for each box that is below the objective at all feasible points.
+    def _build_lagrangian(
+        self, step_models: list[TaylorModel], box_indices: np.ndarray, n: int, cutoff: float
+    ) -> _Minorant:
+        """Return a quadratic in `n` variables for each selected box that is below the objective at feasible points.
 
-        The objective is Σ weight · residual² + rest. For any multipliers λ, this Lagrangian is such a lower bound:
+        The objective is Σ weight · residual² + remainder. Let uᵢ be the residuals, followed by the constraints in the
+        form uᵢ = 0. For any multipliers λ, this Lagrangian is a lower bound:
 
-            rest + Σ λᵢ rowᵢ − ½ Σ hᵢλᵢ²
+            remainder + Σ λᵢuᵢ − ½ Σ hᵢλᵢ²,    where h = 1 / (2 weight) for a residual, and h = 0 for a constraint.
 
-        The rows are the residuals, with h = 1 / (2 weight), and the constraints, with h = 0. The multipliers are chosen
-        to lift the bound above `cutoff` if possible. All errors of the Taylor models are subtracted.
-
-        `step_models` holds the Taylor models in `n` variables, and `boxes` the indices of the boxes to treat.
+        λ is chosen to lift the bound above `cutoff` if possible, which lets the box be discarded. `step_models` holds
+        the Taylor models (polynomial ± error) of all intermediate results.
         """
-        used_models = [step_models[group.operand.step_index] for group in (self._rest, *self._row_groups)]
-        monomials = _list_monomials(used_models, n)
+        monomials, remainder, u = self._collect_lagrangian_parts(step_models, box_indices, n)
+        num_constraints = len(self._limits.lower)
+        h = np.concatenate([1 / (2 * self._residual_weights), np.zeros(num_constraints)])
+        multipliers = self._choose_multipliers(remainder, u, h, n, cutoff)
 
-        # The rest is a single function, so its axis of functions is dropped.
-        rest = _DenseModels(*(array[:, 0] for array in _to_dense(step_models, [self._rest], boxes, monomials)))
-        rows = self._center_rows(_to_dense(step_models, self._row_groups, boxes, monomials))
-        h = np.pad(1 / (2 * self._residual_weights), (0, len(self._limits.lower)))
-        multipliers = self._choose_multipliers(rest, rows, h, n, cutoff)
-
-        conjugates = np.sum(multipliers * (h * multipliers), axis=1) / 2
-        row_minima = np.sum(multipliers * rows.center - np.abs(multipliers) * rows.error, axis=1)
-        center = rest.center - rest.error + row_minima - conjugates
-        terms = rest.terms + (multipliers[:, None] @ rows.terms)[:, 0]
+        # Add up the polynomials. Each error enters the constant term with its worst sign.
+        half_sum_of_squares = np.sum(multipliers * (h * multipliers), axis=1) / 2  # ½ Σ hᵢλᵢ²
+        u_constant = np.sum(multipliers * u.center - np.abs(multipliers) * u.error, axis=1)
+        u_coefficients = (multipliers[:, None] @ u.terms).squeeze(axis=1)  # those of Σ λᵢuᵢ
+        constant = remainder.center - remainder.error + u_constant - half_sum_of_squares
+        coefficients = remainder.terms + u_coefficients
 
         # The total magnitude of the summands bounds the rounding error of this computation.
-        rest_magnitude = np.abs(rest.center) + np.abs(rest.terms).sum(axis=1) + rest.error
-        magnitude = rest_magnitude + np.sum(np.abs(multipliers) * rows.magnitude, axis=1) + conjugates
-        return _Minorant(_subtract_rounding(center, magnitude, len(h)), terms, monomials)
+        remainder_magnitude = np.abs(remainder.center) + np.abs(remainder.terms).sum(axis=1) + remainder.error
+        magnitude = remainder_magnitude + np.sum(np.abs(multipliers) * u.magnitude, axis=1) + half_sum_of_squares
+        return _Minorant(_subtract_rounding(constant, magnitude, num_operations=len(h)), coefficients, monomials)
 
-    def _center_rows(self, models: _DenseModels) -> _RowModels:
-        """Return the Taylor models of the residuals and the constraints (the rows), prepared for the Lagrangian.
+    def _collect_lagrangian_parts(
+        self, step_models: list[TaylorModel], box_indices: np.ndarray, n: int
+    ) -> tuple[list[Monomial], _DenseModels, _ShiftedModels]:
+        """Pick the Taylor models that a Lagrangian in `n` variables needs from those of all intermediate results.
 
-        A constraint says that its function minus some number within its limits is 0. So the midpoint of the limits is
-        subtracted from the model's center, and their radius is added to its error. The residuals, which come first,
-        stay as they are. Rows that cannot raise the bound are set to zero. The arrays have the axes (box, row), and
-        `terms` a third one of monomials.
+        Return a common list of monomials, the model of the objective without its squared residuals (the remainder), and
+        the models of the residuals and the constraints. The first axis of all arrays runs over the selected boxes.
         """
-        residual_count = len(self._residual_weights)
+        groups = self._residual_and_constraint_groups
+        used_models = [step_models[group.operand.step_index] for group in (self._remainder_group, *groups)]
+        monomials = _list_monomials(used_models, n)
+
+        # The second axis of the dense arrays runs over functions, and the remainder is a single function.
+        stacked_remainder = _to_dense(step_models, [self._remainder_group], box_indices, monomials)
+        remainder = _DenseModels(*(array.squeeze(axis=1) for array in stacked_remainder))
+        return monomials, remainder, self._subtract_limits(_to_dense(step_models, groups, box_indices, monomials))
+
+    def _subtract_limits(self, models: _DenseModels) -> _ShiftedModels:
+        """Rewrite each constraint a ≤ c(x) ≤ b as the equation c(x) − midpoint ± radius = 0, in its Taylor model.
+
+        `models` holds the residuals and then the constraints, with the axes (box, function). The residuals are not
+        shifted. A model that is useless for a Lagrangian bound is replaced by zero.
+        """
+        num_boxes, _ = models.center.shape
+        num_residuals = len(self._residual_weights)
 
         # Intersect each constraint's limits with its range on the box.
-        lower = np.maximum(models.lower[:, residual_count:], self._limits.lower)
-        upper = np.minimum(models.upper[:, residual_count:], self._limits.upper)
-        padding = ((0, 0), (residual_count, 0))
-        midpoint, radius = (np.pad(array, padding) for array in Interval(lower, upper).midpoint_and_radius())
+        lower = np.maximum(models.lower[:, num_residuals:], self._limits.lower)
+        upper = np.minimum(models.upper[:, num_residuals:], self._limits.upper)
+        constraint_midpoint, constraint_radius = Interval(lower, upper).midpoint_and_radius()
+        zeros_for_residuals = np.zeros((num_boxes, num_residuals))
+        midpoint = np.hstack([zeros_for_residuals, constraint_midpoint])
+        radius = np.hstack([zeros_for_residuals, constraint_radius])
 
         center = models.center - midpoint
         error = models.error + radius
         variation = np.abs(models.terms).sum(axis=2)
         magnitude = np.abs(models.center) + np.abs(midpoint) + variation + error
 
-        # A row whose error covers all the rest of it can be 0 at every point.
-        is_useful = (magnitude < _MAX_MAGNITUDE) & (error < np.abs(center) + variation)
-        return _RowModels(
+        # If the error exceeds the polynomial everywhere, the function may be 0 everywhere and so proves nothing.
+        is_informative = error < np.abs(center) + variation
+        is_useful = is_informative & (magnitude < _MAX_MAGNITUDE)  # A larger model could overflow when it is squared.
+        return _ShiftedModels(
             center=np.where(is_useful, center, 0),
             terms=np.where(is_useful[..., None], models.terms, 0),
             error=np.where(is_useful, error, 0),
@@ -331,95 +369,130 @@ class IntervalBounder:
         )
 
     def _choose_multipliers(
-        self, rest: _DenseModels, rows: _RowModels, h: np.ndarray, n: int, cutoff: float
+        self, remainder: _DenseModels, functions: _ShiftedModels, softness: np.ndarray, num_linear: int, cutoff: float
     ) -> np.ndarray:
-        """Find multipliers of the `rows` for each box that lift the Lagrangian's bound above `cutoff` if possible.
+        """Find multipliers λ for each box that lift the minimum of a Lagrangian above `cutoff` if possible.
 
-        The Lagrangian is rest + Σ λᵢ rowᵢ − ½ Σ hᵢλᵢ², where `rest` and the rows are Taylor models: center + terms ·
-        monomials ± error. The multipliers come from a convex relaxation in which each monomial is an independent
-        variable in [−1, 1]. The first `n` monomials are the linear ones.
+        The Lagrangian is
+
+            remainder + Σ λᵢ functionsᵢ − ½ Σ softnessᵢ λᵢ².
+
+        `remainder` and `functions` are Taylor models center + terms · monomials ± error, whose first `num_linear`
+        monomials are linear. λ comes from a convex relaxation, in which each monomial varies freely in [−1, 1].
         """
-        monomial_count = rows.terms.shape[2]
+        is_kept = self._select_monomials(functions.terms, num_linear)
+        kept = np.flatnonzero(is_kept)
+        dropped = np.flatnonzero(~is_kept)
 
-        # Choose the monomials that become variables: without constraints only those that occur in a row, and only the
-        # linear ones if there are too many. The others count as errors.
-        is_column = np.ones(monomial_count, bool)
-        if not self._constraint_groups:
-            is_column &= rows.terms.any(axis=(0, 1))
-        if monomial_count > _MAX_RELAXATION_COLUMNS:
-            is_column[n:] = False
-        columns = np.flatnonzero(is_column)
-        left_out = np.flatnonzero(~is_column)
-
+        # The dropped monomials count as errors.
         relaxation = ConvexRelaxation(
-            g=rest.terms[:, columns],
-            a=rows.terms[..., columns],
-            c=rows.center,
-            e=rows.error + np.abs(rows.terms[..., left_out]).sum(axis=2),
-            h=np.broadcast_to(h, rows.center.shape),
+            cost=remainder.terms[:, kept],
+            matrix=functions.terms[..., kept],
+            offset=functions.center,
+            error=functions.error + np.abs(functions.terms[..., dropped]).sum(axis=2),
+            softness=np.broadcast_to(softness, functions.center.shape),
         )
-        # If the relaxation's minimum exceeds this target, the box's bound exceeds the cutoff.
-        target = cutoff - rest.center + rest.error + np.abs(rest.terms[:, left_out]).sum(axis=1)
+
+        # If the relaxation's minimum exceeds this target, the Lagrangian's minimum exceeds the cutoff.
+        target = cutoff - remainder.center + remainder.error + np.abs(remainder.terms[:, dropped]).sum(axis=1)
         return find_multipliers(relaxation, target)
 
-    def _attribute_looseness(
-        self, step_models: list[TaylorModel], boxes: np.ndarray, n: int, cutoff: float
-    ) -> np.ndarray:
-        """Score each of the `n` variables by how much nonlinearity it causes on each box, to choose the one to split.
+    def _select_monomials(self, coefficients: np.ndarray, num_linear: int) -> np.ndarray:
+        """Return the mask of the monomials that a convex relaxation keeps as its variables.
 
-        The objective is Σ weight · residual² + rest. The rest, each residual and each constraint get an importance from
-        0 to 1. Each importance is then shared among the variables that cause the nonlinearity.
-
-        `step_models` holds the Taylor models of the computation, and `boxes` the indices of the boxes to score.
-
-        Return an array of the shape (boxes, n).
+        `coefficients` are those of the residuals and constraints, with the axes (box, function, monomial). The first
+        `num_linear` monomials are linear.
         """
-        looseness = np.zeros((len(boxes), n))
+        _, _, num_monomials = coefficients.shape
+        is_kept = np.ones(num_monomials, bool)
 
-        # Without residuals and constraints, the convex bound covers most of the quadratic terms, so they count less.
-        quadratic_weight = 1.0 if self._row_groups else _CONVEX_WEIGHT
-        for group in (self._rest, *self._row_groups):
-            model = gather_operand_models(step_models, group.operand).map(lambda array: _select_boxes(array, boxes))
-            nonlinearity = (
-                np.fmin(model.error + quadratic_weight * model.quadratic_bound, _MAX_MAGNITUDE) + UNDERFLOW_ALLOWANCE
-            )
+        # In a problem without constraints, a monomial is kept only if it occurs in some residual.
+        if not self._constraint_groups:
+            is_kept &= coefficients.any(axis=(0, 1))
 
-            if group is not self._rest:
-                importance = self._weigh_rows(model, group.positions, nonlinearity, cutoff)
-            elif self._row_groups and np.isfinite(cutoff):
-                importance = nonlinearity / (nonlinearity + abs(cutoff) + UNDERFLOW_ALLOWANCE)
+        # The cost is cubic in the number of monomials, so the quadratic ones are dropped if there are too many.
+        if num_monomials > _MAX_RELAXATION_COLUMNS:
+            is_kept[num_linear:] = False
+        return is_kept
+
+    def _score_variables(
+        self, step_models: list[TaylorModel], box_indices: np.ndarray, n: int, cutoff: float
+    ) -> np.ndarray:
+        """Score each of the `n` variables by how much nonlinearity it causes on each selected box, to choose a split.
+
+        The objective is Σ weight · residual² + remainder. The remainder, each residual and each constraint get a rating
+        from 0 to 1, which is shared among the variables that cause their nonlinearity.
+
+        **Arguments:**
+        - `step_models`: the Taylor models of all intermediate results.
+        - `cutoff`: the value that a box's bound must exceed. It sets the scale of the ratings.
+
+        Return an array of the shape (selected boxes, n).
+        """
+        scores = np.zeros((len(box_indices), n))
+
+        # An objective without residuals and constraints is bounded by minimizing its quadratic model. That bound is
+        # nearly exact for the quadratic terms, so they count less.
+        quadratic_weight = 1.0 if self._residual_and_constraint_groups else _CONVEX_WEIGHT
+        for group in (self._remainder_group, *self._residual_and_constraint_groups):
+            model = _gather_models(step_models, group, box_indices)
+            uncapped_nonlinearity = model.error + quadratic_weight * model.quadratic_bound
+            nonlinearity = np.fmin(uncapped_nonlinearity, _MAX_MAGNITUDE) + UNDERFLOW_ALLOWANCE
+            if group is self._remainder_group:
+                rating = self._rate_remainder(nonlinearity, cutoff)
             else:
-                importance = np.ones((1, 1))
+                rating = self._rate_nonlinearity(model, group.positions, nonlinearity, cutoff)
 
-            fractions = model.attribute_to_variables(linear_weight=0.0, quadratic_weight=quadratic_weight)
-            for variable, fraction in fractions.items():
-                looseness[:, variable] += np.sum(importance * fraction, axis=0)
-        return looseness
+            shares = model.attribute_to_variables(linear_weight=0.0, quadratic_weight=quadratic_weight)
+            for variable, share in shares.items():
+                scores[:, variable] += np.sum(rating * share, axis=0)
+        return scores
 
-    def _weigh_rows(
+    def _rate_remainder(self, nonlinearity: np.ndarray, cutoff: float) -> np.ndarray:
+        """Rate from 0 to 1 the `nonlinearity` of the objective without its squared residuals, relative to `cutoff`."""
+        # The rating is full if there is nothing to compare it with, or if the cutoff gives no scale.
+        if not self._residual_and_constraint_groups or not np.isfinite(cutoff):
+            return np.ones((1, 1))
+        return nonlinearity / (nonlinearity + abs(cutoff) + UNDERFLOW_ALLOWANCE)
+
+    def _rate_nonlinearity(
         self, model: TaylorModel, positions: list[int], nonlinearity: np.ndarray, cutoff: float
     ) -> np.ndarray:
-        """Rate from 0 to 1 how much the `nonlinearity` of some residuals or constraints loosens the bound on each box.
+        """Rate from 0 to 1 how much the `nonlinearity` of some residuals or constraints weakens the bound on each box.
 
         `model` holds their Taylor models, and `positions` their indices in the list of all residuals and then all
-        constraints. Both ratings are computed for every row, and the one that applies is selected. The result has the
-        shape (rows, boxes).
+        constraints. `cutoff` is the value that a box's bound must exceed. The result has the axes (function, box).
         """
-        row_indices = np.array(positions)[:, None]
-        residual_count = len(self._residual_weights)
+        indices = np.array(positions)[:, None]
+        is_residual = indices < len(self._residual_weights)
+        as_residuals = self._rate_as_residuals(indices, nonlinearity, cutoff)
+        as_constraints = self._rate_as_constraints(indices, nonlinearity, model.range)
+        return np.where(is_residual, as_residuals, as_constraints)
 
-        # A residual's rating grows with its nonlinearity, and levels off at the size at which its square reaches the
-        # cutoff.
-        weights = np.pad(self._residual_weights, (0, len(self._limits.lower)), constant_values=1)
-        critical_size = np.fmin(np.sqrt(abs(cutoff) / weights)[row_indices], _MAX_MAGNITUDE)
-        of_residuals = nonlinearity / (nonlinearity + critical_size) / np.sqrt(max(residual_count, 1))
+    def _rate_as_residuals(self, indices: np.ndarray, nonlinearity: np.ndarray, cutoff: float) -> np.ndarray:
+        """Rate each residual's `nonlinearity` relative to the size r of a residual with weight · r² = |cutoff|.
 
-        # A constraint counts only where it may be violated, by its nonlinearity relative to the width of its range.
-        limits = self._limits.map(lambda limits: np.pad(limits, (residual_count, 0))[row_indices])
-        may_be_violated = (model.range.lower < limits.lower) | (model.range.upper > limits.upper)
-        width = np.fmin(model.range.upper - model.range.lower, _MAX_MAGNITUDE)
-        of_constraints = may_be_violated * nonlinearity / (nonlinearity + width)
-        return np.where(row_indices < residual_count, of_residuals, of_constraints)
+        `indices` refer to the list of all residuals and then all constraints. Ratings of constraints are meaningless.
+        """
+        unused_constraint_weights = np.ones(len(self._limits.lower))
+        weights = np.concatenate([self._residual_weights, unused_constraint_weights])
+        critical_size = np.fmin(np.sqrt(abs(cutoff) / weights)[indices], _MAX_MAGNITUDE)
+
+        # The division keeps a large number of residuals from outweighing everything else.
+        num_residuals = max(len(self._residual_weights), 1)
+        return nonlinearity / (nonlinearity + critical_size) / np.sqrt(num_residuals)
+
+    def _rate_as_constraints(self, indices: np.ndarray, nonlinearity: np.ndarray, ranges: Interval) -> np.ndarray:
+        """Rate each constraint's `nonlinearity` relative to the width of its range, or as 0 if the constraint holds.
+
+        `indices` refer to the list of all residuals and then all constraints. Ratings of residuals are meaningless.
+        """
+        unused_residual_limits = np.zeros(len(self._residual_weights))
+        lower_limits = np.concatenate([unused_residual_limits, self._limits.lower])[indices]
+        upper_limits = np.concatenate([unused_residual_limits, self._limits.upper])[indices]
+        may_be_violated = (ranges.lower < lower_limits) | (ranges.upper > upper_limits)
+        width = np.fmin(ranges.upper - ranges.lower, _MAX_MAGNITUDE)
+        return may_be_violated * nonlinearity / (nonlinearity + width)
 
 
 def _is_square(graph: ExpressionGraph, index: int) -> bool:
@@ -440,61 +513,76 @@ def _select_boxes(array: np.ndarray, boxes: np.ndarray) -> np.ndarray:
 
 
 def _to_dense(
-    step_models: list[TaylorModel], groups: list[RowGroup], boxes: np.ndarray, monomials: list[Monomial]
+    step_models: list[TaylorModel], groups: list[RowGroup], box_indices: np.ndarray, monomials: list[Monomial]
 ) -> _DenseModels:
-    """Collect the Taylor models of some functions in dense arrays, for the boxes with the indices `boxes`.
+    """Collect the Taylor models of some functions in dense arrays, for the selected boxes.
 
-    `step_models` holds the models of all steps of the computation. Each of the `groups` selects some functions from
-    one step, and says which positions these functions get in the output.
+    `step_models` holds the models of all intermediate results. Each of the `groups` picks some functions from these,
+    and says which `positions` the functions get in the output.
 
     The returned arrays have the axes (box, function). The `terms` have a third axis for the `monomials`.
     """
-    function_count = sum(len(group.positions) for group in groups)
-    center, error, lower, upper = np.zeros((4, len(boxes), function_count))
-    terms = np.zeros((len(monomials), function_count, len(boxes)))  # transposed, so that it is filled row by row
-    column_of = {monomial: column for column, monomial in enumerate(monomials)}
+    num_boxes = len(box_indices)
+    num_functions = sum(len(group.positions) for group in groups)
+    center = np.zeros((num_boxes, num_functions))
+    error = np.zeros_like(center)
+    lower = np.zeros_like(center)
+    upper = np.zeros_like(center)
 
-    for operand, positions in groups:
-        model = gather_operand_models(step_models, operand).map(lambda array: _select_boxes(array, boxes))
-        center[:, positions] = model.center.T
-        error[:, positions] = model.error.T
-        lower[:, positions] = model.range.lower.T
-        upper[:, positions] = model.range.upper.T
-        for monomial, term in model.terms.items():
-            terms[column_of[monomial], positions] = term
-    return _DenseModels(center=center, terms=np.ascontiguousarray(terms.T), error=error, lower=lower, upper=upper)
+    # The coefficients are quicker to fill in with the axes (monomial, function, box), and are transposed at the end.
+    coefficients = np.zeros((len(monomials), num_functions, num_boxes))
+    index_of_monomial = {monomial: index for index, monomial in enumerate(monomials)}
+
+    for group in groups:
+        model = _gather_models(step_models, group, box_indices)  # Its arrays have the axes (function, box).
+        center[:, group.positions] = model.center.T
+        error[:, group.positions] = model.error.T
+        lower[:, group.positions] = model.range.lower.T
+        upper[:, group.positions] = model.range.upper.T
+        for monomial, coefficient in model.terms.items():
+            coefficients[index_of_monomial[monomial], group.positions] = coefficient
+    terms = np.ascontiguousarray(coefficients.T)
+    return _DenseModels(center=center, terms=terms, error=error, lower=lower, upper=upper)
 
 
-def _bound_by_convexity(minorant: _Minorant, n: int, cutoff: float) -> tuple[np.ndarray, np.ndarray]:
-    """Bound a quadratic in `n` variables from below on each box, by minimizing its convex part where that may pay off.
+def _gather_models(step_models: list[TaylorModel], group: RowGroup, box_indices: np.ndarray) -> TaylorModel:
+    """Return the Taylor models of a group of functions on the selected boxes."""
+    return gather_operand_models(step_models, group.operand).map(lambda array: _select_boxes(array, box_indices))
 
-    The quadratic is center + terms · basis, in coordinates d ∈ [−1, 1]ⁿ. Its basis functions are the dᵢ, which come
-    first, the products dᵢdⱼ, and 2dᵢ² − 1 for the squares. Only boxes whose bound could rise above `cutoff` are
-    treated. The others keep the simple bound.
 
-    **Returns:** the bound, and the gradient of an affine function that lies between the bound and the quadratic.
+def _bound_by_convexity(quadratic: _Minorant, n: int, cutoff: float) -> tuple[np.ndarray, np.ndarray]:
+    """Find an affine function below a quadratic on d ∈ [−1, 1]ⁿ, for each box. Return its minimum and its gradient.
+
+    The quadratic is a constant (`center`) plus coefficients (`terms`) times basis functions. The basis consists of the
+    dᵢ, which come first, and of products dᵢdⱼ and Chebyshev polynomials 2dᵢ² − 1.
     """
-    lower_bound = minorant.lower_bound
-    gradient = minorant.terms[:, :n].copy()
+    # The first affine function keeps the linear terms, and gives each other term its worst value.
+    minimum = quadratic.lower_bound
+    gradient = quadratic.terms[:, :n].copy()
 
-    # No bound exceeds the value at the midpoint, where each basis function 2d² − 1 is −1.
-    is_square = np.array([len(monomial) == 2 and monomial[0] == monomial[1] for monomial in minorant.monomials])
-    midpoint_value = minorant.center - minorant.terms[:, is_square].sum(axis=1)
-    magnitude = np.abs(minorant.center) + 4 * np.abs(minorant.terms).sum(axis=1)
-    treated = np.flatnonzero((lower_bound <= cutoff) & (midpoint_value > cutoff) & (magnitude < _MAX_MAGNITUDE))
-    is_linear = len(minorant.monomials) == n
-    if n > _MAX_CONVEX_VARIABLES or is_linear or len(treated) == 0:
-        return lower_bound, gradient
+    # At the midpoint d = 0, each 2dᵢ² − 1 is −1 and all other basis functions are 0.
+    is_square = np.array([len(monomial) == 2 and monomial[0] == monomial[1] for monomial in quadratic.monomials])
+    midpoint_value = quadratic.center - quadratic.terms[:, is_square].sum(axis=1)
 
-    hessian = _assemble_hessians(minorant.terms[treated, n:], minorant.monomials[n:], n)
-    convex_bound, tangent = _bound_quadratic(
-        midpoint_value[treated], minorant.terms[treated, :n], hessian, magnitude[treated], cutoff
+    # This bounds the total size of the constant, the gradient and the Hessian, for the rounding errors.
+    magnitude = np.abs(quadratic.center) + _SQUARE_CURVATURE * np.abs(quadratic.terms).sum(axis=1)
+
+    # A better bound is sought only where it could exceed the cutoff. No bound exceeds the value at the midpoint.
+    candidates = np.flatnonzero((minimum <= cutoff) & (midpoint_value > cutoff) & (magnitude < _MAX_MAGNITUDE))
+    is_linear = len(quadratic.monomials) == n
+    if n > _MAX_CONVEX_VARIABLES or is_linear or len(candidates) == 0:
+        return minimum, gradient
+
+    # The second affine function comes from minimizing the convex part of the quadratic.
+    hessian = _assemble_hessians(quadratic.terms[candidates, n:], quadratic.monomials[n:], n)
+    new_minimum, new_gradient = _bound_quadratic(
+        midpoint_value[candidates], quadratic.terms[candidates, :n], hessian, magnitude[candidates], cutoff
     )
-
-    is_better = convex_bound > lower_bound[treated]
-    lower_bound[treated[is_better]] = convex_bound[is_better]
-    gradient[treated[is_better]] = tangent[is_better]
-    return lower_bound, gradient
+    is_better = new_minimum > minimum[candidates]
+    improved = candidates[is_better]
+    minimum[improved] = new_minimum[is_better]
+    gradient[improved] = new_gradient[is_better]
+    return minimum, gradient
 
 
 def _assemble_hessians(coefficients: np.ndarray, monomials: list[Monomial], n: int) -> np.ndarray:
@@ -519,11 +607,11 @@ def _bound_quadratic(
 
         ½ dᵀHd ≥ yᵀFᵀd − ½ yᵀy + ½ dᵀNd
 
-    `magnitude` is the size of the polynomial's terms, which bounds the rounding errors.
+    The search for y stops once the bound exceeds `cutoff`. `magnitude` is the total size of the quadratic's terms.
 
     Return the minimum and the gradient of the affine lower bound.
     """
-    count, n = gradient.shape
+    num_boxes, n = gradient.shape
     eigenvalues, eigenvectors = np.linalg.eigh(hessian)
     factor = eigenvectors * np.sqrt(np.maximum(eigenvalues, 0))[:, None]
     factor_transposed = np.ascontiguousarray(factor.transpose(0, 2, 1))
@@ -533,12 +621,16 @@ def _bound_quadratic(
     positive_diagonal = np.maximum(np.einsum("bii->bi", remainder), 0).sum(axis=1)
     concave_loss = (np.abs(remainder).sum(axis=(1, 2)) - positive_diagonal) / 2
 
-    # Choose y as the multipliers of min gᵀd + ½‖Fᵀd‖². The search may stop once the bound exceeds `cutoff`.
-    zeros = np.zeros((count, n))
-    relaxation = ConvexRelaxation(g=gradient, a=factor_transposed, c=zeros, e=zeros, h=zeros + 1)
+    # The best y are the multipliers of min gᵀd + ½‖v‖², subject to v = Fᵀd.
+    zeros = np.zeros((num_boxes, n))
+    ones = np.ones((num_boxes, n))
+    relaxation = ConvexRelaxation(cost=gradient, matrix=factor_transposed, offset=zeros, error=zeros, softness=ones)
     y = find_multipliers(relaxation, target_bound=cutoff - constant + concave_loss)
 
-    tangent = gradient + (factor @ y[..., None])[..., 0]
-    bound = constant - concave_loss - np.sum(y * y, axis=1) / 2 - np.abs(tangent).sum(axis=1)
-    magnitude = magnitude + np.sum((np.abs(factor).sum(axis=1) + np.abs(y)) ** 2, axis=1)
-    return _subtract_rounding(bound, magnitude, n * n + 2 * n), tangent
+    affine_gradient = gradient + (factor @ y[..., None])[..., 0]
+    affine_minimum = constant - concave_loss - np.sum(y * y, axis=1) / 2 - np.abs(affine_gradient).sum(axis=1)
+
+    # For the rounding errors, Σₖ (‖column k of F‖₁ + |yₖ|)² bounds the sizes of all terms of FFᵀ, Fy and yᵀy.
+    added_magnitude = np.sum((np.abs(factor).sum(axis=1) + np.abs(y)) ** 2, axis=1)
+    num_summands = n * n + 2 * n  # the entries of N, of y and of the gradient
+    return _subtract_rounding(affine_minimum, magnitude + added_magnitude, num_summands), affine_gradient

@@ -17,7 +17,7 @@ from ...core.tracing._scalar_program import TranslatedEquation, Translation
 from .enclose import enclose_steps
 from .intervals import Interval
 from .schedule import Schedule
-from .taylor import EVERYWHERE, NOWHERE
+from .taylor import EVERYWHERE, NOWHERE, TaylorModel
 
 __all__ = ["compare_with_jax"]
 
@@ -28,6 +28,13 @@ _MAX_MAGNITUDE = 1e150  # and its reciprocal; beyond, a product may overflow or 
 _FLOAT32_ERROR_RATIO = 2.0**29  # of the rounding errors of float32 and float64
 _MAX_FLOAT32_MAGNITUDE = 1e30  # as `_MAX_MAGNITUDE`, for the results of a body in float32
 _MAX_INTEGER_RADIUS = 0.25  # an integer that its enclosure leaves undecided has a radius of ½ or more
+
+_UNDERFLOW_TOLERANCE = 1 / _MAX_MAGNITUDE  # a smaller difference may come from underflow
+_FLOAT32_UNDERFLOW_TOLERANCE = 1 / _MAX_FLOAT32_MAGNITUDE
+
+# A node without a known value has the center NaN, and one of these radii.
+_UNDEFINED_RADIUS = 0  # the node surely has no value, as log(−1)
+_UNKNOWN_RADIUS = np.inf  # the node may have a value, but the interval arithmetic cannot tell it
 
 
 def compare_with_jax(translation: Translation, box: Interval) -> None:
@@ -77,63 +84,76 @@ def _check_equation(equation: TranslatedEquation, centers: np.ndarray, radii: np
 def _evaluate_nodes(graph: ExpressionGraph, nodes: Sequence[int], points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Evaluate these `nodes` of a graph at the rows of `points`, in interval arithmetic.
 
-    Return centers and radii of the shape (all nodes of the graph, points), with zeros for the nodes that were not asked
-    for. NaN ± 0 stands for a node that has no value at the point, and NaN ± ∞ for one whose value is unknown.
+    Return centers and radii of the shape (all nodes of the graph, points), with zeros for the nodes not asked for.
     """
+    # Each step of the schedule computes many nodes at once, as the rows of one Taylor model.
     schedule = Schedule(graph, nodes)
-    models = enclose_steps(schedule.steps, Interval(points, points))  # each point is a box without width
+    boxes_without_width = Interval(points, points)
+    step_models = enclose_steps(schedule.steps, boxes_without_width)
+
     centers = np.zeros((len(graph.nodes), len(points)))
     radii = np.zeros_like(centers)
-    node_ids = np.array(nodes, int)
-
-    # Each step of the schedule computes many nodes, as the rows of one model. `positions` index into `nodes`.
-    for operand, positions in schedule.group_rows(nodes):
-        model = models[operand.step_index]
-        center, radius = model.range.midpoint_and_radius()
-        is_known = (model.defined == EVERYWHERE) & (model.range.magnitude < _MAX_MAGNITUDE)
-        center = np.where(is_known, center, np.nan)
-        radius = np.where(is_known, radius, np.where(model.defined == NOWHERE, 0, np.inf))
-
-        step_shape = schedule.steps[operand.step_index].num_nodes, len(points)
-        centers[node_ids[positions]] = np.broadcast_to(center, step_shape)[operand.rows]
-        radii[node_ids[positions]] = np.broadcast_to(radius, step_shape)[operand.rows]
+    requested_ids = np.array(nodes, int)
+    for group in schedule.group_rows(nodes):  # A group holds the requested nodes that one step computes.
+        step_index, rows_in_step = group.operand.step_index, group.operand.rows
+        step_centers, step_radii = _to_center_and_radius(step_models[step_index])
+        step_shape = schedule.steps[step_index].num_nodes, len(points)
+        ids = requested_ids[group.positions]
+        centers[ids] = np.broadcast_to(step_centers, step_shape)[rows_in_step]
+        radii[ids] = np.broadcast_to(step_radii, step_shape)[rows_in_step]
     return centers, radii
+
+
+def _to_center_and_radius(model: TaylorModel) -> tuple[np.ndarray, np.ndarray]:
+    """Return the range of a Taylor model as center ± radius. The center is NaN if the value is undefined or unknown."""
+    center, radius = model.range.midpoint_and_radius()
+    is_known = (model.defined == EVERYWHERE) & (model.range.magnitude < _MAX_MAGNITUDE)
+    special_radius = np.where(model.defined == NOWHERE, _UNDEFINED_RADIUS, _UNKNOWN_RADIUS)
+    return np.where(is_known, center, np.nan), np.where(is_known, radius, special_radius)
 
 
 def _agrees_at_point(equation: TranslatedEquation, centers: np.ndarray, radii: np.ndarray) -> bool | None:
     """Return whether JAX reproduces the graph's results of one equation (JAX operation) at one point.
 
-    `centers` ± `radii` are the values of all nodes of the graph there. NaN ± 0 means that a node has no value. JAX is
-    given the graph's values of the operands. The answer is None if those are not known well enough.
+    `centers` ± `radii` are the values of all nodes of the graph at that point. JAX is given the graph's values of the
+    operands. The answer is None if those values are not known well enough.
     """
-    operands_and_radius = _read_operands(equation, centers, radii)
-    if operands_and_radius is None:
+    operands_and_error = _read_operands(equation, centers, radii)
+    if operands_and_error is None:
         return None
-    operands, operand_radius = operands_and_radius
-    is_float32 = equation.has_body and np.float32 in equation.dtypes  # a loop or a branch that computes in float32
+    operands, operand_error = operands_and_error
     float_operands = [operand for operand in operands if isinstance(operand, np.ndarray) and operand.dtype.kind == "f"]
     has_nan_operand = any(np.isnan(operand).any() for operand in float_operands)
 
     for result, jax_result in zip(equation.results, equation.evaluate(operands), strict=True):
         if not isinstance(result, NodeArray):  # a constant
             continue
-        ids = result.ids.astype(int)
-        expected = np.asarray(jax_result).astype(np.float64)
-        if expected.shape != ids.shape:
+        node_ids = result.ids.astype(int)
+        graph_values, graph_errors = centers[node_ids], radii[node_ids]
+        jax_values = np.asarray(jax_result).astype(np.float64)
+        if jax_values.shape != node_ids.shape:
             return False
 
-        # Allow for the errors of result and operands, magnified in float32, and for underflow.
-        tolerance = _TOLERANCE_IN_RADII * (radii[ids] + operand_radius)
-        if is_float32:
-            tolerance = _FLOAT32_ERROR_RATIO * tolerance + 1 / _MAX_FLOAT32_MAGNITUDE
-        else:
-            tolerance = tolerance + 1 / _MAX_MAGNITUDE
-        differs = np.abs(expected - centers[ids]) > tolerance + _RELATIVE_TOLERANCE * np.abs(expected)
-        if not has_nan_operand:  # then the graph must not deny a value that JAX computes
-            differs |= np.isnan(centers[ids]) & (radii[ids] == 0)
-        if np.any(np.isfinite(expected) & differs):
+        tolerance = _absolute_tolerance(equation, error=graph_errors + operand_error)
+        differs = np.abs(jax_values - graph_values) > tolerance + _RELATIVE_TOLERANCE * np.abs(jax_values)
+
+        # It is a mismatch too if JAX has a value where the graph has none, unless an operand had no value either.
+        if not has_nan_operand:
+            differs |= np.isnan(graph_values) & (graph_errors == _UNDEFINED_RADIUS)
+        if np.any(np.isfinite(jax_values) & differs):
             return False
     return True
+
+
+def _absolute_tolerance(equation: TranslatedEquation, error: np.ndarray) -> np.ndarray:
+    """Return by how much JAX's result of an equation may differ from the graph's, which has this rounding `error`."""
+    tolerance = _TOLERANCE_IN_RADII * error
+
+    # A single operation is evaluated in float64. The body of a loop or a branch keeps its own precision.
+    computes_in_float32 = equation.has_body and np.float32 in equation.dtypes
+    if computes_in_float32:
+        return _FLOAT32_ERROR_RATIO * tolerance + _FLOAT32_UNDERFLOW_TOLERANCE
+    return tolerance + _UNDERFLOW_TOLERANCE
 
 
 def _read_operands(
@@ -141,8 +161,8 @@ def _read_operands(
 ) -> tuple[list[Constant], float] | None:
     """Look up the operands of an equation (JAX operation) among the values `centers` ± `radii` of the graph's nodes.
 
-    Return them as arrays, with an estimate of the error that they pass on to the result. Return None if a float is
-    unknown, or an integer is not determined by its enclosure.
+    Return them as arrays, with an estimate of the error that they pass on to the result. Return None if a float has an
+    infinite radius, or if the radius of an integer is so large that it might be either of two integers.
     """
     operands: list[Constant] = []
     max_radius = 0.0
@@ -150,14 +170,18 @@ def _read_operands(
         if not isinstance(operand, NodeArray):  # a constant
             operands.append(operand)
             continue
-        ids = operand.ids.astype(int)
-        radius = float(radii[ids].max(initial=0))
+        node_ids = operand.ids.astype(int)
+        radius = float(radii[node_ids].max(initial=0))
         is_float = dtype.kind == "f"
-        if radius >= (np.inf if is_float else _MAX_INTEGER_RADIUS):
+        is_too_uncertain = radius == np.inf if is_float else radius >= _MAX_INTEGER_RADIUS
+        if is_too_uncertain:
             return None
         max_radius = max(max_radius, radius)
-        operands.append(np.asarray(centers[ids] if is_float else np.rint(centers[ids])))
+        operands.append(np.asarray(centers[node_ids] if is_float else np.rint(centers[node_ids])))
 
-    if equation.name == "dot_general":  # each error is multiplied by entries of the other factor
-        max_radius *= sum(float(np.nansum(np.abs(np.asarray(operand, float)))) for operand in operands)
-    return operands, max_radius
+    if equation.name != "dot_general":
+        return operands, max_radius
+
+    # In a matrix product, each error is multiplied by entries of the other factor.
+    total_magnitude = sum(float(np.nansum(np.abs(np.asarray(operand, float)))) for operand in operands)
+    return operands, max_radius * total_magnitude

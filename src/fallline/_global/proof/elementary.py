@@ -24,6 +24,8 @@ _REALS = (-math.inf, math.inf)
 _NONNEGATIVE = (0.0, math.inf)
 _UNIT_INTERVAL = (-1.0, 1.0)
 
+_LN2_ROUNDED_UP = 0.7
+
 
 def _add_no_extrema(argument: Interval, hull: Interval) -> Interval:
     """Return the range of a monotone function, which is the hull of its values at the ends."""
@@ -83,7 +85,7 @@ def _add_tangent_poles(argument: Interval, hull: Interval) -> Interval:
     return Interval(np.where(has_pole, -np.inf, hull.lower), np.where(has_pole, np.inf, hull.upper))
 
 
-def _add_turning_point(point: float, minimum: float, maximum: float, argument: Interval, hull: Interval) -> Interval:
+def _add_turning_point(argument: Interval, hull: Interval, *, point: float, minimum: float, maximum: float) -> Interval:
     """Widen the range of a function that is monotone on both sides of `point`, by the extremes that it has there."""
     is_inside = (argument.lower < point * (1 + EPS)) & (argument.upper > point * (1 - EPS))
     lower = np.where(is_inside, np.minimum(hull.lower, minimum), hull.lower)
@@ -92,20 +94,21 @@ def _add_turning_point(point: float, minimum: float, maximum: float, argument: I
 
 
 def _make_power(p: float) -> ElementaryFunction:
-    """Return the description of the function t^p for interval arithmetic: its value, domain, poles and extrema.
+    """Describe the function t^p for interval arithmetic, for a fractional, odd or even exponent p.
 
-    These depend on whether p is fractional, odd or even. `add_extrema` widens the hull of the values at an interval's
-    ends by what the function reaches inside, which here can happen only at t = 0.
+    The range on an interval follows from the values at its ends, except for an extremum or a pole at t = 0.
     """
 
     def value(t: np.ndarray) -> np.ndarray:
         return np.sqrt(np.abs(t)) if p == 0.5 else np.power(t, p)
 
-    def third_derivative_bound(t: Interval, r: np.ndarray) -> np.ndarray:
-        """Bound r³ · max|p(p − 1)(p − 2) t^(p − 3)| over the interval t."""
-        # |t|^(p − 3) is largest at the largest |t| if p ≥ 3, and otherwise at the smallest.
-        worst_t = t.magnitude if p >= 3 else t.mignitude
-        return abs(p * (p - 1) * (p - 2)) * round_up(worst_t**p) * (r / worst_t) ** 3
+    def third_derivative_bound(t: Interval, radius: np.ndarray) -> np.ndarray:
+        """Bound radius³ · max|p(p − 1)(p − 2) t^(p − 3)| over the interval t, which has this radius."""
+        smallest_abs_t, largest_abs_t = t.mignitude, t.magnitude
+        worst_t = largest_abs_t if p >= 3 else smallest_abs_t
+
+        # The factor t⁻³ is combined with radius³, because either alone could overflow.
+        return abs(p * (p - 1) * (p - 2)) * round_up(worst_t**p) * (radius / worst_t) ** 3
 
     poles = (0.0,) if p < 0 else ()
     is_fractional = p % 1 != 0
@@ -117,15 +120,19 @@ def _make_power(p: float) -> ElementaryFunction:
     # An odd power is monotone, except that a negative one reaches both infinities at its pole.
     is_odd = p % 2 == 1
     if is_odd:
-        add_pole = functools.partial(_add_turning_point, 0.0, -math.inf, math.inf)
+        add_pole = functools.partial(_add_turning_point, point=0.0, minimum=-math.inf, maximum=math.inf)
         return ElementaryFunction(
             value, third_derivative_bound, poles=poles, add_extrema=add_pole if poles else _add_no_extrema
         )
 
     # An even power turns at 0.
-    value_at_zero = math.inf if p < 0 else 0.0
-    add_zero = functools.partial(_add_turning_point, 0.0, value_at_zero, value_at_zero)
+    add_zero = _extremum_at(point=0.0, value=math.inf if p < 0 else 0.0)
     return ElementaryFunction(value, third_derivative_bound, image=_NONNEGATIVE, poles=poles, add_extrema=add_zero)
+
+
+def _extremum_at(*, point: float, value: float) -> Callable[[Interval, Interval], Interval]:
+    """Return the rule that extends a function's range to this `value`, if the argument's interval contains `point`."""
+    return functools.partial(_add_turning_point, point=point, minimum=value, maximum=value)
 
 
 def _xlogx(t: np.ndarray) -> np.ndarray:
@@ -162,7 +169,7 @@ def _bound_exp_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     return round_up(np.exp(t.upper)) * r**3
 
 
-def _bound_cosh_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+def _bound_hyperbolic_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     return np.cosh(t.magnitude) * r**3
 
 
@@ -178,57 +185,87 @@ def _bound_softplus_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
     return np.minimum(0.1, round_up(np.exp(-t.mignitude))) * r**3  # the maximum is 0.0962
 
 
+def _bound_exp2_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+    return round_up(np.exp2(t.upper)) * (_LN2_ROUNDED_UP * r) ** 3  # g‴ = (ln 2)³ 2ᵗ
+
+
+def _bound_log_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+    return 2 * (r / t.lower) ** 3  # g‴ = 2 / t³
+
+
+def _bound_log1p_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+    return 2 * (r / (1 + t.lower)) ** 3  # g‴ = 2 / (1 + t)³
+
+
+def _bound_xlogx_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+    return r * (r / t.lower) ** 2  # g‴ = −1 / t²
+
+
+def _bound_cbrt_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+    return np.cbrt(t.mignitude) * (r / t.mignitude) ** 3 * 10 / 27  # g‴ = (10 / 27) ∛t / t³
+
+
+def _bound_sinusoid_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+    return r**3  # |g‴| ≤ 1
+
+
+def _bound_asinh_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+    return 2 * (r / np.hypot(1, t.mignitude)) ** 3  # |g‴| = |2t² − 1| / (1 + t²)^2.5 ≤ 2 / (1 + t²)^1.5
+
+
+def _bound_acosh_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+    return 3 * (r / (t.lower - 1)) ** 3  # g‴ = (2t² + 1) / (t² − 1)^2.5 ≤ 3 / (t − 1)³
+
+
+def _bound_atanh_third_derivative(t: Interval, r: np.ndarray) -> np.ndarray:
+    return 8 * (r / _one_minus_square(t.magnitude)) ** 3  # g‴ = (2 + 6t²) / (1 − t²)³ ≤ 8 / (1 − t²)³
+
+
 @functools.cache
 def _tabulate_functions() -> dict[str, ElementaryFunction]:
-    """Return the table of the elementary functions g for interval arithmetic, by name.
+    """Return the table of the elementary functions for interval arithmetic, by name.
 
-    Each entry holds g itself, then a function of an interval t and a radius r that bounds
-
-        r³ · max|g‴| over t,
-
-    and then g's domain, image, poles and extrema. `t.mignitude` is the smallest |t|, and `t.magnitude` the largest.
+    Each entry holds the function itself and a rule that bounds its third derivative on an interval. The domain, image,
+    poles and interior extrema follow where the function has any.
     """
     from scipy import special
 
-    min_xlogx = -1 / math.e * (1 + 4 * EPS)  # at 1/e, rounded down
-    add_xlogx_minimum = functools.partial(_add_turning_point, 1 / math.e, min_xlogx, min_xlogx)
-    add_cosh_minimum = functools.partial(_add_turning_point, 0.0, 1.0, 1.0)
-    add_sin_extrema = functools.partial(_add_sinusoid_extrema, 0.25)  # the maxima lie at a quarter of the period
+    min_xlogx = -1 / math.e * (1 + 4 * EPS)  # rounded down
+    add_xlogx_minimum = _extremum_at(point=1 / math.e, value=min_xlogx)
+    add_cosh_minimum = _extremum_at(point=0.0, value=1.0)
+    add_sin_extrema = functools.partial(_add_sinusoid_extrema, 0.25)  # The maxima lie at a quarter of the period.
     add_cos_extrema = functools.partial(_add_sinusoid_extrema, 0.0)
     return {
         "exp": ElementaryFunction(np.exp, _bound_exp_third_derivative, image=_NONNEGATIVE),
-        "exp2": ElementaryFunction(
-            np.exp2, lambda t, r: round_up(np.exp2(t.upper)) * (0.7 * r) ** 3, image=_NONNEGATIVE
-        ),
+        "exp2": ElementaryFunction(np.exp2, _bound_exp2_third_derivative, image=_NONNEGATIVE),
         "expm1": ElementaryFunction(np.expm1, _bound_exp_third_derivative, image=(-1.0, math.inf)),
-        "log": ElementaryFunction(np.log, lambda t, r: 2 * (r / t.lower) ** 3, domain=_NONNEGATIVE, poles=(0.0,)),
-        "log1p": ElementaryFunction(
-            np.log1p, lambda t, r: 2 * (r / (1 + t.lower)) ** 3, domain=(-1.0, math.inf), poles=(-1.0,)
-        ),
+        "log": ElementaryFunction(np.log, _bound_log_third_derivative, domain=_NONNEGATIVE, poles=(0.0,)),
+        "log1p": ElementaryFunction(np.log1p, _bound_log1p_third_derivative, domain=(-1.0, math.inf), poles=(-1.0,)),
         "xlogx": ElementaryFunction(
-            _xlogx, lambda t, r: r * (r / t.lower) ** 2, _NONNEGATIVE, poles=(0.0,), add_extrema=add_xlogx_minimum
+            _xlogx, _bound_xlogx_third_derivative, domain=_NONNEGATIVE, poles=(0.0,), add_extrema=add_xlogx_minimum
         ),
-        "cbrt": ElementaryFunction(np.cbrt, lambda t, r: np.cbrt(t.mignitude) * (r / t.mignitude) ** 3 * 10 / 27),
-        "sin": ElementaryFunction(np.sin, lambda t, r: r**3, image=_UNIT_INTERVAL, add_extrema=add_sin_extrema),
-        "cos": ElementaryFunction(np.cos, lambda t, r: r**3, image=_UNIT_INTERVAL, add_extrema=add_cos_extrema),
+        "cbrt": ElementaryFunction(np.cbrt, _bound_cbrt_third_derivative),
+        "sin": ElementaryFunction(
+            np.sin, _bound_sinusoid_third_derivative, image=_UNIT_INTERVAL, add_extrema=add_sin_extrema
+        ),
+        "cos": ElementaryFunction(
+            np.cos, _bound_sinusoid_third_derivative, image=_UNIT_INTERVAL, add_extrema=add_cos_extrema
+        ),
         "tan": ElementaryFunction(np.tan, _bound_tan_third_derivative, add_extrema=_add_tangent_poles),
         "asin": ElementaryFunction(np.arcsin, _bound_asin_third_derivative, domain=_UNIT_INTERVAL),
         "acos": ElementaryFunction(np.arccos, _bound_asin_third_derivative, domain=_UNIT_INTERVAL, image=_NONNEGATIVE),
         "atan": ElementaryFunction(np.arctan, _bound_atan_third_derivative),
-        "sinh": ElementaryFunction(np.sinh, _bound_cosh_third_derivative),
+        "sinh": ElementaryFunction(np.sinh, _bound_hyperbolic_third_derivative),
         "cosh": ElementaryFunction(
-            np.cosh, _bound_cosh_third_derivative, image=(1.0, math.inf), add_extrema=add_cosh_minimum
+            np.cosh, _bound_hyperbolic_third_derivative, image=(1.0, math.inf), add_extrema=add_cosh_minimum
         ),
         "tanh": ElementaryFunction(np.tanh, _bound_tanh_third_derivative, image=_UNIT_INTERVAL),
-        "asinh": ElementaryFunction(np.arcsinh, lambda t, r: 2 * (r / np.hypot(1, t.mignitude)) ** 3),
+        "asinh": ElementaryFunction(np.arcsinh, _bound_asinh_third_derivative),
         "acosh": ElementaryFunction(
-            np.arccosh, lambda t, r: 3 * (r / (t.lower - 1)) ** 3, domain=(1.0, math.inf), image=_NONNEGATIVE
+            np.arccosh, _bound_acosh_third_derivative, domain=(1.0, math.inf), image=_NONNEGATIVE
         ),
         "atanh": ElementaryFunction(
-            np.arctanh,
-            lambda t, r: 8 * (r / _one_minus_square(t.magnitude)) ** 3,
-            domain=_UNIT_INTERVAL,
-            poles=_UNIT_INTERVAL,
+            np.arctanh, _bound_atanh_third_derivative, domain=_UNIT_INTERVAL, poles=(-1.0, 1.0)
         ),
         "logistic": ElementaryFunction(special.expit, _bound_logistic_third_derivative, image=(0.0, 1.0)),
         "softplus": ElementaryFunction(

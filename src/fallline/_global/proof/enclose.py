@@ -35,55 +35,71 @@ def enclose_steps(steps: Sequence[ScheduleStep], boxes: Interval) -> list[Taylor
     return results
 
 
-def _enclose_step(step: ScheduleStep, operands: list[TaylorModel], boxes: Interval) -> TaylorModel:
-    """Compute the Taylor models of one step's results on all `boxes`, from those of its `operands`.
-
-    A step is one operation on many nodes of the expression graph. Its `parameter` is the index of a variable or the
-    exponent of a power. Its `constants` are the values of constants, or the offsets of linear combinations.
-    """
+def _enclose_step(step: ScheduleStep, operand_models: list[TaylorModel], boxes: Interval) -> TaylorModel:
+    """Compute the Taylor models of one vectorized operation (a `step`) on all `boxes`, from those of its operands."""
     match step.operation:
         case "variable":
             index = int(step.parameter)
-            return taylor.model_of_variable(index, boxes.map(lambda corners: corners[None, :, index].copy()))
+            # The arrays of a model have the shape (functions, boxes), and a variable is a single function.
+            variable_range = Interval(boxes.lower[None, :, index].copy(), boxes.upper[None, :, index].copy())
+            return taylor.model_of_variable(index, variable_range)
         case "constant":
-            return _enclose_constants(step.constants.lower)
+            values = step.constants.lower  # Both ends of these intervals are equal.
+            return _enclose_constants(values)
         case "linear":
-            pairs = zip(step.operands, operands, strict=True)
-            summands = [Summand(operand.weights, model, operand.are_signs) for operand, model in pairs]
-            return taylor.linear_combination(summands, offset=step.constants)
-        case "power" if step.parameter == 2:
-            return taylor.square_model(operands[0])
+            return _enclose_linear_combination(step, operand_models)
+        case "power":
+            exponent = step.parameter
+            (base,) = operand_models
+            if exponent == 2:
+                return taylor.square_model(base)
+            return taylor.compose(look_up_elementary("power", exponent), base)
         case name if name in _ENCLOSURE_RULES:  # products, kinks, jumps and branches
-            return _ENCLOSURE_RULES[name](*operands)
+            return _ENCLOSURE_RULES[name](*operand_models)
         case name:  # a smooth function of one variable
-            return taylor.compose(look_up_elementary(name, step.parameter), operands[0])
+            return taylor.compose(look_up_elementary(name), operand_models[0])
+
+
+def _enclose_linear_combination(step: ScheduleStep, operand_models: list[TaylorModel]) -> TaylorModel:
+    """Return the Taylor model of offset + Σ weights · operand, with the weights and the offset of a linear `step`."""
+    summands = [
+        Summand(operand.weights, model, operand.are_signs)
+        for operand, model in zip(step.operands, operand_models, strict=True)
+    ]
+    return taylor.linear_combination(summands, offset=step.constants)
 
 
 def gather_operand_models(step_models: Sequence[TaylorModel], operand: Operand) -> TaylorModel:
     """Return the Taylor models of an operand: the rows `operand.rows` of the results of the step `operand.step_index`.
 
-    A model's arrays have the shape (rows, boxes). An axis of length 1 stays as it is, to be broadcast. The operand of a
-    linear step has a further first axis of summands in its `rows`.
+    A model's arrays have the shape (rows, boxes). An axis of length 1 stays as it is, to be broadcast.
     """
     model = step_models[operand.step_index]
-    arrays = (*model.range, model.center, model.error, model.defined, *model.terms.values())
-    row_count = max(len(array) for array in (*arrays, *model.error_sources.values()))
+    num_rows = _count_rows(model)
 
     # No copy is needed if the model is the same for all rows, or if all rows are selected in their order.
-    has_one_summand = operand.rows.shape[:-1] == (1,)
-    flat_rows = operand.rows[0] if has_one_summand else operand.rows
-    if row_count == 1 or np.array_equal(flat_rows, np.arange(row_count)):
+    if num_rows == 1 or _selects_all_rows(operand.rows, num_rows):
         return model
 
     def select_rows(array: np.ndarray) -> np.ndarray:
         return array if len(array) == 1 else array[operand.rows]
 
-    # Selecting from the model's cached bounds is cheaper than computing them again. `vars` fills the cache.
-    selected = model.map(select_rows)
-    vars(selected).update(
+    # Selecting from the model's cached bounds is cheaper than computing them again.
+    return model.map(select_rows).with_cached_bounds(
         linear_bound=select_rows(model.linear_bound), quadratic_bound=select_rows(model.quadratic_bound)
     )
-    return selected
+
+
+def _count_rows(model: TaylorModel) -> int:
+    """Return the number of rows to which all arrays of a model broadcast."""
+    arrays = (*model.range, model.center, model.error, model.defined)
+    return max(len(array) for array in (*arrays, *model.terms.values(), *model.error_sources.values()))
+
+
+def _selects_all_rows(indices: np.ndarray, num_rows: int) -> bool:
+    """Return whether `indices` is [0, 1, …, num_rows − 1], either as a vector or as a matrix with that one row."""
+    all_rows = np.arange(num_rows)
+    return np.array_equal(indices, all_rows) or np.array_equal(indices, all_rows[None])
 
 
 def _enclose_constants(values: np.ndarray) -> TaylorModel:
@@ -223,9 +239,8 @@ def _enclose_comparison(relation: str, a: TaylorModel, b: TaylorModel) -> Taylor
 def _enclose_select(condition: TaylorModel, if_false: TaylorModel, if_true: TaylorModel) -> TaylorModel:
     """Return the Taylor model of `where(condition, if_true, if_false)`, where the condition has the values 0 and 1.
 
-    On a box that decides the condition, it is that of the chosen branch. On any other box, only the hull of the
-    branches' ranges is kept. A model's `defined` says whether it has a value everywhere in a box, nowhere, or perhaps
-    somewhere.
+    On a box that decides the condition, the model is that of the chosen branch. On any other box, only the hull of the
+    branches' ranges is kept.
     """
     is_true = condition.range.lower > 0.5
     is_decided = is_true | (condition.range.upper < 0.5)
@@ -233,16 +248,27 @@ def _enclose_select(condition: TaylorModel, if_false: TaylorModel, if_true: Tayl
     if is_decided.all():
         return chosen
 
-    # A branch without any value on the box does not widen the hull.
-    false_range = intervals.where(if_false.defined == NOWHERE, if_true.range, if_false.range)
-    true_range = intervals.where(if_true.defined == NOWHERE, false_range, if_true.range)
-    hull = Interval(np.minimum(false_range.lower, true_range.lower), np.maximum(false_range.upper, true_range.upper))
+    # The result is known to be defined everywhere, or nowhere, only if both branches agree on that.
+    hull = _hull_of_defined_ranges(if_false, if_true)
     defined = np.where(if_false.defined == if_true.defined, if_true.defined, SOMEWHERE)
 
-    # Attribute the hull's width to the variables of both branches and of the condition, which guides the splitting.
-    widths = [(branch.range.upper - branch.range.lower, branch.width_sources) for branch in (if_false, if_true)]
-    error_sources = taylor.combine_attributions([*widths, (hull.upper - hull.lower, condition.width_sources)])
-    return taylor.where(is_decided, chosen, taylor.from_range(hull, error_sources, defined))
+    # To guide the splitting, share the error among the variables. Those of a branch count with that branch's width.
+    # Those of the condition count with the whole width, because deciding the condition would remove the hull.
+    error_shares = taylor.combine_attributions(
+        [
+            (if_false.range.upper - if_false.range.lower, if_false.width_sources),
+            (if_true.range.upper - if_true.range.lower, if_true.width_sources),
+            (hull.upper - hull.lower, condition.width_sources),
+        ]
+    )
+    return taylor.where(is_decided, chosen, taylor.from_range(hull, error_shares, defined))
+
+
+def _hull_of_defined_ranges(a: TaylorModel, b: TaylorModel) -> Interval:
+    """Return the hull of the ranges of two models. On a box where one model has no value, use the other's range."""
+    hull = Interval(np.minimum(a.range.lower, b.range.lower), np.maximum(a.range.upper, b.range.upper))
+    hull_if_a_is_defined = intervals.where(b.defined == NOWHERE, a.range, hull)
+    return intervals.where(a.defined == NOWHERE, b.range, hull_if_a_is_defined)
 
 
 def _enclose_sign_of_power(base: TaylorModel, exponent: TaylorModel) -> TaylorModel:

@@ -26,15 +26,20 @@ _RIDGE = 1e-15  # relative; a few rounding errors, so that dependent columns giv
 _MIN_SCALE = 1e-100  # keeps the scales of an all-zero problem positive
 _CONSTRAINT_SOFTNESS = 1e-10  # relative h of a constraint; the normal equations then keep five digits
 
+_MIN_DUAL_SCALE = _MIN_SCALE**2  # the same for the dual variables, which scale like squared residuals
+
 
 class ConvexRelaxation(NamedTuple):
-    """The problems min gᵀz + Σ vᵢ² / (2hᵢ) with v = c + Az + e∘ξ and z, ξ ∈ [−1, 1], with a first axis of boxes."""
+    """The problems min gᵀz + Σ vᵢ² / (2hᵢ) with v = c + Az + e∘ξ and z, ξ ∈ [−1, 1], with a first axis of boxes.
 
-    g: np.ndarray
-    a: np.ndarray
-    c: np.ndarray
-    e: np.ndarray
-    h: np.ndarray
+    The residuals v are affine in z, and are known only up to the errors ±e, within which ξ chooses.
+    """
+
+    cost: np.ndarray  # g
+    matrix: np.ndarray  # A
+    offset: np.ndarray  # c
+    error: np.ndarray  # e
+    softness: np.ndarray  # h, the inverse weight of a residual; 0 makes the residual a constraint
 
 
 class _Iterate(NamedTuple):
@@ -56,75 +61,95 @@ def _transposed_matvec(matrices: np.ndarray, vectors: np.ndarray) -> np.ndarray:
 def find_multipliers(problem: ConvexRelaxation, target_bound: np.ndarray) -> np.ndarray:
     """Find multipliers λ for each box that give a high lower bound on its convex problem, by an interior-point method.
 
-    The problem of a box is
+    The problem minimizes a linear cost plus weighted squares of affine residuals, over the box. The dual value of any λ
+    is a valid lower bound. The work on a box ends once it is clear on which side of `target_bound` its minimum lies.
 
-        minimize gᵀz + Σ vᵢ² / (2hᵢ), where v = c + Az + e∘ξ and z, ξ ∈ [−1, 1].
-
-    The dual value of any λ is a valid lower bound. The work on a box ends once it is clear whether the minimum is above
-    or below the box's `target_bound`.
-
-    Return the best λ found, of the shape (boxes, rows).
+    Return the best λ found, of the shape (boxes, residuals).
     """
-    best_multipliers = np.zeros(problem.c.shape)
-    best_bound = -np.abs(problem.g).sum(axis=1)  # that of λ = 0
-    active: np.ndarray = np.arange(len(target_bound))  # the indices of the boxes that are still worked on
+    best_multipliers = np.zeros(problem.offset.shape)
+    best_bound = -np.abs(problem.cost).sum(axis=1)  # the dual value of λ = 0
 
-    # A row with h = 0 is a constraint, which the iteration treats as a stiff penalty.
-    penalized_h, iterate = _initialize(problem, target_bound)
+    # These four variables cover only the boxes that are still active, and shrink together.
+    active_indices: np.ndarray = np.arange(len(target_bound))
+    active_problem = problem
+    softness, iterate = _initialize(problem, target_bound)
+
     for iteration in range(_MAX_ITERATIONS):
         try:
-            iterate, multipliers = _take_newton_step(problem, penalized_h, iterate)
+            iterate, multipliers = _take_newton_step(active_problem, softness, iterate)
         except np.linalg.LinAlgError:
             break
-        bound = _dual_value(problem, multipliers)
-        is_better = bound > best_bound[active]
-        best_multipliers[active[is_better]] = multipliers[is_better]
-        best_bound[active[is_better]] = bound[is_better]
+        bound = _dual_value(active_problem, multipliers)
+        is_better = bound > best_bound[active_indices]
+        improved_indices = active_indices[is_better]
+        best_multipliers[improved_indices] = multipliers[is_better]
+        best_bound[improved_indices] = bound[is_better]
 
-        # A primal value below the target shows that no bound can reach it. Such a box still gets a second iteration,
-        # whose bound helps to contract it.
-        value = _primal_value(problem, penalized_h, iterate.x)
-        may_reach_target = (value > target_bound[active]) | (iteration == 0)
-        stays_active: np.ndarray = (best_bound[active] <= target_bound[active]) & may_reach_target & np.isfinite(value)
+        # A primal value below the target shows that no bound can reach the target. Every box still gets a second
+        # iteration, because a good bound also lets the caller cut off a part of the box.
+        targets = target_bound[active_indices]
+        primal_value = _primal_value(active_problem, softness, iterate.x)
+        is_first_iteration = iteration == 0
+        is_worth_continuing = ((primal_value > targets) | is_first_iteration) & np.isfinite(primal_value)
+        stays_active: np.ndarray = (best_bound[active_indices] <= targets) & is_worth_continuing
         if not stays_active.any():
             break
         if not stays_active.all():
-            active = active[stays_active]
-            penalized_h = penalized_h[stays_active]
-            problem = ConvexRelaxation(*(array[stays_active] for array in problem))
+            active_indices = active_indices[stays_active]
+            active_problem = ConvexRelaxation(*(array[stays_active] for array in active_problem))
+            softness = softness[stays_active]
             iterate = _Iterate(*(array[stays_active] for array in iterate))
     return best_multipliers
 
 
 def _initialize(problem: ConvexRelaxation, target_bound: np.ndarray) -> tuple[np.ndarray, _Iterate]:
-    """Choose the starting point of the interior-point method, and replace each constraint by a stiff penalty.
+    """Choose the first iterate of the interior-point method, and replace each constraint by a quadratic penalty.
 
-    The problem is to minimize gᵀz + Σ vᵢ² / (2hᵢ), where v = c + Az + e∘ξ. A row with h = 0 is the constraint vᵢ = 0.
+    A residual v adds v² / (2 · softness) to the objective, so the softness 0 makes it the constraint v = 0.
+    `target_bound` is the value that the minimum will be compared with, and only serves as a scale here.
 
-    Return h with a small positive number for each constraint, and the first iterate, at x = (z, ξ) = 0.
+    Return the softness with a small positive number for each constraint, and the iterate at the center of the box.
     """
-    g, a, c, e, h = problem
-    _, num_rows, num_columns = a.shape
-    variable_count = num_rows + num_columns
-    is_constraint = h == 0
+    num_boxes, num_residuals, num_columns = problem.matrix.shape
+    num_variables = num_residuals + num_columns  # Each residual has a variable of its own for its error.
 
-    # The dual variables start at the size of the objective's gradient at z = 0. The multipliers there are v / h.
-    multipliers = np.where(is_constraint, 0, np.sign(c) * np.maximum(np.abs(c) - e, 0) / h)
-    gradient_norm = np.abs(g + _transposed_matvec(a, multipliers)).sum(axis=1) + (e * np.abs(multipliers)).sum(axis=1)
-    dual_scale = ((gradient_norm + np.abs(target_bound)) / variable_count + _MIN_SCALE**2)[:, None]
+    # The dual variables of the bounds start at the typical size of an entry of the objective's gradient.
+    objective_size = _gradient_norm_at_center(problem) + np.abs(target_bound)
+    dual_scale = (objective_size / num_variables + _MIN_DUAL_SCALE)[:, None]
 
-    row_magnitude = np.abs(a).sum(axis=2) + np.abs(c) + _MIN_SCALE
-    penalized_h = np.where(is_constraint, _CONSTRAINT_SOFTNESS * row_magnitude**2 / dual_scale, h)
-    x = np.zeros((len(a), variable_count))
-    return penalized_h, _Iterate(x, upper_duals=x + dual_scale, lower_duals=x + dual_scale)
+    # The penalty of a typical violation of a constraint must far exceed that scale.
+    residual_sizes = np.abs(problem.matrix).sum(axis=2) + np.abs(problem.offset) + _MIN_SCALE
+    constraint_softness = _CONSTRAINT_SOFTNESS * residual_sizes**2 / dual_scale
+    softness = np.where(problem.softness == 0, constraint_softness, problem.softness)
+
+    center = np.zeros((num_boxes, num_variables))
+    duals = np.repeat(dual_scale, num_variables, axis=1)
+    return softness, _Iterate(x=center, upper_duals=duals, lower_duals=duals)
 
 
-def _take_newton_step(problem: ConvexRelaxation, h: np.ndarray, iterate: _Iterate) -> tuple[_Iterate, np.ndarray]:
+def _gradient_norm_at_center(problem: ConvexRelaxation) -> np.ndarray:
+    """Return the 1-norm of the objective's gradient at the center of each box, with the constraints left out."""
+    # At the center a residual is offset ± error. Take the value in that interval that is nearest to 0.
+    residuals = np.sign(problem.offset) * np.maximum(np.abs(problem.offset) - problem.error, 0)
+
+    # These are the derivatives of the terms residual² / (2 · softness).
+    is_constraint = problem.softness == 0
+    derivatives = np.where(is_constraint, 0, residuals / problem.softness)
+
+    # The gradient has one part for the box's coordinates, and one part for the variables that choose the errors.
+    coordinate_gradient = problem.cost + _transposed_matvec(problem.matrix, derivatives)
+    return np.abs(coordinate_gradient).sum(axis=1) + (problem.error * np.abs(derivatives)).sum(axis=1)
+
+
+def _take_newton_step(
+    problem: ConvexRelaxation, softness: np.ndarray, iterate: _Iterate
+) -> tuple[_Iterate, np.ndarray]:
     """Take one damped primal–dual interior-point step for each box's convex problem in −1 ≤ x ≤ 1.
 
-    `h` replaces the problem's own, with stiff penalties for its constraints. The step aims at slack · dual = μ for all
-    bounds, where μ is a fraction of the current mean of these products. Return the new iterate, and the multipliers λ
-    of the problem's rows after the full step.
+    The step aims at slack · dual = μ for all bounds, where μ is a fraction of the current mean of these products.
+    `softness` holds the positive inverse weights of the problem's squared residuals.
+
+    Return the new iterate, and the multipliers λ of the residuals after the full step.
     """
     x, upper_duals, lower_duals = iterate
     upper_slack = 1 - x
@@ -133,14 +158,18 @@ def _take_newton_step(problem: ConvexRelaxation, h: np.ndarray, iterate: _Iterat
     barrier_hessian = upper_duals / upper_slack + lower_duals / lower_slack
     barrier_gradient = mu / upper_slack - mu / lower_slack
 
-    step, multipliers = _solve_newton_system(problem, h, x, barrier_gradient, barrier_hessian)
+    step, multipliers = _solve_newton_system(problem, softness, x, barrier_gradient, barrier_hessian)
     upper_dual_step = (mu + upper_duals * step) / upper_slack - upper_duals
     lower_dual_step = (mu - lower_duals * step) / lower_slack - lower_duals
 
-    # Shorten the step, so that no slack and no dual variable loses more than a fixed fraction of itself.
-    slack_loss = np.maximum(step / upper_slack, -step / lower_slack).max(axis=1, keepdims=True)
-    dual_loss = np.maximum(-upper_dual_step / upper_duals, -lower_dual_step / lower_duals).max(axis=1, keepdims=True)
-    length = 1 / np.maximum(np.maximum(slack_loss, dual_loss) / _FRACTION_TO_BOUNDARY, 1)
+    # Find the largest relative decrease of any slack or dual variable. At 1, the full step would make that variable 0.
+    slack_decreases = np.maximum(step / upper_slack, -step / lower_slack)
+    dual_decreases = np.maximum(-upper_dual_step / upper_duals, -lower_dual_step / lower_duals)
+    max_decrease = np.maximum(slack_decreases, dual_decreases).max(axis=1, keepdims=True)
+
+    # If that decrease exceeds the allowed fraction, the step is shortened in proportion.
+    decrease_to_limit = max_decrease / _FRACTION_TO_BOUNDARY
+    length = 1 / np.maximum(decrease_to_limit, 1)
     new_iterate = _Iterate(
         x=x + length * step,
         upper_duals=upper_duals + length * upper_dual_step,
@@ -150,33 +179,41 @@ def _take_newton_step(problem: ConvexRelaxation, h: np.ndarray, iterate: _Iterat
 
 
 def _solve_newton_system(
-    problem: ConvexRelaxation, h: np.ndarray, x: np.ndarray, barrier_gradient: np.ndarray, barrier_hessian: np.ndarray
+    problem: ConvexRelaxation,
+    softness: np.ndarray,
+    x: np.ndarray,
+    barrier_gradient: np.ndarray,
+    barrier_hessian: np.ndarray,
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Compute Newton's step in x = (z, ξ) for gᵀz + Σ vᵢ² / (2hᵢ) plus a barrier, where v = c + Az + e∘ξ.
+    """Compute Newton's step in x = (z, ξ) for each box, and the multipliers λ = v / softness after that step.
 
-    `barrier_hessian` is the diagonal of the barrier's Hessian, so ξ and the multipliers λ = v / h can be eliminated.
-    That leaves weighted normal equations for z. Return the step and the λ after it. All arrays have the boxes on their
-    first axis.
+    The function to minimize is
+
+        costᵀz + Σ vᵢ² / (2 · softnessᵢ) + barrier(x),    with the residuals v = offset + A z + error · ξ.
+
+    So ξᵢ chooses where the residual vᵢ lies within its error. `barrier_hessian` is the diagonal of a diagonal matrix.
     """
-    g, a, c, e, _ = problem
-    z_part = np.s_[:, : g.shape[1]]
-    xi_part = np.s_[:, g.shape[1] :]
+    matrix, error = problem.matrix, problem.error
+    _, num_z = problem.cost.shape
+    z, xi = np.hsplit(x, [num_z])
+    z_barrier_gradient, xi_barrier_gradient = np.hsplit(barrier_gradient, [num_z])
+    z_barrier_hessian, xi_barrier_hessian = np.hsplit(barrier_hessian, [num_z])
 
-    # Eliminate ξ, which gives λ = weights · (residual + A · z_step).
-    scaled_e = e / barrier_hessian[xi_part]
-    weights = 1 / (h + e * scaled_e)
-    residual = c + _matvec(a, x[z_part]) + e * x[xi_part] - scaled_e * barrier_gradient[xi_part]
+    # Each ξᵢ occurs in one residual only, so it can be eliminated. This gives λ = weights · (residuals + A · z_step).
+    error_over_hessian = error / xi_barrier_hessian
+    weights = 1 / (softness + error * error_over_hessian)
+    residuals = problem.offset + _matvec(matrix, z) + error * xi - error_over_hessian * xi_barrier_gradient
 
-    # Solve the normal equations (AᵀWA + barrier's Hessian) z_step = −gradient.
-    normal_matrix = (a * weights[..., None]).transpose(0, 2, 1) @ a
-    diagonal = np.einsum("bii->bi", normal_matrix)  # a view, so the next line changes the matrix
-    diagonal += barrier_hessian[z_part] + _RIDGE * diagonal
-    gradient = g + barrier_gradient[z_part] + _transposed_matvec(a, weights * residual)
+    # Solve the normal equations (AᵀWA + barrier's Hessian + tiny ridge) z_step = −gradient.
+    normal_matrix = (matrix * weights[..., None]).transpose(0, 2, 1) @ matrix
+    i = np.arange(num_z)
+    normal_matrix[:, i, i] += z_barrier_hessian + _RIDGE * normal_matrix[:, i, i]
+    gradient = problem.cost + z_barrier_gradient + _transposed_matvec(matrix, weights * residuals)
     z_step = -np.linalg.solve(normal_matrix, gradient[..., None])[..., 0]
 
     # Substitute back.
-    multipliers = weights * (residual + _matvec(a, z_step))
-    xi_step = -(e * multipliers + barrier_gradient[xi_part]) / barrier_hessian[xi_part]
+    multipliers = weights * (residuals + _matvec(matrix, z_step))
+    xi_step = -(error * multipliers + xi_barrier_gradient) / xi_barrier_hessian
     return np.hstack([z_step, xi_step]), multipliers
 
 
@@ -189,6 +226,6 @@ def _dual_value(problem: ConvexRelaxation, multipliers: np.ndarray) -> np.ndarra
 
 def _primal_value(problem: ConvexRelaxation, h: np.ndarray, x: np.ndarray) -> np.ndarray:
     """Compute the objective at the z of x = (z, ξ), with the best ξ for it."""
-    z = x[:, : problem.g.shape[1]]
-    residuals = np.maximum(np.abs(problem.c + _matvec(problem.a, z)) - problem.e, 0)
-    return np.sum(problem.g * z, axis=1) + np.sum(residuals**2 / (2 * h), axis=1)
+    z = x[:, : problem.cost.shape[1]]
+    residuals = np.maximum(np.abs(problem.offset + _matvec(problem.matrix, z)) - problem.error, 0)
+    return np.sum(problem.cost * z, axis=1) + np.sum(residuals**2 / (2 * h), axis=1)

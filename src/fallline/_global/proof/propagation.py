@@ -19,51 +19,67 @@ __all__ = ["narrow_boxes"]
 
 _INVERSES = {"exp": "log", "log": "exp", "expm1": "log1p", "log1p": "expm1", "tanh": "atanh"}
 
+# These have the shape (1, 1), which broadcasts over all results of a step and all boxes.
+_MINUS_INFINITY = np.full((1, 1), -np.inf)
+_ONE = np.ones((1, 1))
+
 
 def narrow_boxes(
     steps: Sequence[ScheduleStep],
     ranges: Sequence[Interval],
-    allowed_ranges: Sequence[tuple[Operand, Interval]],
+    requirements: Sequence[tuple[Operand, Interval]],
     boxes: Interval,
 ) -> Interval:
-    """Shrink each box to the part in which some results of a computation can lie in their allowed ranges.
+    """Shrink each box to the part in which some results of a computation can meet the `requirements`.
 
-    One backward pass carries the allowed ranges (targets) from each step to its operands, and at last to the variables.
+    Each requirement gives some results a target interval. One backward pass carries the targets from each step to the
+    step's operands, and at last to the variables.
 
     **Arguments:**
-    - `steps`: the operations of the computation, in order.
-    - `ranges`: the range of each step on these boxes, of the shape (rows, boxes).
-    - `allowed_ranges`: pairs of a result and the range that it must lie in.
+    - `steps`: the vectorized operations of the computation, in order.
+    - `ranges`: the range of each step's results on these boxes, with the axes (result, box).
 
     Return the narrowed boxes. A box of which nothing is left has a lower corner above its upper corner.
     """
     targets = _TargetRanges(steps, ranges, num_boxes=len(boxes.lower))
-    for operand, bounds in allowed_ranges:
-        targets.restrict(operand, bounds)
+    for results, target in requirements:
+        targets.restrict(results, target)
 
     lower = boxes.lower.copy()
     upper = boxes.upper.copy()
     is_empty = np.zeros(len(lower), bool)
     for index in reversed(range(len(steps))):
         step = steps[index]
-        target = targets.ranges.pop(index, None)
-        if target is None:  # nothing restricts this step
+        target = targets.by_step.pop(index, None)
+        if target is None:  # Nothing restricts this step.
             continue
         is_empty |= (target.lower > target.upper).any(axis=0)
 
-        if step.operation == "variable":
-            lower[:, int(step.parameter)] = target.lower[0]
-            upper[:, int(step.parameter)] = target.upper[0]
-        elif _is_narrower(target, ranges[index]):  # otherwise the target tells nothing new
-            operand_ranges = [_select_rows(ranges[operand.step_index], operand.rows) for operand in step.operands]
-            preimages = _find_preimages(step, target, operand_ranges)  # none for a step without a rule
-            for operand, preimage in zip(step.operands, preimages, strict=False):
-                targets.restrict(operand, preimage, targets.is_needed[index])
+        if step.operation == "variable":  # Such a step has a single result.
+            variable_index = int(step.parameter)
+            lower[:, variable_index] = target.lower[0]
+            upper[:, variable_index] = target.upper[0]
+        elif _is_narrower(target, ranges[index]):  # Otherwise the target tells nothing new.
+            _restrict_operands(targets, step, target, ranges, is_needed=targets.is_needed[index])
     return Interval(np.where(is_empty[:, None], np.inf, lower), upper)
 
 
+def _restrict_operands(
+    targets: _TargetRanges, step: ScheduleStep, target: Interval, ranges: Sequence[Interval], *, is_needed: np.ndarray
+) -> None:
+    """Narrow the `targets` of a step's operands to the values with which the step's results can lie in `target`.
+
+    `ranges` holds the ranges of all steps. `is_needed` marks the step's results on which a requirement depends. The
+    other results may belong to a branch that is not taken, and so must not restrict anything.
+    """
+    operand_ranges = [_select_rows(ranges[operand.step_index], operand.rows) for operand in step.operands]
+    preimages = _find_preimages(step, target, operand_ranges)  # The list is empty for a step without a rule.
+    for operand, preimage in zip(step.operands, preimages, strict=False):
+        targets.restrict(operand, preimage, is_needed)
+
+
 class _TargetRanges:
-    """The `ranges` in which the results of some steps must lie, by the index of the step.
+    """The ranges in which the results of some steps must lie. `by_step` holds them by the index of the step.
 
     `is_needed` marks the rows of each step that an allowed result depends on. Only these must have a value; the others
     may belong to a branch that is not taken.
@@ -73,33 +89,39 @@ class _TargetRanges:
         self._steps = steps
         self._initial_ranges = initial_ranges
         self._num_boxes = num_boxes
-        self.ranges: dict[int, Interval] = {}
+        self.by_step: dict[int, Interval] = {}
         self.is_needed = [np.zeros(step.num_nodes, bool) for step in steps]
 
     def restrict(self, operand: Operand, bounds: Interval, mask: np.ndarray | None = None) -> None:
-        """Intersect the target ranges of an operand's rows with `bounds`, in place, and mark these rows as needed.
+        """Narrow the target intervals of some results of one step, so that they lie within `bounds`.
 
-        The operand is the rows `operand.rows` of the results of the step `operand.step_index`. Its last axis runs over
-        the results of the step that uses it, among which `mask` selects. `bounds` broadcasts to the shape of these rows
-        plus an axis of boxes. NaN is no bound.
+        **Arguments:**
+        - `operand`: names the step by `step_index`, and its results by the index array `rows`.
+        - `bounds`: an interval for each of these indices and each box. A bound of NaN is ignored.
+        - `mask`: selects along the last axis of the indices. By default, all indices are used.
         """
-        selection = slice(None) if mask is None or mask.all() else mask  # a slice copies nothing
-        rows = operand.rows[..., selection]
-        self.is_needed[operand.step_index][rows] = True
+        selection = slice(None) if mask is None or mask.all() else mask  # A slice avoids a copy.
+        result_indices = operand.rows[..., selection]
 
-        # A step's target starts as a copy of its range from the forward pass.
-        if operand.step_index not in self.ranges:
-            shape = self._steps[operand.step_index].num_nodes, self._num_boxes
-            initial = self._initial_ranges[operand.step_index]
-            self.ranges[operand.step_index] = initial.map(lambda bound: np.broadcast_to(bound, shape).copy())
-        target = self.ranges[operand.step_index]
+        def select(bound: np.ndarray) -> np.ndarray:
+            """Apply the same selection to an array of bounds, which has a further last axis for the boxes."""
+            return np.broadcast_to(bound, (*operand.rows.shape, self._num_boxes))[..., selection, :]
 
-        bounds_shape = (*operand.rows.shape, self._num_boxes)
-        bounds = bounds.map(lambda bound: np.broadcast_to(bound, bounds_shape)[..., selection, :])
+        # Only the results that are marked here will pass their targets on to their own operands.
+        self.is_needed[operand.step_index][result_indices] = True
 
-        # A row may be used several times, and then takes the tightest of its bounds.
-        _scatter_reduce(np.fmax, target.lower, rows, bounds.lower)
-        _scatter_reduce(np.fmin, target.upper, rows, bounds.upper)
+        # An index may occur several times, and its result then takes the tightest of its bounds.
+        target = self._get_or_create_target(operand.step_index)
+        _scatter_reduce(np.fmax, target.lower, result_indices, select(bounds.lower))
+        _scatter_reduce(np.fmin, target.upper, result_indices, select(bounds.upper))
+
+    def _get_or_create_target(self, step_index: int) -> Interval:
+        """Return the writable target of a step's results. It starts as a copy of their range from the forward pass."""
+        if step_index not in self.by_step:
+            shape = self._steps[step_index].num_nodes, self._num_boxes
+            initial_range = self._initial_ranges[step_index]
+            self.by_step[step_index] = initial_range.map(lambda bound: np.broadcast_to(bound, shape).copy())
+        return self.by_step[step_index]
 
 
 def _is_narrower(a: Interval, b: Interval) -> bool:
@@ -130,28 +152,33 @@ def _scatter_reduce(reduce: np.ufunc, target: np.ndarray, rows: np.ndarray, valu
     target[distinct_rows] = reduce(target[distinct_rows], values)
 
 
-def _find_preimages(step: ScheduleStep, target: Interval, operands: list[Interval]) -> list[Interval]:
-    """Return for each operand of a step a range outside of which the step's result cannot lie in `target`.
+def _find_preimages(step: ScheduleStep, target: Interval, operand_ranges: list[Interval]) -> list[Interval]:
+    """Return for each operand of a step the interval in which it must lie, if the step's result is to lie in `target`.
 
-    `operands` are their present ranges, and `step.parameter` is the exponent of a power. A bound of NaN is no bound.
-    The list is empty for an operation without a rule.
+    `step.parameter` is the exponent of a power. A bound of NaN is no bound. The list is empty for an operation without
+    a rule.
     """
     match step.operation:
         case "linear":
-            return _find_summand_preimages(step, target, operands)
+            return _find_summand_preimages(step, target, operand_ranges)
         case "mul":
-            return [_enclose_other_factor(target, operands[1]), _enclose_other_factor(target, operands[0])]
+            left, right = operand_ranges
+            return [_enclose_other_factor(target, factor=right), _enclose_other_factor(target, factor=left)]
         case "abs":
-            return [_invert_absolute(target, operands[0])]
-        case "max" | "logaddexp":  # the result is at least each operand
-            at_most_target = Interval(np.full((1, 1), -np.inf), target.upper)
+            (x_range,) = operand_ranges
+            return [_invert_absolute(magnitude=target, operand=x_range)]
+        case "max" | "logaddexp":  # Neither operand exceeds the result.
+            at_most_target = Interval(_MINUS_INFINITY, target.upper)
             return [at_most_target, at_most_target]
-        case "power" if step.parameter == -1:
-            return [_enclose_other_factor(Interval(np.ones((1, 1)), np.ones((1, 1))), target)]
-        case "power" if step.parameter == 2:  # |x| is the square root of the result
-            return [_invert_absolute(_enclose_elementary("power", target, 0.5), operands[0])]
-        case "power" if step.parameter == 0.5:
-            return [_enclose_elementary("power", Interval(np.maximum(target.lower, 0), target.upper), 2.0)]
+        case "power" if step.parameter == -1:  # x · result = 1
+            return [_enclose_other_factor(product=Interval(_ONE, _ONE), factor=target)]
+        case "power" if step.parameter == 2:  # |x| = √result
+            (x_range,) = operand_ranges
+            square_root = _enclose_elementary("power", target, exponent=0.5)
+            return [_invert_absolute(magnitude=square_root, operand=x_range)]
+        case "power" if step.parameter == 0.5:  # x = result², where the result is not negative
+            nonnegative_target = Interval(np.maximum(target.lower, 0), target.upper)
+            return [_enclose_elementary("power", nonnegative_target, exponent=2.0)]
         case name if name in _INVERSES:
             return [_enclose_elementary(_INVERSES[name], target)]
         case _:
@@ -180,30 +207,35 @@ def _invert_absolute(magnitude: Interval, operand: Interval) -> Interval:
     return Interval(lower, upper)
 
 
-def _find_summand_preimages(step: ScheduleStep, target: Interval, operands: list[Interval]) -> list[Interval]:
-    """Return for each operand of a linear combination the range that lets the result lie in `target`.
+def _find_summand_preimages(step: ScheduleStep, target: Interval, operand_ranges: list[Interval]) -> list[Interval]:
+    """Return for each operand of offset + Σ weight · operand the interval that lets this sum lie in `target`.
 
-    A summand (weight · operand) must lie in the target minus the offset and the range of all other summands. `operands`
-    are the present ranges, and `step.constants` is the interval of the offset. All bounds are rounded outward.
+    Each summand s = weight · operand must satisfy
+
+        s ≤ min(s) + max_rise,    where max_rise = target.upper − (the lowest possible sum),
+        s ≥ max(s) − max_fall,    where max_fall = (the highest possible sum) − target.lower.
+
+    All bounds are rounded outward.
     """
+    offset = step.constants
+    all_weights = [operand.weights for operand in step.operands]
     summands = []
-    for operand, bounds in zip(step.operands, operands, strict=True):
-        ends = operand.weights * bounds.lower, operand.weights * bounds.upper
+    for weights, operand_range in zip(all_weights, operand_ranges, strict=True):
+        ends = weights * operand_range.lower, weights * operand_range.upper
         summands.append(Interval(np.minimum(*ends), np.maximum(*ends)))
 
-    # No summand can rise above its own minimum by more than the target's upper end exceeds the sum of all minima. The
-    # same holds for a fall below its maximum.
-    max_rise = _bound_slack(target.upper, step.constants.lower, [summand.lower for summand in summands], step)
-    max_fall = _bound_slack(-target.lower, -step.constants.upper, [-summand.upper for summand in summands], step)
+    # `_bound_slack` bounds limit − offset − Σ parts from above. The fall is the rise of the negated sum.
+    max_rise = _bound_slack(target.upper, offset.lower, parts=[summand.lower for summand in summands], step=step)
+    max_fall = _bound_slack(-target.lower, -offset.upper, parts=[-summand.upper for summand in summands], step=step)
 
     # Divide each summand's limits by its weight. A negative weight swaps them.
     preimages = []
-    for operand, summand in zip(step.operands, summands, strict=True):
-        weights = np.where(operand.weights == 0, np.nan, operand.weights)  # NaN gives no bound
-        at_min_summand = (summand.upper - max_fall) / weights
-        at_max_summand = (summand.lower + max_rise) / weights
-        lower = np.where(weights > 0, at_min_summand, at_max_summand)
-        upper = np.where(weights > 0, at_max_summand, at_min_summand)
+    for weights, summand in zip(all_weights, summands, strict=True):
+        divisors = np.where(weights == 0, np.nan, weights)  # NaN gives no bound.
+        at_min_summand = (summand.upper - max_fall) / divisors
+        at_max_summand = (summand.lower + max_rise) / divisors
+        lower = np.where(divisors > 0, at_min_summand, at_max_summand)
+        upper = np.where(divisors > 0, at_max_summand, at_min_summand)
         preimages.append(Interval(round_down(lower, 2 * EPS), round_up(upper, 2 * EPS)))
     return preimages
 

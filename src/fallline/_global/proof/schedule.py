@@ -15,13 +15,15 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
-from ...core.tracing._expression_graph import ExpressionGraph, Untranslatable
+from ...core.tracing._expression_graph import ExpressionGraph, Node, Untranslatable
 from .intervals import Interval
 
 __all__ = ["LinearCombination", "Operand", "RowGroup", "Schedule", "ScheduleStep", "expand_linear", "round_factor"]
 
 _LINEAR_OPERATIONS = ("sum", "scale")
 _MAX_FACTOR = 1e280  # and its reciprocal; beyond, rounding a factor could overflow or underflow
+
+_NO_PARAMETER = 0  # of an operation that needs none
 
 
 class Operand(NamedTuple):
@@ -129,27 +131,28 @@ class Schedule:
     def __init__(self, graph: ExpressionGraph, outputs: Sequence[int]):
         """Group the nodes of a graph that the `outputs` need into `steps`, each of which is one operation on arrays.
 
-        `locations` then gives each such node's step, and its row in that step's result.
+        For example, exp(a) and exp(b) become two rows of one step if a and b are rows of one earlier step. `locations`
+        gives each node's step, and its row in that step's result.
         """
         self._graph = graph
-
-        # Each needed node maps to its expansion if it is linear, and else to None.
-        self._linear_expansions = _collect_needed_nodes(graph, outputs)
         self.locations: dict[int, NodeLocation] = {}
 
-        # Nodes with the same signature, the same operation on results of the same steps, become the rows of one step.
-        # In the order of their indices, operands come before their users.
+        # The keys are the needed nodes. A linear node maps to its form offset + Σ weight · node, and any other to None.
+        self._linear_expansions = _collect_needed_nodes(graph, outputs)
+        needed_nodes = sorted(self._linear_expansions)  # In this order, operands come before their users.
+
+        # Nodes share a step if they have the same signature, which consists of the operation and the operands' steps.
         step_by_signature: dict[Hashable, int] = {}
-        groups: list[list[int]] = []
-        for node in sorted(self._linear_expansions):
+        nodes_by_step: list[list[int]] = []
+        for node in needed_nodes:
             signature = self._compute_signature(node)
             if signature not in step_by_signature:
-                step_by_signature[signature] = len(groups)
-                groups.append([])
-            step = step_by_signature[signature]
-            self.locations[node] = NodeLocation(step, row=len(groups[step]))
-            groups[step].append(node)
-        self.steps = [self._build_step(group) for group in groups]
+                step_by_signature[signature] = len(nodes_by_step)
+                nodes_by_step.append([])
+            step_index = step_by_signature[signature]
+            self.locations[node] = NodeLocation(step_index, row=len(nodes_by_step[step_index]))
+            nodes_by_step[step_index].append(node)
+        self.steps = [self._build_step(nodes) for nodes in nodes_by_step]
 
     def group_rows(self, nodes: Sequence[int]) -> list[RowGroup]:
         """Group a list of nodes by the step that computes them."""
@@ -173,67 +176,72 @@ class Schedule:
         parameter = 0 if node.operation == "constant" else node.parameter  # all constants share a step
         return node.operation, parameter, *(self.locations[operand].step_index for operand in node.operands)
 
-    def _build_step(self, group: list[int]) -> ScheduleStep:
-        """Build the one array operation that computes a `group` of graph nodes, given by their indices.
+    def _build_step(self, node_indices: list[int]) -> ScheduleStep:
+        """Build one array operation for graph nodes that all apply the same operation to the same earlier steps."""
+        # A linear node has an expansion offset + Σ weight · node. For any other node, the expansion is None.
+        expansions = [self._linear_expansions[index] for index in node_indices]
+        if expansions[0] is not None:
+            return self._build_linear_step(cast(list[LinearCombination], expansions))
 
-        All of them apply the same operation to results of the same earlier steps. Linear nodes have their expansions in
-        `_linear_expansions`, and get a linear step.
-        """
-        combinations = [self._linear_expansions[index] for index in group]
-        if combinations[0] is not None:
-            return self._build_linear_step(cast(list[LinearCombination], combinations))
+        nodes = [self._graph.nodes[index] for index in node_indices]
+        first_node = nodes[0]
+        operands = [self._gather_operand(nodes, position) for position in range(len(first_node.operands))]
 
-        # For each position of an operand, gather the rows that the nodes read from that operand's step.
-        nodes = [self._graph.nodes[index] for index in group]
-        operands = []
-        for position, first_operand in enumerate(nodes[0].operands):
-            rows = np.array([self.locations[node.operands[position]].row for node in nodes], int)
-            operands.append(Operand(self.locations[first_operand].step_index, rows))
-
-        # Only for constants do the parameters differ between the nodes: they are their values.
-        parameters = np.array([[float(node.parameter)] for node in nodes])
+        # A constant stores its value as its parameter, so a step of constants needs the parameter of each node. Any
+        # other step uses only the parameter that its nodes share, such as an exponent.
+        constant_values = np.array([[float(node.parameter)] for node in nodes])
         return ScheduleStep(
-            operation=nodes[0].operation,
-            parameter=float(nodes[0].parameter),
-            num_nodes=len(group),
+            operation=first_node.operation,
+            parameter=float(first_node.parameter),
+            num_nodes=len(nodes),
             operands=tuple(operands),
-            constants=Interval(parameters, parameters),
+            constants=Interval(constant_values, constant_values),
         )
+
+    def _gather_operand(self, nodes: Sequence[Node], position: int) -> Operand:
+        """Return where the `nodes` find their operand at this `position`: one earlier step, and a row for each node."""
+        locations = [self.locations[node.operands[position]] for node in nodes]
+        return Operand(locations[0].step_index, rows=np.array([location.row for location in locations], int))
 
     def _build_linear_step(self, combinations: list[LinearCombination]) -> ScheduleStep:
         """Build the step that computes several linear combinations offset + Σ weight · node at once.
 
-        They all take the same number of terms from each earlier step. The result has one operand for each such step,
-        with the rows that the terms read from it and their weights.
+        The new step gets one operand for each earlier step that computes some of these nodes.
         """
-        # Each exact offset is enclosed between two floats, (lower, upper).
+        # Each exact offset is enclosed between two floats.
         offsets = np.array([_enclose_fraction(combination.offset) for combination in combinations])
+        lower_offsets, upper_offsets = np.hsplit(offsets, 2)
 
-        def location_of(term: tuple[int, Fraction]) -> NodeLocation:
-            node, _ = term
-            return self.locations[node]
-
-        term_lists = [sorted(combination.weights.items(), key=location_of) for combination in combinations]
-
-        # These arrays have a row for each term, in the order of the steps, and a column for each combination.
-        rows = np.array([[self.locations[node].row for node, _ in terms] for terms in term_lists], int).T
-        weights = np.array([[round_factor(weight) for _, weight in terms] for terms in term_lists]).T
-        is_sign = np.array([[weight in (1, -1) for _, weight in terms] for terms in term_lists], bool).T
-        step_of_term = np.array([self.locations[node].step_index for node, _ in term_lists[0]], int)
-
-        operands = []
-        for step in np.unique(step_of_term):
-            mask = step_of_term == step
-
-            # The weights get a last axis for the boxes. Products with weights of ±1 (signs) need no rounding.
-            operands.append(Operand(int(step), rows[mask], weights[mask, :, None], are_signs=bool(is_sign[mask].all())))
+        # All combinations read from the same earlier steps, so the first combination shows which these are.
+        source_steps = sorted({self.locations[node].step_index for node in combinations[0].weights})
         return ScheduleStep(
             operation="linear",
-            parameter=0,
+            parameter=_NO_PARAMETER,
             num_nodes=len(combinations),
-            operands=tuple(operands),
-            constants=Interval(offsets[:, :1], offsets[:, 1:]),
+            operands=tuple(self._gather_weighted_operand(combinations, step_index) for step_index in source_steps),
+            constants=Interval(lower_offsets, upper_offsets),
         )
+
+    def _gather_weighted_operand(self, combinations: list[LinearCombination], step_index: int) -> Operand:
+        """Collect the terms weight · node of linear combinations whose nodes are results of the step `step_index`.
+
+        Each combination has the same number of such terms. The operand's arrays have the axes (term, combination).
+        """
+        result_indices = []
+        rounded_weights = []
+        are_all_plus_or_minus_one = True  # Products with such weights have no rounding errors.
+        for combination in combinations:
+            own_nodes = [node for node in combination.weights if self.locations[node].step_index == step_index]
+            own_nodes.sort(key=lambda node: self.locations[node].row)
+            exact_weights = [combination.weights[node] for node in own_nodes]
+            result_indices.append([self.locations[node].row for node in own_nodes])
+            rounded_weights.append([round_factor(weight) for weight in exact_weights])
+            are_all_plus_or_minus_one &= all(weight in (1, -1) for weight in exact_weights)
+
+        # The weights get a third axis, over which they broadcast to all boxes of a proof.
+        rows = np.ascontiguousarray(np.array(result_indices, int).T)
+        weights = np.ascontiguousarray(np.array(rounded_weights).T)[:, :, None]
+        return Operand(step_index, rows, weights, are_signs=are_all_plus_or_minus_one)
 
 
 def _collect_needed_nodes(graph: ExpressionGraph, outputs: Sequence[int]) -> dict[int, LinearCombination | None]:

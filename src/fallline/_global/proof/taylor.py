@@ -66,6 +66,20 @@ _INTERPOLATION_ERROR_FACTOR = (
 )
 _MAX_NODE_ERROR = 1e-3  # of an interval's rounded midpoint, relative to its radius, up to which it is interpolated
 
+# Rigorous bounds on the number of roundings in a rule, apart from those that grow with the number of terms.
+_SUM_ROUNDINGS = 4
+_PRODUCT_ROUNDINGS = 8
+_PARABOLA_ROUNDINGS = 16
+
+# Relative rounding errors of a few operations.
+_RADIUS_ROUNDING = 4 * EPS  # of the sum of a model's three bounds
+_CENTER_ROUNDING = 2 * EPS  # of center ± radius
+_NODE_ROUNDING = 2 * EPS  # of the midpoint or the radius of an interval
+_COEFFICIENT_ROUNDING = 4 * EPS  # of the coefficients of an interpolating parabola
+
+_LEBESGUE_CONSTANT = 2  # rounded up, for interpolation at three equidistant nodes
+_MAX_SQUARE_SLOPE = 3  # bounds the derivative 2s of s², for s slightly beyond [−1, 1]
+
 
 @dataclasses.dataclass(frozen=True)
 class TaylorModel:
@@ -103,24 +117,34 @@ class TaylorModel:
         return self.attribute_to_variables(linear_weight=1.0, quadratic_weight=1.0)
 
     def attribute_to_variables(self, linear_weight: float, quadratic_weight: float) -> Attribution:
-        """Return the fraction of the model's spread that each variable causes, as a dictionary by the variable's index.
+        """Return each variable's share of the following sum, as a dictionary by the variable's index:
 
-        The spread is the error, plus `linear_weight` times the magnitudes of the linear terms, plus `quadratic_weight`
-        times those of the quadratic ones. `error_sources` has the same fractions for the error alone. A monomial is a
-        tuple of one or two variable indices.
+            error + linear_weight · Σ |linear coefficients| + quadratic_weight · Σ |quadratic coefficients|.
+
+        A monomial such as (i,) or (i, j) is shared equally by its variables.
         """
-        if len(self.error_sources) < 2:  # a single variable causes everything
-            return self.error_sources
+        # `error_sources` holds the shares of the error alone, and has a key for each variable of the model.
+        error_shares = self.error_sources
+        num_variables = len(error_shares)
+        if num_variables < 2:
+            return error_shares
+
+        # All contributions are capped, so that their sum cannot overflow. The error is also kept above 0.
         error = _limit_amount(self.error)
-        amounts = {index: error * fraction for index, fraction in self.error_sources.items()}
-        for monomial, term in self.terms.items():
-            weight = linear_weight if len(monomial) == 1 else quadratic_weight / 2  # half for each of its variables
-            if weight == 0:
+        contributions = {index: error * share for index, share in error_shares.items()}
+        for monomial, coefficient in self.terms.items():
+            weight_per_variable = linear_weight if len(monomial) == 1 else quadratic_weight / 2
+            if weight_per_variable == 0:
                 continue
-            amount = weight * np.fmin(np.abs(term), _MAX_ATTRIBUTED_AMOUNT)
+            contribution = weight_per_variable * np.fmin(np.abs(coefficient), _MAX_ATTRIBUTED_AMOUNT)
             for index in monomial:
-                amounts[index] = amounts[index] + amount
-        return _normalize_to_fractions(amounts)
+                contributions[index] = contributions[index] + contribution
+        return _normalize_to_fractions(contributions)
+
+    def with_cached_bounds(self, *, linear_bound: np.ndarray, quadratic_bound: np.ndarray) -> TaylorModel:
+        """Fill the caches of these two properties with known values, and return the model itself."""
+        vars(self).update(linear_bound=linear_bound, quadratic_bound=quadratic_bound)
+        return self
 
     def map(self, select: Callable[[np.ndarray], np.ndarray]) -> TaylorModel:
         """Apply the same selection of functions or boxes to each of the model's arrays."""
@@ -219,25 +243,30 @@ def where(condition: np.ndarray, a: TaylorModel, b: TaylorModel) -> TaylorModel:
     )
 
 
-def _tighten_range(model: TaylorModel, attribute_width: Callable[[], Attribution]) -> TaylorModel:
+def _tighten_range(model: TaylorModel, compute_width_shares: Callable[[], Attribution]) -> TaylorModel:
     """Intersect the range of a Taylor model with the range of its polynomial ± error.
 
-    Where the error is wider than the range, the model is replaced by the range alone. `attribute_width()` then says
-    which variables cause the width of the range.
+    Where the error is wider than the range, the model is replaced by the range alone. Only then is
+    `compute_width_shares()` called, which returns each variable's share of the range's width.
     """
-    radius = (model.linear_bound + model.quadratic_bound + model.error) * (1 + 4 * EPS) + 2 * EPS * np.abs(model.center)
-    center = np.where(np.isfinite(radius), model.center, np.nan)  # `fmax` and `fmin` skip NaN
+    unrounded_radius = model.linear_bound + model.quadratic_bound + model.error
+    radius = unrounded_radius * (1 + _RADIUS_ROUNDING) + _CENTER_ROUNDING * np.abs(model.center)
+
+    # A polynomial that has overflowed says nothing. It gets the center NaN, which `fmax` and `fmin` ignore.
+    is_finite = np.isfinite(radius)
+    center = np.where(is_finite, model.center, np.nan)
     lower = np.fmax(model.range.lower, center - radius)
-    upper = np.maximum(np.fmin(model.range.upper, center + radius), lower)  # they cross only where there is no value
+    intersected_upper = np.fmin(model.range.upper, center + radius)
+
+    # The intersection is empty only if the function is defined nowhere in the box. Any interval is valid then.
+    upper = np.maximum(intersected_upper, lower)
     tightened = dataclasses.replace(model, range=Interval(lower, upper))
 
-    is_better_than_range = np.isfinite(radius) & (model.error <= upper / 2 - lower / 2)
+    is_better_than_range = is_finite & (model.error <= upper / 2 - lower / 2)
     if is_better_than_range.all():
-        # The terms are unchanged, so the cached bounds on them are copied.
-        vars(tightened).update(linear_bound=model.linear_bound, quadratic_bound=model.quadratic_bound)
-        return tightened
-    range_only = from_range(tightened.range, attribute_width(), model.defined)
-    return where(is_better_than_range, tightened, range_only)
+        return tightened.with_cached_bounds(linear_bound=model.linear_bound, quadratic_bound=model.quadratic_bound)
+    range_only = from_range(tightened.range, compute_width_shares(), model.defined)
+    return where(is_better_than_range, tightened, range_only)  # This module's `where` selects between models.
 
 
 class Summand(NamedTuple):
@@ -257,40 +286,53 @@ def linear_combination(
 ) -> TaylorModel:
     """Return the Taylor model of Σ weights · operands over all `summands`, plus a number from the interval `offset`.
 
-    A model is center + Σ terms · monomials ± error, with a range. Each summand has arrays of weights and of models,
-    whose first axis is summed. `known_range` replaces the range from interval arithmetic, if the caller has a better
-    range.
+    A model is center + Σ terms · monomials ± error. Each summand has arrays of weights and of models, whose first axis
+    is summed. `known_range` replaces the range from interval arithmetic, if the caller has a better range.
     """
     center, error = offset.midpoint_and_radius()
-    bounds = offset
-    magnitude = np.abs(center) + error  # of all that is added up, for the rounding errors
-    defined = EVERYWHERE
+    total_magnitude = np.abs(center) + error  # The rounding error is proportional to this sum of magnitudes.
     terms: dict[Monomial, np.ndarray] = {}
-    error_parts: list[tuple[np.ndarray, Attribution]] = []
-    for weights, operands, are_signs in summands:
-        if known_range is None:
-            bounds = intervals.add(intervals.weighted_sum(weights, operands.range, are_signs=are_signs), bounds)
+    errors_with_variable_shares: list[tuple[np.ndarray, Attribution]] = []
+    for weights, operands, _ in summands:
         center = center + _sum_first_axis(weights * operands.center)
         for monomial, term in operands.terms.items():
             _accumulate(terms, monomial, _sum_first_axis(weights * term))
 
         weighted_error = np.abs(weights) * operands.error
         error = error + _sum_first_axis(weighted_error)
-        error_parts.append((weighted_error, operands.error_sources))
-        magnitude = magnitude + _sum_first_axis(np.abs(weights) * operands.total_bound)
+        errors_with_variable_shares.append((weighted_error, operands.error_sources))
+        total_magnitude = total_magnitude + _sum_first_axis(np.abs(weights) * operands.total_bound)
 
-        # The sum has a value only where all of its operands do. The levels of `defined` ascend from nowhere to
-        # everywhere.
-        has_summed_axis = operands.defined.ndim == 3
-        defined = np.minimum(defined, operands.defined.min(axis=0) if has_summed_axis else operands.defined)
+    num_additions = sum(len(summand.weights) for summand in summands)
+    rounding_error = (num_additions + _SUM_ROUNDINGS) * EPS * total_magnitude
+    model = TaylorModel(
+        range=_range_of_sum(summands, offset) if known_range is None else known_range,
+        center=center,
+        terms=terms,
+        error=error + rounding_error + UNDERFLOW_ALLOWANCE,
+        # Each variable's share of the error guides the splitting of boxes.
+        error_sources=combine_attributions(errors_with_variable_shares, reduce=_sum_first_axis),
+        defined=_where_sum_is_defined(summands),
+    )
+    return _tighten_range(model, compute_width_shares=lambda: model.width_sources)
 
-    # Add the rounding errors of this computation, and an allowance for underflow.
-    additions = sum(len(summand.weights) for summand in summands)
-    error = error + (additions + 4) * EPS * magnitude + UNDERFLOW_ALLOWANCE
-    error_sources = combine_attributions(error_parts, _sum_first_axis)
-    result_range = bounds if known_range is None else known_range
-    model = TaylorModel(result_range, center, terms, error, error_sources, defined)
-    return _tighten_range(model, attribute_width=lambda: model.width_sources)
+
+def _range_of_sum(summands: Sequence[Summand], offset: Interval) -> Interval:
+    """Enclose offset + Σ weights · operands in interval arithmetic."""
+    total = offset
+    for weights, operands, are_plus_or_minus_one in summands:  # Weights of ±1 cause no rounding errors.
+        total = intervals.add(intervals.weighted_sum(weights, operands.range, are_signs=are_plus_or_minus_one), total)
+    return total
+
+
+def _where_sum_is_defined(summands: Sequence[Summand]) -> np.ndarray:
+    """Return the lowest level `defined` of all operands, in the order NOWHERE < SOMEWHERE < EVERYWHERE."""
+    lowest_level = EVERYWHERE
+    for summand in summands:
+        # The axes are (function, box), after a further first axis if several operands are summed.
+        levels = summand.operands.defined
+        lowest_level = np.minimum(lowest_level, levels.min(axis=0) if levels.ndim == 3 else levels)
+    return lowest_level
 
 
 def _list_linear_terms(terms: dict[Monomial, np.ndarray]) -> list[tuple[int, np.ndarray]]:
@@ -299,43 +341,57 @@ def _list_linear_terms(terms: dict[Monomial, np.ndarray]) -> list[tuple[int, np.
 
 
 def multiply_models(a: TaylorModel, b: TaylorModel) -> TaylorModel:
-    """Return the Taylor model of the product of two models. Terms above the second order go into the error.
+    """Return the Taylor model (polynomial ± error) of a · b. Terms above the second order go into the error."""
+    product = _multiply_polynomials(a, b)
 
-    A model is center + Σ terms · monomials ± error, with a range. The error is also attributed to the variables, which
-    guides the splitting of boxes.
-    """
-    center, terms, truncation, num_linear_terms = _multiply_polynomials(a, b)
-
-    # With polynomials P, Q and errors ε, δ: (P + ε)·b = P·Q + P·δ + ε·b.
+    # With a = P ± ε and b = Q ± δ, the product is P·Q + ε·b + P·δ.
     error_from_a = a.error * b.range.magnitude
     error_from_b = b.error * (np.abs(a.center) + a.linear_bound + a.quadratic_bound)
-    rounding = (num_linear_terms + 8) * EPS * (a.total_bound * b.total_bound + error_from_a) + UNDERFLOW_ALLOWANCE
-    error = truncation + error_from_a + error_from_b + rounding
-    error_sources = combine_attributions(
+
+    # The rounding error is proportional to the size of all summands. The product of the models' bounds covers P·Q and
+    # P·δ. The term ε·b is added, because it was bounded by the range of b and not by the model of b.
+    total_magnitude = a.total_bound * b.total_bound + error_from_a
+    rounding_error = (product.num_added_products + _PRODUCT_ROUNDINGS) * EPS * total_magnitude + UNDERFLOW_ALLOWANCE
+
+    # To guide the splitting of boxes, each part of the error is shared among the variables that cause it. An inherited
+    # error keeps its shares. The truncation is shared like the widths of the two factors.
+    error_shares = combine_attributions(
         [
             (error_from_a, a.error_sources),
             (error_from_b, b.error_sources),
-            (truncation / 2, a.width_sources),
-            (truncation / 2, b.width_sources),
+            (product.truncation_error / 2, a.width_sources),
+            (product.truncation_error / 2, b.width_sources),
         ]
     )
-    defined = np.minimum(a.defined, b.defined)
-    model = TaylorModel(intervals.multiply(a.range, b.range), center, terms, error, error_sources, defined)
+    model = TaylorModel(
+        range=intervals.multiply(a.range, b.range),
+        center=product.center,
+        terms=product.terms,
+        error=product.truncation_error + error_from_a + error_from_b + rounding_error,
+        error_sources=error_shares,
+        defined=np.minimum(a.defined, b.defined),  # The levels are ordered as NOWHERE < SOMEWHERE < EVERYWHERE.
+    )
+    return _tighten_range(model, compute_width_shares=lambda: _share_product_width(a, b))
 
-    def attribute_width() -> Attribution:
-        """Attribute the width of the product to the two factors, by their relative widths."""
-        return combine_attributions((_log_width(factor.range), factor.width_sources) for factor in (a, b))
 
-    return _tighten_range(model, attribute_width)
+def _share_product_width(a: TaylorModel, b: TaylorModel) -> Attribution:
+    """Return each variable's share of the width of a · b. A factor counts with the width of its logarithm."""
+    return combine_attributions((_log_width(factor.range), factor.width_sources) for factor in (a, b))
 
 
-def _multiply_polynomials(
-    a: TaylorModel, b: TaylorModel
-) -> tuple[np.ndarray, dict[Monomial, np.ndarray], np.ndarray, int]:
+class _TruncatedProduct(NamedTuple):
+    """The product of two quadratic polynomials, truncated after the second order."""
+
+    center: np.ndarray
+    terms: dict[Monomial, np.ndarray]
+    truncation_error: np.ndarray
+    num_added_products: int  # the most products of linear terms in one coefficient, which sets its rounding error
+
+
+def _multiply_polynomials(a: TaylorModel, b: TaylorModel) -> _TruncatedProduct:
     """Multiply the quadratic polynomials of two Taylor models, and truncate the product after the second order.
 
-    Return the product's center and terms, a bound on the truncated terms, and the number of linear terms of `a` that
-    were multiplied out.
+    The polynomials are in variables dⱼ ∈ [−1, 1]. Their basis functions are dⱼ, dⱼdₖ, and 2dⱼ² − 1 for the squares.
     """
     # Multiply each center with the terms of the other model, and bound the products of third and fourth order.
     center = a.center * b.center
@@ -348,15 +404,15 @@ def _multiply_polynomials(
     linear_a = _list_linear_terms(a.terms)
     linear_b = _list_linear_terms(b.terms)
     if len(linear_a) * len(linear_b) > _MAX_TERM_PRODUCTS:
-        return center, terms, truncation + a.linear_bound * b.linear_bound, 0
+        return _TruncatedProduct(center, terms, truncation + a.linear_bound * b.linear_bound, num_added_products=0)
 
     for (j, a_j), (k, b_k) in itertools.product(linear_a, linear_b):
-        term = a_j * b_k
-        if j == k:  # The monomial of a square is 2d² − 1, and d² = ½ + ½(2d² − 1).
-            term = term / 2
-            center = center + term
-        _accumulate(terms, (min(j, k), max(j, k)), term)
-    return center, terms, truncation, len(linear_a)
+        coefficient = a_j * b_k
+        if j == k:  # dⱼ² = ½ + ½(2dⱼ² − 1)
+            coefficient = coefficient / 2
+            center = center + coefficient
+        _accumulate(terms, (min(j, k), max(j, k)), coefficient)
+    return _TruncatedProduct(center, terms, truncation, num_added_products=len(linear_a))
 
 
 def _log_width(bounds: Interval) -> np.ndarray:
@@ -406,75 +462,110 @@ def compose(function: ElementaryFunction, u: TaylorModel) -> TaylorModel:
 
 
 def _interpolate_by_parabola(
-    function: ElementaryFunction, argument: Interval, end_values: tuple[np.ndarray, np.ndarray]
+    function: ElementaryFunction, interval: Interval, end_values: tuple[np.ndarray, np.ndarray]
 ) -> _Parabola:
     """Interpolate a function by a parabola at the ends and the midpoint of an interval, with a rigorous remainder.
 
-    `end_values` are the function's values at the ends of `argument`. The parabola is g0 + g1 s + g2 s², where s runs
-    from −1 to 1 over the interval. The remainder is infinite if the interval is too narrow for its midpoint to be
-    resolved.
+    `end_values` are the function's values at the ends. The parabola is g0 + g1 s + g2 s², where
+    s = (t − midpoint) / radius runs from −1 to 1. The remainder is infinite if the interval is too narrow to resolve s.
     """
-    left, right = end_values
-    midpoint = argument.lower / 2 + argument.upper / 2
-    radius = argument.upper / 2 - argument.lower / 2
-    middle = function.value(midpoint)
-    g1 = (right - left) / 2
-    g2 = (right + left) / 2 - middle
+    left_value, right_value = end_values
+    midpoint = interval.lower / 2 + interval.upper / 2
+    radius = interval.upper / 2 - interval.lower / 2
+    middle_value = function.value(midpoint)
+    g1 = (right_value - left_value) / 2
+    g2 = (right_value + left_value) / 2 - middle_value
 
-    # The parabola misses the function at the three nodes, by the rounding of the values and of the nodes themselves.
-    node_error = 2 * EPS * (np.abs(midpoint) + UNDERFLOW_ALLOWANCE) / radius + 2 * EPS
-    value_error = (function.accuracy + 4 * EPS) * (np.abs(left) + np.abs(middle) + np.abs(right)) + UNDERFLOW_ALLOWANCE
-    error_at_nodes = value_error + node_error * (np.abs(g1) + 3 * np.abs(g2))
+    # The parabola misses the function at the nodes for two reasons. First, the values and coefficients are rounded.
+    relative_value_error = function.accuracy + _COEFFICIENT_ROUNDING
+    sum_of_values = np.abs(left_value) + np.abs(middle_value) + np.abs(right_value)
+    value_error = relative_value_error * sum_of_values + UNDERFLOW_ALLOWANCE
 
-    # The error of interpolation is bounded by the third derivative. Errors at the nodes are magnified by the Lebesgue
-    # constant, which is below 2 for three equidistant nodes.
-    remainder = _INTERPOLATION_ERROR_FACTOR * function.third_derivative_bound(argument, radius) + 2 * error_at_nodes
-    remainder = np.where(node_error <= _MAX_NODE_ERROR, remainder, np.inf)
-    return _Parabola(g0=middle, g1=g1, g2=g2, remainder=remainder, origin=midpoint, unit=radius)
+    # Second, the nodes are not exactly at s = −1, 0, 1. That error in s is multiplied by the slope g1 + 2 g2 s.
+    s_error = _NODE_ROUNDING * (np.abs(midpoint) + UNDERFLOW_ALLOWANCE) / radius + _NODE_ROUNDING
+    max_slope = np.abs(g1) + _MAX_SQUARE_SLOPE * np.abs(g2)
+    error_at_nodes = value_error + s_error * max_slope
+
+    # Between the nodes, the third derivative bounds the error, and the Lebesgue constant magnifies the nodes' errors.
+    interpolation_error = _INTERPOLATION_ERROR_FACTOR * function.third_derivative_bound(interval, radius)
+    total_error = interpolation_error + _LEBESGUE_CONSTANT * error_at_nodes
+    remainder = np.where(s_error <= _MAX_NODE_ERROR, total_error, np.inf)
+    return _Parabola(g0=middle_value, g1=g1, g2=g2, remainder=remainder, origin=midpoint, unit=radius)
 
 
 def _substitute_into_parabola(
-    u: TaylorModel, parabola: _Parabola, bounds: Interval, defined: np.ndarray
+    u: TaylorModel, parabola: _Parabola, result_range: Interval, defined: np.ndarray
 ) -> TaylorModel:
-    """Return the Taylor model of g0 + g1 s + g2 s² ± remainder, where s = (u − origin) / unit for the model `u`.
+    """Return the Taylor model of g(s) = g0 + g1 s + g2 s² ± remainder, where s = (u − origin) / unit.
 
-    A model is center + Σ terms · monomials ± error. `bounds` is the range of the result, and `defined` says where it
-    has a value. Terms above the second order go into the error.
+    A model is center + Σ terms · monomials ± error. `defined` says where the result has a value.
     """
     g0, g1, g2, remainder, origin, unit = parabola
+    s = _shift_and_scale(u, origin, scale=1 / unit)
+    slope = g1 + 2 * g2 * s.center  # g′ at the center of s
+    polynomial = _expand_parabola(s, value=g0 + s.center * (g1 + g2 * s.center), slope=slope, g2=g2)
+    own_error = remainder + np.abs(g2) * polynomial.truncation_error
 
-    # Compute the model of s. `s_linear` and `s_quadratic` bound the magnitudes of its two kinds of terms.
-    scale = 1 / unit
-    s_center = (u.center - origin) * scale
-    s_error = u.error * scale
-    s_linear = u.linear_bound * scale
-    s_quadratic = u.quadratic_bound * scale
-    s_terms = {monomial: term * scale for monomial, term in u.terms.items()}
+    # An error δ in s changes g by δ · (g′(s) + g2 δ), where g′(s) = slope + 2 g2 (s − center).
+    max_deviation = s.linear_bound + s.quadratic_bound
+    inherited_error = s.error * (np.abs(slope) + np.abs(g2) * (2 * max_deviation + s.error))
 
-    # Expand around the center of s: value, first derivative, and g2 times the square of the linear part.
-    center = g0 + s_center * (g1 + g2 * s_center)
-    derivative = g1 + 2 * g2 * s_center
-    terms = {monomial: derivative * term for monomial, term in s_terms.items()}
-    truncation = s_quadratic * (2 * s_linear + s_quadratic)  # bounds the third and fourth order of s²
-    linear_terms = sorted(_list_linear_terms(s_terms), key=lambda pair: pair[0])
+    # The rounding error is proportional to the largest possible size of the terms of g(s).
+    max_abs_s = np.abs(s.center) + s.linear_bound + s.quadratic_bound + s.error
+    magnitude = np.abs(g0) + max_abs_s * (np.abs(g1) + np.abs(g2) * max_abs_s) + remainder
+    rounding_error = (polynomial.num_added_products + _PARABOLA_ROUNDINGS) * EPS * magnitude
+    underflow_error = UNDERFLOW_ALLOWANCE * (1 + np.abs(g1) + np.abs(g2))
+
+    # To guide the splitting of boxes, the error is shared among the variables. The parabola's own error is shared like
+    # the width of u, and the inherited error keeps its shares.
+    model = TaylorModel(
+        range=result_range,
+        center=polynomial.center,
+        terms=polynomial.terms,
+        error=own_error + inherited_error + rounding_error + underflow_error,
+        error_sources=combine_attributions([(own_error, u.width_sources), (inherited_error, u.error_sources)]),
+        defined=defined,
+    )
+    return _tighten_range(model, compute_width_shares=lambda: u.width_sources)
+
+
+class _Polynomial(NamedTuple):
+    """A quadratic polynomial ± error, with bounds on the magnitudes of its linear and its quadratic part."""
+
+    center: np.ndarray
+    terms: dict[Monomial, np.ndarray]
+    error: np.ndarray
+    linear_bound: np.ndarray
+    quadratic_bound: np.ndarray
+
+
+def _shift_and_scale(u: TaylorModel, origin: np.ndarray, scale: np.ndarray) -> _Polynomial:
+    """Return (u − origin) · scale, for a positive scale. The caller must account for the rounding errors."""
+    return _Polynomial(
+        center=(u.center - origin) * scale,
+        terms={monomial: term * scale for monomial, term in u.terms.items()},
+        error=u.error * scale,
+        linear_bound=u.linear_bound * scale,
+        quadratic_bound=u.quadratic_bound * scale,
+    )
+
+
+def _expand_parabola(s: _Polynomial, *, value: np.ndarray, slope: np.ndarray, g2: np.ndarray) -> _TruncatedProduct:
+    """Expand value + slope · (L + Q) + g2 · (L + Q)² up to the second order, for the linear and quadratic parts of `s`.
+
+    The returned truncation error bounds what is dropped from (L + Q)², without the factor g2.
+    """
+    terms = {monomial: slope * term for monomial, term in s.terms.items()}
+    truncation = s.quadratic_bound * (2 * s.linear_bound + s.quadratic_bound)  # This bounds 2LQ + Q².
+
+    # L² is dropped too if it has too many terms.
+    linear_terms = sorted(_list_linear_terms(s.terms), key=lambda pair: pair[0])
     if len(linear_terms) ** 2 > _MAX_TERM_PRODUCTS:
-        truncation = truncation + s_linear**2
-        linear_terms = []
-    center = _add_square(center, terms, g2, linear_terms)  # also adds to `terms` in place
+        return _TruncatedProduct(value, terms, truncation + s.linear_bound**2, num_added_products=0)
 
-    # The error has four parts: the parabola's remainder with the truncated terms, the error of s as the parabola passes
-    # it on, rounding, and underflow.
-    new_error = remainder + np.abs(g2) * truncation
-    inherited_error = s_error * (np.abs(derivative) + np.abs(g2) * (2 * (s_linear + s_quadratic) + s_error))
-    s_bound = np.abs(s_center) + s_linear + s_quadratic + s_error
-    magnitude = np.abs(g0) + s_bound * (np.abs(g1) + np.abs(g2) * s_bound) + remainder
-    rounding = (len(linear_terms) + 16) * EPS * magnitude
-    underflow = UNDERFLOW_ALLOWANCE * (1 + np.abs(g1) + np.abs(g2))
-    error = new_error + inherited_error + rounding + underflow
-
-    # Attribute the error to the variables, which guides the splitting, and intersect the range with the polynomial's.
-    error_sources = combine_attributions([(new_error, u.width_sources), (inherited_error, u.error_sources)])
-    return _tighten_range(TaylorModel(bounds, center, terms, error, error_sources, defined), lambda: u.width_sources)
+    # Add g2 · L², which changes both the constant and, in place, the `terms`.
+    center = _add_square(value, terms, g2, linear_terms)
+    return _TruncatedProduct(center, terms, truncation, num_added_products=len(linear_terms))
 
 
 def _add_square(

@@ -95,7 +95,7 @@ def _descents(track: Track, equations: Any, preconditioned: bool) -> Measured:
         iterates = generate_descent_iterates(equation, STEP) if preconditioned else _plain(equation)
         passed = list(itertools.islice(iterates, STEPS + 1))
         least = _energy(equation, exact)
-        source = barron_norm(equation.project(equation.source))
+        source = barron_norm(equation.project_onto_modes(equation.source_at_nodes))
         norms = [barron_norm(c) for c in passed]
         bounds = [norm + STEP * (norm**3 + source) for norm in norms[:-1]]
         found["gaps"].append([_energy(equation, c) - least for c in passed])

@@ -30,10 +30,15 @@ class AveragingRounds:
     """
 
     def __init__(self, part: ParameterPart, peers: PeerGroup, codec: Codec):
-        """Start from the current parameters as the workers' common model, and choose how messages are encoded.
+        """Prepare the exchange of messages, starting from the current parameters.
 
-        `part` reads and writes this process's parameters as one vector, and `peers` exchanges it with the other
-        workers. `codec` is the compression that the user has asked for.
+        All workers keep the same reference copy of the parameters, which is called the common model. A message is a
+        worker's difference from the common model, scaled and possibly compressed.
+
+        **Arguments:**
+        - `part`: reads and writes this process's parameters as one vector.
+        - `peers`: exchanges such vectors with the other workers.
+        - `codec`: the compression that the user has asked for.
         """
         self._torch = import_torch()
         self._parameter_shard = part
@@ -41,22 +46,26 @@ class AveragingRounds:
         self._common_model = part.read_vector()
 
         size = len(self._common_model)
-        if not size:  # a shard may be empty, which no codec takes
-            codec = Plain()
+        requested_codec = codec if size else Plain()  # an empty shard cannot be compressed
 
-        # A message is `_gain` times the worker's difference from the common model, and the mean of all messages is
-        # applied with `_mean_weight`. `_codec` is None if nothing is compressed; its name is checked on loading.
-        codec, self._gain, self._mean_weight = choose_encoding(codec, size)
-        self._codec = None if type(codec) is Plain else make_device_codec(codec, size)
-        self._codec_name = f"{type(codec).__name__} of {codec.nbytes(size) if size else 0} bytes"
-        message_dtype = self._common_model.dtype if self._codec is None else self._torch.float32
-        self._buffer = self._common_model.new_empty(size, dtype=message_dtype)
+        # A sender multiplies its difference by `_message_scale`. A receiver weights the mean message by `_mean_weight`.
+        chosen_codec, self._message_scale, self._mean_weight = choose_encoding(requested_codec, size)
+        is_compressed = type(chosen_codec) is not Plain
+        self._codec = make_device_codec(chosen_codec, size) if is_compressed else None
+
+        # A checkpoint stores this description, so that a run cannot resume with another codec.
+        message_bytes = chosen_codec.nbytes(size) if size else 0
+        self._codec_name = f"{type(chosen_codec).__name__} of {message_bytes} bytes"
+
+        # Every round reuses this vector for encoding and decoding.
+        message_dtype = self._torch.float32 if is_compressed else self._common_model.dtype
+        self._scratch_vector = self._common_model.new_empty(size, dtype=message_dtype)
 
         # The messages of the exchange that is under way, or None.
         self._sent: Tensor | None = None
         self._received: Tensor | None = None
-        self._rounds = 0
-        self.steps = 0
+        self._rounds_sent = 0
+        self.steps = 0  # the local optimizer steps within the current round
 
     def count_step(self, step_size: float) -> None:
         """Note a local step. Its size is not needed, since messages are in the units of the parameters."""
@@ -65,52 +74,60 @@ class AveragingRounds:
     def end_round(self) -> None:
         """Apply the messages of the round before, and begin to send the next one."""
         model = self._parameter_shard.read_vector()
-        self._receive(model)
+        self._apply_messages(model)
         self._parameter_shard.write_vector(model)
         self._send(model, is_training=True)
         self.steps = 0
 
     def finish(self) -> None:
-        """Take part in rounds until all workers have finished, and then give them the exact mean of their models.
+        """Wait until all workers have finished training, and then give them the exact mean of their models.
 
-        The workers may have taken different numbers of steps, and those that still train need a message from every
-        worker in each round. `_receive` updates `model` and the common model in place.
+        A worker that still trains needs a message from every other worker in each round. So this worker keeps sending
+        messages until nobody trains any more.
         """
         model = self._parameter_shard.read_vector()
-        self._receive(model)
+
+        # The messages of the last training round may still be pending. They update `model` in place.
+        self._apply_messages(model)
+
         is_anyone_training = True
         while is_anyone_training:
             self._send(model, is_training=False)
-            is_anyone_training = self._receive(model)
+            # Each message carries a flag that says whether its sender is still training.
+            is_anyone_training = self._apply_messages(model)
 
-        # Average the differences from the common model, without compression. They are small, so their sum has less
-        # rounding error than that of the models.
-        mean_difference = model.sub_(self._common_model).div_(self._peers.world_size)
-        self._peers.start_all_reduce_sum(mean_difference)
+        # All workers hold the same reference vector, `_common_model`. Summing the small differences from that vector
+        # gives less rounding error than summing the models.
+        own_contribution = model.sub_(self._common_model).div_(self._peers.world_size)
+        mean_difference = self._peers.start_all_reduce_sum(own_contribution)
         self._peers.wait()
         self._parameter_shard.write_vector(self._common_model.add_(mean_difference))
         self.steps = 0
 
     def _send(self, model: Tensor, *, is_training: bool) -> None:
-        """Start sending the scaled difference between this worker's `model` and the workers' common model.
+        """Start sending this worker's message for the current round to all workers.
 
-        The last entry of the message is the flag `is_training`. The message is stored in `self._sent`, and the messages
-        of all workers will arrive in `self._received`.
+            message = scale · (model − common model), followed by the flag `is_training`
+
+        The common model is the reference copy of the parameters that all workers share. The scale is a constant that
+        suits the codec.
+
+        The message is stored in `self._sent`. The messages of all workers will arrive in `self._received`.
         """
         torch = self._torch
-        difference = torch.sub(model, self._common_model, out=self._buffer).mul_(self._gain)
-        self._rounds += 1
+        difference = torch.sub(model, self._common_model, out=self._scratch_vector).mul_(self._message_scale)
+        self._rounds_sent += 1
 
         def append_flag(vector: Tensor) -> Tensor:
             return torch.cat([vector, vector.new_full((1,), is_training)])
 
         if self._codec is None:
-            # Uncompressed messages are summed by an all-reduce. That works in place, so it gets a copy.
+            # Uncompressed messages are summed by an all-reduce. The all-reduce overwrites its input, so pass a copy.
             message = append_flag(difference)
             self._received = self._peers.start_all_reduce_sum(message.clone())
         else:
             # A random codec needs a different seed for each worker, shard and round.
-            message_id = (self._peers.rank, self._parameter_shard.shard_coordinates, self._rounds)
+            message_id = (self._peers.rank, self._parameter_shard.shard_coordinates, self._rounds_sent)
             seed = zlib.crc32(repr(message_id).encode())
 
             # Compressed messages cannot be summed, so they are gathered.
@@ -118,7 +135,7 @@ class AveragingRounds:
             self._received = self._peers.start_all_gather(message)
         self._sent = message
 
-    def _receive(self, model: Tensor) -> bool:
+    def _apply_messages(self, model: Tensor) -> bool:
         """Wait for the workers' messages, and apply them in place to the common model and to this worker's `model`.
 
         Each message is a scaled difference between a worker's model and the common model. The updates are
@@ -148,7 +165,7 @@ class AveragingRounds:
             update.sub_(own_message)
         else:
             # Compressed messages arrive as rows. `add_decoded` adds a multiple of a decoded message to `update`.
-            update = self._buffer.zero_()
+            update = self._scratch_vector.zero_()
             for encoded in messages:
                 self._codec.add_decoded(encoded, update, message_weight)
             self._common_model.add_(update)
@@ -167,7 +184,7 @@ class AveragingRounds:
             "x": self._common_model.clone(),
             "sent": None if self._sent is None else self._sent.clone(),
             "received": None if self._received is None else self._received.clone(),
-            "rounds": self._rounds,
+            "rounds": self._rounds_sent,
             "steps": self.steps,
         }
 
@@ -185,5 +202,5 @@ class AveragingRounds:
         self._common_model.copy_(state["x"])
         self._sent = None if state["sent"] is None else state["sent"].to(device, copy=True)
         self._received = None if state["received"] is None else state["received"].to(device, copy=True)
-        self._rounds = state["rounds"]
+        self._rounds_sent = state["rounds"]
         self.steps = state["steps"]

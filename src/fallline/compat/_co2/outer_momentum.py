@@ -23,36 +23,41 @@ class OuterMomentumRounds:
     """
 
     def __init__(self, part: ParameterPart, peers: PeerGroup, method: CO2):
-        """Start from the current parameters as the workers' common model, with zero momentum and no pending change.
+        """Initialize the outer momentum method at the current parameters.
 
-        `part` reads and writes this process's parameters as one vector, `peers` exchanges it with the other workers,
-        and `method` has the options of the outer step.
+        In each round, the workers take local steps. An outer step then moves their common model by their mean change.
+
+        **Arguments:**
+        - `part`: this process's shard of the parameters, which is read and written as one vector.
+        - `peers`: the processes that hold the same shard in the other workers.
+        - `method`: the options of the outer step.
         """
         self._torch = import_torch()
         self._parameter_shard = part
         self._peers = peers
         self._outer_options = method
 
-        # Each round's local steps begin at `_round_start`. Without lookahead that is the common model itself, not a
-        # copy.
+        # The local steps of a round begin at the common model. With lookahead they begin at a prediction of the next
+        # common model instead, which needs a tensor of its own.
         self._common_model = part.read_vector()
         self._round_start = self._common_model.clone() if method.lookahead else self._common_model
         self._momentum = self._torch.zeros_like(self._common_model)
         self._mean_change = self._torch.zeros_like(self._common_model)
 
-        # The gap is the size of the last outer step, for each coordinate or as a norm. Relative to its running mean,
-        # the usual gap, it sets the penalty on stale changes.
-        gap_shape = self._common_model.shape if method.penalty == "coordinates" else ()
-        self._outer_step_length = self._common_model.new_zeros(gap_shape)
-        self._mean_outer_step_length = self._common_model.new_zeros(gap_shape)
-        self._step_size = 0.0
+        # The mean change arrives one round late, and is penalized for that. The penalty compares the length of the last
+        # outer step with the running mean of these lengths, either for each coordinate or as a norm.
+        length_shape = self._common_model.shape if method.penalty == "coordinates" else ()
+        self._outer_step_length = self._common_model.new_zeros(length_shape)
+        self._mean_outer_step_length = self._common_model.new_zeros(length_shape)
+
+        self._local_step_size = 0.0  # the learning rate is not known before the first local step
         self.steps = 0
 
     def count_step(self, step_size: float) -> None:
         """Note a local step. Changes are measured in units of the last step size that was not zero."""
         self.steps += 1
         if step_size:
-            self._step_size = step_size
+            self._local_step_size = step_size
 
     def end_round(self) -> None:
         """Take the outer step with the mean of the round before, and begin to send this round's change."""
@@ -63,7 +68,7 @@ class OuterMomentumRounds:
         """Take part in rounds until no worker has local steps left to send, and apply the last mean."""
         while self._agree_on_round():
             self._send_change()
-        self._apply_mean()
+        self._take_outer_step()
         self._mean_change.zero_()
         self._round_start = self._common_model.clone() if self._outer_options.lookahead else self._common_model
         self._parameter_shard.write_vector(self._round_start)
@@ -73,8 +78,8 @@ class OuterMomentumRounds:
 
         Their schedules differ after a skipped step, but the outer step must be the same for all.
         """
-        status = self._common_model.new_tensor([self._step_size, self.steps])
-        self._step_size, max_steps = self._peers.all_reduce_max(status).tolist()
+        status = self._common_model.new_tensor([self._local_step_size, self.steps])
+        self._local_step_size, max_steps = self._peers.all_reduce_max(status).tolist()
         return max_steps > 0
 
     def _send_change(self) -> None:
@@ -85,35 +90,41 @@ class OuterMomentumRounds:
         The outer step uses the mean change of the previous round. The new mean will arrive in `self._mean_change`.
         """
         worker_count = self._peers.world_size
-        step_size = self._step_size or 1.0  # with the step size 0 the model has not moved, and any divisor will do
+        step_size = (
+            self._local_step_size or 1.0
+        )  # with the step size 0 the model has not moved, and any divisor will do
         displacement = self._round_start - self._parameter_shard.read_vector()
-        term_of_mean = displacement.div_(step_size * worker_count)
 
-        # The outer step moves the common model. Without lookahead, `_round_start` is the same tensor and moves too.
-        self._apply_mean()
+        # The sum of the workers' contributions is their mean change.
+        contribution = displacement.div_(step_size * worker_count)
 
-        # With lookahead, the next round starts where this worker's own change predicts the next outer step to lead.
+        # Move the common model. Without lookahead, this also moves `_round_start`, which is the same tensor.
+        self._take_outer_step()
+
+        # With lookahead, the next round starts at a prediction of the next common model. The new mean change is not
+        # known yet, so the prediction uses this worker's change instead.
         if self._outer_options.lookahead:
-            own_change = worker_count * term_of_mean
-            expected_move, _, _ = self._outer_step(own_change)
+            own_change = worker_count * contribution  # undo the division by the number of workers
+            expected_move, _, _ = self._compute_outer_step(own_change)
             self._round_start = self._common_model - expected_move
         self._parameter_shard.write_vector(self._round_start)
 
-        self._mean_change = self._peers.start_all_reduce_sum(term_of_mean)
+        self._mean_change = self._peers.start_all_reduce_sum(contribution)
         self.steps = 0
 
-    def _apply_mean(self) -> None:
+    def _take_outer_step(self) -> None:
         """Take the outer step on the common model, with the mean change that has arrived."""
-        move, self._momentum, self._mean_outer_step_length = self._outer_step(self._mean_change)
+        move, self._momentum, self._mean_outer_step_length = self._compute_outer_step(self._mean_change)
         self._outer_step_length = (
             move.abs() if self._outer_options.penalty == "coordinates" else self._parameter_shard.norm(move)
         )
         self._common_model.sub_(move)
 
-    def _outer_step(self, mean: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Compute the outer momentum step for the workers' mean change `mean`, without changing any state.
+    def _compute_outer_step(self, mean_change: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Compute the outer momentum step for the workers' mean change, without changing any state.
 
-        The mean change is one round old, so it is divided by a penalty for staleness. Unless the penalty is a constant,
+        The mean change is one round old, so it is divided by a penalty for staleness. The penalty is either a constant,
+        or
 
             penalty = 1 + (length of the last outer step) / (running mean of these lengths).
 
@@ -121,26 +132,35 @@ class OuterMomentumRounds:
         """
         options = self._outer_options
         last_length = self._outer_step_length
-        old_mean_length = self._mean_outer_step_length
+        old_average = self._mean_outer_step_length
 
-        # The running mean begins at the first nonzero length.
-        smoothed_length = GAP_SMOOTHING * old_mean_length + (1 - GAP_SMOOTHING) * last_length
-        mean_length = self._torch.where(old_mean_length > 0, smoothed_length, last_length)
-        if options.penalty is None:
+        # The running mean is an exponential average, which begins at the first nonzero length.
+        decay = GAP_SMOOTHING
+        smoothed_length = decay * old_average + (1 - decay) * last_length
+        average_length = self._torch.where(old_average > 0, smoothed_length, last_length)
+
+        has_constant_penalty = options.penalty is None
+        if has_constant_penalty:
             penalty = options.constant
         else:
-            penalty = 1 + last_length / self._torch.where(mean_length > 0, mean_length, 1)
+            penalty = 1 + last_length / self._torch.where(average_length > 0, average_length, 1)
 
-        momentum = (mean / penalty).add_(self._momentum, alpha=options.momentum)
+        momentum = (mean_change / penalty).add_(self._momentum, alpha=options.momentum)
         momentum.clamp_(-options.clip, options.clip)
-        move = options.outer_step_size * self._step_size * momentum
-        return move, momentum, mean_length
+
+        # The changes were divided by the local step size, so multiply by it to return to the units of the parameters.
+        move = options.outer_step_size * self._local_step_size * momentum
+        return move, momentum, average_length
 
     def save(self) -> dict[str, PyTree]:
         """Return a copy of the state for a checkpoint, after waiting for the exchange that is under way.
 
-        "x" is the common model, and "pending" the mean change that has not been applied yet. "start", where the local
-        steps began, is stored only with lookahead, since it otherwise equals "x".
+        The keys are fixed by the format of existing checkpoints:
+        - "x", "momentum": the model that all workers share, and the momentum of its outer steps.
+        - "pending": the workers' mean change that has not been applied yet.
+        - "gap", "usual_gap": the length of the last outer step, and the running mean of these lengths.
+        - "steps", "step_size": the number of local steps in this round, and their learning rate.
+        - "start": the point at which these local steps began. It differs from "x" only with the option `lookahead`.
         """
         self._peers.wait()
         state = {
@@ -150,7 +170,7 @@ class OuterMomentumRounds:
             "gap": self._outer_step_length.clone(),
             "usual_gap": self._mean_outer_step_length.clone(),
             "steps": self.steps,
-            "step_size": self._step_size,
+            "step_size": self._local_step_size,
         }
         if self._outer_options.lookahead:
             state["start"] = self._round_start.clone()
@@ -168,5 +188,5 @@ class OuterMomentumRounds:
         self._mean_change = copy_of("pending")
         self._outer_step_length = copy_of("gap")
         self._mean_outer_step_length = copy_of("usual_gap")
-        self._step_size = state["step_size"]
+        self._local_step_size = state["step_size"]
         self.steps = state["steps"]

@@ -43,19 +43,20 @@ class FlowerNode:
         """
         _enable_compilation_cache(self.cache)
         try:
-            reply = self._answer(message, context)
+            response = self._answer(message, context)
         except Exception as error:
-            if self.agreement.method.is_private:  # the text of any error may quote private data
+            training_method = self.agreement.method  # the method on which the server and all nodes have agreed
+            if training_method.is_private:  # the text of any error may quote private data
                 _log.exception("this node cannot answer")
-                reply = NodeMessage({"error": "it failed, and its own log says why"})
+                response = NodeMessage({"error": "it failed, and its own log says why"})
             elif isinstance(error, FalllineError):
-                reply = NodeMessage({"error": str(error)})
+                response = NodeMessage({"error": str(error)})
             else:
                 raise
 
-        # The server uses the partition id to order the nodes and to recognize them.
-        reply.header["place"] = _partition_id(context)
-        return Message(write_records(reply), reply_to=message)
+        # The server orders and recognizes the nodes by their partition ids, which it reads from the field "place".
+        response.header["place"] = _partition_id(context)
+        return Message(write_records(response), reply_to=message)
 
     def _answer(self, message: Message, context: Context) -> NodeMessage:
         """Restore this node's state from earlier requests, compute the reply to a request, and save the new state.
@@ -67,10 +68,13 @@ class FlowerNode:
         state = _read_context(context.state) if file is None else _read_file(file)
         request = read_records(message.content)
 
-        # `on_node` and `load` are the user's functions. `handle_message` changes `state` in place.
-        use_final_model = functools.partial(self.on_node, context)
+        # The user's `load` returns this node's data, and the user's `on_node` receives the model after the training.
+        on_training_end = functools.partial(self.on_node, context)
         node_data = self.load(context)
-        reply = handle_message(self.agreement, node_data, request, state, use_final_model)
+
+        # Handling the request changes `state` in place.
+        shared_settings = self.agreement
+        reply = handle_message(shared_settings, node_data, request, state, on_training_end)
 
         if request.header["kind"] in _REQUESTS_THAT_CHANGE_STATE:
             if file is None:

@@ -39,21 +39,27 @@ class FlowerServer:
 
     def run(self, grid: Grid, context: Context) -> None:
         """Wait for the nodes, run all rounds of the training, and hand the result to the user's `on_server`."""
-        # The `Server` knows nothing of Flower. It gets the settings that all parties share, the ids of the nodes, a
-        # function that sends them requests and returns their replies, and one that logs warnings.
+        shared_settings = self.agreement  # the training arguments that the server and all nodes have in common
+        node_ids = self._wait_for_nodes(grid)
+        metric_log = MetricLog(self.metrics, every=self.every)  # evaluates the user's metrics every so many rounds
+
+        def list_connected_nodes() -> list[int]:
+            return list(grid.get_node_ids())
+
+        # The `Server` knows nothing of Flower, so it reaches the nodes through functions.
         server = Server(
-            self.agreement,
-            self._wait_for_nodes(grid),
-            functools.partial(self._exchange, grid),
-            _log.warning,
-            connected=lambda: list(grid.get_node_ids()),
-            patience=self.timeout,
+            shared_settings,
+            nodes=node_ids,
+            deliver_messages=functools.partial(self._exchange, grid),
+            log_line=_log.warning,
+            connected=list_connected_nodes,
+            patience=self.timeout,  # the seconds to wait while no node answers
             checkpoint=None if self.folder is None else self.folder / "server",
-            metrics=MetricLog(self.metrics, self.every),
+            metrics=metric_log,
         )
-        trained = server.train(self.callback, self._log_round)
-        _log.info("%s", trained)
-        self.on_server(context, trained)
+        training_result = server.train(self.callback, self._log_round)
+        _log.info("%s", training_result)
+        self.on_server(context, training_result)
 
     def _wait_for_nodes(self, grid: Grid) -> list[int]:
         """Return the ids of all connected nodes, as soon as there are `min_nodes`.

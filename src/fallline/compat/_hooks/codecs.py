@@ -123,9 +123,11 @@ class _GroupMaximaCodec(DeviceCodec):
     def encode(self, v: Tensor, seed: int) -> Tensor:
         """Lay the vector out as a matrix, and encode only the entry of largest magnitude in each column.
 
-        An entry's code is twice its row, plus 1 if it is negative. The message, a vector of 32-bit words, has the
-        lowest bit of all codes, then the next bit, and so on. Then follows, for each row, the mean magnitude of the
-        entries that were chosen in it. `seed` is not used.
+        Return a vector of 32-bit words in two parts:
+        1. A code for each column: twice the row of the chosen entry, plus 1 if that entry is negative.
+        2. A float32 for each row: the mean magnitude of the entries that were chosen in that row.
+
+        `seed` is not used.
         """
         torch = self.torch
         layout = self.layout
@@ -139,11 +141,20 @@ class _GroupMaximaCodec(DeviceCodec):
         is_negative = v.index_select(0, self._indices(chosen_rows)) < 0
         codes = (2 * chosen_rows + is_negative).int()
 
-        # There is a row of bits for each position in a code. They are padded with zeros to whole words.
-        bits = (codes >> self._bit_positions(v)).bitwise_and_(1)
-        padded_bits = torch.zeros(_WORD_BITS * layout.code_words, dtype=torch.bool, device=v.device)
+        return torch.cat([self._pack_codes(codes), row_magnitudes.view(torch.int32)])
+
+    def _pack_codes(self, codes: Tensor) -> Tensor:
+        """Pack integer codes into 32-bit words: first bit 0 of every code, then bit 1 of every code, and so on."""
+        torch = self.torch
+
+        # Broadcasting a column of shifts against the codes gives bits[b, j] = bit b of code j.
+        shift_column = self._bit_positions(template=codes)
+        bits = (codes >> shift_column).bitwise_and_(1)
+
+        # Pad the bits with zeros to whole words.
+        padded_bits = torch.zeros(_WORD_BITS * self.layout.code_words, dtype=torch.bool, device=codes.device)
         padded_bits[: bits.numel()] = bits.ravel()
-        return torch.cat([_pack_flags(padded_bits), row_magnitudes.view(torch.int32)])
+        return _pack_flags(padded_bits)
 
     def decode(self, words: Tensor, out: Tensor) -> Tensor:
         self.add_decoded(words, out.zero_(), 1.0)
@@ -259,26 +270,36 @@ class _QuantizedCodec(DeviceCodec):
         return self.torch.arange(0, 8, self.bits, dtype=self.torch.uint8, device=template.device)
 
     def encode(self, v: Tensor, seed: int) -> Tensor:
-        """Quantize a vector as in QSGD, and return 32-bit words: the packed levels, and last the norm as a float32.
+        """Quantize a vector as in QSGD, and return 32-bit words: the packed entries, and last the norm as a float32.
 
-        Each |v_i| / norm is rounded to a multiple of 1 / `levels`, up or down at random so that it is unbiased. `seed`
-        determines that rounding.
+        With s levels, each s |v_i| / norm is rounded to an integer between 0 and s. The rounding goes up or down at
+        random, so that it is unbiased. `seed` determines the random numbers.
         """
         torch = self.torch
+        level_count = self.levels
         norm = v.abs().amax() if self.norm == "max" else torch.dot(v, v).sqrt()
-        exact_levels = v.abs() * (self.levels / torch.where(norm > 0, norm, 1))
+        magnitudes = v.abs() * (level_count / torch.where(norm > 0, norm, 1))
         noise = torch.rand(self.size, generator=self._generator(v, seed), dtype=v.dtype, device=v.device)
-        rounded_levels = (exact_levels + noise).floor_().clamp_(max=self.levels)
+        rounded_magnitudes = (magnitudes + noise).floor_().clamp_(max=level_count)
 
-        # A code is the signed level, shifted so that it is not negative. Pad the codes to whole words.
-        codes = (rounded_levels.copysign_(v) + self.levels).to(torch.uint8)
+        # Restore the signs, and shift the integers from the range −s … s to the range 0 … 2s.
+        codes = (rounded_magnitudes.copysign_(v) + level_count).to(torch.uint8)
+        return torch.cat([self._pack_codes(codes), norm[None].view(torch.int32)])
+
+    def _pack_codes(self, codes: Tensor) -> Tensor:
+        """Pack `self.size` codes of `self.bits` bits each into 32-bit words."""
+        torch = self.torch
         codes_per_word = _WORD_BITS // self.bits
-        codes = torch.nn.functional.pad(codes, (0, -self.size % codes_per_word))
+        padding_count = -self.size % codes_per_word  # the codes that are missing from the last word
+        padded_codes = torch.nn.functional.pad(codes, (0, padding_count))
 
-        # Each code has `bits` bits, so several are shifted into one byte.
-        codes_by_byte = codes.view(-1, 8 // self.bits)
-        packed = (codes_by_byte << self._shifts(v)).sum(1, dtype=torch.uint8)
-        return torch.cat([packed.view(torch.int32), norm[None].view(torch.int32)])
+        # Shift each code to its place in a byte. The shifted codes do not overlap, so their sum is their bitwise or.
+        codes_per_byte = 8 // self.bits
+        bit_offsets = self._shifts(template=codes)  # for example 0, 2, 4, 6 for codes of 2 bits
+        packed_bytes = (padded_codes.view(-1, codes_per_byte) << bit_offsets).sum(1, dtype=torch.uint8)
+
+        # Four consecutive bytes form a word.
+        return packed_bytes.view(torch.int32)
 
     def decode(self, words: Tensor, out: Tensor) -> Tensor:
         """Unpack the signed level of each entry, and write that fraction of the norm into `out`."""

@@ -85,39 +85,41 @@ class GradientSegment:
     """
 
     def __init__(self, size: int, method: ExchangeMethod, group: ProcessGroup, device: Device):
-        """Allocate the codecs, memories and work spaces for `size` entries of the gradient, exchanged within `group`.
+        """Allocate the codecs and the buffers for `size` entries of the gradient, which are exchanged within `group`.
 
-        `method.uplink` encodes each process's gradient. If there is a `method.downlink`, which encodes the aggregate,
-        the entries are cut into one block for each process to aggregate. Otherwise they are one block.
+        The codec `method.uplink` compresses each process's gradient. The optional codec `method.downlink` compresses
+        the aggregate of all gradients. With that second codec, the entries are cut into blocks, and each process
+        aggregates one block.
         """
         torch = import_torch()
         self._torch = torch
         self.size = size
-        self.missing_entries = size
+        self.missing_entries = size  # the entries that the current backward pass has not supplied yet
         self._method = method
         self._group = group
 
         block_count = 1 if method.downlink is None else group.size()
         block_size = -(-size // block_count)  # rounded up; the last blocks are padded with zeros
-        self._uplink = make_device_codec(get_codec(method.uplink), block_size)
-        self._downlink: DeviceCodec | None = None
+        self._gradient_codec = make_device_codec(get_codec(method.uplink), block_size)
+        self._aggregate_codec: DeviceCodec | None = None
         if method.downlink is method.uplink:
-            self._downlink = self._uplink  # one codec needs only one work space
+            self._aggregate_codec = self._gradient_codec  # sharing the codec also shares its buffers
         elif method.downlink is not None:
-            self._downlink = make_device_codec(get_codec(method.downlink), block_size)
+            self._aggregate_codec = make_device_codec(get_codec(method.downlink), block_size)
 
-        # The memories carry the compression error, or the momentum, from one step to the next.
+        # These tensors carry the compression error, or the momentum, from one step to the next.
         self.uplink_memory: Tensor = torch.zeros(block_count, block_size, dtype=torch.float32, device=device)
         self.downlink_memory: Tensor | None = None
         if isinstance(method.downlink, ErrorFeedback):
             self.downlink_memory = torch.zeros_like(self.uplink_memory[0])
 
-        # A step works in these two tensors, which become the memories once all gradients are known to be finite.
+        # A step computes their next values in separate buffers, so that a step with a NaN gradient can be discarded.
         self._outgoing: Tensor = torch.zeros_like(self.uplink_memory)
         self._aggregate: Tensor = self.uplink_memory.new_empty(0 if method.downlink is None else block_size)
 
+        # The exchange that is under way, and the buffer for its messages. Each exchange allocates a new buffer.
         self._exchange: Work | None = None
-        self._received = self.uplink_memory  # a placeholder until the first exchange
+        self._received: Tensor = torch.empty(0)
 
     def add_gradient(self, start: int, gradient: Tensor) -> None:
         """Combine the gradient of the entries from `start` on with their memory, into the vector that will be sent."""
@@ -133,65 +135,73 @@ class GradientSegment:
     def send_gradient(self, seed: int) -> int:
         """Encode this process's segment of the gradient, start sending it, and return the number of bytes sent.
 
-        If the method compresses the aggregate too (it has a downlink), the segment consists of blocks, and block i goes
-        to process i. Otherwise a single block goes to all processes. `seed` is for a random codec.
+        The segment is normally one block, which goes to all processes. If the aggregate is compressed too, there is a
+        block for each process, and block i goes to process i. `seed` is for a random codec.
         """
-        # The next backward pass must supply all entries again.
+        # Reset the count of the gradient entries that the next backward pass has yet to supply.
         self.missing_entries = self.size
 
         # With error feedback, `_encode` replaces each block in place by its compression error.
         has_feedback = isinstance(self._method.uplink, ErrorFeedback)
         messages: list[Tensor] = []
         for index, block in enumerate(self._outgoing):
-            messages.append(self._encode(self._uplink, block, has_feedback=has_feedback, seed=seed + index))
+            messages.append(self._encode(self._gradient_codec, block, has_feedback=has_feedback, seed=seed + index))
 
-        # The blocks now hold the compression error or the momentum, which the next step needs. Clear everything else.
+        # The next step reuses the blocks as its compression error or its momentum, if the method has either.
         has_momentum = self._method.beta is not None
-        remembered_entries = self.size if has_feedback or has_momentum else 0
-        self._outgoing.view(-1)[remembered_entries:] = 0
+        if has_feedback or has_momentum:
+            padding = slice(self.size, None)
+            self._outgoing.view(-1)[padding] = 0
+        else:
+            self._outgoing.zero_()
 
-        if self._downlink is None:
+        if self._aggregate_codec is None:
             return self._start_exchange(messages[0])
         return self._start_exchange(self._torch.stack(messages))
 
     def send_aggregate(self, seed: int) -> int:
         """Aggregate this process's block of the gradient, and start sending the encoded result to all processes.
 
-        Each process is responsible for one block, and has received that block from all other processes. The downlink
-        is the codec for the aggregate, and `seed` is used if that codec is random.
+        Each process is responsible for one block, and has received that block from all other processes. `seed` is for a
+        random codec.
 
-        Return the number of bytes sent, which is 0 for a method without a downlink.
+        Return the number of bytes sent, which is 0 if the method does not compress the aggregate.
         """
-        if self._downlink is None:
+        if self._aggregate_codec is None:
             return 0
         received_messages, finite_flags = self._wait_for_messages()
         block = self._aggregate
-        aggregate_messages(self._method.aggregator, self._uplink, received_messages, out=block)
+        aggregate_messages(self._method.aggregator, self._gradient_codec, received_messages, out=block)
 
         # Entries beyond the end of the segment are padding. Decoding may have made them nonzero, so clear them.
         block_start = self._group.rank() * len(block)
         padding = slice(max(0, self.size - block_start), None)
         block[padding] = 0
 
-        # With error feedback, add the last step's compression error. `_encode` leaves the new error in `block`.
-        if self.downlink_memory is not None:
-            block.add_(self.downlink_memory)
-        message = self._encode(self._downlink, block, has_feedback=self.downlink_memory is not None, seed=seed)
-        block[padding] = 0
+        # With error feedback, add the last step's compression error.
+        previous_error = self.downlink_memory
+        if previous_error is not None:
+            block.add_(previous_error)
+        message = self._encode(self._aggregate_codec, block, has_feedback=previous_error is not None, seed=seed)
+
+        # With error feedback, `_encode` has left the new error in the same buffer. The padding must not carry an error.
+        new_error = block
+        new_error[padding] = 0
 
         # The last word of a message is 1 if the encoded vector is finite. Set it to 0 if any gradient was not finite.
-        message[-1] &= finite_flags.amin()
+        were_all_gradients_finite = finite_flags.amin()
+        message[-1] &= were_all_gradients_finite
         return self._start_exchange(message)
 
     def receive_aggregate(self, work_space: Tensor) -> tuple[Tensor, Tensor]:
         """Write the aggregate of all processes' gradients into `work_space`. Return it, and whether all were finite."""
         words, finite_flags = self._wait_for_messages()
         blocks = work_space[: self.uplink_memory.numel()].view_as(self.uplink_memory)
-        if self._downlink is None:
-            aggregate_messages(self._method.aggregator, self._uplink, words, blocks[0])
+        if self._aggregate_codec is None:
+            aggregate_messages(self._method.aggregator, self._gradient_codec, words, blocks[0])
         else:
             for block_words, block in zip(words, blocks, strict=True):
-                self._downlink.decode(block_words, block)
+                self._aggregate_codec.decode(block_words, block)
         return blocks.view(-1), finite_flags.all()
 
     def commit_memories(self) -> None:

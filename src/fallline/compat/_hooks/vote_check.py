@@ -49,32 +49,34 @@ class VoteCheck:
             self._remove()
 
     def _before_step(self, optimizer: Optimizer) -> None:
-        """Warn if the optimizer is about to step with votes that gradient clipping or a `GradScaler` has shrunk.
+        """Warn if gradient clipping or a `GradScaler` has shrunk the result of a majority vote.
 
-        After a majority vote, the entries of a gradient should be ±1. The check is made once, at the first step with a
-        nonzero vote.
+        The hook `majority_vote` replaces each entry of the gradient by ±1, the sign that most processes have sent.
+        Unless that hook is given the `GradScaler`, the scaler divides these signs by its loss scale. The check is made
+        once, at the first step with a nonzero gradient.
         """
         if self._is_done or not self._has_voted:
             return
-        votes = self._find_votes(optimizer)
-        if votes is None:  # this is the optimizer of another model
+        gradient = self._find_voted_gradient(optimizer)
+        if gradient is None:  # this is the optimizer of another model
             return
 
         # A fused optimizer is handed the `GradScaler`'s scale, and divides by it only inside its step.
         loss_scale = getattr(optimizer, "grad_scale", None)
-        vote_magnitude = float(votes.abs().max())
+        vote_magnitude = float(gradient.abs().max())
         if loss_scale is not None:
             vote_magnitude /= float(loss_scale)
 
-        # NaN fails this test. A scaler skips such a step, and the next one is checked.
-        self._is_done = vote_magnitude > 0
-        if 0 < vote_magnitude < _MIN_VOTE_SIZE:
+        # A gradient of zeros or NaN tells nothing, so the next step is checked instead.
+        is_informative = vote_magnitude > 0
+        self._is_done = is_informative
+        if is_informative and vote_magnitude < _MIN_VOTE_SIZE:
             warn_user(
                 f"majority_vote: the votes of ±1 reach the optimizer as ±{vote_magnitude:.2g}, so training will stall; "
                 "pass a GradScaler as `scaler=`, and do not clip the gradients"
             )
 
-    def _find_votes(self, optimizer: Optimizer) -> Tensor | None:
+    def _find_voted_gradient(self, optimizer: Optimizer) -> Tensor | None:
         """Return the gradient of the optimizer's first parameter that was voted on, or None if it has none."""
         for group in optimizer.param_groups:
             for parameter in group["params"]:

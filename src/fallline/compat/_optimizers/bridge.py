@@ -245,34 +245,42 @@ class OptaxOptimizer(Optimizer):
         return state_dict
 
     def load_state_dict(self, state_dict: StateDict) -> None:
-        """Load a state that `state_dict` returned. It keeps its precision, whatever that of the parameters.
+        """Load a state that `state_dict` returned. The tensors keep the dtypes in which they were saved.
 
         **Raises:** `InputError` for the state of another optimizer or model. The optimizer then stays as it was.
         """
         previous_groups = self.param_groups
         previous_state = self.state
-        withheld: StateDict = {}
-
-        # PyTorch would round the state to the precision of the parameters, so it may load only the groups. A pre-hook
-        # takes the state out after the user's pre-hooks, which may change it. A post-hook then loads it by
-        # `_load_groups`, before the user's post-hooks.
-        def withhold_state(_: object, complete: StateDict) -> StateDict:
-            """Keep the complete dictionary in `withheld`, and pass it on to PyTorch without its state."""
-            withheld.update(complete)
-            return {**complete, "state": {}}
-
         try:
-            with (
-                self.register_load_state_dict_pre_hook(withhold_state),
-                self.register_load_state_dict_post_hook(lambda _: self._load_groups(withheld), prepend=True),
-            ):
-                super().load_state_dict(state_dict)
+            self._load_without_rounding(state_dict)
         except InputError:
             self.param_groups = previous_groups
             self.state = previous_state
             raise
 
-    def _load_groups(self, state_dict: StateDict) -> None:
+    def _load_without_rounding(self, state_dict: StateDict) -> None:
+        """Let PyTorch load the options of the parameter groups, but load the entry "state" without PyTorch.
+
+        PyTorch would round the tensors in "state" to the dtypes of the parameters.
+        """
+        complete_state_dict: StateDict = {}
+
+        def hide_state(_optimizer: object, incoming: StateDict) -> StateDict:
+            """Remember the complete dictionary, and pass it on to PyTorch with an empty state."""
+            complete_state_dict.update(incoming)
+            return {**incoming, "state": {}}
+
+        def load_hidden_state(_optimizer: object) -> None:
+            self._load_state_of_groups(complete_state_dict)
+
+        # The user's own hooks must see the state. So hide it in the last pre-hook, and load it in the first post-hook.
+        with (
+            self.register_load_state_dict_pre_hook(hide_state),
+            self.register_load_state_dict_post_hook(load_hidden_state, prepend=True),
+        ):
+            super().load_state_dict(state_dict)
+
+    def _load_state_of_groups(self, state_dict: StateDict) -> None:
         """Set the state of all groups, after PyTorch has loaded their options. A missing option gets its default."""
         for group, saved_group in zip(self.param_groups, state_dict["param_groups"], strict=True):
             for name, default in self.defaults.items():

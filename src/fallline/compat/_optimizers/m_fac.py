@@ -6,14 +6,15 @@ own columns of it, so they lie on its device and are sharded as it is.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from ...core.models.tensors import import_torch
-from ...descent.m_fac import m_fac, relative_damping, resolve_window_size
+from ...descent.m_fac import default_damping, m_fac, resolve_window_size
 from .native import NativeOptimizer, default_options, optax_leaf_order
 from .tensors import ParamGroup, State, local_gradient, local_shard, state_dtype, sum_over_parameters, zero_state
 
 if TYPE_CHECKING:
+    from jaxtyping import Array
     from torch import Tensor  # pyright: ignore[reportMissingImports]
     from torch.optim.optimizer import ParamsT  # pyright: ignore[reportMissingImports]
 
@@ -130,24 +131,31 @@ class MFAC(NativeOptimizer):
     def _convert_optax_state(self, group: ParamGroup, arrays: list[Tensor], step: int) -> list[State]:
         """Convert the saved leaves of M-FAC's Optax state into one state for each parameter of the group.
 
-        Optax treats all parameters as one flat vector, so most `arrays` are split along their last axis. The first
-        parameter also gets the state of the whole group: the `step`, the Gram matrix, and the damping "lam".
+        Optax treats all parameters as one flat vector. The window of past gradients, the momentum and the pruning mask
+        are therefore split by parameter. The step count, the Gram matrix and the damping belong to the whole group, and
+        are stored with the first parameter.
         """
-        window, gram, _, *optional_arrays = arrays
-        group_state = {"step": step, "gram": gram, "lam": gram.new_zeros(())}
-        flat_state = {"window": window, "average": torch.zeros_like(window[0])}
+        window, gram, _oldest_row_index, *optional_arrays = arrays
+        damping = gram.new_zeros(())
+        momentum = torch.zeros_like(window[0])
+        unpruned_mask = None
 
         # The further leaves depend on the options, so they are recognized by their shape and dtype.
         for array in optional_arrays:
-            if array.ndim == 0:  # the damping
-                group_state["lam"] = array
-            elif array.dtype == torch.bool:  # the mask of the weights that are not pruned
-                flat_state["alive"] = array
-            else:  # the momentum
-                flat_state["average"] = array
+            if array.ndim == 0:
+                damping = array
+            elif array.dtype == torch.bool:
+                unpruned_mask = array
+            else:
+                momentum = array
+
+        # The keys are the field names of the Optax state.
+        flat_state = {"window": window, "average": momentum}
+        if unpruned_mask is not None:
+            flat_state["alive"] = unpruned_mask
 
         states: list[State] = [{} for _ in group["params"]]
-        states[0] = group_state
+        states[0].update(step=step, gram=gram, lam=damping)
         for name, array in flat_state.items():
             for index, piece in _split_by_parameter(array, group).items():
                 states[index][name] = piece
@@ -161,9 +169,14 @@ def _choose_damping(group: ParamGroup, group_state: State, squared_norm: Tensor)
 
     # A scheduler that warms up keeps the full rate under one of the other two keys.
     full_rate = max(float(group.get(key, 0)) for key in ("lr", "initial_lr", "max_lr"))
-    fraction = relative_damping(full_rate, sum(parameter.numel() for parameter in group["params"]))
+    parameters = list(dict.fromkeys(group["params"]))  # a tied parameter may be listed twice
+    squares = [torch.linalg.vector_norm(local_shard(p), dtype=state_dtype(p)) ** 2 for p in parameters]
+    parameter_norm = sum_over_parameters(squares, parameters).sqrt().to(squared_norm)
+    norms = cast("tuple[Array, Array]", (squared_norm, parameter_norm))  # the formula takes tensors too
+    first_damping = cast("Tensor", default_damping(*norms, full_rate, sum(p.numel() for p in parameters)))
+
     damping = group_state["lam"]
-    damping.copy_(torch.where(damping > 0, damping, float(fraction) * squared_norm))
+    damping.copy_(torch.where(damping > 0, damping, first_damping))
     return torch.where(damping > 0, damping, 1)  # while all gradients are zero, any positive number will do
 
 

@@ -51,10 +51,10 @@ class PSGD(NativeOptimizer):
 
     @renamed_keywords(seed="key")
     def __init__(self, params: ParamsT, lr: float = 3e-3, curvature: str | None = None, **options: object):
-        """Choose the form of PSGD from the options, and check that all of them belong to that form.
+        """Choose one of the two forms of PSGD, and check that all options belong to that form.
 
-        `curvature=None` stands for `psgd_kron`. Any other value selects the 2019 form `psgd_lie_groups`, and so does
-        any option of that form, for which the curvature is then "fisher".
+        The default form is `psgd_kron`. Giving a `curvature` selects the 2019 form, `psgd_lie_groups`. Giving only
+        other options of the 2019 form selects that form with the curvature "fisher".
         """
         has_lie_group_options = not options.keys().isdisjoint(_LIE_GROUP_DEFAULTS)
         if curvature is None and has_lie_group_options:
@@ -62,11 +62,12 @@ class PSGD(NativeOptimizer):
 
         if curvature is None:
             _check_option_names(options, _KRON_DEFAULTS, "PSGD")
-            options = _KRON_DEFAULTS | options
+            options = _KRON_DEFAULTS | options  # the base class knows only the defaults of the 2019 form
         else:
             _check_option_names(options, _LIE_GROUP_DEFAULTS, "the 2019 form of PSGD, which the other arguments select")
 
-        # The base class calls this Optax factory only for steps that run in JAX, which only the 2019 form can need.
+        # The base class needs an Optax factory for steps that run in JAX. The form `psgd_kron` always runs in PyTorch,
+        # and never uses the factory.
         super().__init__(params, psgd_lie_groups, lr, curvature=curvature, **options)
 
     def _options(self, group: ParamGroup) -> Options:
@@ -188,27 +189,31 @@ def _whiten_batch(batch: list[Tensor], states: list[State], options: Options) ->
 
         direction = P_left M P_right
 
-    M is a parameter's momentum, normalized by its root mean square. The preconditioners P = Q² are refitted in some
-    steps, so that they whiten the rows and the columns. The momenta and the preconditioners in `states` change in
-    place.
+    M is a parameter's momentum, normalized by its root mean square. The preconditioners P_left and P_right whiten the
+    rows and the columns of M. Each preconditioner is learned through its square root Q, with P = Q². The option
+    `fit_interval` decides in which steps Q is updated.
 
-    Return one direction for each parameter, clipped in size.
+    The momenta and the preconditioners in `states` change in place. Return a clipped direction for each parameter.
     """
     step = states[0]["step"]
     gradients = [local_gradient(parameter) for parameter in batch]
     momenta = _update_momenta(states, gradients, options)
 
-    should_fit = is_fit_due(step, options["fit_interval"])
-    factors = _stack_factors(states, with_roots=should_fit)
-    directions = whiten_matrices(torch, factors, _stack_full_matrices(momenta, batch), options["eps"])
+    should_update = is_fit_due(step, options["fit_interval"])
+    preconditioners = _stack_factors(states, with_roots=should_update)  # only an update needs the roots Q
 
-    if should_fit:
-        if options["whiten"] == "momentum":
-            sample = directions
-        else:
-            sample = whiten_matrices(torch, factors, _stack_full_matrices(gradients, batch), options["eps"])
-        new_factors = update_factors(torch, factors, sample, options["fit_step"], options["fit_damping"])
-        for name, stack in new_factors._asdict().items():
+    def whiten(shards: list[Tensor]) -> Tensor:
+        """Gather each tensor of the batch from its shards, and apply the preconditioners."""
+        matrices = _stack_full_matrices(shards, batch)
+
+        # The formulas are shared with JAX, so they take the array library as their first argument.
+        return whiten_matrices(torch, preconditioners, matrices, options["eps"])
+
+    directions = whiten(momenta)
+    if should_update:
+        whitened_data = directions if options["whiten"] == "momentum" else whiten(gradients)
+        updated = update_factors(torch, preconditioners, whitened_data, options["fit_step"], options["fit_damping"])
+        for name, stack in updated._asdict().items():
             torch._foreach_copy_([state[name] for state in states], _unstack(stack))
     return _unstack(clip_update(torch, directions, options["max_rms"]))
 

@@ -54,13 +54,14 @@ def initial_state(parameter: Tensor, scale: float | None) -> State:
 
     If `scale` is None, Q begins as the identity, and the first step chooses a scale.
     """
-    shape = matrix_shape(parameter)
+    row_count, column_count = matrix_shape(parameter)
     is_matrix = parameter.ndim > 1
-    lie_group = default_group(shape if is_matrix else shape[:1])
+    factor_sizes = (row_count, column_count) if is_matrix else (row_count,)
 
-    # A Kronecker product has one factor for the rows and one for the columns. Otherwise Q is a single diagonal factor.
-    factor_kinds = (lie_group.left, lie_group.right) if isinstance(lie_group, Kronecker) else ("diagonal",)
-    factor_sizes = shape[: len(factor_kinds)]
+    # A matrix has a left and a right factor, each of the kind "dense" or "diagonal". A vector has one diagonal factor.
+    structure = default_group(factor_sizes)
+    factor_kinds = (structure.left, structure.right) if isinstance(structure, Kronecker) else ("diagonal",)
+
     total_scale = 1.0 if scale is None else scale
     scale_per_factor = total_scale ** (1 / len(factor_kinds))
 
@@ -94,11 +95,12 @@ def random_vectors(parameters: list[Tensor], seed: int) -> list[Tensor]:
 
 
 def preconditioned_gradients(states: dict[Tensor, State], options: Options) -> list[tuple[list[Tensor], Tensor]]:
-    """Update the preconditioners in `states` in place, and return the preconditioned gradients QᵀQ g.
+    """Update the preconditioners in place, and compute the preconditioned gradients QᵀQ g.
 
-    `states` maps each parameter to its state. The result has pairs of a batch of parameters of one shape and their
-    stacked directions. The factors of Q are fitted only with the option's `probability`, and the option `clip` bounds
-    the norm of all directions together.
+    `states` maps each parameter to its state, which holds the factors of Q. In each step, Q is updated with the
+    probability `options["probability"]`. `options["clip"]` bounds the norm of all directions together.
+
+    Parameters of one shape are processed as a batch. Return a pair (parameters, stacked directions) for each batch.
     """
     parameters = list(states)
 
@@ -106,18 +108,18 @@ def preconditioned_gradients(states: dict[Tensor, State], options: Options) -> l
     step = max(state["step"] for state in states.values())
     seed = (step + _KEY_STRIDE * options["key"]) % 2**32
 
-    # Each parameter gets its gradient, a random vector, and that vector's image, to which Q is fitted.
+    # Q learns from a random vector v and a measure of the curvature along v, such as the Hessian times v.
     samples = _draw_samples(parameters, seed, options)
-    is_fit_due = random.Random(seed).random() < options["probability"]
+    should_update_q = random.Random(seed).random() < options["probability"]
 
-    def kind(parameter: Tensor) -> Hashable:
+    def batch_key(parameter: Tensor) -> Hashable:
         """Return what the parameters of a batch must share. A first step differs, since it may scale Q."""
         is_first_step = states[parameter]["step"] == 0
         return matrix_shape(parameter), _factor_names(parameter), is_first_step
 
     directions: list[tuple[list[Tensor], Tensor]] = []
-    for batch in split_into_batches(parameters, key=kind):
-        directions.append((batch, _precondition_batch(batch, states, samples, options, is_fit_due)))
+    for batch in split_into_batches(parameters, key=batch_key):
+        directions.append((batch, _precondition_batch(batch, states, samples, options, should_update_q)))
     if options["clip"] is not None:
         _clip_directions(directions, options["clip"])
     return directions
@@ -144,9 +146,10 @@ def _precondition_batch(
 ) -> Tensor:
     """Update the factors of Q in `states` for a batch of parameters of one shape, and return the stacked QᵀQ g.
 
-    Q is the Kronecker product of a left and a right factor; a vector has only the left one. Each parameter's sample has
-    its gradient g, a random vector v, and the image h of v (Hv, or a damped gradient). The factors are fitted to v and
-    h only if `is_fit_due`.
+    Q is the Kronecker product of a left and a right factor. A vector parameter has only the left factor.
+
+    Each parameter's sample holds its gradient g, a random vector v, and a curvature vector h. For Newton's curvature, h
+    is the Hessian times v. For Fisher's, h is g + damping · v. If `is_fit_due`, Q takes a step toward QᵀQ h = v.
     """
     first = batch[0]
 
@@ -156,19 +159,21 @@ def _precondition_batch(
 
     gradients = stack([samples[parameter].gradient for parameter in batch])
     vectors = stack([samples[parameter].vector for parameter in batch])
-    images = stack([samples[parameter].image for parameter in batch])
+    curvature_vectors = stack([samples[parameter].image for parameter in batch])
 
-    # For each side, list the parameters' stored factors, and stack them.
-    stored_factors = [[states[parameter][name] for parameter in batch] for name in _factor_names(first)]
-    factors = [torch.stack(stored_side) for stored_side in stored_factors]
+    factor_names = _factor_names(first)
+    factors = [torch.stack([states[parameter][name] for parameter in batch]) for name in factor_names]
 
-    # Without a given scale, the first step chooses it as √(‖v‖/‖h‖).
+    # Unless the user has chosen the initial scale of Q, the first step sets Q = √(‖v‖/‖h‖) I.
     if options["scale"] is None and states[first]["step"] == 0:
-        factors = _scale_to_first_pair(factors, vectors, images)
+        factors = _set_initial_scale(factors, vectors, curvature_vectors)
     if is_fit_due:
-        factors = _fit_factors(factors, vectors, images, options)
-    for stored_side, factor in zip(stored_factors, factors, strict=True):
-        torch._foreach_copy_(stored_side, factor.unbind())
+        factors = _fit_factors(factors, vectors, curvature_vectors, options)
+
+    # Copy the updated factors back into the states.
+    for name, stacked_factor in zip(factor_names, factors, strict=True):
+        destinations = [states[parameter][name] for parameter in batch]
+        torch._foreach_copy_(destinations, stacked_factor.unbind())
 
     # A diagonal factor is stored as a column, and is its own transpose.
     transposes = [factor if _is_diagonal(factor) else factor.mT for factor in factors]
@@ -213,7 +218,7 @@ def _solve_transposed(factors: list[Tensor], x: Tensor) -> Tensor:
     return x if len(factors) == 2 else x.mT
 
 
-def _scale_to_first_pair(factors: list[Tensor], v: Tensor, h: Tensor) -> list[Tensor]:
+def _set_initial_scale(factors: list[Tensor], v: Tensor, h: Tensor) -> list[Tensor]:
     """Scale Q by √(‖v‖/‖h‖), which is the best multiple of the identity for a random vector v and its image h.
 
     Where h is zero, Q stays as it is.

@@ -114,7 +114,7 @@ class InverseHessian(LbfgsInvHessProduct):
         return np.isscalar(factor) and self.sk.shape[1] <= MAX_DENSE_VARIABLES
 
 
-def _in_order_of_slsqp(constraints: Constraints, multipliers: np.ndarray, blocks: list[slice]) -> np.ndarray:
+def _to_slsqp_multipliers(constraints: Constraints, multipliers: np.ndarray, blocks: list[slice]) -> np.ndarray:
     """Arrange multipliers as SLSQP does: all equations, then for each constraint its finite lower and upper sides."""
     is_equation = constraints.least == constraints.most
     has_lower_side = ~is_equation & np.isfinite(constraints.least)
@@ -148,7 +148,8 @@ def compute_point_fields(
         if model is not None and model.is_finite and len(x) <= MAX_DENSE_VARIABLES:
             fields.update(_inverse_hessian_field(model, method))
     else:
-        row_count = len(constraints.least)
+        lower_limits = constraints.least
+        row_count = len(lower_limits)
         row_multipliers = np.zeros(row_count) if multipliers is None else multipliers
         jacobian = constraints.function.jacobian(x)
         lagrangian_gradient = gradient + row_multipliers @ jacobian
@@ -161,26 +162,35 @@ def compute_point_fields(
             "constr_jac": [jacobian[rows] for rows in row_slices],
             "v": [row_multipliers[rows] for rows in row_slices],
         }
-        violation = float(np.max(np.abs(constraints.excess(x))))
+        distances_beyond_limits = np.abs(constraints.excess(x))
+        violation = float(np.max(distances_beyond_limits))
         fields.update(per_constraint, constr_violation=violation, maxcv=violation)
-        fields["multipliers"] = _in_order_of_slsqp(constraints, row_multipliers, row_slices)
+        fields["multipliers"] = _to_slsqp_multipliers(constraints, row_multipliers, row_slices)
 
-    projected_gradient = _zero_blocked_entries(problem, x, lagrangian_gradient)
+    projected_gradient = _project_gradient_at_bounds(problem, x, lagrangian_gradient)
     fields["optimality"] = float(np.max(np.abs(projected_gradient)))
     if method != "trust-constr":
         return fields
 
-    # trust-constr treats the bounds as a last constraint, and uses the name "jac" for the constraints' Jacobians.
-    if problem.is_bounded:
-        bound_multipliers = projected_gradient - lagrangian_gradient
-        per_constraint["constr"].append(x.copy())
-        per_constraint["constr_jac"].append(_identity(len(x)))
-        per_constraint["v"].append(bound_multipliers)
-    fields.update(per_constraint, grad=gradient, jac=per_constraint["constr_jac"], lagrangian_grad=projected_gradient)
-    return fields
+    # trust-constr counts the forces of the bounds as part of the Lagrangian, whose gradient is then the projected one.
+    bound_multipliers = projected_gradient - lagrangian_gradient
+    listed = _append_bounds(per_constraint, x, bound_multipliers) if problem.is_bounded else per_constraint
+    return {**fields, **listed, "grad": gradient, "jac": listed["constr_jac"], "lagrangian_grad": projected_gradient}
 
 
-def _zero_blocked_entries(problem: HostProblem, x: np.ndarray, gradient: np.ndarray) -> np.ndarray:
+def _append_bounds(per_constraint: dict[str, list], x: np.ndarray, multipliers: np.ndarray) -> dict[str, list]:
+    """Append the bounds to SciPy's lists of the constraints' values, Jacobians and multipliers ("v").
+
+    The method trust-constr treats the bounds as a last constraint, with the function c(x) = x.
+    """
+    return {
+        "constr": [*per_constraint["constr"], x.copy()],
+        "constr_jac": [*per_constraint["constr_jac"], _identity(len(x))],
+        "v": [*per_constraint["v"], multipliers],
+    }
+
+
+def _project_gradient_at_bounds(problem: HostProblem, x: np.ndarray, gradient: np.ndarray) -> np.ndarray:
     """Return the gradient at `x`, with 0 for each variable whose descent is blocked by a bound."""
     is_held_by_lower = (x <= problem.lower) & (gradient > 0)
     is_held_by_upper = (x >= problem.upper) & (gradient < 0)

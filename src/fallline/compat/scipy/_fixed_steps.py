@@ -35,7 +35,9 @@ class FixedStepDifferences(Function):
     def __init__(self, inner: Numerical):
         self.inner = inner
         self.has_unresolved_step = False
-        self._last_doubled: tuple[np.ndarray, np.ndarray] | None = None  # the last point with doubled steps, and these
+        self._last_doubled_stencil: tuple[np.ndarray, np.ndarray] | None = (
+            None  # the last point with doubled steps, and these
+        )
         self._cache: dict[tuple[bytes, int], _Derivatives] = {}
 
     def values(self, x: np.ndarray) -> np.ndarray:
@@ -50,8 +52,8 @@ class FixedStepDifferences(Function):
     def curvature(self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None = None) -> np.ndarray:
         """Return the Hessian times `weights[0]`. Earlier differences are reused if their steps reach as far as `x`."""
         is_cached = (x.tobytes(), 1) in self._cache
-        if self._last_doubled is not None and not is_cached:
-            center, steps = self._last_doubled
+        if self._last_doubled_stencil is not None and not is_cached:
+            center, steps = self._last_doubled_stencil
             if np.all(np.abs(x - center) <= np.abs(steps)):
                 return weights[0] * self._differentiate(center, step_factor=2).hessian
         return weights[0] * self._differentiate(x).hessian
@@ -62,7 +64,7 @@ class FixedStepDifferences(Function):
     def _differentiate(self, x: np.ndarray, step_factor: int = 1) -> _Derivatives:
         """Return the gradient and the Hessian at `x` by finite differences, and cache them.
 
-        `step_factor` is 1 for the usual steps, or 2 for doubled steps. The last doubled steps are also stored.
+        `step_factor` is 1 for the usual steps, or 2 for doubled steps. Comparing the two results estimates the error.
         """
         cache_key = x.tobytes(), step_factor
         if cache_key in self._cache:
@@ -70,10 +72,14 @@ class FixedStepDifferences(Function):
 
         steps = self._choose_steps(x, step_factor)
         if step_factor == 2:
-            self._last_doubled = x.copy(), steps
+            # `curvature` reuses this Hessian for any later point that lies within these steps of `x`.
+            self._last_doubled_stencil = x.copy(), steps
 
-        has_user_gradient = self.inner.given_jacobian
-        derivatives = self._difference_gradients(x, steps) if has_user_gradient else self._difference_values(x, steps)
+        user_gradient = self.inner.given_jacobian  # None if the user has given only the function
+        if user_gradient:
+            derivatives = self._estimate_from_gradients(x, steps)
+        else:
+            derivatives = self._estimate_from_values(x, steps)
         self._cache[cache_key] = derivatives
         return derivatives
 
@@ -89,7 +95,7 @@ class FixedStepDifferences(Function):
         steps = np.where(upper - x >= x - lower, lengths, -lengths)
         return (x + steps) - x  # the steps that are really taken, after rounding
 
-    def _difference_gradients(self, x: np.ndarray, steps: np.ndarray) -> _Derivatives:
+    def _estimate_from_gradients(self, x: np.ndarray, steps: np.ndarray) -> _Derivatives:
         """Compute the Hessian by forward differences of the user's gradient."""
         assert self.inner.given_jacobian is not None
         gradient = self.inner.jacobian(x)[0]
@@ -99,19 +105,20 @@ class FixedStepDifferences(Function):
             hessian[i] = (self.inner.given_jacobian(x + step_vectors[i])[0] - gradient) / steps[i]
         return _Derivatives(gradient, (hessian + hessian.T) / 2)
 
-    def _difference_values(self, x: np.ndarray, steps: np.ndarray) -> _Derivatives:
+    def _estimate_from_values(self, x: np.ndarray, steps: np.ndarray) -> _Derivatives:
         """Compute the gradient and the Hessian at `x` by finite differences of function values.
 
         A parabola through three points on each axis gives the gradient and the diagonal of the Hessian. One further
         value for each pair of axes gives a mixed derivative.
 
-        `steps` has a signed step for each variable, and a variable with the step 0 is skipped. If a step leaves the
-        value unchanged, `self.has_unresolved_step` is set.
+        `steps` has a signed step for each variable, and a variable with the step 0 is skipped. A step may be too
+        short to change the value at all. Then `self.has_unresolved_step` is set, to mark the result as unreliable.
         """
+        # Values come as vectors of one entry. `values` caches its result, and `probe` bypasses that cache.
         value = self.values(x)[0]
 
         def measure_increase(step: np.ndarray) -> float:
-            """Return f(x + step) − f(x). `probe` returns the function's value as a vector of one entry."""
+            """Return f(x + step) − f(x)."""
             return self.inner.probe(x + step)[0] - value
 
         step_vectors = np.diag(steps)
@@ -122,7 +129,8 @@ class FixedStepDifferences(Function):
 
         # The third point of a parabola is one step back, or two steps ahead if the step back would cross a bound.
         backward_point = x - steps
-        can_step_back = self.inner.inside(backward_point) == backward_point
+        clipped_to_bounds = self.inner.inside(backward_point)
+        can_step_back = clipped_to_bounds == backward_point
         third_point_multiples = np.where(can_step_back, -1, 2)
 
         gradient = np.zeros(len(x))

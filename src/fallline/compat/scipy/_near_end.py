@@ -14,51 +14,60 @@ from ..._engine.problem.problem import HostProblem
 
 __all__ = ["find_saddle_escape", "refine_by_newton", "search_by_nelder_mead"]
 
-_NEWTON_STEPS = 3  # from two correct digits, quadratic convergence needs no more
+_MAX_NEWTON_STEPS = 3  # from two correct digits, quadratic convergence needs no more
 _MAX_STEP = 0.05  # relative to each variable's size; a longer step needs a trust region
 _FINAL_STEP_LENGTH = 1e-4  # relative; it leaves an error of about its square, which is all that values resolve
 _NEGLIGIBLE_STEP = 1e-10  # relative step that is within the errors of differences
 _FLAT_CURVATURE = 1e-6  # relative curvature that second differences cannot tell from 0
-_PRODUCT_STEP = 1e-3  # relative; long enough for gradients in float32 or by forward differences
-_FORWARD_STEP = 2.0**-26  # √ε
+_HESSIAN_DIFFERENCE_STEP = 1e-3  # relative; long enough for gradients in float32 or by forward differences
+_GRADIENT_DIFFERENCE_STEP = 2.0**-26  # √ε
+_BREAKDOWN_TOLERANCE = 1e-6  # a Lanczos vector that orthogonalization shrinks by this factor adds no new direction
+_PENALTY_MARGIN = 2  # the weight of an exact penalty must exceed the multiplier, here by this factor
 _MIN_SADDLE_DEPTH = 1e-3  # relative to the value; the loss of a network has shallower saddles nearly everywhere
 _ESCAPE_LENGTHS = 4.0 ** -np.arange(5)  # the relative steps that are tried along negative curvature
-_VALUE_ROUNDINGS = 10  # a step may raise the value by so many rounding errors
+_ALLOWED_ROUNDING_ERRORS = 10  # a step may raise the value by so many rounding errors
 _SIMPLEX_EDGE = 1e-6  # relative edge at the start; on a longer one a curved valley of kinks is not straight
 _SIMPLEX_CALLS = 200  # for each variable, Nelder–Mead's own limit
 
 
 def refine_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> np.ndarray | None:
-    """Take a few Newton steps from `x` with the active bounds and constraints held, as long as the steps are short.
+    """Refine `x` by a few short Newton steps, during which the active bounds and constraints stay active.
 
-    The iterates are not returned: each goes to `monitor`, which records it and may end the run. Return the last
-    Lagrange multipliers, or None without constraints.
+    Each iterate is passed to `monitor`, which may end the run. The caller reads the refined point from the monitor.
+
+    Return the last Lagrange multipliers, or None without constraints.
     """
-    # `problem.rounding` is the relative rounding error of the function. Variables next to a bound are moved onto it.
-    tolerance = default_tolerance(problem.rounding)
+    relative_rounding_error = problem.rounding
+    tolerance = default_tolerance(relative_rounding_error)
     has_constraints = problem.constraints is not None
     x = move_onto_nearby_bounds(problem, x)
     multipliers = estimate_multipliers(problem, x, tolerance) if has_constraints else None
 
-    has_converged = False
+    was_last_step_tiny = False
     while True:
-        # This is the quadratic model of the Lagrangian, in the variables that no bound holds.
+        # This is the quadratic model of the Lagrangian, in the variables that are not at an active bound.
         model = ActiveSetModel(problem, x, multipliers)
-        may_step = not has_converged and monitor.step + 1 < _NEWTON_STEPS
+        steps_taken = monitor.step + 1  # the monitor has not recorded the current iterate yet
+        may_step = not was_last_step_tiny and steps_taken < _MAX_NEWTON_STEPS
         next_iterate = _take_step(model, tolerance) if may_step else None
 
-        # The monitor records the value, the norm of the gradient, and any violation of the constraints.
-        metrics = [model.value, np.linalg.norm(model.lagrangian_gradient[model.is_free])]
-        if has_constraints:
-            metrics.append(model.infeasibility)
-        must_stop = monitor(x, *metrics, done=next_iterate is None)
+        must_stop = _record_iterate(monitor, x, model, is_last=next_iterate is None)
         if must_stop or next_iterate is None:
             return multipliers
 
-        # After a step this short, quadratic convergence leaves an error that function values cannot resolve.
+        # After a tiny step, the remaining error is too small to show in the values. The next pass only records the
+        # point.
         next_x, multipliers = next_iterate
-        has_converged = bool(np.all(np.abs(next_x - x) <= _FINAL_STEP_LENGTH * variable_sizes_of(x)))
+        was_last_step_tiny = bool(np.all(np.abs(next_x - x) <= _FINAL_STEP_LENGTH * variable_sizes_of(x)))
         x = next_x
+
+
+def _record_iterate(monitor: IterationMonitor, x: np.ndarray, model: ActiveSetModel, *, is_last: bool) -> bool:
+    """Pass the iterate `x` to the monitor, with the measures of its quadratic `model`. Return whether to stop."""
+    gradient_norm = np.linalg.norm(model.lagrangian_gradient[model.is_free])
+    if model.problem.constraints is None:
+        return monitor(x, model.value, gradient_norm, done=is_last)
+    return monitor(x, model.value, gradient_norm, model.infeasibility, done=is_last)
 
 
 def _take_step(model: ActiveSetModel, tolerance: float) -> tuple[np.ndarray, np.ndarray | None] | None:
@@ -68,12 +77,17 @@ def _take_step(model: ActiveSetModel, tolerance: float) -> tuple[np.ndarray, np.
 
     Return None if the model is not strictly convex, or if the step is negligible, too long, or no improvement.
     """
-    # Require that H − δI is positive definite for a small δ. Along a flat direction, a step would undo SciPy's choice
-    # among the minima, which is often the minimum of least norm.
-    is_strictly_convex = model.is_finite and model.num_free and model.factorize_shifted(-_FLAT_CURVATURE)
+    if not model.is_finite or model.num_free == 0:
+        return None
+
+    # Factorizing H − δI, for a small δ, succeeds only if the Hessian H has no flat direction. A flat direction means
+    # that there are many minima. SciPy often finds the one of least norm, and a step would move away from it.
+    is_strictly_convex = model.factorize_shifted(shift=-_FLAT_CURVATURE) is not None
     if not is_strictly_convex:
         return None
-    factorization = model.factorize_shifted(0)
+
+    # The step itself uses H without a shift.
+    factorization = model.factorize_shifted(shift=0)
     if factorization is None:
         return None
 
@@ -86,7 +100,8 @@ def _take_step(model: ActiveSetModel, tolerance: float) -> tuple[np.ndarray, np.
     if is_negligible or not is_short:
         return None
 
-    next_x = model.problem.inside(model.x + step)
+    clip_to_bounds = model.problem.inside
+    next_x = clip_to_bounds(model.x + step)
     if not _is_improvement(model, next_x, multipliers, tolerance):
         return None
     has_constraints = model.problem.constraints is not None
@@ -99,15 +114,19 @@ def _is_improvement(model: ActiveSetModel, x: np.ndarray, multipliers: np.ndarra
     The value may rise by a few rounding errors, and the constraints may be violated by at most `tolerance`.
     """
     problem = model.problem
-    max_value = model.value + _VALUE_ROUNDINGS * problem.rounding * abs(model.value)
+    relative_rounding_error = problem.rounding
+    max_value = model.value + _ALLOWED_ROUNDING_ERRORS * relative_rounding_error * abs(model.value)
     if problem.constraints is None:
         return bool(problem.objective.value(x) <= max_value)
 
     # As in an exact penalty, removing a violation may raise the value in proportion to the constraint's multiplier.
-    allowed_rise = 2 * np.abs(multipliers[model.is_active]) @ np.abs(model.constraint_residuals)
+    active_multipliers = multipliers[model.is_active]
+    active_residuals = model.constraint_residuals  # the model has residuals only for the active constraints
+    allowed_rise = _PENALTY_MARGIN * np.abs(active_multipliers) @ np.abs(active_residuals)
 
     # The multiplier of an inequality must not change its sign.
-    is_inequality = problem.constraints.least < problem.constraints.most
+    lower_limits, upper_limits = problem.constraints.least, problem.constraints.most
+    is_inequality = lower_limits < upper_limits
     keeps_signs = np.all((multipliers * model.multipliers)[is_inequality] >= 0)
     if not keeps_signs:
         return False
@@ -123,10 +142,10 @@ def find_saddle_escape(problem: HostProblem, x: np.ndarray, max_products: int) -
     Return the lower of the two points, or None if the search fails.
     """
     # Each variable is measured in units of max(|x|, 1). A variable next to a bound gets the scale 0, and stays fixed.
-    sizes = variable_sizes_of(x)
+    magnitudes = variable_sizes_of(x)
     distance_to_bound = np.minimum(x - problem.lower, problem.upper - x)
-    can_move = distance_to_bound >= _PRODUCT_STEP * sizes
-    scales = sizes * can_move
+    can_move = distance_to_bound >= _HESSIAN_DIFFERENCE_STEP * magnitudes
+    scales = np.where(can_move, magnitudes, 0.0)
 
     value = problem.objective.value(x)
     basis, hessian_products = _run_lanczos(problem, x, scales, max_products)
@@ -139,8 +158,10 @@ def find_saddle_escape(problem: HostProblem, x: np.ndarray, max_products: int) -
     lowest_curvature, highest_curvature = curvatures[0], curvatures[-1]
     direction = eigenvectors[:, 0] @ basis
 
-    # A decrease must exceed both a fraction of the value and the second-order term of one finite-difference step.
-    min_decrease = max(_MIN_SADDLE_DEPTH * abs(value), _PRODUCT_STEP**2 * highest_curvature)
+    # Ignore a decrease that is small relative to the value. Also ignore a decrease below h² λ_max, which is about the
+    # change of the value over the step h of the finite differences for the Hessian.
+    min_decrease = max(_MIN_SADDLE_DEPTH * abs(value), _HESSIAN_DIFFERENCE_STEP**2 * highest_curvature)
+    clip_to_bounds = problem.inside
 
     # Try shorter and shorter steps, as long as the curvature predicts a sufficient decrease.
     for length in _ESCAPE_LENGTHS:
@@ -148,7 +169,7 @@ def find_saddle_escape(problem: HostProblem, x: np.ndarray, max_products: int) -
         if not predicted_decrease > min_decrease:
             break
         step = length * scales * direction
-        points = [problem.inside(x + step), problem.inside(x - step)]
+        points = [clip_to_bounds(x + step), clip_to_bounds(x - step)]
         values = [problem.objective.value(point) for point in points]
         if np.mean(values) < value - min_decrease:
             return points[int(np.argmin(values))]
@@ -166,21 +187,26 @@ def _run_lanczos(
 
     def compute_scaled_gradient(point: np.ndarray) -> np.ndarray:
         """Return the gradient in the scaled variables: the user's, or else one by forward differences."""
-        return scales * problem.objective.function.rough_jacobian(point, _FORWARD_STEP)[0]
+        jacobian = problem.objective.function.rough_jacobian(point, step=_GRADIENT_DIFFERENCE_STEP)
+        gradient_row = jacobian[0]  # the Jacobian of a scalar function has one row
+        return scales * gradient_row
 
     gradient = compute_scaled_gradient(x)
     basis = np.zeros((0, len(x)))
     products = []
-    vector = np.random.default_rng(0).standard_normal(len(x)) * (scales > 0)
+    candidate = np.random.default_rng(0).standard_normal(len(x)) * (scales > 0)
     for _ in range(min(max_products, np.count_nonzero(scales))):
         # Orthogonalize against all earlier rows. Stop if nothing is left, as in an invariant subspace, or at NaN.
-        orthogonal_part = vector - (basis @ vector) @ basis
+        orthogonal_part = candidate - (basis @ candidate) @ basis
         norm = np.linalg.norm(orthogonal_part)
-        if not norm > _FLAT_CURVATURE * np.linalg.norm(vector):
+        if not norm > _BREAKDOWN_TOLERANCE * np.linalg.norm(candidate):
             break
         basis = np.vstack([basis, orthogonal_part / norm])
-        vector = (compute_scaled_gradient(x + _PRODUCT_STEP * scales * basis[-1]) - gradient) / _PRODUCT_STEP
-        products.append(vector)
+
+        shifted_point = x + _HESSIAN_DIFFERENCE_STEP * scales * basis[-1]
+        hessian_product = (compute_scaled_gradient(shifted_point) - gradient) / _HESSIAN_DIFFERENCE_STEP
+        products.append(hessian_product)
+        candidate = hessian_product
     return basis, products
 
 

@@ -35,10 +35,11 @@ _LONG_TRIAL_STEPS = 60  # the same under constraints or on a kink, where the sol
 _FURTHER_STEPS = 200  # after a false success; Newton's method needs more only on its way to infinity
 
 _SIGNIFICANT_DECREASE = 1e-4  # relative; SciPy's default tolerances leave up to 1e-6
-_REFUTING_DECREASE = 1e-2  # relative; no tolerance explains so much
+_LARGE_RELATIVE_DECREASE = 1e-2  # relative; no tolerance explains so much
+_FEASIBILITY_TOLERANCE = MIN_RELATIVE_DECREASE  # a certificate accepts this relative violation of a constraint
 _KINK_RESIDUE = 1e-9  # the fraction of the whole decrease that the search across kinks leaves at a minimum of value 0
 
-_FINAL_TERMINATIONS = (Ending.CONVERGED, Ending.INTERRUPTED)  # after these, no further stage runs
+_CONVERGED_OR_INTERRUPTED = (Ending.CONVERGED, Ending.INTERRUPTED)  # after these, no further stage runs
 
 
 def run_stages(stages: MinimizeStages, *, uses_scipy: bool) -> OptimizeResult:
@@ -51,11 +52,13 @@ def run_stages(stages: MinimizeStages, *, uses_scipy: bool) -> OptimizeResult:
         # `run_scipy` gives None if the method cannot take the problem, or breaks down.
         result = stages.run_scipy(stages.start) if uses_scipy else None
         if result is not None:
-            return _review_result(stages, result, _MAX_SADDLE_ESCAPES)
+            return _verify_or_repair(stages, result, escapes_left=_MAX_SADDLE_ESCAPES)
 
-        # The default solver runs from the start, and a wrong derivative is an error. SciPy's method, if one is named
-        # and has not run, remains as a fallback.
+        # Raise an `InputError` if the user's derivatives disagree with finite differences.
         stages.check_derivatives(stages.start, may_replace=False)
+
+        # Even if the user has chosen no method, `method_name` may hold SciPy's default method. That method has not run
+        # yet, so it can serve as a fallback for the default solver.
         has_untried_method = not uses_scipy and bool(stages.method_name)
         if has_untried_method:
             return _solve_with_fallback(stages)
@@ -68,50 +71,50 @@ def run_stages(stages: MinimizeStages, *, uses_scipy: bool) -> OptimizeResult:
 def _solve_with_fallback(stages: MinimizeStages) -> OptimizeResult:
     """Minimize with the default solver, and try SciPy's method if the solver ends at an infeasible point.
 
-    The default solver may stay infeasible at a kink. SciPy's method is tried only on a small problem with constraints.
-
-    Return the result in SciPy's form.
+    SciPy's method is tried only on a small problem with constraints. Return the result in SciPy's form. If the default
+    solver ends at a kink, where the objective is not differentiable, that result gets an extra check.
     """
     has_fallback = bool(stages.constraints) and _is_small_problem(stages)
 
     # Half of the steps are reserved for SciPy's method.
     steps = math.ceil(stages.steps_left / 2) if has_fallback else stages.steps_left
     first_run = stages.run_default_solver(stages.start, steps)
-    if not has_fallback:
-        return _confirm_kink(stages, first_run)
+    is_finished = first_run.termination in _CONVERGED_OR_INTERRUPTED or stages.steps_left == 0
+    if is_finished or not has_fallback:
+        return _to_result_with_kink_check(stages, first_run)
 
-    is_converged_or_interrupted = first_run.termination in _FINAL_TERMINATIONS
-    if is_converged_or_interrupted or not stages.steps_left:
-        return _confirm_kink(stages, first_run)
-
-    feasibility_tolerance = MIN_RELATIVE_DECREASE
-    is_feasible = stages.problem.infeasibility(first_run.run.x) <= feasibility_tolerance
+    is_feasible = stages.problem.infeasibility(first_run.run.x) <= _FEASIBILITY_TOLERANCE
     if not is_feasible:
         scipy_result = stages.run_scipy(stages.start)
-        if scipy_result is not None and scipy_result.ending in _FINAL_TERMINATIONS:
-            return _review_result(stages, scipy_result, _MAX_SADDLE_ESCAPES)
+        if scipy_result is not None and scipy_result.ending in _CONVERGED_OR_INTERRUPTED:
+            return _verify_or_repair(stages, scipy_result, _MAX_SADDLE_ESCAPES)
 
     # SciPy's method was not needed or did not help, so the default solver may use the remaining steps.
-    was_cut_short = first_run.run.status.ending is Ending.STEP_LIMIT
-    if was_cut_short and stages.steps_left:
+    was_cut_short = first_run.termination is Ending.STEP_LIMIT
+    if was_cut_short and stages.steps_left > 0:
         continued_run = stages.run_default_solver(first_run.run.x, stages.steps_left)
-        return _confirm_kink(stages, continued_run)
-    return _confirm_kink(stages, first_run)
+        return _to_result_with_kink_check(stages, continued_run)
+    return _to_result_with_kink_check(stages, first_run)
 
 
-def _confirm_kink(stages: MinimizeStages, solver_run: Solved) -> OptimizeResult:
-    """Convert a run of the default solver to SciPy's form, and test its end by other methods if that is a kink.
+def _to_result_with_kink_check(stages: MinimizeStages, solver_run: Solved) -> OptimizeResult:
+    """Convert a run of the default solver to SciPy's form, with an extra check if the run has ended at a kink.
 
-    At a kink the objective is not differentiable, so optimality cannot be certified. On a small problem the run still
-    counts as a success if SciPy's method reaches an equally low value, and a Nelder–Mead search finds no lower value.
+    At a kink the objective is not differentiable, so no certificate can prove a minimum. On a small problem, two other
+    methods check the point instead. The run counts as a success if SciPy's method reaches the same value or a lower
+    one, and a Nelder–Mead search cannot improve on the better of the two points.
     """
-    should_test = _is_on_kink(solver_run) and stages.steps_left and _is_small_problem(stages)
+    should_test = _is_on_kink(solver_run) and stages.steps_left > 0 and _is_small_problem(stages)
     if not should_test:
         return stages.to_scipy_result(solver_run)
 
-    # SciPy's method confirms nothing if it fails, or if it ends clearly above the default solver.
     scipy_result = stages.run_scipy(stages.start)
-    if scipy_result is None or not scipy_result.success or _is_below_scipy(stages, solver_run, scipy_result):
+    if scipy_result is None or not scipy_result.success:
+        return stages.to_scipy_result(solver_run)
+
+    # If SciPy's method ends at a worse point, it says nothing about the default solver's point.
+    scipy_is_worse = _is_clearly_below_scipy(stages, solver_run, scipy_result)
+    if scipy_is_worse:
         return stages.to_scipy_result(solver_run)
 
     scipy_is_better = scipy_result.fun < solver_run.run.value - _SIGNIFICANT_DECREASE * abs(scipy_result.fun)
@@ -136,7 +139,7 @@ def _nelder_mead_finds_lower_value(stages: MinimizeStages, result: OptimizeResul
     return search_by_nelder_mead(stages.problem, result.x) < result.fun - tolerance
 
 
-def _review_result(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_left: int) -> OptimizeResult:
+def _verify_or_repair(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_left: int) -> OptimizeResult:
     """Check the result of SciPy's method, improve on it if necessary, and return the final result.
 
     After a failure, the default solver runs. After a success, the point is tested for being a minimum. If the point is
@@ -170,7 +173,7 @@ def _review_result(stages: MinimizeStages, scipy_result: OptimizeResult, escapes
     restarted_result = stages.run_scipy(lower_point)
     if restarted_result is None:
         return scipy_result
-    return _review_result(stages, restarted_result, escapes_left - 1)
+    return _verify_or_repair(stages, restarted_result, escapes_left - 1)
 
 
 def _find_point_below_saddle(stages: MinimizeStages, scipy_result: OptimizeResult) -> np.ndarray | None:
@@ -189,25 +192,27 @@ def _test_success(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_
     """Test whether a successful run of SciPy's method has reached a minimum, and continue the run if it has not.
 
     Three tests are considered, each only if it applies and is affordable. `escapes_left` is the number of times that
-    the method may still be restarted from below a saddle.
+    the method may still be restarted to escape from a saddle.
 
     Return the final result, or None if no test has decided.
     """
-    # Test 1: take Newton steps to full accuracy, and certify their end. This needs a Hessian.
+    # Test 1: if a Hessian is affordable, take Newton steps to full accuracy, and test the last point for a minimum.
     if _is_small_problem(stages) and not stages.has_loose_tolerance and _can_afford_hessian(stages):
-        # trust-constr promises a gradient below 1e-8, which the quick finite differences cannot resolve.
-        may_use_quick_differences = stages.method_name != "trust-constr"
-        newton_run = stages.refine_and_certify(scipy_result.x, stages.steps_left, is_quick=may_use_quick_differences)
+        # trust-constr promises a gradient below 1e-8, which finite differences with fixed steps cannot resolve.
+        may_use_fixed_steps = stages.method_name != "trust-constr"
+        newton_run = stages.refine_and_certify(scipy_result.x, stages.steps_left, is_quick=may_use_fixed_steps)
         return _continue_to_minimum(stages, scipy_result, newton_run)
 
-    # Test 2: run again with better finite differences, since SciPy's step of 1.5e-8 may not change the value at all.
+    # Test 2: run again with better finite differences. SciPy's step of 1.5e-8 may not have changed the value at all,
+    # which is likely if the method has never moved, or if the function computes in float32.
     has_stayed_at_start = np.array_equal(scipy_result.x, stages.start)
     if stages.uses_scipy_differences and (has_stayed_at_start or _has_single_precision(stages, scipy_result)):
         rerun = _rerun_with_adaptive_differences(stages, scipy_result)
         if rerun is not None:
-            return _review_result(stages, rerun, escapes_left)
+            return _verify_or_repair(stages, rerun, escapes_left)
 
-    # Test 3: classify the point without moving it, and continue only from a saddle or a plateau.
+    # Test 3: compute a certificate without taking any step, and continue only from a saddle or a flat region. A run
+    # that has never moved may have started at such a point. With constraints, no cheaper test exists.
     if _is_small_problem(stages) and (stages.constraints or has_stayed_at_start):
         classified_run = stages.refine_and_certify(scipy_result.x, steps=0, is_quick=True)
         if _is_saddle_or_plateau(classified_run):
@@ -237,48 +242,53 @@ def _continue_to_minimum(stages: MinimizeStages, scipy_result: OptimizeResult, n
 
     `newton_run` is a run of Newton steps from SciPy's point, with a certificate that classifies the end of that run.
     """
-    if newton_run.termination in _FINAL_TERMINATIONS:  # converged or interrupted
+    if newton_run.termination in _CONVERGED_OR_INTERRUPTED:
         return stages.to_scipy_result(newton_run)
 
-    # The Newton steps may have failed because of a wrong derivative or of rough finite differences. Replace these, and
-    # try again. On a plateau there is no Newton step to try.
+    # A wrong derivative may have spoiled the Newton steps. If the check finds one, finite differences replace it.
     stages.check_derivatives(scipy_result.x, may_replace=True)
+
+    # Repeat the Newton steps with more accurate finite differences, unless the function is flat around the point.
     if _is_on_plateau(newton_run):
         last_run = newton_run
     else:
-        last_run = stages.refine_and_certify(newton_run.run.x, stages.steps_left)
-    if last_run.termination in _FINAL_TERMINATIONS:
+        last_point = newton_run.run.x
+        last_run = stages.refine_and_certify(last_point, stages.steps_left, is_quick=False)
+    if last_run.termination in _CONVERGED_OR_INTERRUPTED:
         return stages.to_scipy_result(last_run)
 
     # SciPy's success stands unless the certificate has found a reason to doubt it.
+    # In that case, a short run of the default solver shows whether a lower value exists.
     if last_run.certificate is None or last_run.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY:
         return scipy_result
-    return _decide_by_trial(stages, scipy_result, last_run)
+    return _test_by_trial_run(stages, scipy_result, last_run)
 
 
-def _decide_by_trial(stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved) -> OptimizeResult:
+def _test_by_trial_run(stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved) -> OptimizeResult:
     """Test a doubtful success of SciPy's method by a short trial run of the default solver.
 
     The trial starts at the end of `newton_run`, a run of Newton steps from SciPy's point that has not converged.
 
-    Return SciPy's result if the trial does not refute it, and otherwise the result of the default solver.
+    The default solver's result replaces SciPy's result in three cases: the trial converges to a value that is no worse,
+    the trial finds a clearly lower value, or the Newton steps have ended at a saddle or in a flat region.
     """
     trial = _run_trial(stages, newton_run)
-    is_false_success = _is_saddle_or_plateau(newton_run)
+    is_known_nonminimum = _is_saddle_or_plateau(newton_run)
 
-    # A trial that converges above SciPy's value has been led into another basin by the barrier method.
+    # The trial may converge to another local minimum that is worse than SciPy's point.
     has_converged = trial.termination is Ending.CONVERGED
-    if has_converged and not is_false_success and _is_above_scipy(stages, trial, scipy_result):
+    may_keep_scipy_point = not is_known_nonminimum
+    if has_converged and may_keep_scipy_point and _is_above_scipy(stages, trial, scipy_result):
         return scipy_result
-    if trial.termination in _FINAL_TERMINATIONS:  # converged or interrupted
+    if trial.termination in _CONVERGED_OR_INTERRUPTED:
         return stages.to_scipy_result(trial)
 
-    is_refuted = _is_below_scipy(stages, trial, scipy_result) or is_false_success
-    if not is_refuted:
+    has_found_lower_value = _is_clearly_below_scipy(stages, trial, scipy_result)
+    if may_keep_scipy_point and not has_found_lower_value:
         return scipy_result
 
     extended_trial = _extend_trial(stages, scipy_result, newton_run, trial)
-    return _describe_continuation(stages, scipy_result, newton_run, extended_trial)
+    return _judge_continued_run(stages, scipy_result, newton_run, extended_trial)
 
 
 def _run_trial(stages: MinimizeStages, newton_run: Solved) -> Solved:
@@ -292,46 +302,56 @@ def _run_trial(stages: MinimizeStages, newton_run: Solved) -> Solved:
 def _extend_trial(stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved, trial: Solved) -> Solved:
     """Give more steps to a short trial run of the default solver, if the trial is promising.
 
-    The `trial` has started at the end of `newton_run`. It is promising if that start was a kink, or if the trial has
-    reached its step limit far below the value of `scipy_result`.
+    The `trial` has started at the last point of `newton_run`. If the objective is not differentiable at that point (a
+    kink), a search for nonsmooth functions continues the trial. Otherwise the trial continues only if it has run out of
+    steps at a value far below that of `scipy_result`.
     """
-    was_cut_short = trial.termination is Ending.STEP_LIMIT and stages.steps_left
+
+    def has_hit_internal_limit(run: Solved) -> bool:
+        """Return whether the run has stopped at a step limit, although the user allows more steps."""
+        return run.termination is Ending.STEP_LIMIT and stages.steps_left > 0
+
     if _is_on_kink(newton_run):
         extended = stages.search_kinks(trial, stages.steps_left)
-    elif was_cut_short and _is_below_scipy(stages, trial, scipy_result, _REFUTING_DECREASE):
+    elif has_hit_internal_limit(trial) and _is_clearly_below_scipy(
+        stages, trial, scipy_result, margin=_LARGE_RELATIVE_DECREASE
+    ):
         extended = stages.run_default_solver(trial.run.x, min(stages.steps_left, _FURTHER_STEPS))
     else:
         extended = trial
 
     # The user cannot raise the internal step limit of a trial, so the status must not name that limit as the cause.
-    has_hit_internal_limit = extended.termination is Ending.STEP_LIMIT and stages.steps_left
-    if has_hit_internal_limit:
+    if has_hit_internal_limit(extended):
         return extended._replace(run=with_termination(extended.run, Ending.UNCERTIFIED))
     return extended
 
 
-def _describe_continuation(
+def _judge_continued_run(
     stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved, solver_run: Solved
 ) -> OptimizeResult:
-    """Build the result of a run that has continued from a success of SciPy's method to a better point.
+    """Build the result of a run that has improved on SciPy's successful result, and decide whether it is a success.
 
-    If the run could not certify a minimum, it normally still counts as a success, since SciPy's method had succeeded.
+    A run that ends without a certified minimum inherits SciPy's success, unless there is evidence against its point.
 
     **Arguments:**
     - `newton_run`: the Newton steps that have examined SciPy's point.
     - `solver_run`: the default solver's run to the better point.
     """
     result = stages.to_scipy_result(solver_run)
-    is_uncertified = solver_run.termination in (Ending.UNCERTIFIED, Ending.STEP_LIMIT)
-    is_undecided = is_uncertified and not _is_saddle_or_plateau(solver_run)
-    if solver_run.certificate is None or not is_undecided:
+    is_inconclusive = solver_run.termination in (Ending.UNCERTIFIED, Ending.STEP_LIMIT)
+    if not is_inconclusive:
+        return result
+    if solver_run.certificate is None or _is_saddle_or_plateau(solver_run):
         return result
 
-    # The run is no success if the value is still falling far below SciPy's value, or if the run has started on a
-    # plateau and has not reached a stationary point.
+    # A nonzero gradient after a large decrease suggests that the value can fall further.
     verdict = solver_run.certificate.verdict
     has_slope = verdict is Verdict.NOT_STATIONARY
-    is_falling = has_slope and _is_below_scipy(stages, solver_run, scipy_result, _REFUTING_DECREASE)
+    is_falling = has_slope and _is_clearly_below_scipy(
+        stages, solver_run, scipy_result, margin=_LARGE_RELATIVE_DECREASE
+    )
+
+    # If SciPy had stopped where the function is flat (a plateau), the run must have reached a stationary point.
     is_unresolved_plateau = _is_on_plateau(newton_run) and verdict is not Verdict.SECOND_ORDER_STATIONARY
     if is_falling or is_unresolved_plateau:
         return result
@@ -346,7 +366,7 @@ def _repair_scipy_failure(stages: MinimizeStages, scipy_result: OptimizeResult) 
     The first attempt starts at SciPy's last point, if that point is usable. If the first attempt fails too, a second
     attempt starts at the initial point.
     """
-    # A wrong derivative may have caused the failure, and raises an error here.
+    # Raise an `InputError` if the user's derivatives disagree with finite differences, instead of replacing them.
     stages.check_derivatives(stages.start, may_replace=False)
 
     attempts: list[Solved] = []
@@ -355,13 +375,14 @@ def _repair_scipy_failure(stages: MinimizeStages, scipy_result: OptimizeResult) 
     if is_last_point_usable:
         continued_run = stages.run_default_solver(scipy_result.x, stages.steps_left)
         attempts.append(continued_run)
-        should_restart = continued_run.termination not in _FINAL_TERMINATIONS and stages.steps_left
+        has_failed = continued_run.termination not in _CONVERGED_OR_INTERRUPTED
+        should_restart = has_failed and stages.steps_left > 0
     if should_restart:
         attempts.append(stages.run_default_solver(stages.start, stages.steps_left))
 
     def rank(attempt: Solved) -> tuple[bool, bool, float]:
         """Prefer a converged or interrupted run, then a feasible and finite run, then the lower value."""
-        is_unfinished = attempt.termination not in _FINAL_TERMINATIONS
+        is_unfinished = attempt.termination not in _CONVERGED_OR_INTERRUPTED
         is_unusable = attempt.termination in (Ending.INFEASIBLE, Ending.DIVERGED)
         return is_unfinished, is_unusable, attempt.run.value
 
@@ -376,7 +397,7 @@ def _is_finite(scipy_result: OptimizeResult) -> bool:
     return bool(np.isfinite(scipy_result.x.sum() + scipy_result.fun))
 
 
-def _is_below_scipy(
+def _is_clearly_below_scipy(
     stages: MinimizeStages, solver_run: Solved, scipy_result: OptimizeResult, margin: float = _SIGNIFICANT_DECREASE
 ) -> bool:
     """Return whether the default solver has ended below SciPy's result, by this relative `margin`."""

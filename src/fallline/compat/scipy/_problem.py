@@ -57,14 +57,15 @@ class _ValueAndGradient(Counted):
 def functions_of(fun: object, args: object, jac: object, hess: object, hessp: object) -> UserFunctions:
     """Check the functions among the arguments of SciPy's `minimize`, and wrap them so that their calls are counted.
 
-    The extra `args` are bound to each. Return the objective, the gradient and the Hessian–vector product; the wrapper
-    of one that was not given has the `function` None.
+    Each wrapper appends the extra `args` to its calls. Return wrappers for the objective, the gradient and the
+    Hessian–vector product. If the user has not given a derivative, its wrapper holds None instead of a function.
     """
     args = args if isinstance(args, tuple) else (args,)
     if not callable(fun):
         raise InputError("fun", got=repr(fun), expected="a function of a NumPy vector")
 
-    # In SciPy, `jac=True` means that `fun` returns the value and the gradient. A name of differences means none.
+    # In SciPy, `jac=True` means that `fun` returns the value and the gradient.
+    # A string such as "2-point" asks for finite differences, so there is no gradient function.
     objective = Counted(fun, args)
     if jac is True:
         objective = _ValueAndGradient(fun, args)
@@ -76,10 +77,14 @@ def functions_of(fun: object, args: object, jac: object, hess: object, hessp: ob
         if function is not None and not callable(function):
             raise InputError(name, got=repr(function), expected="a function of a NumPy vector")
 
-    # A function `hess` takes precedence over `hessp`, and `Products` multiplies by its matrix. `hess` may also name
-    # differences or be a quasi-Newton update, which only SciPy's methods use.
-    hessian_product = Products(hess, args) if callable(hess) else Counted(hessp, args, np.ravel)
-    return UserFunctions(objective, Counted(jac, args, np.ravel), hessian_product)
+    # The Hessian matrix `hess` takes precedence over `hessp`. A `hess` that is not a function, such as "2-point", is
+    # ignored here, since only SciPy's methods use it.
+    if callable(hess):
+        hessian_product = Products(hess, args)  # turns the matrix function into Hessian–vector products
+    else:
+        hessian_product = Counted(hessp, args, shaped=np.ravel)
+    gradient = Counted(jac, args, shaped=np.ravel)  # `shaped` flattens each returned array
+    return UserFunctions(objective, gradient, hessian_product)
 
 
 def problem_of(
@@ -102,26 +107,54 @@ def problem_of(
     lower, upper = split_bounds(bounds, len(x))
     start = np.clip(x, lower, upper)
 
-    # The wrapper of a derivative that the user has not given holds no function.
-    given_functions = [wrapper if wrapper.function else None for wrapper in counted]
-    objective = HostObjective(HostFunctions(*given_functions), Flattener(start))  # type: ignore[arg-type]
+    user_functions = UserFunctions(*counted)
+    objective = _wrap_user_functions(user_functions, start)
     if checks:
-        check_given(objective, start, lower, upper)
+        check_given(objective, start, lower, upper)  # raises an `InputError` for a wrong derivative
 
-    def evaluate(x: np.ndarray) -> np.ndarray:
-        """Return the objective's value as a vector of one entry, since `Numerical` expects a vector."""
-        value = objective.functions.call_by_name("value", x)
-        return np.array([value]) if isinstance(value, float) else objective.as_value(value).reshape(1)
+    differentiable_objective = _complete_derivatives(user_functions, objective, lower, upper)
+    problem = HostProblem(differentiable_objective, lower, upper, start)
 
-    derivatives = _given_derivatives(UserFunctions(*counted), objective)
-    function = Numerical(evaluate, lower, upper, is_scalar=True, **derivatives)  # pyright: ignore[reportArgumentType]
-    problem = HostProblem(Scalar(function), lower, upper, start)
-    if list_named_constraints(constraints):
-        return dataclasses.replace(problem, constraints=host_constraints(problem, constraints, (), traces=False))
+    has_constraints = bool(list_named_constraints(constraints))
+    if has_constraints:
+        # The constraints are NumPy functions, so JAX must not try to trace them.
+        stacked_constraints = host_constraints(problem, constraints, args=(), traces=False)
+        return dataclasses.replace(problem, constraints=stacked_constraints)
 
     # If the Hessian is too large to be formed, the certificate uses Lanczos' method, which runs in JAX.
+    # The field `traced` is a function that returns the problem in that form.
     jax_problem = _prepare_for_jax(objective, start)
     return dataclasses.replace(problem, traced=lambda: jax_problem)
+
+
+def _wrap_user_functions(functions: UserFunctions, start: np.ndarray) -> HostObjective:
+    """Bundle the user's objective and derivatives as functions of a vector with the shape of `start`."""
+    # The wrapper of a derivative that the user has not given holds no function.
+    value, gradient, hessian_product = (wrapper if wrapper.function else None for wrapper in functions)
+    given_functions = HostFunctions(value, gradient, hessian_product)  # type: ignore[arg-type]
+    return HostObjective(given_functions, Flattener(start))
+
+
+def _complete_derivatives(
+    functions: UserFunctions, objective: HostObjective, lower: np.ndarray, upper: np.ndarray
+) -> Scalar:
+    """Return the objective with a gradient and a Hessian, by finite differences where the user has given none.
+
+    `objective` bundles the user's `functions`. The finite differences stay within the bounds `lower` and `upper`.
+    """
+
+    def evaluate(x: np.ndarray) -> np.ndarray:
+        """Call the user's objective, and return its value as a vector of one entry."""
+        returned = objective.functions.call_by_name("value", x)
+        if isinstance(returned, float):
+            return np.array([returned])
+        checked_value = objective.as_value(returned)  # raises an error unless this is one real number
+        return checked_value.reshape(1)
+
+    # `Numerical` differentiates a vector-valued function, and `Scalar` presents its only output as an objective.
+    derivatives = _given_derivatives(functions, objective)
+    function = Numerical(evaluate, lower, upper, is_scalar=True, **derivatives)  # pyright: ignore[reportArgumentType]
+    return Scalar(function)
 
 
 def _prepare_for_jax(objective: HostObjective, start: np.ndarray) -> PreparedProblem:
@@ -131,10 +164,13 @@ def _prepare_for_jax(objective: HostObjective, start: np.ndarray) -> PreparedPro
 
 
 def _given_derivatives(functions: UserFunctions, objective: HostObjective) -> dict[str, Callable[..., np.ndarray]]:
-    """Return the derivatives that the user has given, as keyword arguments for `Numerical`.
+    """Return the derivatives that the user has given, as keyword arguments for the finite-difference class `Numerical`.
 
-    `Numerical` describes a function with several outputs. So the gradient becomes a Jacobian with one row, and the
-    Hessian is multiplied by the weight of the single output.
+    That class describes a vector-valued function F, and the objective is the special case with one output F₀. The keys
+    are:
+    - "jacobian": the Jacobian of F, which is the gradient as a single row.
+    - "curvature": the weighted sum Σ wᵢ ∇²Fᵢ, which is w₀ times the Hessian.
+    - "product": the product of that sum with a vector v.
     """
     derivatives: dict[str, Callable[..., np.ndarray]] = {}
 
@@ -144,10 +180,10 @@ def _given_derivatives(functions: UserFunctions, objective: HostObjective) -> di
     if functions.gradient.function:
         derivatives["jacobian"] = compute_jacobian
 
-    # The wrapper is a `Products` if the user has given the Hessian as a matrix, and not only its products with vectors.
-    hessian = functions.hessian_product
-    if isinstance(hessian, Products):
-        derivatives["curvature"] = lambda x, weights: weights[0] * as_matrix(hessian.matrix(x), len(x))
-    elif hessian.function:
+    # SciPy's argument `hess` returns a matrix, and is wrapped in the class `Products`. Otherwise this wraps `hessp`.
+    hessian_wrapper = functions.hessian_product
+    if isinstance(hessian_wrapper, Products):
+        derivatives["curvature"] = lambda x, weights: weights[0] * as_matrix(hessian_wrapper.matrix(x), len(x))
+    elif hessian_wrapper.function:
         derivatives["product"] = lambda x, weights, v: weights[0] * objective.product(x, v)
     return derivatives

@@ -19,8 +19,9 @@ from ._stages import with_termination
 
 __all__ = ["Tolerances", "solve_least_squares"]
 
-_MAX_CALLS = 100  # for SciPy's method, not counting differences; it has only to reach its basin
+_MAX_SCIPY_CALLS = 100  # for SciPy's method, not counting differences; it has only to reach its basin
 _MIN_TOLERANCE = MIN_RELATIVE_DECREASE**1.5  # for the same reason it need not converge further
+_MIN_LOOSE_TOLERANCE = MIN_RELATIVE_DECREASE  # a tolerance is loose if it is at least that of a certificate
 _MAX_STEPS_BEHIND_SCIPY = 50  # steps after which a run that is still above SciPy's end continues from there
 _SAME_MINIMUM_TOLERANCE = 1e-3  # relative difference of the values; within it both are the same minimum, or as good
 
@@ -44,13 +45,15 @@ class _StoppingTest:
         # Only a loose tolerance ends the run early. A tight one is set to 0, so the run continues to full precision.
         self.tolerances: list[float] = []
         for tolerance in tolerances:
-            if tolerance and tolerance >= MIN_RELATIVE_DECREASE:
+            if tolerance and tolerance >= _MIN_LOOSE_TOLERANCE:
                 self.tolerances.append(tolerance)
             else:
                 self.tolerances.append(0.0)
 
-        self.x = solver.problem.like
-        self.value = solver.problem.objective.uncounted_value(self.x)
+        # The first step is compared with the initial point. This evaluation does not count toward the reported calls.
+        initial_point = solver.problem.like
+        self.previous_x = initial_point
+        self.previous_value = solver.problem.objective.uncounted_value(initial_point)
         self.steps = 0
         self.meets_tolerance = False
         self.is_stopped_by_user = False
@@ -69,21 +72,24 @@ class _StoppingTest:
         user_callback = self.solver.step_callback
         self.is_stopped_by_user = bool(user_callback and user_callback(x.copy(), value))
 
-        has_decreased = value < self.value
-        if has_decreased and any(self.tolerances):
+        # A rejected step leaves the point unchanged, and would meet any tolerance. So only a step that lowers the value
+        # updates `meets_tolerance`. A tolerance of 0 is switched off.
+        has_decreased = value < self.previous_value
+        has_active_tolerance = any(self.tolerances)
+        if has_decreased and has_active_tolerance:
             self.meets_tolerance = self._step_meets_tolerance(x, value)
-        self.x = x
-        self.value = value
+        self.previous_x = x
+        self.previous_value = value
 
         gives_up = self.steps >= _MAX_STEPS_BEHIND_SCIPY and self.is_behind_scipy(value)
         return self.is_stopped_by_user or self.meets_tolerance or gives_up
 
     def _step_meets_tolerance(self, x: np.ndarray, value: float) -> bool:
-        """Apply SciPy's tests of the decrease, the step length and the gradient to the step from `self.x` to `x`."""
+        """Apply SciPy's tests of the decrease, the step length and the gradient to the step from `self.previous_x` to `x`."""
         ftol, xtol, gtol = self.tolerances
-        if self.value - value < ftol * value:
+        if self.previous_value - value < ftol * value:
             return True
-        if np.linalg.norm(x - self.x) < xtol * (xtol + np.linalg.norm(x)):
+        if np.linalg.norm(x - self.previous_x) < xtol * (xtol + np.linalg.norm(x)):
             return True
         return bool(np.max(np.abs(self.solver.problem.objective.gradient(x))) < gtol)
 
@@ -97,26 +103,32 @@ def solve_least_squares(solver: DefaultSolver, method: str, tolerances: Toleranc
     Return the last run, with its certificate.
     """
     problem = solver.problem
-    start = problem.like
-    if solver.steps > _MAX_CALLS:
+    initial_point = problem.like
+
+    # The user's limit on the function calls is the solver's step limit, since each step costs one call.
+    max_calls = solver.steps
+    if max_calls > _MAX_SCIPY_CALLS:
         scipy_x, scipy_value = _run_scipy(problem, method, tolerances)
     else:
-        scipy_x, scipy_value = start, np.inf
+        scipy_x, scipy_value = initial_point, np.inf
 
     # The test is called after each step. It ends the run at a loose tolerance, or if the run lags behind SciPy.
     stopping_test = _StoppingTest(solver, tolerances, scipy_value)
-    tested_solver = dataclasses.replace(solver, step_callback=stopping_test)
-    solved = tested_solver.solve(start)
+    solver_with_test = dataclasses.replace(solver, step_callback=stopping_test)
+    solved = solver_with_test.solve(initial_point)
 
     if _should_continue_from_scipy(problem, solved, stopping_test):
-        stopping_test.meets_tolerance = False
-        steps_left = tested_solver.steps - solved.run.steps
-        continued_run = tested_solver.run_algorithm(scipy_x, steps_left, solved.run)
-        solved = tested_solver.finish_and_certify(continued_run)
+        stopping_test.meets_tolerance = False  # forget the outcome of the first run
+        steps_left = solver_with_test.steps - solved.run.steps
+        continued_run = solver_with_test.run_algorithm(scipy_x, steps_left, previous_run=solved.run)
+
+        # Escape from a saddle if necessary, and compute the certificate of the last point.
+        solved = solver_with_test.finish_and_certify(continued_run)
 
     # The solver records any stop by the test as an interruption, but meeting the user's tolerance is convergence.
     if stopping_test.meets_tolerance and not stopping_test.is_stopped_by_user:
-        return tested_solver.certify(with_termination(solved.run, Ending.CONVERGED))
+        converged_run = with_termination(solved.run, Ending.CONVERGED)
+        return solver_with_test.certify(converged_run)
     return solved
 
 
@@ -141,9 +153,9 @@ def _run_scipy(problem: HostProblem, method: str, tolerances: Tolerances) -> tup
     assert isinstance(problem.objective, Squares)
     residual_function = problem.objective.function
     loss = problem.objective.loss
-    start = problem.like
+    initial_point = problem.like
     if len(problem.lower) > MAX_DENSE_VARIABLES:
-        return start, np.inf
+        return initial_point, np.inf
 
     # MINPACK's method "lm" accepts neither bounds nor a robust loss.
     if method == "lm" and (problem.is_bounded or loss):
@@ -154,10 +166,15 @@ def _run_scipy(problem: HostProblem, method: str, tolerances: Tolerances) -> tup
 
     def compute_jacobian(x: np.ndarray) -> np.ndarray:
         """Return the user's Jacobian, or else forward differences, as a new dense matrix."""
-        # MINPACK's steps are √ε |x|, or √ε at x = 0. `rough_jacobian` takes steps in units of max(|x|, 1).
-        eps = problem.rounding
-        relative_steps = eps**0.5 * np.where(x != 0, np.minimum(np.abs(x), 1), 1)
+        # MINPACK's steps are √ε |x|, or √ε at x = 0. Here they are passed relative to max(|x|, 1), and
+        #     |x| / max(|x|, 1) = min(|x|, 1).
+        machine_epsilon = problem.rounding
+        relative_magnitudes = np.where(x != 0, np.minimum(np.abs(x), 1), 1)
+        relative_steps = machine_epsilon**0.5 * relative_magnitudes
         return dense(residual_function.rough_jacobian(x, relative_steps)).copy()
+
+    # The robust loss returns its value and two derivatives as a tuple, but SciPy expects an array with three rows.
+    scipy_loss = "linear" if loss is None else lambda squares: np.array(loss(squares))
 
     # This run only has to find the basin of a minimum, so it needs no tight tolerances.
     ftol, xtol, gtol = (max(tolerance or 0, _MIN_TOLERANCE) for tolerance in tolerances)
@@ -165,7 +182,7 @@ def _run_scipy(problem: HostProblem, method: str, tolerances: Tolerances) -> tup
         with np.errstate(all="ignore"):
             result = least_squares(
                 compute_residuals,
-                start.copy(),
+                initial_point.copy(),
                 jac=compute_jacobian,  # pyright: ignore[reportArgumentType]
                 bounds=(problem.lower, problem.upper),
                 method=method,
@@ -173,11 +190,11 @@ def _run_scipy(problem: HostProblem, method: str, tolerances: Tolerances) -> tup
                 xtol=xtol,
                 gtol=gtol,
                 x_scale="jac" if method == "lm" else 1.0,
-                loss="linear" if loss is None else lambda z: np.array(loss(z)),  # pyright: ignore[reportArgumentType]
-                max_nfev=_MAX_CALLS,
+                loss=scipy_loss,  # pyright: ignore[reportArgumentType]
+                max_nfev=_MAX_SCIPY_CALLS,
             )
     except ValueError as error:  # a problem that this method does not take, or derivatives that are not finite
         if is_from_user(error):
             raise
-        return start, np.inf
+        return initial_point, np.inf
     return result.x, (result.cost if result.success else np.inf)

@@ -45,6 +45,8 @@ _NEED_GRADIENT = ("newton-cg", "dogleg", "trust-ncg", "trust-exact", "trust-kryl
 
 # The methods that limit their calls themselves, with the name of that option.
 _LIMIT_OPTIONS = {"l-bfgs-b": "maxfun", "nelder-mead": "maxfev", "powell": "maxfev", "cobyqa": "maxfev"}
+_CERTIFICATE_TOLERANCE = MIN_RELATIVE_DECREASE  # the relative accuracy that a certificate needs
+_USER_STACK_LEVEL = 7  # the `stacklevel` from `check_derivatives` up toward the user's call of `minimize`
 _TNC_CALL_LIMIT_STATUS = 3
 
 METHODS = (*_WITHOUT_DERIVATIVES, "cg", "bfgs", "l-bfgs-b", "tnc", "slsqp", *_WITH_HESSIAN)
@@ -89,7 +91,8 @@ class MinimizeStages:
         """
         self.method_name = name
         self.functions = functions_of(fun, args, jac, hess, hessp)
-        self.constraints = constraints if list_named_constraints(constraints) else ()
+        has_constraints = bool(list_named_constraints(constraints))
+        self.constraints = constraints if has_constraints else ()
         self._jac = jac
         self._hess = hess
 
@@ -101,8 +104,10 @@ class MinimizeStages:
         if np.isfinite([lower, upper]).any():
             self.bounds = Bounds(lower, upper, getattr(bounds, "keep_feasible", False))  # pyright: ignore[reportArgumentType]
 
-        # SciPy calls the functions in the precision of x0. Differences need float64.
-        keeps_float32 = np.asarray(x0).dtype == np.float32 and self.functions.gradient.function
+        # SciPy calls the functions in the precision of x0. Without the user's gradient, finite differences need
+        # float64.
+        has_user_gradient = bool(self.functions.gradient.function)
+        keeps_float32 = np.asarray(x0).dtype == np.float32 and has_user_gradient
         self._dtype = np.float32 if keeps_float32 else np.float64
 
         # An option of None counts as not given. `_iterates` collects the points only for `return_all`.
@@ -113,14 +118,19 @@ class MinimizeStages:
 
         # A tolerance is loose if it asks for less accuracy than a certificate needs.
         loosest_tolerance = max(tol or 0, *(self.options.get(key, 0) for key in _TOLERANCES))
-        self.has_loose_tolerance = loosest_tolerance >= MIN_RELATIVE_DECREASE or "f_target" in self.options
+        stops_at_target_value = "f_target" in self.options
+        self.has_loose_tolerance = loosest_tolerance >= _CERTIFICATE_TOLERANCE or stops_at_target_value
         self.max_steps = self.options.get("maxiter", np.inf)
 
-        # The wrapped objective enforces the limit on its calls. TNC keeps its own, which does not count differences.
+        # The wrapped objective enforces the limit on its calls.
+        # The method TNC enforces the limit itself, and does not count the calls for finite differences.
         if name != "tnc":
             self.functions.objective.limit = self.options.get("maxfev") or self.options.get("maxfun") or np.inf
 
-        self._callback = callback and Callback(callback, self._describe_iterate, takes_both=name == "trust-constr")
+        # trust-constr passes both the point and the intermediate result to a callback.
+        self._callback = None
+        if callback:
+            self._callback = Callback(callback, self._describe_iterate, takes_both=(name == "trust-constr"))
         self.steps = 0
         self.last_iterate = OptimizeResult(x=self.start)  # the last iterate, with all fields that SciPy has given
         self._is_stopped = False
@@ -161,21 +171,24 @@ class MinimizeStages:
         With `may_replace`, warn instead, and rebuild `self.problem` so that the default solver uses differences from
         now on. Nothing is tested if the user has given no gradient.
         """
-        if not self.functions.gradient.function:
+        has_user_gradient = bool(self.functions.gradient.function)
+        if not has_user_gradient:
             return
         try:
-            # Building a problem with `checks` runs the test.
+            # This problem is built only for its checks, which raise an error for a wrong derivative.
             problem_of(self.functions, x, self.bounds, constraints=(), checks=True)
         except InputError as error:
             # An error with a cause wraps an exception of the user's function, and is not about a wrong derivative.
             has_function_failed = error.__cause__ is not None
             if has_function_failed or not may_replace:
                 raise
+
+            # A derivative-free method never uses the wrong derivative, so its user needs no warning.
             if self.method_name not in _WITHOUT_DERIVATIVES:
-                warnings.warn(f"{error}. Differences take its place", OptimizeWarning, stacklevel=7)
+                warnings.warn(f"{error}. Differences take its place", OptimizeWarning, stacklevel=_USER_STACK_LEVEL)
 
             # The Hessian is dropped in any case, and the gradient too if it is the wrong one.
-            not_given = Counted(None, ())
+            not_given = Counted(function=None, args=())
             gradient = not_given if error.argument == "gradient" else self.functions.gradient
             functions = (self.functions.objective, gradient, not_given)
             self.problem = problem_of(functions, x, self.bounds, self.constraints, checks=False)
@@ -240,9 +253,14 @@ class MinimizeStages:
 
     def _suits_method(self) -> bool:
         """Whether SciPy's method accepts the bounds and the constraints, and has the derivatives that it needs."""
-        # A wrapped `function` is None if the user has not given it. `_jac` may be our own differences.
-        has_gradient = self.functions.gradient.function or callable(self._jac)
-        has_hessian_or_products = self._hess is not None or self.functions.hessian_product.function
+        has_user_gradient = bool(self.functions.gradient.function)
+        has_difference_gradient = callable(
+            self._jac
+        )  # `use_adaptive_differences` may have supplied a gradient function
+        has_gradient = has_user_gradient or has_difference_gradient
+        has_hessian_products = bool(self.functions.hessian_product.function)
+        has_hessian_or_products = self._hess is not None or has_hessian_products
+
         if self.method_name in _NEED_GRADIENT and not has_gradient:
             return False
         if self.method_name in ("dogleg", "trust-exact") and not callable(self._hess):
@@ -338,15 +356,19 @@ class MinimizeStages:
 
         if self.method_name == "cobyla":
             constraints = self.problem.constraints
-            max_violation = 0.0 if constraints is None else float(np.max(np.abs(constraints.excess(x))))
+            max_violation = 0.0
+            if constraints is not None:
+                distances_beyond_limits = np.abs(constraints.excess(x))
+                max_violation = float(np.max(distances_beyond_limits))
             return {**fields, "maxcv": max_violation}
 
         if self.method_name == "trust-constr":
-            # trust-constr passes a complete result, so update the last one with the derivatives at `x`.
+            # trust-constr passes a complete result, with all fields. Start from the previous iterate's fields, and
+            # recompute the derivatives at `x`.
             multipliers = None
             if self.problem.constraints is not None:
-                multipliers = estimate_multipliers(self.problem, x, MIN_RELATIVE_DECREASE)
-            derivative_fields = self._describe_point(self.problem, x, multipliers, None)
+                multipliers = estimate_multipliers(self.problem, x, tolerance=_CERTIFICATE_TOLERANCE)
+            derivative_fields = self._describe_point(self.problem, x, multipliers, model=None)
             return {**self.last_iterate, **fields, **derivative_fields}
         return fields
 
@@ -376,27 +398,39 @@ class MinimizeStages:
         function = problem.objective.function
         quick_differences = None
         if is_quick and isinstance(function, Numerical) and function.is_approximate:
+            # The objective relies on finite differences, so switch these to fixed steps.
             quick_differences = FixedStepDifferences(function)
             problem = dataclasses.replace(problem, objective=Scalar(quick_differences))
 
-        solver = DefaultSolver(problem)
-        start = problem.inside(x)
-        newton_run = run_on_host(
-            "Newton", refine_by_newton, problem, start, steps, solver.options, self._after_solver_step
-        )
-
-        # The test for a plateau compares the end with the start, which must be the start of the whole minimization.
-        whole_run = newton_run._replace(start=self.start, first_value=self.functions.objective.first_value)
-
-        # A solver that has no steps left only certifies the last point.
-        exhausted_solver = dataclasses.replace(solver, steps=whole_run.steps)
-        solved = exhausted_solver.finish_and_certify(whole_run)
+        solved = self._run_newton_and_certify(problem, x, steps)
 
         # If a fixed step was too short to change the value, the certificate is unreliable. Repeat with adapted steps.
         is_unreliable = quick_differences is not None and quick_differences.has_unresolved_step
         if is_unreliable and solved.termination is Ending.CONVERGED:
             return self.refine_and_certify(solved.run.x, min(steps, self.steps_left))
         return solved
+
+    def _run_newton_and_certify(self, problem: HostProblem, x: np.ndarray, steps: int) -> Solved:
+        """Take at most `steps` Newton steps on `problem` from `x`, and return the run with its certificate."""
+        solver = DefaultSolver(problem)
+        clipped_x = problem.inside(x)
+        newton_run = run_on_host(
+            name="Newton",
+            method=refine_by_newton,
+            problem=problem,
+            x=clipped_x,
+            steps=steps,
+            options=solver.options,
+            step_callback=self._after_solver_step,
+        )
+
+        # The certificate recognizes a flat region by comparing the last point with the first. That comparison must use
+        # the initial point of the whole minimization, not the start of the Newton steps.
+        run_to_certify = newton_run._replace(start=self.start, first_value=self.functions.objective.first_value)
+
+        # Set the solver's step limit to the steps already taken, so that it certifies the point without moving it.
+        certifying_solver = dataclasses.replace(solver, steps=run_to_certify.steps)
+        return certifying_solver.finish_and_certify(run_to_certify)
 
     def search_kinks(self, solver_run: Solved, steps: int) -> Solved:
         """Continue a run by at most `steps` steps of the search across kinks, which follows only a converged run."""
@@ -415,21 +449,28 @@ class MinimizeStages:
         """
         run = solver_run.run
 
-        # The run may have used a variant of `self.problem`, which its final quadratic model stores.
+        # The run may have used other finite differences than `self.problem`. Its quadratic model knows the problem
+        # used.
         problem = self.problem if solver_run.model is None else solver_run.model.problem
         result = OptimizeResult(
             self.last_iterate, x=run.x, fun=run.value, certificate=solver_run.certificate, ending=solver_run.termination
         )
         result.update(self._describe_point(problem, run.x, run.multipliers, solver_run.model))
 
-        # The message states the steps of all stages together.
-        solution = build_solution(DefaultSolver(problem), solver_run)
-        result.message = message(dataclasses.replace(solution, steps=np.int32(self.steps)))
+        result.message = self._format_message(problem, solver_run)
 
+        # Some methods also report a Hessian or a simplex, which must match the new point.
         self._update_hessian_and_simplex(result)
         if self.options.get("disp") or self.options.get("verbose"):
             print(result.message)
         return result
+
+    def _format_message(self, problem: HostProblem, solver_run: Solved) -> str:
+        """Describe how a run of the default solver has ended, with the number of steps of all stages together."""
+        # The text is made from a `Solution`. Building one needs a solver for the problem, but does not run it.
+        solution = build_solution(DefaultSolver(problem), solver_run)
+        solution_with_all_steps = dataclasses.replace(solution, steps=np.int32(self.steps))
+        return message(solution_with_all_steps)
 
     def _update_hessian_and_simplex(self, result: OptimizeResult) -> None:
         """Update the fields `hess` and `final_simplex` in place, if they exist, so that they match `result.x`."""
@@ -497,7 +538,8 @@ class MinimizeStages:
         """Compute the certificate and the derivative fields of a result whose final point is `x`.
 
         These fields are computed when the user first reads them, which may be long after the run. If the user's
-        function no longer returns `value` at `x`, the function has changed, and the certificate is inconclusive.
+        function no longer returns `value` at `x`, the certificate is inconclusive. This happens if the user
+        has changed the data that the function reads.
         """
         # The run's limit on the function calls does not apply any more.
         self.functions.objective.limit = np.inf
@@ -511,13 +553,17 @@ class MinimizeStages:
                     value=value,
                     gradient_norm=np.nan,
                     gradient_scale=np.nan,
-                    tolerance=MIN_RELATIVE_DECREASE,
+                    tolerance=_CERTIFICATE_TOLERANCE,
                     dimension=len(x),
                 )
                 return {"certificate": inconclusive}
 
-            clipped_x = problem.inside(x)
-            certificate, model = certify_point(problem, clipped_x, None, CertificateLimits(key=0), time.perf_counter())
+            clip_to_bounds = problem.inside
+            clipped_x = clip_to_bounds(x)
+            limits = CertificateLimits(key=0)  # a fixed random seed makes the certificate reproducible
+            certificate, model = certify_point(
+                problem, clipped_x, multipliers=None, limits=limits, start_time=time.perf_counter()
+            )
             multipliers = None if model is None else model.multipliers
             derivative_fields = compute_point_fields(problem, clipped_x, multipliers, model, self.method_name)
             return {**derivative_fields, "certificate": certificate}

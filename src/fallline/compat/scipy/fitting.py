@@ -79,12 +79,20 @@ def least_squares(
 ) -> OptimizeResult:
     """`scipy.optimize.least_squares`, ending at a certified minimum.
 
-    **Arguments:** those of SciPy's function. `x_scale`, `diff_step`, `tr_solver`, `tr_options` and `workers` change
-    nothing, since scales and steps are measured. The run continues to full precision, unless a tolerance is 1e-6 or
-    more. Where SciPy's `method` ends lower, it continues from there. A start outside the bounds is moved to them.
+    Both SciPy's `method` and this library's default solver run from `x0`. If SciPy's method reaches the lower cost, the
+    default solver continues from SciPy's point. The run continues to full precision, unless a tolerance is 1e-6 or
+    more.
 
-    **Returns:** an `OptimizeResult` with a `certificate`. `status` is 1 at a minimum, 0 after `max_nfev` steps, −1
-    where the end is no minimum, and −2 where the callback has ended the run. `nfev` does not count differences.
+    **Arguments:** those of SciPy's function. `x_scale`, `diff_step`, `tr_solver`, `tr_options` and `workers` have no
+    effect, since the solver chooses its own scaling and finite-difference steps. An `x0` outside the bounds is clipped
+    to them.
+
+    **Returns:** an `OptimizeResult` with a `certificate`. `nfev` leaves out the calls for finite differences. `status`
+    is
+    - 1 if the run has reached a minimum,
+    - 0 if it has used up `max_nfev` steps,
+    - −1 if it has stopped at a point that is not a minimum,
+    - −2 if the callback has stopped it.
 
     **Raises:** `InputError`, a `ValueError`, for arguments that cannot be used.
     """
@@ -101,13 +109,14 @@ def least_squares(
         with_keywords = functools.partial(function, **kwargs or {}) if callable(function) else function
         return Counted(with_keywords, tuple(args))
 
-    # A `jac` that is no function names a kind of differences.
+    # A `jac` that is no function names a finite-difference scheme, such as "2-point".
     jacobian = bind(jac) if callable(jac) else jac
     with scipy_call_context() as failures:
         problem = _build_problem(bind(fun), x, jacobian, bounds, _as_loss(loss, f_scale), jac_sparsity)
         result, _ = _solve(problem, max_nfev, callback, method, Tolerances(ftol, xtol, gtol))
 
-    # If the user's function has raised an exception at a trial point, raise it now unless the run got around it.
+    # The solver steps back from a trial point at which the user's function raises an exception. If the run has then
+    # failed, raise that exception now.
     failures.raise_unless_avoided(has_succeeded=result.success)
 
     # SciPy returns a sparse Jacobian if it was given the pattern for its differences.
@@ -177,9 +186,12 @@ def _build_problem(
 ) -> HostProblem:
     """Build the default solver's least-squares problem for the residual function `fun`, and check it at `x0`.
 
-    `jac` is the Jacobian function or the name of a kind of differences, and `sparsity` is SciPy's `jac_sparsity`.
-    `data_norm` is the norm of the data that the residuals subtract, which sets the size of their rounding errors.
-    `start_name` is what error messages call the initial point, which is clipped to the bounds.
+    **Arguments:**
+    - `x0`: the initial point, which is clipped to the bounds.
+    - `jac`: the Jacobian function, or a finite-difference scheme such as "2-point".
+    - `sparsity`: SciPy's `jac_sparsity`.
+    - `data_norm`: ‖y‖, if the residuals have the form model(x) − y. Their rounding errors grow with this norm.
+    - `start_name`: the name of `x0` in error messages.
     """
     if not callable(jac):
         check_choice("jac", jac, FINITE_DIFFERENCE_SCHEMES)
@@ -196,9 +208,11 @@ def _build_problem(
         """Return the residuals as a real vector. Those at the initial point are known, and cost no further call."""
         return real_vector(initial_residuals if np.array_equal(x, x0) else np.asarray(fun(x)))
 
-    # `Numerical` supplies the derivatives that are missing by differences. A sum of squares is at least 0.
-    function = Numerical(residuals, lower, upper, jacobian=jacobian, pattern=pattern, magnitude=data_norm)
-    return HostProblem(Squares(function, loss, data_norm), lower, upper, x0, lower_bound=0.0)
+    # `Numerical` supplies missing derivatives by finite differences, and `Squares` is the cost ½ Σ loss(rᵢ²). Both
+    # estimate their rounding errors from the magnitude of the data.
+    residual_function = Numerical(residuals, lower, upper, jacobian=jacobian, pattern=pattern, magnitude=data_norm)
+    cost = Squares(residual_function, loss, magnitude=data_norm)
+    return HostProblem(cost, lower, upper, x0, lower_bound=0.0)  # the cost is never negative
 
 
 def _check_initial_residuals(residuals: np.ndarray, start_name: str) -> None:
@@ -245,10 +259,15 @@ def _solve(
 
     def describe_iterate(x: np.ndarray, value: float) -> dict[str, Any]:
         """Return the fields of the intermediate result for the user's callback."""
-        residuals = objective.function.values(x)
-        return {"cost": value, "fun": residuals, "nfev": objective.calls["gradient"]}
+        residual_function = objective.function
+        residuals = residual_function.values(x)
 
-    step_callback = callback and Callback(callback, describe_iterate, takes_both=False)
+        # SciPy's `nfev` leaves out the calls for finite differences, so the number of gradients stands in for it.
+        evaluation_count = objective.calls["gradient"]
+        return {"cost": value, "fun": residuals, "nfev": evaluation_count}
+
+    # The callback of `least_squares` gets either the point or the intermediate result, and never both.
+    step_callback = Callback(callback, describe_iterate, takes_both=False) if callback else None
 
     # Each step costs one evaluation, and the initial point costs one more.
     max_steps = DEFAULT_STEPS if max_nfev is None else int(max_nfev) - 1
@@ -268,18 +287,23 @@ def _build_result(solver: DefaultSolver, solver_run: Solved) -> OptimizeResult:
         gradient = objective.gradient(x)
         jacobian = objective.function.jacobian(x)
         if objective.loss is not None:
+            # As in SciPy, scale the rows of J so that JᵀJ is the Gauss–Newton Hessian of the robust loss.
             row_scales = _compute_row_scales(objective.loss, objective.function.values(x))
             jacobian = scaled(jacobian, row_scales)
 
     # As in SciPy, the mask is −1 at a lower bound, 1 at an upper bound, and 0 between the bounds.
     active_mask = (x >= problem.upper).astype(int) - (x <= problem.lower)
 
-    # The optimality is the largest entry of the gradient along which no bound blocks the descent.
+    # The optimality is the maximum norm of the projected gradient. It leaves out a variable at a lower bound with a
+    # positive gradient, and a variable at an upper bound with a negative gradient. In both cases mask · gradient < 0.
     is_unblocked = active_mask * gradient >= 0
     optimality = float(np.max(np.abs(gradient[is_unblocked]), initial=0))
 
     # SciPy counts one Jacobian for each accepted step. A rejected step leaves the value unchanged.
     accepted_steps = int(np.count_nonzero(np.diff(run.history["value"])))
+
+    solution = build_solution(solver, solver_run)
+    status_text = message(solution)
     return OptimizeResult(
         x=x,
         cost=run.value,
@@ -292,7 +316,7 @@ def _build_result(solver: DefaultSolver, solver_run: Solved) -> OptimizeResult:
         njev=accepted_steps + 1,
         status=_STATUS_BY_TERMINATION.get(solver_run.termination, -1),
         success=solver_run.termination is Ending.CONVERGED,
-        message=message(build_solution(solver, solver_run)),
+        message=status_text,
         certificate=solver_run.certificate,
     )
 
@@ -326,9 +350,11 @@ def curve_fit(
     """`scipy.optimize.curve_fit`, with a warning where its point is no minimum, or its residuals show a poor fit.
 
     **Arguments:** those of SciPy's function; further ones are those of `least_squares`, and `maxfev`. Masked points are
-    left out. As in SciPy the fit is local: `fallline.fit` also searches for the start, and has bands and intervals.
+    left out. As in SciPy, the fit is local. `fallline.fit` also searches for a good start, and computes confidence
+    bands and intervals.
 
-    **Returns:** `(popt, pcov)`; with `full_output` also a dictionary that has the `certificate`, a message and a flag.
+    **Returns:** `(popt, pcov)`, or with `full_output` `(popt, pcov, infodict, mesg, ier)` as in SciPy. `infodict` also
+    has the `certificate`.
     Parameters that the data do not determine have infinite variances.
 
     **Raises:** `InputError`, a `ValueError`, for arguments that cannot be used; `RuntimeError` after `maxfev` steps.
@@ -352,16 +378,19 @@ def curve_fit(
 
     # `maxfev` and `Dfun` are MINPACK's names for the limit and the Jacobian.
     max_nfev = kwargs.pop("maxfev", None) or kwargs.pop("max_nfev", None)
-    options = _least_squares_options(kwargs)
+
+    # Complete the remaining keyword arguments with the defaults of `least_squares`.
+    solver_options = _least_squares_options(kwargs)
     start = _default_start(f, bounds) if p0 is None else vector("p0", np.ravel(p0))
     data = _prepare_data(xdata, ydata, sigma, check_finite, nan_policy)
     model = _WeightedModel(f, jac or kwargs.get("Dfun"), data, is_transposed=bool(kwargs.get("col_deriv")))
 
     with scipy_call_context() as failures:
-        # The problem's residuals are weighted by `sigma`, and `problem.like` is its initial point.
-        loss = _as_loss(options["loss"], options["f_scale"])
-        problem = model.build_problem(start, bounds, loss, options["jac_sparsity"])
-        point_count = len(problem.objective.function.values(problem.like))
+        loss = _as_loss(solver_options["loss"], solver_options["f_scale"])
+        problem = model.build_problem(start, bounds, loss, solver_options["jac_sparsity"])
+        initial_point = problem.like
+        residual_function = problem.objective.function
+        point_count = len(residual_function.values(initial_point))
 
         # SciPy would use MINPACK here, whose errors and extra outputs are reproduced.
         imitates_minpack = method in (None, "lm") and not problem.is_bounded
@@ -370,16 +399,17 @@ def curve_fit(
                 f"The number of func parameters={len(start)} must not exceed the number of data points={point_count}"
             )
 
-        tolerances = Tolerances(options["ftol"], options["xtol"], options["gtol"])
-        result, solved = _solve(problem, max_nfev, options["callback"], method or "lm", tolerances)
+        tolerances = Tolerances(solver_options["ftol"], solver_options["xtol"], solver_options["gtol"])
+        result, solved = _solve(problem, max_nfev, solver_options["callback"], method or "lm", tolerances)
 
-        # An exception of the model at a trial point is raised now, unless the run got around it.
+        # The solver steps back from a trial point at which the user's function raises an exception. If the run has then
+        # failed, raise that exception now.
         failures.raise_unless_avoided(has_succeeded=result.success)
         if result.status == _STATUS_BY_TERMINATION[Ending.STEP_LIMIT]:
             raise RuntimeError(f"Optimal parameters not found: {result.message}")
 
         covariance = _covariance(problem, solved, point_count, absolute_sigma)
-        messages = _fit_warnings(f, data, result, absolute_sigma, options)
+        messages = _fit_warnings(f, data, result, absolute_sigma, solver_options)
 
     if not np.isfinite(covariance).all():
         messages.append("Covariance of the parameters could not be estimated")
@@ -449,10 +479,10 @@ def _minpack_fields(problem: HostProblem, x: np.ndarray, point_count: int) -> di
 def _fit_warnings(
     f: Callable[..., Any], data: _CurveFitData, result: OptimizeResult, absolute_sigma: bool, options: dict[str, Any]
 ) -> list[str]:
-    """Return the warnings about a `curve_fit`: that its result is no minimum, or else any signs of a poor fit.
+    """Return the warnings about the result of a `curve_fit`.
 
-    These signs come from the tests that `fallline.fit` applies to the residuals `result.fun`. `f` is the model, and
-    `options` has the arguments of `least_squares`.
+    A failed fit gets one warning. A successful fit gets a warning for each sign of a poor fit in its residuals, by the
+    same tests as in `fallline.fit`. `f` is the model, and `options` has the arguments of `least_squares`.
     """
     if not result.success:
         return [f"The parameters are not those of a minimum: {result.message}"]
@@ -461,13 +491,14 @@ def _fit_warnings(
     x = data.x if hasattr(data.x, "dtype") else np.arange(data.y.size)
     is_absolute = bool(absolute_sigma) and data.sigma is not None
 
-    # The tests take only a named loss, so a function of the user's is treated as the robust Cauchy loss.
+    # The tests need the name of a loss. If the user has given the loss as a function, assume the robust Cauchy loss.
     loss = options["loss"] if isinstance(options["loss"], str) else "cauchy"
     try:
         fit_problem = Residuals(
             f, x, data.y.ravel(), data.sigma, absolute_sigma=is_absolute, loss=loss, loss_scale=options["f_scale"]
         )
-        findings = judge_fit_residuals(fit_problem, len(result.x), None, result.fun).warnings
+        judgment = judge_fit_residuals(fit_problem, num_parameters=len(result.x), predicted=None, residuals=result.fun)
+        findings = judgment.warnings
     except ValueError:  # SciPy also takes data that `Residuals` refuses, such as a negative sigma
         return []
     return [f"Poor fit: {finding}. fallline.fit searches for a better start" for finding in findings]
@@ -616,14 +647,15 @@ def _covariance(problem: HostProblem, solver_run: Solved, point_count: int, abso
     parameter_count = len(problem.lower)
     with np.errstate(all="ignore"):
         # SciPy treats a parameter at a bound like any other. If the run's quadratic model leaves out such a parameter,
-        # build a model that includes it.
-        model = solver_run.model
-        if model is None or not model.is_free.all():
-            model = ActiveSetModel(problem, solver_run.run.x, may_be_held=False)
-        can_invert = model.is_finite and model.num_free
-        inverse = invert_curvature(model, uses_gauss_newton=True) if can_invert else None
+        # build a quadratic model in which no bound is active.
+        quadratic = solver_run.model
+        if quadratic is None or not quadratic.is_free.all():
+            bounds_may_be_active = False
+            quadratic = ActiveSetModel(problem, solver_run.run.x, may_be_held=bounds_may_be_active)
+        can_invert = quadratic.is_finite and quadratic.num_free > 0
+        inverse = invert_curvature(quadratic, uses_gauss_newton=True) if can_invert else None
 
-    degrees_of_freedom = point_count - model.num_free
+    degrees_of_freedom = point_count - quadratic.num_free
     is_variance_known = absolute_sigma or degrees_of_freedom > 0
     if inverse is None or not is_variance_known:
         return np.full((parameter_count, parameter_count), np.inf)
@@ -636,6 +668,7 @@ def _covariance(problem: HostProblem, solver_run: Solved, point_count: int, abso
     involves_undetermined = np.logical_or.outer(is_undetermined, is_undetermined)
     free_covariance = np.where(involves_undetermined, np.inf, dense(inverse.matrix) * variance)
 
+    # A parameter with equal lower and upper bounds is never free, and keeps the variance 0.
     covariance = np.zeros((parameter_count, parameter_count))
-    covariance[np.ix_(model.is_free, model.is_free)] = free_covariance
+    covariance[np.ix_(quadratic.is_free, quadratic.is_free)] = free_covariance
     return covariance

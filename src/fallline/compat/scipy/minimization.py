@@ -54,18 +54,25 @@ def minimize(
 ) -> OptimizeResult:
     """`scipy.optimize.minimize`, ending at a certified minimum.
 
-    **Arguments:** those of SciPy's function. Its `method` runs first. On a small problem the default solver then
-    continues to a certified minimum, unless a tolerance of 1e-6 or more is given; otherwise only a saddle is left.
-    The default solver also takes over where the method fails, and runs alone without `method` and such tolerances.
-    `maxiter`, `maxfev` and `maxfun` hold for all of this together; SciPy's method ends at them in its own way.
+    SciPy's `method` runs first. What follows depends on its outcome:
+    - If the method succeeds on a small problem, this library's default solver continues to a certified minimum.
+    - If the problem is large, or a tolerance is 1e-6 or more, the run continues only to escape from a saddle point.
+    - If the method fails, the default solver takes over.
 
-    **Returns:** an `OptimizeResult` with the method's fields and a `certificate`. That is None if the run broke off;
-    if the run did not need it, it is computed when first read. `success` means that the certificate finds no way down,
-    or that the method has succeeded and the end is no saddle, no plateau, and not on a long way down.
+    If the user gives neither a `method` nor a tolerance of 1e-6 or more, the default solver runs alone.
 
-    **Raises:** `InputError`, a `ValueError`, for arguments that cannot be used, and for a wrong derivative with which
-    the method has failed. Exceptions of the functions and Ctrl-C reach the caller, as in SciPy. Only the default solver
-    steps back from a trial point outside of a function's domain, and raises that exception if it then has no success.
+    **Arguments:** those of SciPy's function. The limits `maxiter`, `maxfev` and `maxfun` apply to all runs together.
+    While SciPy's method runs, it handles these limits as it does in SciPy.
+
+    **Returns:** an `OptimizeResult` with the method's fields and a `certificate`. The certificate is None if the run was
+    cut off. If the run did not need a certificate, it is computed when first read. `success` is true in two cases:
+    - The certificate finds no direction of descent.
+    - SciPy's method has succeeded, and the last point is not a saddle, a plateau, or part of a long further descent.
+
+    **Raises:** `InputError`, a `ValueError`, for arguments that cannot be used. It is also raised if SciPy's method
+    fails and a given derivative turns out to be wrong. Ctrl-C and exceptions of the user's functions reach the caller,
+    as in SciPy. There is one special case: if a trial point of the default solver lies outside a function's domain, the
+    solver steps back. That exception is raised only if the run then fails.
 
     **Example:**
 

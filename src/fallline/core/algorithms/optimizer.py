@@ -200,35 +200,39 @@ class Optimizer(Solver):
         return has_counter and not _line_search_states(state.inner)
 
     def is_paused(self, problem: Problem, state: OptimizerState, *, key: Array | None) -> Array:
-        """Tell whether the optimizer rests only temporarily, as during a burn-in.
+        """Tell whether the optimizer is keeping the point fixed on purpose, as during a burn-in.
 
-        An optimizer pauses if its next update is zero although the gradient is nonzero.
+        This is the case if the next update is zero although the gradient is nonzero.
         """
-        is_lookahead = state.iterate is not None
-        if is_lookahead:
-            # `optax.lookahead` reports its slow weights, which rest between synchronizations. It pauses as long as a
-            # step changes `state.iterate`, the pair of fast and slow weights.
-            next_iterate = self.step(problem, state, key=key).iterate
-            return _is_nonzero(jax.tree.map(jnp.subtract, next_iterate, state.iterate))
+        lookahead_weights = state.iterate  # This is None for every optimizer except `optax.lookahead`.
+        if lookahead_weights is not None:
+            # The point of `lookahead` is its slow weights, which stay fixed on purpose while its fast weights move.
+            next_weights = self.step(problem, state, key=key).iterate
+            return _is_nonzero(jax.tree.map(jnp.subtract, next_weights, lookahead_weights))
 
-        if key is not None and problem.random:
-            value, gradient, extra, _ = self._evaluate_minibatch(problem, state.x, key)
+        gradient, updates = self._preview_update(problem, state, key)
+        return _is_nonzero(gradient) & ~_is_nonzero(updates)
+
+    def _preview_update(self, problem: Problem, state: OptimizerState, key: Array | None) -> tuple[PyTree, PyTree]:
+        """Return the gradient and the Optax update of the next step, without applying the update."""
+        uses_minibatches = problem.random
+        if key is not None and uses_minibatches:
+            value, gradient, update_keywords, _calls = self._evaluate_minibatch(problem, state.x, key)
         else:
-            extra, _ = self._compute_extra_arguments(problem, state.x, key)
+            update_keywords, _calls = self._compute_extra_arguments(problem, state.x, key)
             value = state.value
             gradient = state.gradient
 
-        # Compute the next update without applying it.
-        _, updates, _, _ = _compute_updates(
+        _params, updates, _optax_state, _calls = _compute_updates(
             self.transformation(),
-            problem.value,
-            state.x,
-            value,
-            gradient,
+            objective=problem.value,
+            x=state.x,
+            value=value,
+            gradient=gradient,
             optax_state=state.inner,
-            extra_arguments=extra,
+            extra_arguments=update_keywords,
         )
-        return _is_nonzero(gradient) & ~_is_nonzero(updates)
+        return gradient, updates
 
     def step(self, problem: Problem, state: OptimizerState, *, key: Array | None) -> OptimizerState:
         if key is not None and problem.random:
@@ -244,18 +248,22 @@ class Optimizer(Solver):
             value, _ = problem.minibatch(x, key)
             return value
 
-        # Only `optax.lookahead` has an `iterate`, the pair of fast and slow weights.
-        params = state.x if state.iterate is None else state.iterate
-        query_point = optax_protocols.gradient_point(params, state.inner)
-        value, gradient, extra, calls = self._evaluate_minibatch(problem, query_point, key)
+        # Optax's `params` are usually the point x, and the gradient is taken there. For `optax.lookahead` they are a
+        # pair of fast and slow weights, and the gradient is taken at the fast weights.
+        optax_state = state.inner
+        lookahead_weights = state.iterate
+        params = state.x if lookahead_weights is None else lookahead_weights
+        gradient_point = optax_protocols.gradient_point(params, optax_state)
 
-        new_params, optax_state, update_calls = self.apply_update(
-            minibatch_value, params, value, gradient, state.inner, extra
+        batch_loss, gradient, update_keywords, gradient_calls = self._evaluate_minibatch(problem, gradient_point, key)
+        new_params, new_optax_state, update_calls = self.apply_update(
+            minibatch_value, params, batch_loss, gradient, optax_state, extra_arguments=update_keywords
         )
 
         # The update has evaluated only the minibatch, so its calls are counted as minibatch gradients.
-        calls += Calls(minibatch=update_calls.gradient + update_calls.value + _HVP_COST * update_calls.hvp)
-        return _unevaluated_state(state, new_params, optax_state, calls, value)
+        update_cost = update_calls.gradient + update_calls.value + _HVP_COST * update_calls.hvp
+        step_calls = gradient_calls + Calls(minibatch=update_cost)
+        return _state_after_update(state, new_params, new_optax_state, step_calls, batch_loss)
 
     def _lookahead_step(self, problem: Problem, state: OptimizerState, key: Array | None) -> OptimizerState:
         """Take a step of `optax.lookahead` on the full objective, with the gradient at its fast weights."""
@@ -266,7 +274,7 @@ class Optimizer(Solver):
         params, inner, update_calls = self.apply_update(
             problem.value, state.iterate, value, gradient, state.inner, extra
         )
-        return _unevaluated_state(state, params, inner, ONE_GRADIENT_CALL + extra_calls + update_calls, value)
+        return _state_after_update(state, params, inner, ONE_GRADIENT_CALL + extra_calls + update_calls, value)
 
     def _full_gradient_step(self, problem: Problem, state: OptimizerState, key: Array | None) -> OptimizerState:
         """Take a step with the gradient in the state, and evaluate the full objective at the new point."""
@@ -281,7 +289,7 @@ class Optimizer(Solver):
         return OptimizerState(x, calls, inner, value=value, gradient=gradient, gradient_norm=trees.norm(gradient))
 
 
-def _unevaluated_state(
+def _state_after_update(
     state: OptimizerState, params: PyTree, optax_state: PyTree, calls: Calls, value: Array
 ) -> OptimizerState:
     """Return the state after a step that does not evaluate its new point. `value` is that of the point before."""
@@ -356,27 +364,31 @@ def _evaluate_new_point(
 ) -> tuple[Array, PyTree, Calls]:
     """Return the value and the gradient at the new point `x`, and the oracle calls that they cost.
 
-    If the transformation ends with a line search that stores its gradient, that search has evaluated `x` already, and
-    its results are taken from Optax's state `optax_state` for free.
+    If the transformation ends with a line search, Optax's state may hold both results already. They are then reused.
     """
 
-    def shapes_and_dtypes(tree: PyTree) -> PyTree:
-        return jax.tree.map(lambda leaf: (leaf.shape, leaf.dtype), tree)
+    def shapes_and_dtypes(value: Array | None, gradient: PyTree) -> PyTree:
+        return jax.tree.map(lambda leaf: (leaf.shape, leaf.dtype), (value, gradient))
+
+    def evaluate() -> tuple[Array, PyTree]:
+        return problem.value_and_gradient(x)
 
     search = _final_line_search(transformation, optax_state)
     if search is None:
-        return *problem.value_and_gradient(x), ONE_GRADIENT_CALL
+        return *evaluate(), ONE_GRADIENT_CALL
 
-    # The stored results are usable only if they have the types of those in the `previous` state.
-    stored = search.value, _make_point_converter(transformation, optax_state, x).from_optax(search.grad)
-    if shapes_and_dtypes(stored) != shapes_and_dtypes((previous.value, previous.gradient)):
-        return *problem.value_and_gradient(x), ONE_GRADIENT_CALL
+    converter = _make_point_converter(transformation, optax_state, x)
+    stored_value = search.value
+    stored_gradient = converter.from_optax(search.grad)
 
-    # After an infinite value, a line search returns to its start, but keeps the value of its last trial. Then `x` must
-    # be evaluated after all.
-    is_finite = jnp.isfinite(search.value)
-    value, gradient = jax.lax.cond(is_finite, lambda: stored, lambda: problem.value_and_gradient(x))
-    return value, gradient, Calls(gradient=jnp.where(is_finite, 0, 1))
+    # A compiled loop needs the same shapes and dtypes in every step.
+    if shapes_and_dtypes(stored_value, stored_gradient) != shapes_and_dtypes(previous.value, previous.gradient):
+        return *evaluate(), ONE_GRADIENT_CALL
+
+    # A stored value that is not finite belongs to a rejected trial point, not to `x`.
+    is_reusable = jnp.isfinite(stored_value)
+    value, gradient = jax.lax.cond(is_reusable, lambda: (stored_value, stored_gradient), evaluate)
+    return value, gradient, Calls(gradient=jnp.where(is_reusable, 0, 1))
 
 
 def _line_search_states(optax_state: PyTree) -> list[PyTree]:
@@ -452,14 +464,16 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
     """Make a solver from an Optax optimizer.
 
     **Arguments:**
-    - `factory`: an Optax factory such as `optax.adam`, or a ready-made transformation. With a factory, numbers among
-      the options can change without recompiling, unless the factory needs their values in Python (`if nesterov:`).
-      A ready-made transformation has fixed numbers, and another one always compiles again.
+    - `factory`: an Optax factory such as `optax.adam`, or a ready-made transformation such as `optax.adam(0.1)`.
+      With a factory, numeric options can change without recompiling, unless the factory reads their values in Python
+      (`if nesterov:`). Each new ready-made transformation is compiled anew, since its numbers are fixed.
     - `options`: keyword arguments of the factory.
 
-    **Returns:** a solver that needs the oracle `gradient`. Its point is `params` as in a loop by hand, and the slow
-    weights for `lookahead`. The average of a schedule-free method is `schedule_free_eval_params(state.inner, x)`. A run
-    raises an error for `dpsgd`, and for an update that needs arguments which it cannot supply.
+    **Returns:** a solver that needs the oracle `gradient`.
+    - The solver's point is what Optax calls `params`. For `lookahead`, the point is the slow weights.
+    - For a schedule-free method, `schedule_free_eval_params(state.inner, x)` gives the averaged point.
+    - Running the solver raises an error if the optimizer is `dpsgd`, or if the optimizer's update needs arguments that
+      the run cannot supply.
 
     **Raises:** `InputError` for an option that the factory does not have, or a learning rate that is
     not positive.
@@ -477,7 +491,7 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
     [3. 3.]
     ```
     """
-    # A class such as `optax.MultiSteps` has both methods too, but is a factory.
+    # A transformation has the methods `init` and `update`. A class such as `optax.MultiSteps` is a factory.
     has_methods = all(callable(getattr(factory, name, None)) for name in ("init", "update"))
     is_ready_made = has_methods and not isinstance(factory, type)
     if is_ready_made:
@@ -496,17 +510,24 @@ def optimizer(factory: Callable | optax.GradientTransformation, /, **options: An
         raise InputError("factory", got=type(factory).__name__, expected=expected)
 
     label = getattr(factory, "__name__", type(factory).__name__)
-    options = with_current_keywords(factory, options)
+    current_options = with_current_keywords(factory, options)  # This translates deprecated names of options.
+    return _build_from_factory(factory, label, current_options)
+
+
+def _build_from_factory(factory: Callable, label: str, options: dict[str, PyTree]) -> Optimizer:
+    """Check the options of an Optax factory, and build the solver. `label` names the factory in messages."""
     _check_option_names(factory, label, options)
     _check_option_values(factory, options)
 
-    # Call the factory now, so that it checks the options before they are traced. NumPy scalars avoid any compilation.
+    # A trial call lets the factory check the options too. It gets NumPy scalars, since arithmetic on JAX scalars would
+    # trigger a compilation.
     trial_options = options if is_traced(options) else _with_numpy_scalars(options)
-    extra_arguments = find_extra_arguments(factory(**trial_options))
+    trial_transformation = factory(**trial_options)
+    update_keywords = find_extra_arguments(trial_transformation)
 
-    numbers, static_options = _split_options(factory, label, options)
+    numeric_options, static_options = _split_options(factory, label, options)
     return Optimizer(
-        numbers=numbers, options=static_options, factory=factory, label=label, extra_arguments=extra_arguments
+        numbers=numeric_options, options=static_options, factory=factory, label=label, extra_arguments=update_keywords
     )
 
 

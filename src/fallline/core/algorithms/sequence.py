@@ -125,26 +125,32 @@ class Sequence(Solver):
 
     def _step_stage(self, problem: Problem, state: SequenceState, i: int, key: Array | None) -> SequenceState:
         """Take one step of stage `i`. If the step ends the stage, start the next stage at the point reached."""
-        stage_state = self.stages[i].step(problem, _stage_state(state, i), key=key)
-        has_ended, rule_state, rule_calls = self._test_stage(problem, stage_state, i, rule_state=state.memory[i])
-
-        # Store the new states of the stage's stopping rule and of its solver.
-        with_rule_state = dataclasses.replace(state, memory=_replace_item(state.memory, i, rule_state))
-        counted_stage_state = dataclasses.replace(stage_state, calls=stage_state.calls + rule_calls)
-        stepped = _with_stage_state(with_rule_state, i, counted_stage_state)
+        solver_state = self.stages[i].step(problem, _stage_state(state, i), key=key)
+        stepped, has_ended = self._store_and_test_step(problem, state, i, solver_state)
 
         is_last_stage = i == len(self.stages) - 1
         if is_last_stage:
-            return self._copy_stage_metrics(stepped, stage_state, is_done=has_ended)
+            return self._copy_stage_metrics(stepped, solver_state, is_done=has_ended)
 
-        running = self._copy_stage_metrics(stepped, stage_state, is_done=False)
+        unfinished = self._copy_stage_metrics(stepped, solver_state, is_done=False)
         next_key = None if key is None else jax.random.fold_in(key, _NEXT_STAGE_SALT)
 
-        def start_next_stage(state: SequenceState) -> SequenceState:
-            return self._start_stage(problem, state, i + 1, next_key)
+        def start_next_stage(current: SequenceState) -> SequenceState:
+            return self._start_stage(problem, current, i + 1, next_key)
 
-        # The cast removes weak types, so that both branches return the same types.
-        return jax.lax.cond(has_ended, start_next_stage, lambda state: state, trees.cast_like(running, running))
+        # Both branches of `cond` must return the same types.
+        return jax.lax.cond(has_ended, start_next_stage, lambda current: current, _without_weak_types(unfinished))
+
+    def _store_and_test_step(
+        self, problem: Problem, state: SequenceState, i: int, solver_state: State
+    ) -> tuple[SequenceState, Array]:
+        """Store the new `solver_state` of stage `i`. Return the sequence's new state, and whether the stage ends."""
+        rule_states = state.memory
+        has_ended, new_rule_state, test_calls = self._test_stage(problem, solver_state, i, rule_state=rule_states[i])
+
+        with_new_rule_state = dataclasses.replace(state, memory=_replace_item(rule_states, i, new_rule_state))
+        with_test_calls = dataclasses.replace(solver_state, calls=solver_state.calls + test_calls)
+        return _with_stage_state(with_new_rule_state, i, with_test_calls), has_ended
 
     def _start_stage(self, problem: Problem, state: SequenceState, i: int, key: Array | None) -> SequenceState:
         """Initialize the solver of stage `i` at the current point, and make this stage the active stage."""
@@ -253,24 +259,38 @@ def _parse_stage(stage: object, *, is_last: bool) -> tuple[Solver, StoppingRule 
 
     A stage is a pair (solver, until), where `until` is a number of steps or a stopping rule, or else a solver alone.
     """
-    solver, until = stage if isinstance(stage, tuple) and len(stage) == 2 else (stage, None)
+    if isinstance(stage, tuple) and len(stage) == 2:
+        solver, until = stage
+    else:
+        solver, until = stage, None
     if not isinstance(solver, Solver):
         raise InputError(
             "stages", got=repr(stage), expected="pairs (solver, until); wrap Optax optimizers in optimizer(...)"
         )
 
     if until is None:
-        # The last stage ends with the run. A solver without a default stopping rule is taken to end by its own test.
-        ends_by_itself = is_last or solver.stopping() is None
-        if not ends_by_itself:
+        # The last stage needs no `until`, since it ends with the run.
+        if not is_last and _needs_stopping_rule(solver):
             expected = "(solver, until), with a number of steps or a stopping rule"
             raise InputError("stages", got=f"{solver.name} without an end", expected=expected)
         return solver, None
 
     if isinstance(until, StoppingRule):
-        if "seconds" in until.needs:
+        is_time_limit = "seconds" in until.needs
+        if is_time_limit:
             raise InputError("stages", got=until.describe(), expected="a rule without a clock")
         return solver, until
 
     check_count("until", until, 1)
     return solver, _Steps(until)
+
+
+def _needs_stopping_rule(solver: Solver) -> bool:
+    """Tell whether a solver relies on a stopping rule. A solver with a built-in test declares no default rule."""
+    default_rule = solver.stopping()
+    return default_rule is not None
+
+
+def _without_weak_types(state: SequenceState) -> SequenceState:
+    """Cast each leaf to its own dtype, which removes JAX's weak types."""
+    return trees.cast_like(state, state)

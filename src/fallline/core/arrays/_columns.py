@@ -20,24 +20,25 @@ def column_names(table: object) -> ColumnNames:
 
 
 def reorder_columns(argument: str, table: PyTree, names: ColumnNames) -> PyTree:
-    """Return a data frame with its columns reordered to match `names`. `argument` names it in an error message.
+    """Return a data frame with its columns in the order of the expected `names`.
 
-    The table is returned as it is if it is a plain array, has another number of columns, or differs only by names that
-    occur in no other position, such as `x_after` in the place of `x_before`.
+    The table is returned unchanged if it is a plain array, if it has another number of columns, or if no column is
+    misplaced. A column that was only renamed, such as `x_after` in the place of `x_before`, is not misplaced.
 
-    **Raises:** `InputError` if some of the names occur in other positions, but the columns are no permutation of
+    **Raises:** `InputError` for the argument named `argument`, if a column is misplaced and no reordering gives
     `names`.
     """
     columns = column_names(table)
     if len(columns) != len(names):
         return table
 
-    # A column keeps its position if it has the expected name, or if neither name occurs in the other table.
-    keeps_position = (
-        column == name or (column not in names and name not in columns)
-        for column, name in zip(columns, names, strict=True)
-    )
-    if all(keeps_position):
+    def is_in_place(column: Hashable, expected_name: Hashable) -> bool:
+        if column == expected_name:
+            return True
+        is_renamed = column not in names and expected_name not in columns
+        return is_renamed
+
+    if all(map(is_in_place, columns, names)):
         return table
 
     has_duplicates = len(set(columns)) < len(columns)

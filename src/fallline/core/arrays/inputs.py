@@ -238,34 +238,30 @@ def as_floats(
     allows_complex: bool = False,
     requires_finite: bool = True,
 ) -> Any:
-    """Data as a floating array in the precision of the run: NumPy's, unless it is a JAX array or a tracer already.
+    """Convert data to a floating-point array in JAX's current precision, which is 32 or 64 bits.
+
+    A JAX array stays a JAX array. Any other value becomes a NumPy array.
 
     **Arguments:**
-    - `argument`, `expected`: for the message, such as `"data"` and `"a real array of shape (rows, d)"`.
-    - `ndim`: the number of axes, where it is fixed.
+    - `argument`, `expected`: texts for the error message, such as `"data"` and `"a real array of shape (rows, d)"`.
+    - `ndim`: the required number of axes, or None for any number.
     - `allows_complex`: whether complex numbers are allowed.
     - `requires_finite`: whether NaN and infinity are rejected.
 
-    **Raises:** `InputError` for anything but an array of numbers, for another number of axes, and for no entries.
+    **Raises:** `InputError` if the value is not an array of numbers, has the wrong number of axes, or is empty.
     """
     array = value
-    if not isinstance(value, jax.Array):  # tracers are JAX arrays
+    if not isinstance(value, jax.Array):  # Tracers count as JAX arrays.
         try:
             array = as_numpy(value)
-        except (ValueError, TypeError):  # rows of different lengths, no numbers
+        except (ValueError, TypeError):  # For example, the rows have different lengths.
             raise InputError(argument, got=trees.describe_array(value), expected=expected) from None
 
-    # Integers, and lists or numbers that only the conversion made 64-bit, go straight to the precision of the run. The
-    # user did not choose 64 bits for them, so they get a warning only if a column would lose its variation.
+    # NumPy reads Python floats as float64. The user did not ask for 64 bits then, so losing them is worth no warning.
     is_integer = jnp.issubdtype(array.dtype, jnp.integer)
-    became_64_bits = array.dtype in _64_BIT_FLOATS and not isinstance(value, np.ndarray)
-    if is_integer or became_64_bits:
-        if not isinstance(array, jax.Array):
-            array = array.astype(np.result_type(array.dtype, np.float64))
-        for message in coarse_column_warnings(array):
-            _warn(message)
-        widest_dtype = np.result_type(array.dtype, np.float64)
-        array = array.astype(jax.dtypes.canonicalize_dtype(widest_dtype))
+    has_implicit_64_bits = array.dtype in _64_BIT_FLOATS and not isinstance(value, np.ndarray)
+    if is_integer or has_implicit_64_bits:
+        array = _to_default_float(array)
 
     has_allowed_dtype = jnp.issubdtype(array.dtype, jnp.inexact if allows_complex else jnp.floating)
     if not has_allowed_dtype or ndim not in (None, array.ndim) or array.size == 0:
@@ -275,6 +271,18 @@ def as_floats(
         _refuse_masked(argument, value)
         check_finite(argument, array)
     return cast_to_run_precision(array)
+
+
+def _to_default_float(array: PyTree) -> PyTree:
+    """Cast an array to JAX's default real or complex dtype. Warn only if the rounding flattens a column.
+
+    For example, float32 cannot tell nearby Unix timestamps apart.
+    """
+    dtype_64 = np.result_type(array.dtype, np.float64)
+    unrounded = array if isinstance(array, jax.Array) else array.astype(dtype_64)
+    for message in coarse_column_warnings(unrounded):
+        _warn(message)
+    return unrounded.astype(jax.dtypes.canonicalize_dtype(dtype_64))
 
 
 def as_float64(argument: str, value: object, expected: str, *, ndim: int | None = None) -> np.ndarray:
@@ -368,15 +376,17 @@ def split_parameters(
 ) -> tuple[PyTree, Callable[[PyTree], PyTree]]:
     """Separate the arrays that are optimized from the rest of a starting point.
 
-    **Arguments:** `x0` — any pytree of floating or complex arrays; or an Equinox or Flax NNX model, whose other leaves
-    (activation functions, integer buffers, NNX states that are not parameters) stay unchanged; `name` — the argument,
-    for messages; `training` — whether a Flax model may be in training mode, because the function gets a key.
+    **Arguments:**
+    - `x0`: a pytree of floating or complex arrays, an Equinox model, or a Flax NNX model. Of a model, only the
+      parameters are optimized. Its activation functions, integer buffers and other states stay unchanged.
+    - `name`: the name of `x0` in error messages.
+    - `training`: whether to accept a Flax model in training mode.
 
-    **Returns:** `(x, rebuild)`: `x` has the arrays to optimize, and `rebuild(x)` has the form of `x0`. `rebuild` is a
-    pytree, whose leaves are those that stay unchanged.
+    **Returns:** the arrays `x` to optimize, and a function `rebuild` such that `rebuild(x)` has the form of `x0`. For a
+    model, `rebuild` is a `jax.tree_util.Partial` that holds the unchanged parts.
 
-    **Raises:** `InputError` where there is nothing to optimize, where a plain container has a leaf that cannot be
-    optimized, where an entry is not finite, and for a Flax model in training mode.
+    **Raises:** `InputError` if there is nothing to optimize, if a plain container has a leaf that cannot be optimized,
+    if an entry is not finite, or if a Flax model is in training mode although `training` is false.
     """
     if is_nnx_module(x0):
         from flax import nnx  # the user's own installation
@@ -384,31 +394,35 @@ def split_parameters(
         if not training:
             _check_evaluation_mode(name, x0, nnx.iter_modules(x0))
 
-        # `x` gets the parameters, and `rest` every other state of the model.
-        graph, x, rest = nnx.split(x0, nnx.Param, ...)
+        graph, x, other_states = nnx.split(x0, nnx.Param, ...)
         check_finite(name, x)
-        return x, jax.tree_util.Partial(nnx.merge, graph, rest)
+        return x, jax.tree_util.Partial(nnx.merge, graph, other_states)
 
     if not jax.tree.leaves(x0):
         raise InputError(name, got=f"{type(x0).__name__} without leaves", expected="at least one array to optimize")
     if _has_equinox_module(x0):
-        x, static = eqx.partition(x0, eqx.is_inexact_array)
-        if not jax.tree.leaves(x):
+        parameters, static = eqx.partition(x0, eqx.is_inexact_array)
+        if not jax.tree.leaves(parameters):
             raise InputError(
                 name, got=f"{type(x0).__name__} without floating arrays", expected="a model with parameters"
             )
-        x = cast_to_run_precision(x)
+        x = cast_to_run_precision(parameters)
         rebuild = jax.tree_util.Partial(eqx.combine, static)
     else:
         x = _as_floating_arrays(name, x0)
         rebuild = _identity
 
-    for path, leaf in jax.tree_util.tree_leaves_with_path(x):
+    _refuse_empty_arrays(name, x)
+    check_finite(name, x)
+    return x, rebuild
+
+
+def _refuse_empty_arrays(name: str, tree: PyTree) -> None:
+    """Raise `InputError` if an array in the pytree has no entries. `name` is the pytree's name in the message."""
+    for path, leaf in jax.tree_util.tree_leaves_with_path(tree):
         if leaf.size == 0:
             leaf_name = name + jax.tree_util.keystr(path)
             raise InputError(leaf_name, got=trees.describe_array(leaf), expected="an array with at least one entry")
-    check_finite(name, x)
-    return x, rebuild
 
 
 def _as_floating_arrays(name: str, x0: PyTree) -> PyTree:

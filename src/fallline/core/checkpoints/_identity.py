@@ -95,27 +95,38 @@ def hash_arguments(arguments: Mapping[str, object]) -> dict[str, str]:
 
 def _hashed_content(value: PyTree) -> object:
     """Reduce an argument of a call to the arrays, plain values and functions that its hash should cover."""
-    # Descend a pytree one level at a time, so that the static part of each node, such as its class, is covered too.
-    is_container = not jax.tree_util.all_leaves([value])
-    if is_container:
-        children = jax.tree.leaves_with_path(value, is_leaf=lambda node: node is not value)
-        contents = [(jax.tree_util.keystr(path), _hashed_content(child)) for path, child in children]
-        return _static_content(value), *contents
+    is_leaf = jax.tree_util.all_leaves([value])
+    if not is_leaf:
+        # The hash covers the container's static part, such as its class, and each child with its key.
+        children = [(key, _hashed_content(child)) for key, child in _list_children(value)]
+        return (_static_content(value), *children)
 
-    # A class has the attributes that are tested below too, but only an instance holds data.
     is_instance = not isinstance(value, type)
     if is_instance and hasattr(value, "state_dict"):  # such as a PyTorch module
         return _hashed_content(dict(value.state_dict()))
     if hasattr(value, "tocoo"):  # a sparse matrix
         entries = value.tocoo()
-        return entries.shape, entries.row, entries.col, entries.data
-    if is_instance and hasattr(value, "__array__"):
-        return as_array(value), *map(str, column_names(value))
+        return (entries.shape, entries.row, entries.col, entries.data)
+    if is_instance and hasattr(value, "__array__"):  # an array, a tensor or a data frame
+        return (as_array(value), *map(str, column_names(value)))
 
-    # The library's own functions and classes count by name, since their code changes between releases.
-    if str(getattr(value, "__module__", "")).startswith("fallline."):
-        return getattr(value, "__qualname__", None) or _hashed_content(getattr(value, "__dict__", None))
-    return value
+    is_from_fallline = str(getattr(value, "__module__", "")).startswith("fallline.")
+    if not is_from_fallline:
+        return value
+
+    # The library's code changes between releases, so it is not hashed. A function or a class is identified by its
+    # name, and an instance by its attributes.
+    name = getattr(value, "__qualname__", None)
+    if name:
+        return name
+    return _hashed_content(getattr(value, "__dict__", None))
+
+
+def _list_children(container: PyTree) -> list[tuple[str, PyTree]]:
+    """List the direct children of a pytree, each with its key as text."""
+    # Flattening stops after one level if every node below the root counts as a leaf.
+    children = jax.tree.leaves_with_path(container, is_leaf=lambda node: node is not container)
+    return [(jax.tree_util.keystr(path), child) for path, child in children]
 
 
 def _static_content(node: PyTree) -> object:

@@ -43,6 +43,7 @@ __all__ = ["VerifiedCheckpoint"]
 
 _REPLAYED_STEPS = 5  # steps that are taken again, or those up to the first record if they are more
 _MAX_REPLAY_DRIFT = 0.01  # how far they may be off, relative to the change since the start
+_TOLERANCE_EXPONENT = 2 / 3  # a recomputed value must agree in about two thirds of its digits
 
 # Paths in the carry, the pytree that one step passes to the next.
 _POINT_PATH = re.compile(re.escape(POINT_PATH) + r"\b")
@@ -90,27 +91,41 @@ class VerifiedCheckpoint:
         self._verify(initial_carry, current_leaves)
 
     def _verify(self, initial_carry: Carry, current_leaves: Mapping[str, PyTree]) -> None:
-        """Raise `InputError` unless the checkpoint belongs to this run, whose initial state has `current_leaves`."""
+        """Raise `InputError` unless the checkpoint belongs to this run. Convert a checkpoint of another version.
+
+        `initial_carry` is the loop's state at the start of this run. `current_leaves` has its arrays by pytree path.
+        """
         saved = self._saved
-        has_same_layout = current_leaves.keys() == saved.arrays.keys()
+        has_same_paths = current_leaves.keys() == saved.arrays.keys()
 
-        is_stream = self._advance is None
-        if is_stream:
-            # The data of a stream cannot be compared or replayed, so only the settings and the layout are checked.
+        if self._is_stream:
+            # The data of a stream cannot be compared or replayed, so only the settings and the paths are checked.
             differing_part = find_stream_mismatch(saved, self._run_header)
-            if differing_part or not has_same_layout:
-                self._raise_mismatch(differing_part or "solver")
+            if differing_part:
+                self._raise_mismatch(differing_part)
+            if not has_same_paths:
+                self._raise_mismatch("solver")
             return
 
-        if has_matching_hashes(saved, self._run_header) and has_same_layout:
-            # `Oracles` are Python functions. They may read data that no hash covers, such as a file.
-            if isinstance(self._setup.problem, Oracles):
-                self._check_values(initial_carry, self._stored_point(initial_carry.state.x))
+        if has_matching_hashes(saved, self._run_header) and has_same_paths:
+            if self._may_read_unhashed_data:
+                self._check_objective_values(initial_carry, self._stored_point(initial_carry.state.x))
             return
 
-        # The same run can have other hashes or another layout under other software versions.
-        self._saved = dataclasses.replace(saved, arrays=_with_lists_stacked(saved.arrays, current_leaves))
+        # The hashes or the paths differ, but another software version can cause that for the same run.
+        arrays_in_current_form = _stack_scalar_lists(saved.arrays, current_leaves)
+        self._saved = dataclasses.replace(saved, arrays=arrays_in_current_form)
         self._verify_and_migrate(initial_carry)
+
+    @property
+    def _is_stream(self) -> bool:
+        """Whether the run reads a stream of batches. Only such a run has no function for repeating its steps."""
+        return self._advance is None
+
+    @property
+    def _may_read_unhashed_data(self) -> bool:
+        """Whether the problem consists of untraced Python functions, which may read a file that no hash covers."""
+        return isinstance(self._setup.problem, Oracles)
 
     def restore_loop_state(self) -> tuple[Carry, History, float]:
         """Return the loop's state, the history and the run time in seconds, as they were at the checkpoint."""
@@ -135,40 +150,44 @@ class VerifiedCheckpoint:
         raise checkpoint_mismatch_error(self._saved.path.parent, part)
 
     def _verify_and_migrate(self, initial_carry: Carry) -> None:
-        """Verify a checkpoint whose hashes or layout differ from this run's, and match its arrays to the current state.
+        """Verify a checkpoint that another software version may have written, and adapt its arrays to this version.
 
-        Other software versions can cause such differences for the same run. So the settings are compared, and stored
-        values and the first steps are computed again. Evidence of another run raises `InputError`; what merely cannot
-        be verified gives a warning. The matched arrays are left in `self._arrays`.
+        Hashes do not carry over between versions. So the settings, the objective values and the first steps are
+        compared instead. A clear mismatch raises `InputError`, and a remaining doubt gives a warning.
+
+        `initial_carry` is the loop's state at the start of this run. The adapted arrays are stored in `self._arrays`.
         """
-        saved = self._saved
-        solver = self._setup.solver
-        differing_part = find_differing_part(saved, self._run_header, self._setup)
+        differing_part = find_differing_part(self._saved, self._run_header, self._setup)
         if differing_part is not None:
             self._raise_mismatch(differing_part)
 
-        x = self._stored_point(initial_carry.state.x)
-        self._check_values(initial_carry, x)
+        stored_point = self._stored_point(initial_carry.state.x)
+        self._check_objective_values(initial_carry, stored_point)
 
-        # A field that the checkpoint lacks is taken from the solver as initialized at the stored point.
-        carry_at_x, _ = self._init_carry(x)
-        self._arrays, missing_fields = self._match_arrays(carry_at_x)
+        # A solver that is newly initialized at the stored point supplies the fields that the checkpoint lacks.
+        fresh_carry, _ = self._init_carry(stored_point)
+        self._arrays, missing_fields = self._merge_stored_arrays(fresh_carry)
 
-        # A new version may have changed the steps of the library's own solvers, but not those of a plain Optax
-        # optimizer.
+        # A plain Optax optimizer takes the same steps in every version of fallline, so other steps mean another solver.
         has_same_steps = self._reproduces_first_steps(initial_carry)
-        if not has_same_steps and runs_only_optax(solver):
+        if not has_same_steps and runs_only_optax(self._setup.solver):
             self._raise_mismatch("solver")
+        self._warn_about_doubts(missing_fields, has_same_steps=has_same_steps)
 
-        caveats = []
+    def _warn_about_doubts(self, missing_fields: list[str], *, has_same_steps: bool) -> None:
+        """Warn if the checkpoint has an old format, came from other steps, or lacks fields of the solver's state."""
+        saved = self._saved
+        doubts = []
         if saved.format < FIRST_FULL_FORMAT:
-            caveats.append(f"its format {saved.format} cannot prove that it is the same run")
+            doubts.append(f"its format {saved.format} cannot prove that it is the same run")
         if not has_same_steps:
-            caveats.append(f"{solver.name} now takes other steps from the start: its code or settings changed")
+            doubts.append(
+                f"{self._setup.solver.name} now takes other steps from the start: its code or settings changed"
+            )
         if missing_fields:
-            caveats.append(f"it lacks the solver's {', '.join(missing_fields)}, initialized anew at the stored point")
-        if caveats:
-            warn_user(f"checkpoint: continuing from {saved.path}, although {'; and '.join(caveats)}")
+            doubts.append(f"it lacks the solver's {', '.join(missing_fields)}, initialized anew at the stored point")
+        if doubts:
+            warn_user(f"checkpoint: continuing from {saved.path}, although {'; and '.join(doubts)}")
 
     def _stored_point(self, template: PyTree) -> PyTree:
         """Return the stored point. Its leaves are matched by order, since a model's library may rename them."""
@@ -177,47 +196,60 @@ class VerifiedCheckpoint:
             self._raise_mismatch("start")
         return restore_leaves(dict(zip(leaves_by_path(template), stored, strict=True)), template)
 
-    def _check_values(self, initial_carry: Carry, x: PyTree) -> None:
-        """Raise `InputError` unless the problem still has the stored values at the stored point `x` and at the start.
+    def _check_objective_values(self, initial_carry: Carry, x: PyTree) -> None:
+        """Raise `InputError` unless the objective still has its stored values, at the last point `x` and at the start.
 
-        The value that is compared is the problem's first metric.
+        The check at `x` is skipped if the hashes already prove that the problem is unchanged. `initial_carry` is the
+        loop's state at the start of this run.
         """
-        saved = self._saved
-        problem = self._setup.problem
-        metric = problem.measures[0]
-        initial_value = float(saved.history[metric][0]) if metric in saved.history else None
-        last_value = self._stored_value(metric)
+        history = self._saved.history
+        objective_name = self._objective_name
+        initial_value = float(history[objective_name][0]) if objective_name in history else None
+        last_value = self._stored_value(objective_name)
 
-        # Equal hashes prove nothing for `Oracles`, since these Python functions may read a file.
-        has_same_hash = saved.about["problem"] == self._run_header["problem"]
-        is_same_problem = has_same_hash and not isinstance(problem, Oracles)
+        stored_header = self._saved.about
+        has_same_hash = stored_header["problem"] == self._run_header["problem"]
+        is_same_problem = has_same_hash and not self._may_read_unhashed_data
         if last_value is not None and not is_same_problem:
-            scale = abs(initial_value or 0.0)
-            if not self._reproduces_value(last_value, x, scale):
+            typical_magnitude = 0.0 if initial_value is None else abs(initial_value)
+            if not self._reproduces_objective(last_value, x, typical_magnitude):
                 self._raise_mismatch("problem")
 
         self._check_initial_value(initial_value, initial_carry.state.x, is_same_problem=is_same_problem)
 
-    def _check_initial_value(self, stored_value: float | None, first_point: PyTree, *, is_same_problem: bool) -> None:
-        """Raise `InputError` unless the problem has the checkpoint's initial value at `first_point`.
+    @property
+    def _objective_name(self) -> str:
+        """The name of the problem's main metric, usually "value". A problem lists this metric first."""
+        metric_names = self._setup.problem.measures
+        return metric_names[0]
 
-        `first_point` is the start as the solver has initialized it. `stored_value` is None if it was not recorded.
+    def _check_initial_value(self, stored_value: float | None, first_point: PyTree, *, is_same_problem: bool) -> None:
+        """Raise `InputError` unless the objective at step 0 has the value that the checkpoint has stored.
+
+        **Arguments:**
+        - `stored_value`: the objective at step 0 in the checkpoint, or None if it was not recorded.
+        - `first_point`: the point at step 0. It is the user's x0, unless the solver's initialization has moved it.
+        - `is_same_problem`: whether hashes prove that the problem is unchanged.
         """
-        is_same_start = has_same_start(self._saved, self._setup)
+        is_same_x0 = has_same_start(self._saved, self._setup)
         if stored_value is None:
-            # In an old format, the hash of the start is then the only evidence.
-            if self._saved.format < FIRST_FULL_FORMAT and not is_same_start:
+            # Newer formats store a summary of x0, which has been compared already. Old formats have only its hash.
+            is_old_format = self._saved.format < FIRST_FULL_FORMAT
+            if is_old_format and not is_same_x0:
                 self._raise_mismatch("start")
             return
 
-        if is_same_start and is_same_problem:
-            return
+        if is_same_x0:
+            if is_same_problem:
+                return
 
-        # A solver that moves the start before the first record may move it differently in each version.
-        if is_same_start and _are_unequal(first_point, self._setup.x):
-            return
-        if not self._reproduces_value(stored_value, first_point, scale=0.0):
-            self._raise_mismatch("problem" if is_same_start else "start")
+            # Each version may move x0 differently, so the value at a moved point proves nothing.
+            has_solver_moved_x0 = _are_unequal(first_point, self._setup.x)
+            if has_solver_moved_x0:
+                return
+
+        if not self._reproduces_objective(stored_value, first_point, typical_magnitude=0.0):
+            self._raise_mismatch("problem" if is_same_x0 else "start")
 
     def _stored_value(self, metric: str) -> float | None:
         """Return the value of a metric at the stored point, if the checkpoint has it."""
@@ -231,27 +263,28 @@ class VerifiedCheckpoint:
             return None
         return float(value)
 
-    def _reproduces_value(self, stored: float, x: PyTree, scale: float) -> bool:
-        """Tell whether the problem's first metric at `x` equals the `stored` value, up to rounding errors.
+    def _reproduces_objective(self, stored: float, x: PyTree, typical_magnitude: float) -> bool:
+        """Tell whether the objective at `x` equals the `stored` value, up to rounding errors.
 
-        `scale` is a typical magnitude of the metric, and sets the absolute tolerance. A stored value that is not finite
-        cannot be checked, and passes.
+        An additional absolute tolerance is proportional to the objective's `typical_magnitude`. A stored value that is
+        not finite cannot be checked, and passes.
         """
         if not np.isfinite(stored):
             return True
-        tolerance = self._machine_epsilon ** (2 / 3) * scale
+        tolerance = self._machine_epsilon**_TOLERANCE_EXPONENT * typical_magnitude
 
-        def evaluate_at_multiple(problem: Problem, factor: float) -> float:
-            scaled_x = x if factor == 1 else jax.tree.map(lambda leaf: leaf * factor, x)
-            return self._evaluate_metric(problem, scaled_x)
+        # The comparison measures the objective's rounding noise at points factor · x, with factors very close to 1.
+        def evaluate_near_x(problem: Problem, factor: float) -> float:
+            nearby_x = x if factor == 1 else jax.tree.map(lambda leaf: leaf * factor, x)
+            return self._evaluate_metric(problem, nearby_x)
 
         # Early releases evaluated all rows of the data at once instead of in blocks. That changes a loss which couples
         # the rows, so both forms of the problem are tried.
         for problem in (self._setup.problem, self._unblocked_problem()):
             if problem is None:
                 continue
-            evaluate = functools.partial(evaluate_at_multiple, problem)
-            if reproduces_values(stored, evaluate, self._machine_epsilon, tolerance):
+            evaluate = functools.partial(evaluate_near_x, problem)
+            if reproduces_values(stored, evaluate, rounding=self._machine_epsilon, error=tolerance):
                 return True
         return False
 
@@ -276,70 +309,88 @@ class VerifiedCheckpoint:
         return max(float(jnp.finfo(leaf.dtype).eps) for leaf in jax.tree.leaves(self._setup.x))
 
     def _reproduces_first_steps(self, initial_carry: Carry) -> bool:
-        """Take the first few steps again, and tell whether the problem's first metric matches the stored records.
+        """Repeat the first few steps, and tell whether their objective values match the checkpoint's history.
 
-        The answer is True if there are no such records, or if the data are a stream, which cannot be replayed.
+        The answer is True if there is nothing to compare. `initial_carry` is the loop's state at step 0.
         """
         history = self._saved.history
-        recorded_names = self._setup.plan.record
-        metric = self._setup.problem.measures[0]
-        every = self._saved.about["every"]
-        is_early_step = (history["step"] > 0) & (history["step"] <= max(_REPLAYED_STEPS, every))
-        steps = history["step"][is_early_step]
+        objective_name = self._objective_name
+        steps = self._list_early_recorded_steps()
 
-        has_records = metric in history and metric in recorded_names and len(steps) > 0
-        if self._advance is None or not has_records:
+        has_records = objective_name in history and objective_name in self._setup.plan.record and len(steps) > 0
+        if self._advance is None or not has_records:  # A run on a stream of batches cannot repeat its steps.
             return True
 
-        # The loop records step k · every in row k − 1. The stored history begins with step 0.
         carry = self._advance(initial_carry, int(steps[-1]))
-        replayed = np.asarray(carry.rows, np.float64)[steps // every - 1, recorded_names.index(metric)]
-        stored_column = np.asarray(history[metric], np.float64)
-        stored = stored_column[1 : len(steps) + 1]
+        replayed = self._read_recorded_objective(carry, steps)
 
-        tolerance = self._replay_tolerance(stored, initial_value=stored_column[0])
+        all_stored = np.asarray(history[objective_name], np.float64)
+        initial_value, later_values = all_stored[0], all_stored[1:]
+        stored = later_values[: len(steps)]
+
+        tolerance = self._replay_tolerance(stored, initial_value=initial_value)
         is_close = np.abs(replayed - stored) <= tolerance
         if np.all(is_close | ~np.isfinite(stored)):
             return True
 
-        # Early releases computed their records on all rows of the data at once. Try that for the last replayed step.
+        # Early releases evaluated the objective on all data at once, not in blocks. Try that for the last step.
         unblocked = self._unblocked_problem()
         if unblocked is None:
             return False
         return bool(abs(self._evaluate_metric(unblocked, carry.state.x) - stored[-1]) <= tolerance[-1])
 
+    def _list_early_recorded_steps(self) -> np.ndarray:
+        """Return the numbers of the first few steps after step 0 that have a record in the checkpoint."""
+        recorded_steps = self._saved.history["step"]
+        record_interval = self._saved.about["every"]
+        is_early = (recorded_steps > 0) & (recorded_steps <= max(_REPLAYED_STEPS, record_interval))
+        return recorded_steps[is_early]
+
+    def _read_recorded_objective(self, carry: Carry, steps: np.ndarray) -> np.ndarray:
+        """Return the objective values that the loop has recorded at these steps. `carry` is the loop's state."""
+        record_table = np.asarray(carry.rows, np.float64)
+        record_interval = self._saved.about["every"]
+
+        # The table has no row for step 0, so step k · record_interval is in row k − 1.
+        rows = steps // record_interval - 1
+        column = self._setup.plan.record.index(self._objective_name)
+        return record_table[rows, column]
+
     def _replay_tolerance(self, stored: np.ndarray, initial_value: float) -> np.ndarray:
         """Return the allowed error of each `stored` value: a small fraction of the progress, plus rounding errors."""
         largest_change = np.max(np.abs(stored - initial_value))
-        return _MAX_REPLAY_DRIFT * largest_change + self._machine_epsilon ** (2 / 3) * np.abs(stored)
+        return _MAX_REPLAY_DRIFT * largest_change + self._machine_epsilon**_TOLERANCE_EXPONENT * np.abs(stored)
 
-    def _match_arrays(self, fresh_carry: Carry) -> tuple[dict[str, PyTree], list[str]]:
-        """Find a stored array for each leaf of `fresh_carry`, the loop's state as initialized at the stored point.
+    def _merge_stored_arrays(self, fresh_carry: Carry) -> tuple[dict[str, PyTree], list[str]]:
+        """Fill a newly initialized loop state, `fresh_carry`, with the checkpoint's arrays wherever they fit.
 
-        **Returns:** the arrays by path, and the names of the solver's fields, such as a momentum, that the checkpoint
-        lacks. These fields keep their fresh values.
+        **Returns:** the resulting arrays by pytree path, and the names of the solver's fields, such as a momentum, that
+        the checkpoint lacks. These fields keep their fresh values.
         """
-        fresh_leaves = leaves_by_path(fresh_carry)
-        restored, unmatched = self._restore_matching_arrays(fresh_leaves)
+        fresh_arrays = leaves_by_path(fresh_carry)
+        restored_arrays, unused_stored_fields = self._restore_matching_arrays(fresh_arrays)
 
-        arrays = {}
+        merged_arrays = {}
         missing_fields = []
-        for path, leaf in fresh_leaves.items():
-            if path in restored:
-                arrays[path] = restored[path]
-            elif _COUNT_PATH.match(path):  # The count of a new oracle starts at 0.
-                arrays[path] = np.zeros(leaf.shape, leaf.dtype)
+        for path, fresh_array in fresh_arrays.items():
+            if path in restored_arrays:
+                merged_arrays[path] = restored_arrays[path]
+            elif _COUNT_PATH.match(path):  # A counter of oracle calls that the checkpoint lacks starts at 0.
+                merged_arrays[path] = np.zeros(fresh_array.shape, fresh_array.dtype)
             else:
-                arrays[path] = leaf
+                merged_arrays[path] = fresh_array
                 if _is_solver_field(path):
                     missing_fields.append(_field_name(path))
 
-        # Old formats do not name the solver. If all fields differ, another solver has written the checkpoint.
-        has_restored_field = any(_is_solver_field(path) for path in restored)
-        are_all_fields_different = missing_fields and unmatched and not has_restored_field
-        if self._saved.format < FIRST_FULL_FORMAT and are_all_fields_different:
+        # Old formats do not name the solver. It was another solver if both states have fields, but share none.
+        both_have_fields = missing_fields and unused_stored_fields
+        share_a_field = any(_is_solver_field(path) for path in restored_arrays)
+        is_old_format = self._saved.format < FIRST_FULL_FORMAT
+        if is_old_format and both_have_fields and not share_a_field:
             self._raise_mismatch("solver")
-        return arrays, list(dict.fromkeys(missing_fields))
+
+        unique_missing_fields = list(dict.fromkeys(missing_fields))
+        return merged_arrays, unique_missing_fields
 
     def _restore_matching_arrays(self, leaves: Mapping[str, PyTree]) -> tuple[dict[str, PyTree], dict[str, PyTree]]:
         """Match the stored arrays to the current `leaves`, allowing for fields of the solver that have moved.
@@ -387,25 +438,29 @@ def _compute_first_metric(leaves: list[PyTree], x: PyTree, *, static: StaticPart
     return problem.measure(x)[problem.measures[0]]
 
 
-def _with_lists_stacked(stored: Mapping[str, PyTree], leaves: Mapping[str, PyTree]) -> dict[str, PyTree]:
-    """Return the `stored` arrays by path, with separate scalars stacked where the current state has one array for them.
+def _stack_scalar_lists(stored: Mapping[str, PyTree], current: Mapping[str, PyTree]) -> dict[str, PyTree]:
+    """Stack the scalars that an early release stored separately, such as `a[0]` and `a[1]`, into one array `a`.
 
-    Earlier releases kept a list of numbers as leaves such as `a[0]` and `a[1]`, where the current `leaves` have an
-    array `a`.
+    `stored` has the checkpoint's arrays, and `current` the arrays that the run expects. Both are keyed by pytree path.
+    Return the stored arrays with these scalars stacked.
     """
-    # Group each such scalar under the path of its array. Any other array forms a group of its own.
     groups: dict[str, list[PyTree]] = {}
     for path, array in stored.items():
-        group_path = _enclosing_array_path(path, leaves) if array.shape == () and path not in leaves else path
-        groups.setdefault(group_path, []).append(array)
+        is_unexpected_scalar = array.shape == () and path not in current
+        target_path = _enclosing_array_path(path, current) if is_unexpected_scalar else path
+        groups.setdefault(target_path, []).append(array)
 
-    # A group of scalars is dropped if it does not fill the current array exactly.
     arrays = {}
-    for path, group in groups.items():
-        if path in stored:
-            arrays[path] = group[0]
-        elif len(group) == leaves[path].size:
-            arrays[path] = np.reshape(group, leaves[path].shape)
+    for target_path, group in groups.items():
+        was_stored_whole = target_path in stored
+        if was_stored_whole:
+            arrays[target_path] = group[0]
+            continue
+
+        # Scalars that do not fill the expected array exactly are dropped.
+        expected = current[target_path]
+        if len(group) == expected.size:
+            arrays[target_path] = np.reshape(group, expected.shape)
     return arrays
 
 

@@ -54,37 +54,55 @@ _MAX_LIST_ITEMS = 100
 def build_identity_header(setup: RunSetup) -> dict[str, Any]:
     """Build the header that identifies a run in its checkpoints.
 
-    Under the same software, hashes identify the run; that of "solver" covers the whole traced program. Under other
-    software the traces differ, so the header also has what can be compared then: the solver's settings as text, which
-    of them and of the options have their default values, and numerical summaries of the data and the start.
+    The hashes of traced programs can be compared only under the same software versions. For other versions, the header
+    also describes the solver's settings, the data and the starting point.
     """
-    # `StaticPart.split` separates the arrays of a pytree from its static rest, and `join` puts them together again.
-    leaves, static = StaticPart.split(setup.loop_arguments)
-    programs = traced_programs(leaves, setup.x, static=static, plan=setup.plan, capacity=pacing.MAX_RECORDS_PER_CHUNK)
+    solver_hash = _hash_solver_and_loop(setup)
+
+    # `split` separates the arrays of a pytree from its static rest, and `join` puts them together again.
     data, static_problem = StaticPart.split(setup.problem)
     objective_program = jax.make_jaxpr(lambda data, x: static_problem.join(data).value(x))(data, setup.x)
-
-    solver_arrays, _ = StaticPart.split(setup.solver)
+    start_arrays = jax.tree.leaves(setup.x)
     rule_arrays, _ = StaticPart.split(setup.settings.rules)
+    rule_descriptions = setup.names
 
-    # A setting has no text if its value has no form that means the same in all versions.
-    settings = list(_walk_settings(setup.solver))
-    setting_texts = {setting.path: setting.text for setting in settings if setting.text is not None}
-
-    return {
+    header: dict[str, object] = {
         "problem": fingerprint(data, objective_program),
-        "start": fingerprint(jax.tree.leaves(setup.x)),
+        "start": fingerprint(start_arrays),
         "key": fingerprint(setup.settings.key),
-        "stop": [*setup.names, fingerprint(rule_arrays)],
+        "stop": [*rule_descriptions, fingerprint(rule_arrays)],
         "record": list(setup.plan.record),
         "every": int(setup.settings.every),
-        **({"estimates": True} if setup.plan.estimates else {}),
-        "solver": fingerprint(solver_arrays, programs),
-        "software": {**describe_software(), "jax": jax.__version__, _SOLVER_CODE: _hash_solver_code(setup.solver)},
-        "settings": {".name": setup.solver.name, **setting_texts},
-        "defaults": [*_options_at_default(setup), *(setting.path for setting in settings if setting.is_default)],
-        "summaries": {"data": summarize_arrays(data), "x0": summarize_arrays(jax.tree.leaves(setup.x))},
     }
+    if setup.plan.estimates:  # The records are estimated on a subsample of the data.
+        header["estimates"] = True
+    header["solver"] = solver_hash
+    header["software"] = {**describe_software(), "jax": jax.__version__, _SOLVER_CODE: _hash_solver_code(setup.solver)}
+
+    setting_texts, paths_at_default = _describe_solver_settings(setup.solver)
+    header["settings"] = setting_texts
+    header["defaults"] = [*_options_at_default(setup), *paths_at_default]
+    header["summaries"] = {"data": summarize_arrays(data), "x0": summarize_arrays(start_arrays)}
+    return header
+
+
+def _hash_solver_and_loop(setup: RunSetup) -> str:
+    """Hash the solver's arrays together with the traced programs of the whole run."""
+    arrays, static = StaticPart.split(setup.loop_arguments)
+    programs = traced_programs(arrays, setup.x, static=static, plan=setup.plan, capacity=pacing.MAX_RECORDS_PER_CHUNK)
+    solver_arrays, _ = StaticPart.split(setup.solver)
+    return fingerprint(solver_arrays, programs)
+
+
+def _describe_solver_settings(solver: Solver) -> tuple[dict[str, str], list[str]]:
+    """Return a solver's settings as texts by path, and the paths of the settings that have their default values.
+
+    A setting has no text if its value cannot be compared across versions.
+    """
+    settings = list(_walk_settings(solver))
+    texts = {setting.path: setting.text for setting in settings if setting.text is not None}
+    paths_at_default = [setting.path for setting in settings if setting.is_default]
+    return {".name": solver.name, **texts}, paths_at_default
 
 
 def _options_at_default(setup: RunSetup) -> list[str]:
@@ -110,22 +128,35 @@ def find_differing_part(saved: SavedRun, run_header: Mapping[str, Any], setup: R
 
     `run_header` is the header that the current run `setup` would write.
     """
-    differing_hash = _difference_in_hashes(saved, run_header)
-    if differing_hash:
-        return differing_hash
+    part_with_other_hash = _difference_in_hashes(saved, run_header)
+    if part_with_other_hash:
+        return part_with_other_hash
 
-    # Numerical summaries of the data and of the start can be compared under any software.
+    # The header summarizes each array by its shape, its norm and a projection. Unlike hashes, these summaries survive
+    # a change of software, so they reveal whether an array now has other entries.
     stored_summaries = _stored_section(saved, "summaries")
-    for name, part in (("data", "problem"), ("x0", "start")):
-        if has_replaced_array(stored_summaries.get(name, []), run_header["summaries"][name]):
-            return part
+    current_summaries = run_header["summaries"]
+    if has_replaced_array(stored_summaries.get("data", []), current_summaries["data"]):
+        return "problem"
+    if has_replaced_array(stored_summaries.get("x0", []), current_summaries["x0"]):
+        return "start"
 
-    # A checkpoint that was written without a random key is accepted with any key.
-    hash_function = _digest_of_format_1 if saved.format == 1 else fingerprint
-    key = setup.settings.key
-    if key is not None and saved.about["key"] not in (hash_function(key), hash_function(None)):
+    if not _accepts_random_key(saved, setup.settings.key):
         return "key"
     return _difference_in_options(saved, run_header)
+
+
+def _accepts_random_key(saved: SavedRun, key: jax.Array | None) -> bool:
+    """Tell whether a checkpoint was written with this random key. If either run has no key, the answer is True."""
+    if key is None:
+        return True
+
+    # The first file format used another hash function.
+    compute_hash = _digest_of_format_1 if saved.format == 1 else fingerprint
+    stored_hash = saved.about["key"]
+    is_same_key = stored_hash == compute_hash(key)
+    was_written_without_key = stored_hash == compute_hash(None)
+    return is_same_key or was_written_without_key
 
 
 def _difference_in_hashes(saved: SavedRun, run_header: Mapping[str, Any]) -> str | None:
@@ -147,31 +178,40 @@ def _difference_in_hashes(saved: SavedRun, run_header: Mapping[str, Any]) -> str
 def _difference_in_options(saved: SavedRun, run_header: Mapping[str, Any]) -> str | None:
     """Name the option in which the run with the header `run_header` differs from the checkpoint, or return None.
 
-    An option that had its default value both then and now may differ, since defaults change between versions.
+    Defaults change between versions. So a difference is tolerated if both runs left the option at its default.
     """
     stored_header = saved.about
     left_at_default = set(run_header["defaults"])
-    if saved.format >= FIRST_FULL_FORMAT:  # older formats do not say what was a default
+    if saved.format >= FIRST_FULL_FORMAT:  # Older formats do not list their defaults.
         left_at_default &= set(stored_header["defaults"])
 
-    # "stop" lists the descriptions of the stopping rules, and then a hash, which is left out here.
-    has_same_rules = stored_header["stop"][:-1] == run_header["stop"][:-1]
-    if not has_same_rules and "stop" not in left_at_default:
+    if _describe_rules(stored_header) != _describe_rules(run_header) and "stop" not in left_at_default:
         return "stop"
 
-    has_default_record_grown = "record" in left_at_default and set(stored_header["record"]) <= set(run_header["record"])
-    if stored_header["record"] != run_header["record"] and not has_default_record_grown:
+    # A new version may record more quantities by default, but not fewer.
+    stored_quantities = stored_header["record"]
+    current_quantities = run_header["record"]
+    is_tolerated = "record" in left_at_default and set(stored_quantities) <= set(current_quantities)
+    if stored_quantities != current_quantities and not is_tolerated:
         return "record"
 
-    if stored_header["every"] != run_header["every"] or stored_header.get("estimates") != run_header.get("estimates"):
+    # The option `every` sets the interval between records, and also decides whether records use a subsample.
+    has_same_interval = stored_header["every"] == run_header["every"]
+    has_same_subsampling = stored_header.get("estimates") == run_header.get("estimates")
+    if not (has_same_interval and has_same_subsampling):
         return "every"
 
-    # The solver's settings are texts by path. One that the checkpoint does not have counts as equal.
     stored_settings = _stored_section(saved, "settings")
-    for path, text in run_header["settings"].items():
-        if stored_settings.get(path, text) != text and path not in left_at_default:
+    for path, current_setting in run_header["settings"].items():
+        has_changed = path in stored_settings and stored_settings[path] != current_setting
+        if has_changed and path not in left_at_default:
             return "solver"
     return None
+
+
+def _describe_rules(header: Mapping[str, PyTree]) -> list[str]:
+    """Return the descriptions of the stopping rules in a header. Its entry "stop" lists them, followed by a hash."""
+    return header["stop"][:-1]
 
 
 def find_stream_mismatch(saved: SavedRun, run_header: Mapping[str, Any]) -> str | None:
@@ -281,31 +321,49 @@ def _walk_settings(
 ) -> Iterator[_Setting]:
     """Yield a setting for `value`, and recursively for its fields, items and captured variables.
 
+    Each setting has a short text, such as "0.001", by which checkpoints of different versions are compared.
+
     **Arguments:**
     - `path`: the location of `value` in the solver, such as ".numbers.rate".
     - `is_default`: whether `value` is the default of its setting.
     - `ancestors`: the ids of the objects that contain `value`, which serve to detect cycles.
-    - `is_opaque`: whether an ancestor, such as a closure, has a private layout that may change between versions.
+    - `is_opaque`: whether `value` lies inside an object, such as a closure, whose parts may change between versions.
     """
     if id(value) in ancestors or len(ancestors) > _MAX_DEPTH:
         return
-    children, has_private_layout = _children(value)
-    function_module = (value.__module__ or "") if isinstance(value, types.FunctionType) else ""
-    text = _value_text(value) or _container_text(value, children, is_root=not path, is_opaque=is_opaque)
-    yield _Setting(path=path, value=value, text=text, is_default=is_default, module=function_module)
 
-    # Fields and captured variables usually have the names of the parameters that set them. So a child counts as a
-    # default if a parameter of the same name in the same module has this default.
-    defining_module = type(value).__module__ if _is_dataclass_instance(value) else function_module
-    default_texts = _parameter_defaults(defining_module)
+    children, are_children_opaque = _children(value)
+    text = _value_text(value)
+    if not text:  # The value is no number, string or array.
+        text = _container_text(value, children, is_root=not path, is_opaque=is_opaque)
+    yield _Setting(path=path, value=value, text=text, is_default=is_default, module=_module_of_function(value))
+
+    default_texts_by_name = _find_default_texts(value)
     for name, child in children.items():
         yield from _walk_settings(
             child,
             path=f"{path}.{name}",
-            is_default=_value_text(child) in default_texts.get(str(name), ()),
+            is_default=_value_text(child) in default_texts_by_name.get(str(name), ()),
             ancestors=(*ancestors, id(value)),
-            is_opaque=is_opaque or has_private_layout,
+            is_opaque=is_opaque or are_children_opaque,
         )
+
+
+def _module_of_function(value: object) -> str:
+    """Return the name of a function's module, or "" if the value is no function."""
+    if isinstance(value, types.FunctionType):
+        return value.__module__ or ""
+    return ""
+
+
+def _find_default_texts(owner: object) -> dict[str, set[str]]:
+    """Return the likely defaults, as texts by name, of a dataclass's fields or of a function's captured variables.
+
+    A field `rate` is usually set by a parameter `rate` in the same module. So the defaults of that module's parameters
+    are returned.
+    """
+    module = type(owner).__module__ if _is_dataclass_instance(owner) else _module_of_function(owner)
+    return _parameter_defaults(module)
 
 
 def _children(value: Any) -> tuple[Mapping[Any, object], bool]:

@@ -39,6 +39,11 @@ STAGED_HEADER_FIELD = "staged"  # field of the header that runs have if they beg
 FIRST_FULL_FORMAT = 3  # since this format, the header has the software, the solver's settings and summaries of the data
 
 _CARRY_PREFIX = "['carry']"
+_SECONDS_PATH = "['seconds']"
+_RECORD_NUMBERS_PATH = "['history'][0]"
+_RECORD_TABLE_PATH = "['history'][1]"
+_STEP_PATH = ".step"  # in the carry
+_OVERFLOWS_PATH = ".laps"  # in the carry: how often each of the solver's counters of oracle calls has overflowed
 _COUNT_PATH = re.compile(r"(?:\.state\.calls|\.loop_calls)\.counts\['(\w+)'\]")
 _PATH_PART = re.compile(
     r"""
@@ -110,56 +115,73 @@ def read_saved_run(path: Path, *, gathers_shards: bool = False) -> SavedRun:
 
 def _assemble_saved_run(path: Path, version: int, arrays: Mapping[str, PyTree], header: dict[str, PyTree]) -> SavedRun:
     """Check the arrays of a checkpoint file, which are keyed by their pytree paths, and build the `SavedRun`."""
-    # The carry is the loop's state, which one step passes to the next.
-    carry = {
+    loop_arrays = {
         name.removeprefix(_CARRY_PREFIX): array for name, array in arrays.items() if name.startswith(_CARRY_PREFIX)
     }
-    steps = _read_integer(carry[".step"])
+
+    # Each `require_content` reports a damaged file if its condition fails. Its text says what was expected.
+    steps = _read_integer(loop_arrays[_STEP_PATH])
     require_content(0 <= steps < 2**31, "a step counter of 32 bits")
-    seconds = arrays["['seconds']"]
-    require_content(seconds.shape == () and seconds.dtype.kind == "f" and 0 <= seconds < np.inf, "a run time")
 
-    ending, rule_index = decode_status(_read_integer(carry[STATUS_CODE_PATH]))
-    num_rules = len(header["stop"]) - 1  # The last item of "stop" is a hash.
-    require_content(ending in list(Ending) and rule_index < num_rules, "the code of an ending")
+    seconds = arrays[_SECONDS_PATH]
+    is_real_scalar = seconds.shape == () and seconds.dtype.kind == "f"
+    require_content(is_real_scalar and 0 <= seconds < np.inf, "a run time")
+    _check_status_code(_read_integer(loop_arrays[STATUS_CODE_PATH]), header)
 
-    record_numbers = arrays["['history'][0]"]
-    record_rows = arrays["['history'][1]"]
     return SavedRun(
-        history=_read_history(record_numbers, record_rows, steps, header),
-        calls=_read_calls(carry),
-        x=_read_point(arrays, carry, header),
+        history=_read_history(arrays[_RECORD_NUMBERS_PATH], arrays[_RECORD_TABLE_PATH], steps, header),
+        calls=_read_calls(loop_arrays),
+        x=_read_point(arrays, loop_arrays, header),
         steps=steps,
         seconds=float(seconds),
-        arrays=carry,
+        arrays=loop_arrays,
         path=path,
         format=version,
         about=header,
     )
 
 
-def _read_calls(carry: Mapping[str, np.ndarray]) -> Calls:
-    """Add up the oracle calls that a checkpoint has stored, those of the solver and those of the loop's measurements.
+def _check_status_code(code: int, header: Mapping[str, PyTree]) -> None:
+    """Check that a stored status code names a known ending, and no stopping rule beyond those in the header."""
+    ending, rule_index = decode_status(code)
+    num_rules = len(header["stop"]) - 1  # "stop" lists the stopping rules, followed by one hash.
+    require_content(ending in list(Ending) and rule_index < num_rules, "the code of an ending")
 
-    `carry` has the arrays of the loop's state by path. The counts have 32 bits, so 2³² is added for each overflow.
+
+def _read_calls(carry: Mapping[str, np.ndarray]) -> Calls:
+    """Add up the oracle calls in a checkpoint: the calls of the solver, and the calls that evaluated the metrics.
+
+    `carry` has the arrays of the loop's state by pytree path.
     """
     calls = Calls()
     solver_oracles = []
     for path, count in carry.items():
-        # The pattern captures the oracle's name. The solver's own counts are under ".state".
+        # A counter has a path such as ".state.calls.counts['gradient']", from which the oracle's name is captured.
         match = _COUNT_PATH.fullmatch(path)
         if match is None:
             continue
-        calls += Calls(**{match[1]: _read_integer(count)})
-        if path.startswith(".state"):
-            solver_oracles.append(match[1])
+        (oracle,) = match.groups()
+        counts_by_oracle = {oracle: _read_integer(count)}
+        calls += Calls(**counts_by_oracle)
 
-    # ".laps" counts the overflows for each of the solver's oracles, in alphabetical order.
-    if ".laps" in carry:
-        overflows = carry[".laps"]
-        require_content(overflows.shape == (len(solver_oracles),) and overflows.dtype.kind == "i", "laps of the counts")
-        calls += Calls(**{name: 2**32 * int(n) for name, n in zip(sorted(solver_oracles), overflows, strict=True)})
+        is_solver_count = path.startswith(".state")
+        if is_solver_count:
+            solver_oracles.append(oracle)
+
+    if _OVERFLOWS_PATH in carry:
+        calls += _count_overflowed_calls(carry[_OVERFLOWS_PATH], solver_oracles)
     return calls
+
+
+def _count_overflowed_calls(overflows: np.ndarray, oracles: list[str]) -> Calls:
+    """Return the calls that 32-bit counters have lost by overflowing, which are 2³² for each overflow.
+
+    `overflows` has the number of overflows for each of the `oracles`, in the alphabetical order of their names.
+    """
+    has_integer_per_oracle = overflows.shape == (len(oracles),) and overflows.dtype.kind == "i"
+    require_content(has_integer_per_oracle, "laps of the counts")
+    lost_calls = {oracle: 2**32 * int(count) for oracle, count in zip(sorted(oracles), overflows, strict=True)}
+    return Calls(**lost_calls)
 
 
 def _read_point(arrays: Mapping[str, np.ndarray], carry: Mapping[str, np.ndarray], header: Mapping[str, Any]) -> PyTree:
@@ -267,9 +289,11 @@ def _nest_by_path(leaves: Mapping[tuple[str | int, ...], PyTree]) -> PyTree:
 
 
 def restore_leaves(arrays: Mapping[str, Any], template: PyTree, prefix: str = "") -> PyTree:
-    """Replace each leaf of `template` by the saved array with its path, placed on the same devices.
+    """Build a pytree like `template` from saved arrays, on the same devices as the template's leaves.
 
-    **Raises:** `InputError` where a leaf is missing, or of another shape or dtype.
+    The leaf at a pytree path such as ".state.x" is read from `arrays[prefix + ".state.x"]`.
+
+    **Raises:** `InputError` if an array is missing, or has another shape or dtype than the template's leaf.
     """
 
     def restore_leaf(path: jax.tree_util.KeyPath, leaf: PyTree) -> jax.Array:
@@ -280,8 +304,10 @@ def restore_leaves(arrays: Mapping[str, Any], template: PyTree, prefix: str = ""
             raise InputError(
                 "checkpoint", got=f"{got} for {name}", expected=f"{leaf.dtype}{list(leaf.shape)}, as in this run"
             )
-        # An array that is on a device already is copied, since the carry is donated.
-        return array.copy() if isinstance(array, jax.Array) else place_like(array, leaf)
+
+        if isinstance(array, jax.Array):
+            return array.copy()  # The compiled loop overwrites its input buffers, so it must get a copy.
+        return place_like(array, leaf)
 
     return jax.tree_util.tree_map_with_path(restore_leaf, template)
 

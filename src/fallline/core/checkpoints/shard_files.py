@@ -38,29 +38,33 @@ def write_shards(file: Path, arrays: Mapping[str, jax.Array]) -> dict[str, Any]:
 def load_sharded_arrays(
     file: Path, arrays: Mapping[str, Any], names: Collection[str], templates: Mapping[str, Any] | None
 ) -> dict[str, Any]:
-    """Return the `arrays` of the checkpoint `file`, with those of the given `names` read from its folder of shards.
+    """Read the sharded arrays of a checkpoint, and return them together with its other arrays.
 
-    For these names, `arrays` holds only a shape and a dtype. Each is restored with the sharding of the array of the
-    same name in `templates`, or as a NumPy array if there is none.
+    **Arguments:**
+    - `file`: the checkpoint file. The shards are in a folder beside it.
+    - `arrays`: all arrays of the file by name. A sharded array is represented only by its shape and dtype.
+    - `names`: the names of the sharded arrays.
+    - `templates`: arrays whose shardings are copied, by name. An array without a template is restored as a NumPy array.
 
-    **Raises:** `CheckpointError` where they cannot be read.
+    **Raises:** `CheckpointError` if the shards cannot be read.
     """
     if not names:
         return dict(arrays)
     folder = file.with_suffix(SHARD_FOLDER_SUFFIX).absolute()
     orbax_checkpoint = import_orbax()
 
-    def template(name: str) -> np.ndarray | jax.ShapeDtypeStruct:
-        """Tell Orbax how to restore an array: as JAX's with a sharding, or as NumPy's, by zeros that take no memory."""
+    def describe_target(name: str) -> np.ndarray | jax.ShapeDtypeStruct:
+        """Return a placeholder from which Orbax learns the type, shape and dtype of the array to restore."""
         shape = arrays[name].shape
         dtype = arrays[name].dtype
         if templates is None or name not in templates:
-            return np.broadcast_to(np.zeros((), dtype), shape)
+            return np.broadcast_to(np.zeros((), dtype), shape)  # A broadcast scalar takes no memory.
         return jax.ShapeDtypeStruct(shape, dtype, sharding=templates[name].sharding)
 
     try:
         with orbax_checkpoint.StandardCheckpointer() as checkpointer:
-            restored = checkpointer.restore(folder, [template(name) for name in names])
+            restored = checkpointer.restore(folder, [describe_target(name) for name in names])
     except (OSError, ValueError, LookupError, RuntimeError) as error:
         raise CheckpointError(f"{folder}: cannot be read ({summarize_error(error)})") from error
-    return {**arrays, **dict(zip(names, restored, strict=True))}
+    restored_by_name = dict(zip(names, restored, strict=True))
+    return {**arrays, **restored_by_name}

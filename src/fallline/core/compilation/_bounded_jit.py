@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
 import jax
+from jaxtyping import PyTree
 
 from ..errors import is_inside_jax_transform
 
@@ -55,9 +56,9 @@ class BoundedCacheJit:
     ):
         functools.update_wrapper(self, fn)
         self._new_variant = functools.partial(JitVariant, fn, static, donate)
-        self._static = static
-        self._names = list(inspect.signature(fn).parameters)
-        self._inner = self._new_variant().default_jit
+        self._static_names = static
+        self._parameter_names = list(inspect.signature(fn).parameters)
+        self._plain_jit = self._new_variant().default_jit
         self._variants = collections.OrderedDict[Hashable, JitVariant]()
         self._lock = threading.Lock()
         self._num_released = 0
@@ -82,27 +83,34 @@ class BoundedCacheJit:
         return None
 
     def _jitted(self, args: tuple[Any, ...], keywords: dict[str, Any]) -> jax.stages.Wrapped:
-        """Return the jitted copy of the function that belongs to these static arguments and array shapes.
+        """Return the jitted function for a call with these arguments.
 
-        Each such combination has a variant, which is a copy of the function with a separate `jit` cache. Dropping a
-        variant therefore releases its compiled code.
+        The function is jitted separately for each combination of static arguments and array shapes. So the compiled
+        code of one combination can be released without affecting the others.
         """
         # Inside a transformation, the function becomes a part of another program, so a plain `jit` is enough.
         if is_inside_jax_transform() or jax.config.jax_disable_jit:  # pyright: ignore[reportAttributeAccessIssue]
-            return self._inner
+            return self._plain_jit
 
-        arguments = dict(zip(self._names, args, strict=False)) | keywords
-        static_values = tuple(arguments.get(name) for name in self._static)
-        dynamic_arguments = {name: value for name, value in arguments.items() if name not in self._static}
+        cache_entry = self._variant(self._make_cache_key(args, keywords))
+
+        def trace_call() -> jax.stages.Traced:
+            return cache_entry.default_jit.trace(*args, **keywords)
+
+        # At the first use, choose compiler options that suit the traced program, and jit the function with them.
+        if cache_entry.custom_jit is None:
+            options = self.compiler_options(trace_call)
+            cache_entry.custom_jit = cache_entry.with_options(options)
+        return cache_entry.custom_jit
+
+    def _make_cache_key(self, args: tuple[PyTree, ...], keywords: dict[str, PyTree]) -> Hashable:
+        """Return a key made of a call's static arguments, and of the structure and shapes of its other arguments."""
+        arguments = dict(zip(self._parameter_names, args, strict=False)) | keywords
+        static_values = tuple(arguments.get(name) for name in self._static_names)
+        dynamic_arguments = {name: value for name, value in arguments.items() if name not in self._static_names}
         leaves, structure = jax.tree.flatten(dynamic_arguments)
         shapes = [getattr(leaf, "shape", ()) for leaf in leaves]
-        variant = self._variant((static_values, structure, *shapes))
-
-        # At the first use, choose the compiler's options, which may depend on the traced program.
-        if variant.custom_jit is None:
-            options = self.compiler_options(lambda: variant.default_jit.trace(*args, **keywords))
-            variant.custom_jit = variant.with_options(options)
-        return variant.custom_jit
+        return (static_values, structure, *shapes)
 
     def _variant(self, key: Hashable) -> JitVariant:
         """Look up or create the copy for a key, and release the least recently used one if there are too many."""

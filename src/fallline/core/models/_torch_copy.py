@@ -31,38 +31,41 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
     """
     attributes = [value for part in module.modules() for value in vars(part).values()]
 
-    # `memo` maps the id of an object to the substitute that `deepcopy` uses for it. Weight normalization keeps tensors
-    # that were computed from parameters. Such tensors cannot be copied with their graph, so they are detached.
-    memo: dict[int, object] = {}
-    for attribute in attributes:
-        if is_tensor(attribute) and not attribute.is_leaf:
-            memo[id(attribute)] = attribute.detach().clone()
+    # `memo` maps the id of an object to the substitute that `deepcopy` uses for it.
+    memo = _detach_computed_tensors(attributes)
     memo.update(replacements)
 
-    # `deepcopy` does not copy functions, so a hook or a `forward` that captures the module would keep the original.
-    # Each such function is replaced by a blank function, which has the same code and empty variables. The variables
-    # are filled after the module is copied, since the module and its functions refer to each other.
+    # `deepcopy` does not copy functions, so a hook that captures the module would keep using the original module.
+    # Such functions are copied in two stages. First, each copy gets only the code.
     references = _ModuleReferenceFinder(module)
-    functions = references.find_functions(attributes)
-    eager_functions = {id(function): _uncompile(function) for function in functions}
-    blanks = {function_id: _make_blank_function(function) for function_id, function in eager_functions.items()}
-    memo.update(blanks)
+    functions_by_id = {id(function): _uncompile(function) for function in references.find_functions(attributes)}
+    copies_by_id = {key: _make_blank_function(function) for key, function in functions_by_id.items()}
+    memo.update(copies_by_id)
 
-    def rebind(value: Tensor) -> Tensor:
-        """Return the copy of a value that refers to the module. Return any other value unchanged."""
+    def copy_if_linked_to_module(value: object) -> object:
         return copy.deepcopy(value, memo) if references.leads_to_module(value) else value
 
     try:
         duplicate = copy.deepcopy(module, memo)
-        for function_id, blank in blanks.items():
-            _fill_blank_function(blank, eager_functions[function_id], rebind)
+
+        # Second, each copy gets its captured variables, which can now refer to the new module.
+        for key, function_copy in copies_by_id.items():
+            _fill_blank_function(function_copy, functions_by_id[key], copy_if_linked_to_module)
     except (TypeError, RuntimeError, copy.Error) as error:
         got = f"a module whose copy fails with {summarize_error(error)}"
         raise InputError(argument, got, expected="one that `copy.deepcopy` can copy") from error
 
-    _unwrap_compiled_forwards(module, duplicate, blanks)
+    _unwrap_compiled_forwards(module, duplicate, copies_by_id)  # This lets the new module be pickled.
     _check_independent(module, duplicate, replacements, argument)
     return duplicate
+
+
+def _detach_computed_tensors(values: list[Tensor]) -> dict[int, object]:
+    """Return a detached copy of each value that is a tensor with an autograd history, keyed by the original's id.
+
+    `deepcopy` cannot copy such tensors. Weight normalization, for example, stores them in a module.
+    """
+    return {id(value): value.detach().clone() for value in values if is_tensor(value) and not value.is_leaf}
 
 
 def _unwrap_compiled_forwards(module: Module, duplicate: Module, function_copies: Mapping[int, object]) -> None:

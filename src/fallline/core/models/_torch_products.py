@@ -121,30 +121,36 @@ def _find_dense_layer(operation: str, arguments: dict[str, Tensor], parameter_na
 
 
 def _find_convolution(arguments: dict[str, Tensor], parameter_names: Mapping[int, str]) -> list[LayerCall]:
-    """Describe the layer of a convolution, as a list of one `LayerCall`, or of none if its kernel is no parameter.
+    """Describe a convolution as a list of one `LayerCall`. The list is empty if the weights are no parameter.
 
-    `arguments` are those of PyTorch's function by name, and `parameter_names` maps the `id` of each parameter to its
-    name.
+    `arguments` are the arguments of PyTorch's convolution by name. `parameter_names` maps the `id` of each parameter to
+    its name.
     """
     weight = arguments["weight"]
     if id(weight) not in parameter_names:
         return []
 
-    # The weights have the axes (output channels, input channels, *window). The layer lists the input channels last
-    # among its input axes. Its patches are disjoint if the stride equals a window of more than one entry.
+    # The weights have the axes (output channels, input channels, *kernel axes).
+    output_channel_axis, input_channel_axis = 0, 1
+    kernel_axes = range(2, weight.ndim)
     kernel_size = tuple(weight.shape[2:])
+
+    # A kernel that moves by its own size cuts the image into disjoint patches. A 1 × 1 kernel does not count.
     stride = arguments.get("stride", 1)
+    has_disjoint_patches = math.prod(kernel_size) > 1 and bool(np.all(np.equal(kernel_size, stride)))
     layer = Layer(
         weight=parameter_names[id(weight)],
-        output_axes=(0,),
-        input_axes=(*range(2, weight.ndim), 1),
+        output_axes=(output_channel_axis,),
+        input_axes=(*kernel_axes, input_channel_axis),
         groups=arguments.get("groups", 1),
         bias=parameter_names.get(id(arguments.get("bias"))),
-        has_disjoint_patches=math.prod(kernel_size) > 1 and bool(np.all(np.equal(kernel_size, stride))),
+        has_disjoint_patches=has_disjoint_patches,
     )
-    window = (kernel_size, stride, arguments.get("padding", 0), arguments.get("dilation", 1))
-    data = arguments.get("input")
-    return [LayerCall(layer, data, lambda: data, window)]
+    geometry = (kernel_size, stride, arguments.get("padding", 0), arguments.get("dilation", 1))
+
+    # `read_input` is a function, since layers inside fused operations must compute their input. Here it is at hand.
+    images = arguments.get("input")
+    return [LayerCall(layer=layer, data=images, read_input=lambda: images, window=geometry)]
 
 
 def _find_projections(
@@ -193,29 +199,44 @@ def extract_patches(data: Tensor, window: tuple, groups: int) -> Iterator[Tensor
     `window` has the kernel size, stride, padding and dilation. Each yielded tensor has the shape (groups, patches,
     kernel positions × channels of a group), so that the convolution is a matrix product with the tensor's rows.
     """
-    kernel, stride, padding, dilation = window
-    spatial_ndim = len(kernel)
+    kernel_size, stride, padding, dilation = window
+    spatial_ndim = len(kernel_size)
     strides = np.broadcast_to(stride, spatial_ndim).tolist()
     dilations = np.broadcast_to(dilation, spatial_ndim).tolist()
 
     # The span is the distance that the dilated kernel covers along an axis.
-    spans = [gap * (size - 1) + 1 for gap, size in zip(dilations, kernel, strict=True)]
+    spans = [dilations[axis] * (kernel_size[axis] - 1) + 1 for axis in range(spatial_ndim)]
     pad_widths = _list_pad_widths(padding, spans)
 
-    images = data.reshape(-1, *data.shape[-spatial_ndim - 1 :])  # An unbatched input becomes a batch of one.
-    entries_per_image = images[0].numel() * math.prod(kernel)
-    for chunk in images.split(max(1, _MAX_PATCH_ENTRIES // entries_per_image)):
+    image_shape = data.shape[-spatial_ndim - 1 :]  # (channels, *space)
+    images = data.reshape(-1, *image_shape)  # An unbatched input becomes a batch of one.
+    entries_per_image = images[0].numel() * math.prod(kernel_size)
+    images_per_chunk = max(1, _MAX_PATCH_ENTRIES // entries_per_image)
+    for chunk in images.split(images_per_chunk):
         padded = import_torch().nn.functional.pad(chunk, pad_widths)
+        yield _cut_into_patches(padded, groups, spans, strides, dilations)
 
-        # Arrange the axes as (groups, images, *space, channels). Each `unfold` then turns a spatial axis into the
-        # positions of the window, and appends an axis of the kernel.
-        patches = padded.unflatten(1, (groups, -1)).movedim((1, 2), (0, -1)).contiguous()
-        for axis in range(spatial_ndim):
-            patches = patches.unfold(2 + axis, spans[axis], strides[axis])[..., :: dilations[axis]]
 
-        # Merge the kernel's axes with the channels, and then the images with the positions.
-        channel_axis = 2 + spatial_ndim
-        yield patches.movedim(channel_axis, -1).flatten(channel_axis).flatten(1, -2)
+def _cut_into_patches(
+    images: Tensor, groups: int, spans: list[int], strides: list[int], dilations: list[int]
+) -> Tensor:
+    """Rearrange images of shape (images, channels, *space) to the shape (groups, patches, entries of a patch).
+
+    The three lists have an entry for each spatial axis. A span is the distance that the dilated kernel covers.
+    """
+    grouped = images.unflatten(1, (groups, -1))  # (images, groups, channels, *space)
+    patches = grouped.movedim((1, 2), (0, -1)).contiguous()  # (groups, images, *space, channels)
+
+    # Each `unfold` turns a spatial axis into the positions of the patches, and appends an axis of the kernel.
+    first_spatial_axis = 2
+    for axis, span in enumerate(spans):
+        undilated = patches.unfold(first_spatial_axis + axis, span, strides[axis])
+        patches = undilated[..., :: dilations[axis]]
+
+    channel_axis = first_spatial_axis + len(spans)
+    channels_last = patches.movedim(channel_axis, -1)  # (groups, images, *positions, *kernel, channels)
+    flat_patches = channels_last.flatten(channel_axis)  # (groups, images, *positions, entries)
+    return flat_patches.flatten(1, -2)  # (groups, patches, entries)
 
 
 def _list_pad_widths(padding: str | int | tuple[int, ...], spans: list[int]) -> list[int]:

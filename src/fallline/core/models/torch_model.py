@@ -139,7 +139,7 @@ class TorchModel(Model):
         # checked.
         self._takes_arrays: bool | None = None
         self._is_reentrant: bool | None = None
-        self._is_inspected = False
+        self._has_verified_graph = False
 
     # ---- vectors and tensors -----------------------------------------------------------------------
 
@@ -170,28 +170,33 @@ class TorchModel(Model):
     def _backpropagate(self, outputs: Tensor, cotangents: Tensor, retain: bool) -> Vector:
         """Run a backward pass from `outputs` with these `cotangents`, and return the gradient as one flat vector.
 
-        To save memory, a hook copies each parameter's gradient into its slice (`place`) of the vector as soon as it is
-        computed, so that autograd need not keep it. `retain` keeps autograd's graph for another pass.
+        To save memory, a hook copies each parameter's gradient into the vector as soon as the gradient is computed.
+        `retain` keeps autograd's graph for another pass.
         """
         torch = self._torch
         parameters = list(self.parameters.values())
-        flat = torch.empty(self.size, dtype=self._dtype, device=self._home())
+        layouts = self.layers  # Each gives a parameter's `shape`, and its slice `place` in the flat vector.
+        vector_device = self._home()
+        flat = torch.empty(self.size, dtype=self._dtype, device=vector_device)
 
-        def store(layer: Layer, gradient: Tensor) -> Tensor:
-            """Copy a layer's gradient into the vector, and hand autograd a placeholder that takes no memory."""
+        def store(layout: Layer, gradient: Tensor) -> Tensor:
+            """Copy a gradient into the vector. Autograd keeps the result instead, or the gradient if that is None."""
             if gradient is None:
                 return None
-            flat[layer.place].view(layer.shape).copy_(gradient.detach().to_dense())
-            return None if gradient.is_sparse else gradient.new_zeros(()).expand(layer.shape)
+            flat[layout.place].view(layout.shape).copy_(gradient.detach().to_dense())
+            if gradient.is_sparse:
+                return None
+            return gradient.new_zeros(()).expand(layout.shape)  # A broadcast zero takes no memory.
 
         with contextlib.ExitStack() as hooks:
-            for layer, p in zip(self.layers, parameters, strict=True):
-                hooks.enter_context(p.register_hook(functools.partial(store, layer)))
-            placeholders = torch.autograd.grad(outputs, parameters, cotangents, retain, allow_unused=True)
+            for layout, parameter in zip(layouts, parameters, strict=True):
+                hooks.enter_context(parameter.register_hook(functools.partial(store, layout)))
+            kept_gradients = torch.autograd.grad(outputs, parameters, cotangents, retain, allow_unused=True)
 
-        for layer, placeholder in zip(self.layers, placeholders, strict=True):
-            if placeholder is None:  # the outputs do not depend on this layer
-                flat[layer.place] = 0
+        for layout, kept_gradient in zip(layouts, kept_gradients, strict=True):
+            is_unused_parameter = kept_gradient is None
+            if is_unused_parameter:
+                flat[layout.place] = 0
         return self._as_vector(flat)
 
     def split_into_tensors(self, vector: Vector) -> list[Tensor]:
@@ -337,78 +342,97 @@ class TorchModel(Model):
     def hessian(self, x: Vector, batch: PyTree, seed: int, retain: bool = True) -> Generator[Callable[[Vector], Any]]:
         """Yield a function that multiplies vectors by the Hessian at `x`. Without `retain`, it takes one vector only.
 
-        The graph of the gradient is built once, and each product is one backward pass through it.
+        The graph of the gradient is built once, and each product is one backward pass through it. If autograd has no
+        correct second derivative, `has_exact_hvp` is set to False for good, and finite differences are used instead.
 
-        Where autograd has no correct second derivative, `has_exact_hvp` is set to False for good, and the products come
-        from finite differences of the gradient. Inside the block the module has the parameters `x`.
+        Inside the block the module has the parameters `x`.
         """
-        torch = self._torch
-        gradient_edges: list[Any] = []  # autograd's handle on the gradient of each parameter
+        gradient_edges: list[Any] = []  # This caches the graph of the gradient between products.
 
         def multiply(v: Vector) -> Vector:
-            """Return the product by autograd while that works, and from then on by differences."""
-            # A scaled loss guards against underflow in low precision, from which second derivatives would suffer too.
-            if self.has_exact_hvp and self.loss_scale == 1:
-                try:
-                    # The first product builds the graph, which fills `gradient_edges`.
-                    if gradient_edges or self._build_gradient_graph(x, batch, seed, gradient_edges):
-                        return self._multiply_exactly(gradient_edges, v, retain)
-                except torch.OutOfMemoryError:
-                    raise
-                except RuntimeError:  # no second derivative; any other error is raised again by the differences
-                    pass
+            # A scaled loss indicates a precision so low that autograd's second derivatives would underflow.
+            is_loss_scaled = self.loss_scale != 1
+            if self.has_exact_hvp and not is_loss_scaled:
+                product = self._try_exact_product(x, v, batch, seed, gradient_edges, retain=retain)
+                if product is not None:
+                    return product
                 self.has_exact_hvp = False
                 gradient_edges.clear()
-            return self._multiply_by_differences(x, self.point(v), batch, seed)
 
-        # The fused kernels of attention and of cuDNN's recurrent layers have no second derivative, so turn them off.
-        plain_attention = torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH)
-        is_recurrent = any(isinstance(part, torch.nn.RNNBase) for part in self.module.modules())
-        uses_cudnn = is_recurrent and any(device.type == "cuda" for device in self._devices)
-        with (
-            self.using_parameters(x, seed),
-            plain_attention,
-            torch.backends.cudnn.flags(False) if uses_cudnn else contextlib.nullcontext(),
-        ):
+            v_in_model_dtype = self.point(v)
+            return self._multiply_by_differences(x, v_in_model_dtype, batch, seed)
+
+        with self.using_parameters(x, seed), self._without_fused_kernels():
             try:
                 yield multiply
             finally:
                 gradient_edges.clear()
 
+    def _try_exact_product(
+        self, x: Vector, v: Vector, batch: PyTree, seed: int, gradient_edges: list[PyTree], *, retain: bool
+    ) -> Vector | None:
+        """Return the Hessian at `x` times `v` by autograd, or None if autograd has no correct second derivative.
+
+        `gradient_edges` is a cache for the graph of the gradient, which the first call fills. `retain` keeps that graph
+        for further products.
+        """
+        try:
+            if not gradient_edges:
+                is_twice_differentiable = self._build_gradient_graph(x, batch, seed, gradient_edges)
+                if not is_twice_differentiable:
+                    return None
+            return self._multiply_exactly(gradient_edges, v, retain)
+        except self._torch.OutOfMemoryError:
+            raise
+        except RuntimeError:  # An error with another cause will occur again in the finite differences.
+            return None
+
+    @contextlib.contextmanager
+    def _without_fused_kernels(self) -> Generator[None]:
+        """Turn off the fused kernels of attention and of cuDNN's recurrent layers, which have no second derivative."""
+        torch = self._torch
+        is_recurrent = any(isinstance(part, torch.nn.RNNBase) for part in self.module.modules())
+        uses_cudnn = is_recurrent and any(device.type == "cuda" for device in self._devices)
+        with (
+            torch.nn.attention.sdpa_kernel(torch.nn.attention.SDPBackend.MATH),
+            torch.backends.cudnn.flags(False) if uses_cudnn else contextlib.nullcontext(),
+        ):
+            yield
+
     def _build_gradient_graph(self, x: Vector, batch: PyTree, seed: int, edges: list[Any]) -> bool:
         """Build autograd's graph of the gradient, and return whether it can be differentiated again correctly.
 
-        The module must have the parameters `x` already (see `using_parameters`). `edges` is extended in place by the
-        handle of each parameter's gradient in that graph, or by None where the gradient is constant. Until the graph
-        has passed once, it is inspected for operations without a second derivative.
+        The module must have the parameters `x` already. The graph is stored in the empty list `edges`, as one
+        `GradientEdge` for each parameter. A later backward pass can start from these edges.
         """
-        autograd = self._torch.autograd
         value = self.loss_tensor(batch)
 
         # Reentrant activation checkpointing supports no second backward pass.
         if self._has_reentrant_checkpoint(value):
             return False
-        if not value.requires_grad:  # a constant loss has no edges
+        if not value.requires_grad:  # A constant loss has no graph.
             return True
 
-        gradients = autograd.grad(value, list(self.parameters.values()), create_graph=True, allow_unused=True)
-        if not self._is_inspected and _has_node(gradients, lambda node: node.name() in _NO_DERIVATIVE_NODES):
+        parameters = list(self.parameters.values())
+        gradients = self._torch.autograd.grad(value, parameters, create_graph=True, allow_unused=True)
+
+        # The following checks are made only until they have succeeded once.
+        needs_checks = not self._has_verified_graph
+        if needs_checks and _has_node(gradients, lambda node: node.name() in _NO_DERIVATIVE_NODES):
             return False
 
-        # A custom operation may have a wrong second derivative. Then the product along the gradient is compared with
-        # finite differences.
-        needs_test = not self._is_inspected and _has_node([value], _is_extension_node)
-        direction = self.join_into_vector(list(gradients)) if needs_test else None
-        edges.extend(
-            autograd.graph.get_gradient_edge(g) if g is not None and g.requires_grad else None for g in gradients
-        )
-        del gradients  # free their memory; only their graph is needed
+        # A custom operation may have a wrong second derivative. To detect that, the Hessian times a test vector is
+        # compared with finite differences. The gradient serves as the test vector.
+        has_custom_operation = needs_checks and _has_node([value], _is_extension_node)
+        test_vector = self.join_into_vector(list(gradients)) if has_custom_operation else None
+        edges.extend(map(_find_gradient_edge, gradients))
+        del gradients  # Only their graph is needed from here on, so free their memory.
 
-        if direction is not None:
-            product = self._multiply_exactly(edges, direction, retain=True)
-            if not self._agrees_with_differences(product, x, direction, batch, seed):
+        if test_vector is not None:
+            product = self._multiply_exactly(edges, test_vector, retain=True)
+            if not self._agrees_with_differences(product, x, test_vector, batch, seed):
                 return False
-        self._is_inspected = True
+        self._has_verified_graph = True
         return True
 
     def _multiply_exactly(self, edges: list[Any], v: Vector, retain: bool) -> Vector:
@@ -515,6 +539,13 @@ def _describe_layers(module: Module, parameters: Mapping[str, Tensor]) -> tuple[
         layers.append(Layer(name, slice(offset, offset + p.numel()), tuple(p.shape), unit_axis, role))
         offset += p.numel()
     return tuple(layers)
+
+
+def _find_gradient_edge(tensor: Tensor) -> PyTree:
+    """Return autograd's handle on a tensor in its graph, or None if the tensor is None or a constant."""
+    if tensor is None or not tensor.requires_grad:
+        return None
+    return import_torch().autograd.graph.get_gradient_edge(tensor)
 
 
 serve_old_names(__name__)

@@ -38,44 +38,36 @@ class TorchProblem(Oracles):
     def __init__(self, module: Module, loss: Callable[[Module], Tensor], **declared: Any):
         """Define the value, gradient and Hessian product of `loss(module)` as functions of the parameters by name.
 
-        `declared` are further keywords of `Oracles`, such as a lower bound. A random loss is refused.
+        `declared` holds known properties of the loss, such as a lower bound, and is passed to the base class.
         """
         if not callable(loss):
             raise InputError("loss", got=repr(loss), expected="a function of the module that returns a scalar tensor")
 
-        # The adapter's methods take a flat vector, a batch and a seed. There is no batch here, so it is always None.
+        # `TorchModel` passes a batch to its loss, and this loss needs none.
         model = TorchModel(module, lambda module, _: loss(module), key=0, argument="module")
         self.model = model
+        _refuse_random_loss(model)
 
-        # A loss that differs between two seeds is random.
-        first, second = (model.loss(model.x, None, seed) for seed in (0, 1))
-        if not np.allclose(first, second, rtol=_REPEATABILITY_TOLERANCE, atol=0, equal_nan=True):
-            expected = "the same value at each call; `module.eval()` turns dropout off"
-            raise InputError("loss", got=f"{first:.6g}, then {second:.6g} at the same point", expected=expected)
-
-        # The loop asks for the value right after the gradient at the same point, which has computed it already. So
-        # `gradient` leaves the pair (point, value) here, for each thread, and `value` takes it once.
+        # Computing a gradient also gives the loss, which a solver usually asks for next. Each thread caches that loss.
         last_gradient = threading.local()
 
         def value(x: _Point) -> np.ndarray:
-            """Return the loss at a point."""
             flat = _flatten(model, x)
-            cached_point, cached_value = vars(last_gradient).pop("pair", (None, None))
-            is_cached = cached_point is not None and np.array_equal(flat, cached_point)
-            return np.asarray(cached_value if is_cached else model.loss(flat, None, 0), model.dtype)
+            cached_loss = _pop_cached_loss(last_gradient, flat)
+            loss_value = model.loss(flat, batch=None, seed=0) if cached_loss is None else cached_loss
+            return np.asarray(loss_value, model.dtype)
 
         def gradient(x: _Point) -> dict[str, np.ndarray]:
-            """Return the gradient of the loss at a point, as arrays by name."""
             flat = _flatten(model, x)
-            loss_value, flat_gradient = model.gradient(flat, None, 0)
-            last_gradient.pair = flat, loss_value
+            loss_value, flat_gradient = model.gradient(flat, batch=None, seed=0)
+            last_gradient.point_and_loss = flat, loss_value
             return model.split_by_name(flat_gradient)
 
         def hvp(x: _Point, v: _Point) -> dict[str, np.ndarray]:
-            """Return the product of the Hessian at `x` with `v`, as arrays by name."""
-            return model.split_by_name(model.product(_flatten(model, x), _flatten(model, v), None, 0))
+            product = model.product(_flatten(model, x), _flatten(model, v), batch=None, seed=0)
+            return model.split_by_name(product)
 
-        # Messages then name the user's loss.
+        # Error messages show this name, so use the name of the user's loss.
         value.__name__ = getattr(loss, "__name__", "loss")
         super().__init__(value, gradient, hvp, **declared)
 
@@ -85,23 +77,25 @@ class TorchProblem(Oracles):
         return self.model.split_by_name(self.model.x)
 
     def flatten_point(self, x: PyTree) -> np.ndarray:
-        """Return a point as a vector of `model`.
+        """Concatenate a dictionary of parameter arrays into one flat vector, in the order of the module's parameters.
 
-        **Raises:** `InputError` where names or shapes are not those of the module.
+        **Raises:** `InputError` if the names or the shapes differ from those of the module's parameters.
         """
-        shapes = {layer.name: layer.shape for layer in self.model.layers}
-        if not isinstance(x, Mapping) or {name: np.shape(a) for name, a in x.items()} != shapes:
-            names = ", ".join(list(shapes)[:_MAX_NAMES_SHOWN])
-            if len(shapes) > _MAX_NAMES_SHOWN:
+        expected_shapes = {parameter.name: parameter.shape for parameter in self.model.layers}
+        if not isinstance(x, Mapping) or {name: np.shape(array) for name, array in x.items()} != expected_shapes:
+            names = ", ".join(list(expected_shapes)[:_MAX_NAMES_SHOWN])
+            if len(expected_shapes) > _MAX_NAMES_SHOWN:
                 names += ", …"
             raise InputError(
                 "x", got=type(x).__name__, expected=f"arrays by name, in the shapes of the parameters: {names}"
             )
 
-        # The arrays of the initial point are views of one vector already, which saves a copy.
-        views = self.start.items()
-        is_start = all(getattr(x[name], "__array_interface__", None) == a.__array_interface__ for name, a in views)
-        return self.model.x if is_start else _flatten(self.model, x)
+        # The arrays of the starting point are views of one flat vector already, so they need no copy.
+        is_start = all(_is_same_view(x[name], start_array) for name, start_array in self.start.items())
+        if is_start:
+            flat_start = self.model.x
+            return flat_start
+        return _flatten(self.model, x)
 
     def check(self, x: PyTree) -> None:
         """Check a point's shapes. Autograd is not compared with differences, which in low precision show rounding."""
@@ -110,25 +104,58 @@ class TorchProblem(Oracles):
     def errors(self, x: PyTree) -> DerivativeErrors:
         """Estimate the error of Hessian–vector products at `x`, and return it with the oracle calls that this took.
 
-        Products from autograd count as exact. Those from finite differences are judged by their defect of linearity,
+        Products from autograd count as exact. Products from finite differences are judged by their defect of linearity,
         ‖Hu + Hv − H(u + v)‖ for random u and v of about norm 1, times a safety factor. The gradient has no error.
         """
         model = self.model
-        flat = self.flatten_point(x)
+        flat_x = self.flatten_point(x)
         generator = np.random.default_rng(0)
-        u = generator.standard_normal(model.size, np.float32) / model.size**0.5
-        defect = model.product(flat, u, None, 0)  # the first product also sets `model.has_exact_hvp`
+
+        def draw_direction() -> np.ndarray:
+            return generator.standard_normal(model.size, np.float32) / model.size**0.5
+
+        def multiply(direction: np.ndarray) -> np.ndarray:
+            return model.product(flat_x, direction, batch=None, seed=0)
+
+        # Whether autograd can differentiate twice is known only after the model has tried one product.
+        u = draw_direction()
+        hessian_u = multiply(u)
         if model.has_exact_hvp:
             return DerivativeErrors(calls=Calls(hvp=1))
 
-        # The vectors are updated in place, since each is as large as the model.
-        v = generator.standard_normal(model.size, np.float32) / model.size**0.5
-        u += v
-        defect += model.product(flat, v, None, 0)
+        # Each vector is as large as the model, so the sums reuse the memory of their first terms.
+        v = draw_direction()
+        u_plus_v = np.add(u, v, out=u)
+        sum_of_products = np.add(hessian_u, multiply(v), out=hessian_u)
         del v
-        defect -= model.product(flat, u, None, 0)
-        return DerivativeErrors(0.0, _ERROR_SAFETY_FACTOR * float(np.linalg.norm(defect)), Calls(hvp=3))
+        defect = np.subtract(sum_of_products, multiply(u_plus_v), out=sum_of_products)
+
+        product_error = _ERROR_SAFETY_FACTOR * float(np.linalg.norm(defect))
+        return DerivativeErrors(gradient=0.0, product=product_error, calls=Calls(hvp=3))
 
 
 def _flatten(model: TorchModel, x: _Point) -> np.ndarray:
     return np.concatenate([np.ravel(x[layer.name]) for layer in model.layers], dtype=model.dtype)
+
+
+def _refuse_random_loss(model: TorchModel) -> None:
+    """Raise `InputError` if the loss at the model's current parameters differs between two random seeds."""
+    first = model.loss(model.x, batch=None, seed=0)
+    second = model.loss(model.x, batch=None, seed=1)
+    if not np.allclose(first, second, rtol=_REPEATABILITY_TOLERANCE, atol=0, equal_nan=True):
+        expected = "the same value at each call; `module.eval()` turns dropout off"
+        raise InputError("loss", got=f"{first:.6g}, then {second:.6g} at the same point", expected=expected)
+
+
+def _pop_cached_loss(cache: threading.local, point: np.ndarray) -> float | None:
+    """Empty this thread's cache, and return the cached loss if it belongs to `point`. Otherwise return None."""
+    entry = vars(cache).pop("point_and_loss", None)
+    if entry is None:
+        return None
+    cached_point, cached_loss = entry
+    return cached_loss if np.array_equal(point, cached_point) else None
+
+
+def _is_same_view(candidate: object, array: np.ndarray) -> bool:
+    """Tell whether `candidate` is an array with the same memory address, shape, strides and dtype as `array`."""
+    return getattr(candidate, "__array_interface__", None) == array.__array_interface__

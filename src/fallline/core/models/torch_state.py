@@ -17,12 +17,12 @@ from .tensors import Module, Tensor, import_torch
 __all__ = ["is_in_library_call", "preserving_module", "preserving_random_state"]
 
 _NUMPY_RANDOM: Any = np.random  # the global generator, which some models and many data sets draw from
-_MEASURING = contextvars.ContextVar("is_measuring", default=False)
+_IN_LIBRARY_CALL = contextvars.ContextVar("is_measuring", default=False)
 
 
 def is_in_library_call() -> bool:
     """Whether this call of PyTorch is one of ours, inside `preserving_random_state`, and no part of a training."""
-    return _MEASURING.get()
+    return _IN_LIBRARY_CALL.get()
 
 
 @contextlib.contextmanager
@@ -112,40 +112,43 @@ def _replace_buffers_by_copies(submodules: list[Module]) -> None:
 def preserving_random_state(
     seed: int | None = None, devices: Iterable[Any] = (), extra_generators: Iterable[Any] = ()
 ) -> Generator[None]:
-    """Run a block after which the global generators of PyTorch, NumPy and Python are as if nothing had been drawn.
+    """Run a block, and afterward restore the global random generators of PyTorch, NumPy and Python.
 
-    With a `seed`, they all start from it. `devices` are those in use, whose accelerators have generators of their own,
-    and `extra_generators` are further `torch.Generator`s to restore. Inside the block, `is_in_library_call()` is true,
-    which marks calls of PyTorch as this library's own and no part of the user's training.
+    The block is also marked as a call by this library, so that it is not mistaken for a part of the user's training.
+
+    **Arguments:**
+    - `seed`: if given, it seeds the global generators at the start of the block.
+    - `devices`: the PyTorch devices in use. The generator of each accelerator, such as a GPU, is included.
+    - `extra_generators`: further `torch.Generator` objects to restore.
     """
     torch = import_torch()
-    generators = [(g, g.get_state()) for g in (torch.default_generator, *extra_generators)]
+    was_in_library_call = _IN_LIBRARY_CALL.get()
+    generators = (torch.default_generator, *extra_generators)
+    generator_states = [generator.get_state() for generator in generators]
 
     # Each accelerator's generator is reached through its own module, such as `torch.cuda`.
     accelerators = [(torch.get_device_module(device), device) for device in devices if device.type != "cpu"]
-    accelerator_states = [library.get_rng_state(device) for library, device in accelerators]
+    accelerator_states = [backend.get_rng_state(device) for backend, device in accelerators]
     python_state = random.getstate()
     numpy_state = _NUMPY_RANDOM.get_state(legacy=False)
 
     def restore() -> None:
-        """Put every generator back into the state that it had."""
-        for generator, state in generators:
+        for generator, state in zip(generators, generator_states, strict=True):
             generator.set_state(state)
-        for (library, device), state in zip(accelerators, accelerator_states, strict=True):
-            library.set_rng_state(state, device)
+        for (backend, device), state in zip(accelerators, accelerator_states, strict=True):
+            backend.set_rng_state(state, device)
         random.setstate(python_state)
         _NUMPY_RANDOM.set_state(numpy_state)
-        _MEASURING.set(was_measuring)
+        _IN_LIBRARY_CALL.set(was_in_library_call)
 
-    was_measuring = _MEASURING.get()
     with _restoring(restore):
-        _MEASURING.set(True)
+        _IN_LIBRARY_CALL.set(True)
         if seed is not None:
             torch.default_generator.manual_seed(seed)
-            for library, device in accelerators:
-                library.set_rng_state(torch.Generator(device).manual_seed(seed).get_state(), device)
+            for backend, device in accelerators:
+                backend.set_rng_state(torch.Generator(device).manual_seed(seed).get_state(), device)
             random.seed(seed)
-            _NUMPY_RANDOM.seed(seed % 2**32)
+            _NUMPY_RANDOM.seed(seed % 2**32)  # NumPy accepts only 32-bit seeds.
         yield
 
 

@@ -27,12 +27,21 @@ MAX_RELATIVE_STEP = 0.1  # of max(|x|, 1); over a longer distance a difference i
 
 _MAX_TRIALS = 8  # each trial changes the step by up to 1e3, so that 24 decades are covered
 _ACCEPTED_ERROR = 1e-8  # relative error, about √ε, at which no other step is tried
-_TARGET_ROUNDING = 1e-11  # relative rounding error that a step aims at where no truncation error shows
+_TARGET_ERROR = 1e-11  # relative rounding error that a step aims at where no truncation error shows
 _MAX_RELATIVE_ERROR = 1e6  # also stands for the relative error of a quantity that is 0
 _ROUNDING_AMPLIFICATION = 20  # the higher differences amplify rounding errors by about this factor
-_MAX_TAYLOR_RATIO = 0.3  # above it the Taylor terms do not decay, so the formula for the optimal step does not apply
+_MAX_TERM_DECAY = 0.3  # above it the Taylor terms do not decay, so the formula for the optimal step does not apply
+_FACTOR_FOR_FAR_TOO_LONG_STEP = 0.01  # a step whose Taylor terms do not decay shrinks at least by this factor
+_DOMAIN_BACKOFF = 100  # a step that leaves the function's domain is divided by this
+_MIN_SIGNAL_TO_NOISE = 10  # a quadratic term counts as resolved from this multiple of the rounding error on
 _NOISE_STEPS = (1e-10, 1e-7)  # relative; the longer one resolves a function that rounds its argument to 32 bits
 _DISTANT_STEP = 1e-6  # relative; eight of them reach the usual step of a central difference
+
+# Limits within which the high-order differences of samples count as noise.
+_MAX_RATIO_BETWEEN_ORDERS = 4  # of the largest to the smallest estimate
+_MAX_NOISE_WITHOUT_KINK = 3e-2  # relative to the range of the samples
+_MAX_NOISE_WITH_POSSIBLE_KINK = 1e-4  # likewise
+_MIN_TYPICAL_DISTURBANCE = 0.1  # of the median to the largest disturbance; below it, a kink may be the cause
 
 VectorFunction = Callable[[np.ndarray], np.ndarray]
 
@@ -82,34 +91,39 @@ def estimate_noise_over_step(
     upper: np.ndarray,
     step: float = _DISTANT_STEP,
 ) -> float:
-    """Estimate twice the standard deviation of a function's noise, over the distance of a finite-difference step.
+    """Estimate a function's noise level over the distance of a finite-difference step from `x`.
 
-    Where terms cancel, as at an exact fit, the rounding errors near a minimum are far larger than at the minimum. So
-    the function is sampled at 9 points on a line from `x`, with the relative spacing `step` and within the bounds.
-    Differences of high order remove the smooth part of the samples, and leave the noise.
+    The noise at `x` alone can be misleadingly small, as at an exact fit. So the function is sampled at 9 points on a
+    line from `x`, with the relative spacing `step` and within the bounds. Differences of high order remove the smooth
+    part of the samples, and leave the noise.
 
-    Return 0 if the differences do not look like noise.
+    Return the noise level, defined as two standard deviations, or 0 if the differences do not look like noise.
     """
     direction = _line_direction(x, lower, upper)
     points = [np.clip(x + i * step * direction, lower, upper) for i in range(1, 9)]
     values = np.array([value_at_x, *map(function, points)])
 
     # The fourth differences give the estimate. The third and the fifth differences serve as a check.
-    estimates = [_noise_deviation(values, order) for order in (3, 4, 5)]
-    _, noise, _ = estimates
+    deviations = [_noise_deviation(values, order) for order in (3, 4, 5)]
+    _, deviation, _ = deviations
 
-    # A kink can look like noise, but a kink disturbs only two second differences. If most second differences are
-    # disturbed, as by rounding to float32, then the cause is no kink, and a larger estimate is accepted.
+    # True noise gives similar estimates at all orders, and is small compared with the range of the values. A kink can
+    # look like noise, so the limit is stricter unless a kink is ruled out.
+    max_relative_noise = _MAX_NOISE_WITHOUT_KINK if _is_rough_throughout(values) else _MAX_NOISE_WITH_POSSIBLE_KINK
+    orders_agree = max(deviations) <= _MAX_RATIO_BETWEEN_ORDERS * min(deviations)
+    if orders_agree and deviation <= max_relative_noise * np.linalg.norm(np.ptp(values, axis=0)):
+        return 2 * float(deviation)
+    return 0.0
+
+
+def _is_rough_throughout(values: np.ndarray) -> np.bool_:
+    """Tell whether equally spaced samples, the rows of `values`, are irregular along most of their line.
+
+    Noise disturbs all second differences. A kink disturbs only the two second differences that straddle it.
+    """
     second_differences = np.diff(values, 2, axis=0)
     disturbances = np.linalg.norm(second_differences - np.median(second_differences, axis=0), axis=1)
-    are_most_disturbed = np.median(disturbances) > 0.1 * disturbances.max()
-    max_relative_noise = 3e-2 if are_most_disturbed else 1e-4
-
-    # True noise gives similar estimates at all orders, and is small compared with the range of the values.
-    orders_agree = max(estimates) <= 4 * min(estimates)
-    if orders_agree and noise <= max_relative_noise * np.linalg.norm(np.ptp(values, axis=0)):
-        return 2 * float(noise)
-    return 0.0
+    return np.median(disturbances) > _MIN_TYPICAL_DISTURBANCE * disturbances.max()
 
 
 def _line_direction(x: np.ndarray, lower: np.ndarray, upper: np.ndarray) -> np.ndarray:
@@ -138,8 +152,8 @@ def estimate_partial_derivative(
     **Arguments:**
     - `value_at_x`: the value of the function at `x`.
     - `noise`: the norm of the error of the function's values. It must be positive.
-    - `uses_five_points`: whether the stencil has five points instead of three. An objective needs five points, since
-      its first derivative vanishes at a minimum.
+    - `uses_five_points`: whether the stencil has five points instead of three. Five points can choose the step even
+      where the derivative is 0, as at a minimum.
     - `bounds`: the lower and the upper bound of `x[index]`.
     - `first_step`: the step to try first, or 0 for the default.
 
@@ -147,14 +161,10 @@ def estimate_partial_derivative(
     trial had finite values.
     """
     half_width = 2 if uses_five_points else 1
-    order = 4 if uses_five_points else 3  # The optimal step is about (rounding error)^(1/order).
+    exponent = 4 if uses_five_points else 3  # The ratio of truncation error to rounding error grows like step^exponent.
     magnitude = abs(float(x[index]))
     min_step, max_step = _find_step_limits(x, index, bounds, half_width)
-
-    # A step that is accurate enough is never shortened below the textbook step, since some noise may be unmeasured.
-    relative_step = FLOAT64_EPS ** (1 / order)
-    textbook_step = relative_step * max(magnitude, 1)
-    step = min(first_step or relative_step * (magnitude or 1), max_step)
+    step = min(first_step or _default_first_step(magnitude, exponent), max_step)
 
     best = DerivativeEstimate(value=np.full(len(value_at_x), np.nan), step=step, error=np.inf)
     best_relative_error = np.inf
@@ -166,26 +176,45 @@ def estimate_partial_derivative(
         terms = _taylor_terms(function, x, value_at_x, index, step, half_width, bounds)
         term_norms = np.sqrt(np.einsum("ij,ij->i", terms, terms)).tolist()
         if not np.isfinite(sum(term_norms)):  # The stencil has left the function's domain.
-            step = step / 100
+            step = step / _DOMAIN_BACKOFF
             max_step = step
             continue
 
         # The rounding error is the noise of the values, or the effect of rounding the argument if that is larger.
         rounding_error = max(noise, FLOAT64_EPS * magnitude * term_norms[0] / step)
-        errors = _estimate_errors(term_norms, rounding_error)
-        next_step = min(step * _step_factor(errors, order, uses_five_points, textbook_step / step), max_step)
+        relative_errors = _estimate_errors(term_norms, rounding_error)
+        factor = _step_factor(relative_errors, exponent, uses_five_points, _textbook_step(magnitude, exponent) / step)
+        next_step = min(step * factor, max_step)
 
-        if errors.total < best_relative_error or not np.isfinite(best_relative_error):
-            # `taylor_ratio` is the size of the higher Taylor terms relative to the leading term.
-            truncation = errors.leading_term * errors.taylor_ratio ** (order - 1)
-            best = DerivativeEstimate(value=terms[0] / step, step=next_step, error=(rounding_error + truncation) / step)
-            best_relative_error = errors.total
+        if relative_errors.total < best_relative_error or not np.isfinite(best_relative_error):
+            absolute_error = (rounding_error + _extrapolate_truncation_error(relative_errors, exponent)) / step
+            best = DerivativeEstimate(value=terms[0] / step, step=next_step, error=absolute_error)
+            best_relative_error = relative_errors.total
 
-        is_nearly_optimal = 0.2 * step <= max(next_step, min_step) <= 5 * step
-        if errors.total <= _ACCEPTED_ERROR or is_nearly_optimal:
+        if relative_errors.total <= _ACCEPTED_ERROR or _is_similar_step(max(next_step, min_step), step):
             break
         step = next_step
     return best
+
+
+def _default_first_step(magnitude: float, exponent: int) -> float:
+    """Return the step ε^(1/exponent) · |x| for a variable x of this magnitude. If x is 0, its magnitude counts as 1."""
+    return FLOAT64_EPS ** (1 / exponent) * (magnitude or 1)
+
+
+def _textbook_step(magnitude: float, exponent: int) -> float:
+    """Return the textbook finite-difference step ε^(1/exponent) · max(|x|, 1) for a variable x of this magnitude."""
+    return FLOAT64_EPS ** (1 / exponent) * max(magnitude, 1)
+
+
+def _extrapolate_truncation_error(errors: _StepErrors, exponent: int) -> float:
+    """Estimate the Taylor term `exponent` − 1 orders above the leading term, assuming a geometric decay."""
+    return errors.leading_term * errors.term_decay ** (exponent - 1)
+
+
+def _is_similar_step(proposed_step: float, step: float) -> bool:
+    """Tell whether two steps are within a factor of 5 of each other, so that another trial would gain little."""
+    return 0.2 * step <= proposed_step <= 5 * step
 
 
 def _find_step_limits(x: np.ndarray, index: int, bounds: tuple[float, float], half_width: int) -> tuple[float, float]:
@@ -245,74 +274,76 @@ class _StepErrors(NamedTuple):
     """The errors of a finite difference with one step, relative to the Taylor term that it is to resolve."""
 
     leading_term: float  # the norm of that term
-    rounding: float
-    taylor_ratio: float  # the largest term of higher order; 0 if it is hidden by rounding errors
+    relative_rounding: float
+    term_decay: float  # the largest term of higher order; 0 if it is hidden by rounding errors
 
     @property
     def total(self) -> float:
         """The sum of the relative rounding and truncation errors."""
-        return self.rounding + self.taylor_ratio**2
+        return self.relative_rounding + self.term_decay**2
 
 
-def _estimate_errors(norms: list[float], rounding: float) -> _StepErrors:
-    """Estimate the rounding and truncation errors of a finite-difference step, relative to its leading Taylor term.
+def _estimate_errors(norms: list[float], rounding_error: float) -> _StepErrors:
+    """Compare the rounding error and the higher Taylor terms of a finite-difference step with its leading term.
 
     **Arguments:**
     - `norms`: the norms of the Taylor terms, starting with the linear term. A stencil of three points gives two terms,
       and a stencil of five points gives four.
-    - `rounding`: the absolute rounding error of the function's values.
+    - `rounding_error`: the absolute rounding error of the function's values.
 
-    **Returns:** the norm of the leading term, the relative rounding error, and the relative size of the largest term
-    of higher order.
+    **Returns:** the norm of the leading term, and two ratios to that norm: of the rounding error, and of the largest
+    higher term.
     """
     if len(norms) == 2:
         leading_term, higher_term = norms
     else:
-        # Five points are meant to resolve the quadratic term, unless rounding errors hide that term.
+        # The linear term vanishes at a minimum, so the quadratic term serves as the leading term. If the quadratic term
+        # is lost in rounding errors, the larger of the two terms is used.
         linear, quadratic, cubic, quartic = norms
-        has_curvature = quadratic >= 10 * rounding
-        leading_term = quadratic if has_curvature else max(linear, quadratic)
+        is_quadratic_resolved = quadratic >= _MIN_SIGNAL_TO_NOISE * rounding_error
+        leading_term = quadratic if is_quadratic_resolved else max(linear, quadratic)
         higher_term = max(cubic, quartic)
 
     def relative(error: float) -> float:
         return min(error / leading_term, _MAX_RELATIVE_ERROR) if leading_term else _MAX_RELATIVE_ERROR
 
     # Higher differences amplify rounding errors. A higher term below the amplified error is noise, and counts as 0.
-    shows_truncation = higher_term > _ROUNDING_AMPLIFICATION * rounding
+    is_higher_term_resolved = higher_term > _ROUNDING_AMPLIFICATION * rounding_error
     return _StepErrors(
         leading_term=leading_term,
-        rounding=relative(rounding),
-        taylor_ratio=relative(higher_term) if shows_truncation else 0.0,
+        relative_rounding=relative(rounding_error),
+        term_decay=relative(higher_term) if is_higher_term_resolved else 0.0,
     )
 
 
-def _step_factor(errors: _StepErrors, order: int, uses_five_points: bool, factor_to_usual_step: float) -> float:
-    """Return the factor by which to multiply a finite-difference step to balance rounding and truncation errors.
-
-    The factor lies between 1e-3 and 1e3.
+def _step_factor(errors: _StepErrors, exponent: int, uses_five_points: bool, factor_to_textbook_step: float) -> float:
+    """Return the factor, between 1e-3 and 1e3, by which to multiply a finite-difference step h to balance its errors.
 
     **Arguments:**
-    - `errors`: the relative errors at the current step h. The truncation error is `errors.taylor_ratio` squared.
-    - `order`: the exponent for which (truncation error) / (rounding error) is proportional to h^order.
+    - `errors`: the relative errors at h. `errors.term_decay` is the ratio of the higher Taylor terms to the leading
+      term, and its square is the relative truncation error.
+    - `exponent`: the ratio (truncation error) / (rounding error) is proportional to h^exponent.
     - `uses_five_points`: whether the stencil has five points instead of three.
-    - `factor_to_usual_step`: the textbook step divided by h.
+    - `factor_to_textbook_step`: the textbook step ε^(1/exponent) · max(|x|, 1), divided by h.
     """
-    is_more_accurate_than_needed = uses_five_points and errors.total < _TARGET_ROUNDING
+    is_more_accurate_than_needed = uses_five_points and errors.total < _TARGET_ERROR
     if is_more_accurate_than_needed:
-        # A long step can be exact along its own axis and still spoil the mixed second differences. So the step is
-        # shortened, but not below the textbook step.
-        factor_to_target_error = (errors.total / _TARGET_ROUNDING) ** 0.5
-        factor = min(max(factor_to_target_error, factor_to_usual_step), 1)
-    elif errors.taylor_ratio:
-        truncation = errors.taylor_ratio**2
-        factor = (errors.rounding / truncation) ** (1 / order)
+        # The step is reused for mixed second derivatives, for which it may be too long, so it is shortened. The
+        # rounding error of a second difference grows like 1/h², which gives the square root. Some noise may be
+        # unmeasured, so the textbook step is a lower limit.
+        factor_to_target_error = (errors.total / _TARGET_ERROR) ** 0.5
+        factor = min(max(factor_to_target_error, factor_to_textbook_step), 1)
+    elif errors.term_decay:
+        relative_truncation = errors.term_decay**2
+        factor = (errors.relative_rounding / relative_truncation) ** (1 / exponent)
     else:
-        # No truncation error is visible, so the step is lengthened until the rounding error meets its target.
-        factor = max(errors.rounding / _TARGET_ROUNDING, 1)
+        # No truncation error is visible, so the step is lengthened. The rounding error of a first difference falls
+        # like 1/h.
+        factor = max(errors.relative_rounding / _TARGET_ERROR, 1)
 
-    is_far_too_long = errors.taylor_ratio > _MAX_TAYLOR_RATIO
+    is_far_too_long = errors.term_decay > _MAX_TERM_DECAY
     if is_far_too_long:
-        factor = min(factor, 0.01)
+        factor = min(factor, _FACTOR_FOR_FAR_TOO_LONG_STEP)
     return min(max(factor, 1e-3), 1e3)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import functools
 import inspect
 import random
 import types
@@ -25,6 +26,13 @@ __all__ = ["TraceMismatch", "find_trace_mismatch", "may_change_when_traced", "re
 
 _RELATIVE_OFFSET = 1e-2  # relative distance of the compared point from the start, where terms often vanish or coincide
 _GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
+
+# Limits on the relative difference of two results. A number of ULPs is a multiple of the machine epsilon.
+_ROUNDING_ULPS = 100  # equal calls may differ by this much, since threads may sum in any order
+_NEGLIGIBLE_DIFFERENCE = 1e-6  # a certificate neglects this much
+_NEGLIGIBLE_ULPS = 1e4  # another order of summation in float32 can cause this much
+_NEIGHBOR_ULPS = 4  # the point is moved by this much, to measure how the function magnifies rounding errors
+_SENSITIVITY_MARGIN = 100  # times the effect of that move
 
 
 class TraceMismatch(enum.StrEnum):
@@ -66,51 +74,66 @@ def find_trace_mismatch(
     flat_start = flattener.flatten(start)
     eps = float(jnp.finfo(flat_start.dtype).eps)
     point = np.clip(_perturb(flat_start.astype(np.float64)), lower, upper)
-
-    # Two results count as equal up to `rounding`, since threads may sum in any order. A difference up to `tolerance`
-    # is harmless, since a certificate neglects it, and another order of summation in float32 can cause it.
-    rounding = 100 * eps
-    tolerance = max(1e-6, 1e4 * eps)
-
-    def call_plain(as_array: Callable[[np.ndarray], np.ndarray | jax.Array]) -> np.ndarray | None:
-        """Call the user's function at the point, with its arrays converted by `as_array`. Return None if it fails."""
-        with contextlib.suppress(Exception), np.errstate(all="ignore"):
-            user_point = jax.tree.map(as_array, flattener.unflatten(point, keeps_dtypes=True))
-            return real_vector(plain_function(user_point))
-        return None
+    call_plain = functools.partial(_try_plain_call, plain_function, flattener, point)
 
     # Call the user's function on NumPy arrays, or on JAX arrays if that fails.
     traced_value = traced_function(point)
-    numpy_value = call_plain(np.asarray)
-    takes_numpy = numpy_value is not None
-    plain_value = numpy_value if takes_numpy else call_plain(jnp.asarray)
+    plain_value = call_plain(np.asarray)
+    takes_numpy = plain_value is not None
+    if not takes_numpy:
+        plain_value = call_plain(jnp.asarray)
     if plain_value is None:
         return None
 
     difference = _relative_difference(plain_value, traced_value)
-    if difference <= rounding:
+    rounding_level = _ROUNDING_ULPS * eps
+    if difference <= rounding_level:
         return None
 
-    # If two plain calls differ from each other too, the function is random.
+    # The function is random if two plain calls differ from each other too.
     repeated_value = call_plain(np.asarray if takes_numpy else jnp.asarray)
-    if repeated_value is not None and _relative_difference(plain_value, repeated_value) > rounding:
+    if repeated_value is not None and _relative_difference(plain_value, repeated_value) > rounding_level:
         return TraceMismatch.NOISE
-    if difference <= tolerance:
+
+    # Accept a difference that is negligible, or that an ill-conditioned function can produce from rounding errors.
+    negligible_level = max(_NEGLIGIBLE_DIFFERENCE, _NEGLIGIBLE_ULPS * eps)
+    if difference <= negligible_level:
+        return None
+    neighbor = np.clip(point * (1 + _NEIGHBOR_ULPS * eps), lower, upper)
+    effect_of_rounding = _relative_difference(traced_function(neighbor), traced_value)
+    if difference <= _SENSITIVITY_MARGIN * effect_of_rounding:
         return None
 
-    # A chaotic simulation, or a sum with cancellation, magnifies rounding errors. A tiny move measures this effect.
-    neighbor = np.clip(point * (1 + 4 * eps), lower, upper)
-    sensitivity = _relative_difference(traced_function(neighbor), traced_value)
-    if difference <= 100 * sensitivity:
-        return None
-
-    # A function may just compute differently with NumPy's arrays than with JAX's. That is accepted, unless the traced
-    # value looks like a penalty that an `except` block has returned.
-    jax_value = call_plain(jnp.asarray) if takes_numpy else None
-    depends_on_array_type = jax_value is not None and _relative_difference(jax_value, traced_value) <= tolerance
-    if depends_on_array_type and not _looks_like_penalty(traced_value, plain_value):
+    # Accept a difference that comes only from the type of the arrays, NumPy's or JAX's.
+    if takes_numpy and _is_due_to_array_type(traced_value, plain_value, call_plain(jnp.asarray), negligible_level):
         return None
     return TraceMismatch.TRACING
+
+
+def _try_plain_call(
+    function: Callable[[PyTree], PyTree],
+    flattener: Flattener,
+    flat_point: np.ndarray,
+    as_array: Callable[[np.ndarray], np.ndarray | jax.Array],
+) -> np.ndarray | None:
+    """Call the user's function on arrays that `as_array` makes. Return the flat result, or None if the call fails."""
+    with contextlib.suppress(Exception), np.errstate(all="ignore"):
+        user_point = jax.tree.map(as_array, flattener.unflatten(flat_point, keeps_dtypes=True))
+        return real_vector(function(user_point))
+    return None
+
+
+def _is_due_to_array_type(
+    traced_value: np.ndarray, numpy_value: np.ndarray, jax_value: np.ndarray | None, tolerance: float
+) -> bool:
+    """Tell whether a traced value differs from a plain call on NumPy arrays only because it uses JAX arrays.
+
+    `jax_value` is the result of a plain call on JAX arrays, or None if that call has failed.
+    """
+    agrees_on_jax_arrays = jax_value is not None and _relative_difference(jax_value, traced_value) <= tolerance
+
+    # The two also agree if the user's code fails on all JAX arrays, catches the error, and returns a large penalty.
+    return agrees_on_jax_arrays and not _looks_like_penalty(traced_value, numpy_value)
 
 
 def _perturb(start: np.ndarray) -> np.ndarray:

@@ -88,22 +88,41 @@ def _take_rows(data: PyTree, indices: Int[Array, " block"]) -> PyTree:
 def losses_in_blocks(compute_losses: Callable[[PyTree], Array], data: PyTree, block_rows: int) -> Float[Array, " rows"]:
     """Compute `compute_losses(data)`, the loss of each row, in blocks of `block_rows` rows, to bound memory.
 
-    In reverse-mode differentiation, each block is recomputed instead of stored.
+    The rows are shuffled first, since batch normalization needs each block to be a typical sample of the data.
     """
-    rows = row_count(data)
-    if rows <= block_rows:
+    num_rows = row_count(data)
+    if num_rows <= block_rows:
         return compute_losses(data)
 
-    # Like a minibatch, each block should have rows from all over the data. So position j holds row j·stride mod rows.
-    # This is a permutation, since the stride is coprime to the number of rows. Repeated rows pad the last block.
-    stride = _golden_ratio_stride(rows)
-    block_losses = jax.checkpoint(lambda indices: compute_losses(_take_rows(data, indices)), prevent_cse=False)
-    permuted_losses = with_fast_convolutions(jax.lax.map)(block_losses, _stride_multiples(stride, rows, block_rows))
+    # With `checkpoint`, reverse-mode differentiation recomputes each block instead of storing it.
+    evaluate_block = jax.checkpoint(lambda indices: compute_losses(_take_rows(data, indices)), prevent_cse=False)
 
-    # Row i was visited at the position i · stride⁻¹ modulo the number of rows. This restores the original order.
-    inverse_stride = pow(stride, -1, rows)
-    positions = _stride_multiples(inverse_stride, rows, block_rows).ravel()[:rows]
-    return _take_rows(permuted_losses.ravel(), positions)
+    # This is `jax.lax.map`, with a layout of convolutions that is faster on a CPU.
+    map_over_blocks = with_fast_convolutions(jax.lax.map)
+    block_indices = _shuffle_into_blocks(num_rows, block_rows)  # The shape is (blocks, block_rows).
+    shuffled_losses = map_over_blocks(evaluate_block, block_indices)
+
+    # Restore the original order of the rows.
+    positions = _find_shuffled_positions(num_rows, block_rows)
+    return _take_rows(shuffled_losses.ravel(), positions)
+
+
+def _shuffle_into_blocks(num_rows: int, block_rows: int) -> Int[Array, "blocks block"]:
+    """Return a fixed permutation of the row indices, cut into blocks. Repeated indices pad the last block.
+
+    Position j holds the index j · stride modulo `num_rows`, where the stride is coprime to `num_rows`.
+    """
+    return _stride_multiples(_golden_ratio_stride(num_rows), num_rows, block_rows)
+
+
+def _find_shuffled_positions(num_rows: int, block_rows: int) -> Int[Array, " rows"]:
+    """Return the position of each row in the flattened result of `_shuffle_into_blocks`.
+
+    Position j holds row j · stride, so row i is at position i · stride⁻¹, both modulo `num_rows`.
+    """
+    inverse_stride = pow(_golden_ratio_stride(num_rows), -1, num_rows)
+    padded_positions = _stride_multiples(inverse_stride, num_rows, block_rows).ravel()
+    return padded_positions[:num_rows]
 
 
 @with_fast_convolutions
@@ -114,15 +133,16 @@ def gradient_in_blocks(
 
     For complex leaves the gradient is the conjugate of JAX's, which makes it the direction of steepest ascent.
     """
-    rows = row_count(data)
+    num_rows = row_count(data)
 
     def add_block(gradient_sum: PyTree, indices_and_offset: tuple[Array, Array]) -> tuple[PyTree, Array]:
         """Add the gradient of one block's mean loss to the sum, and return the new sum and that mean."""
-        indices, rows_before = indices_and_offset
-        is_new_row = rows_before + jnp.arange(block_rows) < rows  # the last block is padded with repeated rows
+        indices, offset = indices_and_offset
+        positions = offset + jnp.arange(block_rows)
+        is_real_row = positions < num_rows  # Later positions only pad the last block, and count as a loss of 0.
 
         def block_mean(x: PyTree) -> Array:
-            return jnp.mean(jnp.where(is_new_row, compute_losses(x, _take_rows(data, indices)), 0))
+            return jnp.mean(jnp.where(is_real_row, compute_losses(x, _take_rows(data, indices)), 0))
 
         value, gradient = jax.value_and_grad(block_mean)(x)
         return jax.tree.map(jnp.add, gradient_sum, gradient), value
@@ -130,33 +150,36 @@ def gradient_in_blocks(
     # The sum is accumulated in at least float32.
     zeros = jax.tree.map(lambda leaf: jnp.zeros(jnp.shape(leaf), jnp.promote_types(leaf.dtype, jnp.float32)), x)
 
-    # Each block has the indices of rows from all over the data, and together they cover every row.
-    block_indices = _stride_multiples(_golden_ratio_stride(rows), rows, block_rows)
-    gradient_sum, block_means = jax.lax.scan(add_block, zeros, (block_indices, jnp.arange(0, rows, block_rows)))
+    block_indices = _shuffle_into_blocks(num_rows, block_rows)  # The shape is (blocks, block_rows).
+    block_offsets = jnp.arange(0, num_rows, block_rows)
+    gradient_sum, block_means = jax.lax.scan(add_block, zeros, (block_indices, block_offsets))
 
-    # Each block's mean is its sum divided by `block_rows`, also in the padded last one. This turns them into the mean
-    # over all rows.
-    weight = block_rows / rows
+    # The mean over all rows is Σ (block mean) · block_rows / num_rows.
+    weight = block_rows / num_rows
     gradient = jax.tree.map(lambda total, leaf: jnp.conj(weight * total).astype(leaf.dtype), gradient_sum, x)
     return jnp.sum(weight * block_means), gradient
 
 
-def mean_of_blocks(mean: Callable[[PyTree], Array], data: PyTree, block_rows: int) -> Float[Array, ""]:
-    """Compute `mean(data)`, an average over rows, as the weighted mean of its values on blocks of `block_rows` rows."""
-    rows = row_count(data)
-    if rows <= block_rows:
-        return mean(data)
+def mean_of_blocks(compute_mean: Callable[[PyTree], Array], data: PyTree, block_rows: int) -> Float[Array, ""]:
+    """Compute `compute_mean(data)`, an average over rows, in blocks of `block_rows` rows, to bound memory."""
+    num_rows = row_count(data)
+    if num_rows <= block_rows:
+        return compute_mean(data)
 
-    # Each block has the indices of rows from all over the data, and together they cover every row.
-    num_full_blocks, remaining_rows = divmod(rows, block_rows)
-    block_indices = _stride_multiples(_golden_ratio_stride(rows), rows, block_rows)
+    def compute_block_mean(indices: Array) -> Array:
+        return compute_mean(_take_rows(data, indices))
+
+    # The shuffled row indices have the shape (blocks, block_rows). A last, partial block is padded.
+    block_indices = _shuffle_into_blocks(num_rows, block_rows)
+    num_full_blocks, num_remaining_rows = divmod(num_rows, block_rows)
 
     # With `checkpoint`, reverse-mode differentiation recomputes each block instead of storing it.
-    block_mean = jax.checkpoint(lambda indices: mean(_take_rows(data, indices)), prevent_cse=False)
+    full_block_means = jax.lax.map(
+        jax.checkpoint(compute_block_mean, prevent_cse=False), block_indices[:num_full_blocks]
+    )
+    total = block_rows / num_rows * jnp.sum(full_block_means)
 
-    total = block_rows / rows * jnp.sum(jax.lax.map(block_mean, block_indices[:num_full_blocks]))
-
-    # The last block is padded with repeated rows, so it is evaluated on its own, without them.
-    if remaining_rows:
-        total += remaining_rows / rows * mean(_take_rows(data, block_indices[num_full_blocks, :remaining_rows]))
+    if num_remaining_rows:
+        unpadded_indices = block_indices[num_full_blocks, :num_remaining_rows]
+        total += num_remaining_rows / num_rows * compute_block_mean(unpadded_indices)
     return total

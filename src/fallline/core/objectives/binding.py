@@ -131,36 +131,50 @@ def trace_problem(
     """Turn the user's problem or function into a problem of the arrays `x`. Functions are traced once.
 
     **Arguments:**
-    - `rebuild`: a function that gives `x` the user's form, such as a model.
+    - `rebuild`: a function that converts `x` to the type that the user's code expects, such as a model.
     - `args`, `has_aux`: the further arguments of a plain function, and whether the function returns (value, aux).
     - `required_oracles`: the names of the oracles that the solver calls.
 
-    **Raises:** `InputError` naming the argument where the function fails at these shapes or does not return a real
-    scalar, or where data are not finite.
+    **Raises:** `InputError` if the function fails at these shapes or does not return a real scalar, or if the data are
+    not finite.
     """
     if isinstance(problem, Problem):
         _refuse_function_options(problem, args, has_aux)
-        declared = problem
+        user_problem = problem
     else:
-        declared = Objective(problem, args, has_aux=has_aux)
+        user_problem = Objective(problem, args, has_aux=has_aux)
 
-    if isinstance(declared, Objective):
-        bind_with_args = functools.partial(_bind_objective, declared, x=x, rebuild=rebuild)
-        return call_with_converted_args(declared.args, bind_with_args)
+    if not isinstance(user_problem, Objective):
+        return _trace_problem_with_data(user_problem, x, rebuild, required_oracles)
 
+    # The objective's further arguments are converted to arrays, and the objective is traced with these arrays.
+    trace_with_args = functools.partial(_trace_objective, user_problem, x=x, rebuild=rebuild)
+    return call_with_converted_args(user_problem.args, trace_with_args)
+
+
+def _trace_problem_with_data(
+    user_problem: Problem, x: PyTree, rebuild: Callable[[PyTree], PyTree], required_oracles: frozenset[str]
+) -> Problem:
+    """Check the data that a problem holds, and trace the problem as a function of the arrays `x`.
+
+    `rebuild(x)` is the point as the user's code expects it. `required_oracles` names the oracles that the solver calls.
+    """
     # The examples of an empirical risk must be finite. The arrays of other problems may be infinite, but not NaN.
-    check_data = inputs.check_finite if isinstance(declared, EmpiricalRisk) else inputs.check_no_nan
-    converted = cast(Problem, inputs.cast_to_run_precision(declared))
-    check_data("problem", converted)
-    if type(converted) is FiniteSum:  # A subclass may define its own oracles, which tracing the loss would lose.
-        return _bind_finite_sum(converted, x, rebuild, required_oracles)
+    check_data = inputs.check_finite if isinstance(user_problem, EmpiricalRisk) else inputs.check_no_nan
+    problem = cast(Problem, inputs.cast_to_run_precision(user_problem))
+    check_data("problem", problem)
+    if type(problem) is FiniteSum:  # A subclass may define its own oracles, which tracing the loss would lose.
+        return _trace_finite_sum(problem, x, rebuild, required_oracles)
 
-    # Any other problem traces itself. Its value must be a real scalar, which `Residuals` has already ensured.
-    traced = converted.of_arrays(x, rebuild)
+    # Any other problem has a method for tracing itself. `Residuals` always has a scalar value, so it needs no check.
+    traced = problem.of_arrays(x, rebuild)
     if not isinstance(traced, Residuals):
         output = call_or_raise_input_error("problem", traced.label, lambda: jax.eval_shape(traced.value, x))
         _check_scalar(traced.label, output)
-    if not is_traced(x):
+
+    # The problem's own checks of the starting point need concrete numbers.
+    is_inside_transformation = is_traced(x)
+    if not is_inside_transformation:
         traced.check(x)
     return traced
 
@@ -200,30 +214,31 @@ def call_with_converted_args(args: tuple, use: Callable[[tuple], _Result]) -> _R
 def trace_user_function(
     argument: str, label: str, fn: Callable[..., Any], x: PyTree, rebuild: Callable[..., Any], args: tuple
 ) -> tuple[Program, list[Any], list[Any]]:
-    """Trace the user's `fn(rebuild(x), *args)` as a function of `x` and of the arrays in `args`.
+    """Trace the user's `fn(rebuild(x), *args)` as a function of `x` and of the data arrays in `args`.
 
-    In error messages, `argument` names the argument that holds `fn`, and `label` names `fn` itself.
+    `argument` and `label` serve only for error messages. For `constraints=circle`, they are "constraints" and "circle".
 
-    **Returns:** the program, the arrays that `fn` captures, and the arrays in `args`.
+    **Returns:** the program, the arrays that `fn` captures, and the data arrays.
 
-    **Raises:** `InputError` naming the argument where the function fails at these shapes.
+    **Raises:** `InputError` if the function fails at these shapes.
     """
-    array_args, static_args = eqx.partition(args, eqx.is_array_like)
-    argument_arrays, structure = jax.tree.flatten(array_args)
+    data, static_parts = eqx.partition(args, eqx.is_array_like)
+    data_arrays, data_structure = jax.tree.flatten(data)
 
-    def flat(x: PyTree, leaves: list[Any]) -> Any:
-        """Call `fn` with `leaves` in the place of the arrays in `args`."""
-        return fn(rebuild(x), *eqx.combine(jax.tree.unflatten(structure, leaves), static_args))
+    def call_on_arrays(x: PyTree, arrays: list[Any]) -> Any:
+        return fn(rebuild(x), *eqx.combine(jax.tree.unflatten(data_structure, arrays), static_parts))
 
-    program, captured = call_or_raise_input_error(argument, label, lambda: trace_to_program(flat, x, argument_arrays))
-    if mixes_precisions(program, captured):
-        # This error has no `__cause__`, which tells the default solver to try again in float32.
+    program, captured_arrays = call_or_raise_input_error(
+        argument, label, lambda: trace_to_program(call_on_arrays, x, data_arrays)
+    )
+    if mixes_precisions(program, captured_arrays):
+        # Do not chain this error to another one. The default solver retries in float32 only after an unchained error.
         got = f"{label}, which {MIXED_PRECISION_MESSAGE}"
         raise InputError(argument, got=got, expected="one that has it in args, or captures a copy")
-    return program, captured, argument_arrays
+    return program, captured_arrays, data_arrays
 
 
-def _bind_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callable[..., Any]) -> Problem:
+def _trace_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callable[..., Any]) -> Problem:
     """Trace the user's objective `fn(rebuild(x), *args)` once, check its output, and return it as a traced problem.
 
     If the program is a sum of squares, the result also offers its residuals, which allow better steps.
@@ -252,17 +267,18 @@ def _bind_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callabl
     return TracedObjective(*fields)
 
 
-def _bind_finite_sum(
+def _trace_finite_sum(
     problem: FiniteSum, x: PyTree, rebuild: Callable[..., Any], required_oracles: frozenset[str]
 ) -> Problem:
     """Trace the loss of a `FiniteSum`, and return the traced problem.
 
-    A trace holds for only one shape. So the loss is traced for each number of rows that a run may use: all rows, a
-    minibatch, a block of a pass over the data, and a single row if the solver needs per-example gradients.
+    A traced program is valid for only one shape. So the loss is traced for each number of rows that a run may use: all
+    rows, a minibatch, a block of a pass over the data, and a single row if the solver needs per-example gradients.
 
-    `rebuild(x)` is the point in the user's form. `required_oracles` names the oracles that the solver calls.
+    `rebuild(x)` is the point as the loss expects it. `required_oracles` names the oracles that the solver calls.
     """
-    # Arrays that the loss captures may lose precision in 32 bits, and JAX may hold outdated copies of them.
+    # JAX casts the 64-bit arrays that the loss captures to 32 bits, and caches these copies. Warn about the cast, and
+    # update the copies in case the user has changed the arrays since.
     _warn_if_captured(problem.loss)
     _refresh_captured(problem.loss)
 
@@ -272,19 +288,19 @@ def _bind_finite_sum(
     if "per_example" in required_oracles:
         row_counts.add(1)
 
-    def flat(x: PyTree, batch: PyTree) -> Array:
+    def compute_losses(x: PyTree, batch: PyTree) -> Array:
         return problem.loss(rebuild(x), batch)
 
-    programs_by_rows = {}
-    captured_by_rows = {}
-    for rows in sorted(row_counts):
-        trace = functools.partial(trace_to_program, flat, x, _abstract_batch(problem.data, rows))
-        program, captured = call_or_raise_input_error("problem", problem.label, trace)
+    programs = {}
+    captured_arrays = {}
+    for num_rows in sorted(row_counts):
+        trace_loss = functools.partial(trace_to_program, compute_losses, x, _abstract_batch(problem.data, num_rows))
+        program, captured = call_or_raise_input_error("problem", problem.label, trace_loss)
         inputs.check_no_nan("loss", captured)
-        _check_one_loss_per_row(program, rows)
-        programs_by_rows[rows] = program
-        captured_by_rows[rows] = captured
-    return TracedFiniteSum(problem, programs_by_rows, captured_by_rows)
+        _check_one_loss_per_row(program, num_rows)
+        programs[num_rows] = program
+        captured_arrays[num_rows] = captured
+    return TracedFiniteSum(problem, programs, captured_arrays)
 
 
 def _check_one_loss_per_row(program: Program, rows: int) -> None:
@@ -351,23 +367,26 @@ def may_differ_from_trace(fn: Callable[..., Any]) -> bool:
     that `fn` can reach is searched.
     """
     function = fn.func if isinstance(fn, functools.partial) else fn
-    home_module = getattr(function, "__module__", None)
+    module_of_fn = getattr(function, "__module__", None)
 
     def is_user_code(item: object) -> bool:
-        """Tell whether an object belongs to the module of `fn`, or to any other module that is not installed."""
+        """Tell whether an object comes from the user's own files, as opposed to a library."""
         module = item.__name__ if isinstance(item, types.ModuleType) else getattr(item, "__module__", None)
         package, _, _ = str(module).partition(".")
         if package == "fallline":
             return False
-        return module == home_module or not _is_installed(module)
+        if module == module_of_fn:
+            return True
+        is_library = _is_installed(module)  # Libraries come with Python, or lie in site-packages.
+        return not is_library
 
-    # Library functions are trusted. Other library objects are inspected, since they may be random generators.
-    suspects = []
-    for item in _find_reachable_objects(fn, is_user_code):
-        is_library_function = isinstance(item, types.FunctionType) and not is_user_code(item)
-        if not is_library_function:
-            suspects.append(item)
-    return may_change_when_traced(suspects)
+    def needs_inspection(item: object) -> bool:
+        """Inspect only the user's functions, but all other objects, since these may be random generators."""
+        return is_user_code(item) if isinstance(item, types.FunctionType) else True
+
+    suspects = [item for item in _find_reachable_objects(fn, is_user_code) if needs_inspection(item)]
+    has_handler_or_randomness = may_change_when_traced(suspects)
+    return has_handler_or_randomness
 
 
 def _find_reachable_objects(root: object, is_user_code: Callable[[object], bool]) -> list[object]:
@@ -444,10 +463,10 @@ def check_against_plain_call(
 def _captured_by_function(fn: Callable[..., Any]) -> Iterator[list[object]]:
     """Yield the list of values that `fn` uses from outside, and then such a list for each function among these values.
 
-    The values of a function are its closure and the globals that it reads; those of a `partial` are its arguments. Only
-    functions in the module of `fn` are searched, so that the constants of libraries are left out.
+    For a function, these values are its closure and the globals that it reads. For a `partial`, they are its arguments.
+    Only functions in the module of `fn` are searched, so that the constants of libraries are left out.
     """
-    home_module: str | None = None
+    module_of_fn: str | None = None
     visited: set[int] = set()
     pending: list[object] = [fn]
     while pending:
@@ -460,13 +479,22 @@ def _captured_by_function(fn: Callable[..., Any]) -> Iterator[list[object]]:
             values = [*item.args, *item.keywords.values()]
             pending.append(item.func)
         elif isinstance(item, types.FunctionType):
-            home_module = home_module or item.__module__  # that of the first function, inside its wrappers
-            values = _captured_values(item) if item.__module__ == home_module else []
-        else:  # a bound method, or a function wrapped by `jax.jit` or similar
-            pending.append(getattr(item, "__func__", getattr(item, "__wrapped__", None)))
+            if not module_of_fn:  # The first function that is reached is `fn` itself, without any wrappers.
+                module_of_fn = item.__module__
+            values = _captured_values(item) if item.__module__ == module_of_fn else []
+        else:
+            wrapped_function = _find_wrapped_function(item)
+            if wrapped_function is not None:
+                pending.append(wrapped_function)
             continue
         yield values
         pending += values
+
+
+def _find_wrapped_function(item: object) -> object | None:
+    """Return the function inside a wrapper such as `jax.jit` or inside a bound method, and None for other objects."""
+    function_of_wrapper = getattr(item, "__wrapped__", None)
+    return getattr(item, "__func__", function_of_wrapper)
 
 
 def _captured_values(fn: types.FunctionType) -> list[object]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
@@ -60,19 +59,25 @@ class Constrained(Problem):
         least: ArrayLike = 0.0,
         most: ArrayLike = 0.0,
     ):
+        """Define the problem of minimizing the objective subject to `least` ≤ `constraints(x, *args)` ≤ `most`."""
         if not callable(constraints):
             raise InputError("constraints", got=type(constraints).__name__, expected="a callable c(x, *args)")
         if not isinstance(objective, Problem):
             objective = Objective(objective, args)
-        least, most = _broadcast_limits(least, most)
-        if (least > most).any():
-            raise InputError("least", got=least, expected=f"at most `most`, {most}, in each entry")
+
+        lower, upper = _broadcast_limits(least, most)
+        if (lower > upper).any():
+            raise InputError("least", got=lower, expected=f"at most `most`, {upper}, in each entry")
+
+        # A constraint with two equal limits is an equation. All others are inequalities.
+        inequality_indices = tuple(map(int, np.flatnonzero(lower < upper)))
+
         self.objective = objective
         self.constraints = constraints
         self.args = args
-        self.least = least
-        self.most = most
-        self.inequalities = tuple(map(int, np.flatnonzero(least < most)))
+        self.least = lower
+        self.most = upper
+        self.inequalities = inequality_indices
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         """Trace the objective and the constraints at the shapes of `x`, and give each constraint its two limits."""
@@ -246,32 +251,40 @@ def trace_constraints(
 ) -> _Traced:
     """Trace the user's `constraints(rebuild(x), *args)` at the shapes of `x`, and return it as a function of the point.
 
-    `rebuild` gives a point the user's form. The result holds the traced program and its arrays, so that equal
-    constraints share compiled code. Constraints that are traced already are returned as they are.
+    The result holds the traced program and its arrays separately, so that equal constraints share compiled code.
 
-    **Raises:** `InputError` where they fail; with `is_checked` also where they are not real and finite at `x`.
+    **Arguments:**
+    - `rebuild`: converts `x` to the type that the user's code expects, such as a model.
+    - `is_checked`: whether to check that the constraint values at `x` are real and finite.
+
+    **Raises:** `InputError` if the constraint function raises an error or fails the check.
     """
-    if isinstance(constraints, _Traced):
+    if isinstance(constraints, _Traced):  # An earlier call has traced the constraints already.
         return constraints
-
-    # `call_with_converted_args` converts `args` to arrays and calls `trace` on them. `consts` are the captured arrays.
     name = getattr(constraints, "__name__", type(constraints).__name__)
-    trace = functools.partial(trace_user_function, "constraints", name, constraints, x, rebuild)
-    program, consts, argument_arrays = call_with_converted_args(args, trace)
-    function = _Traced(program, consts, argument_arrays)
-    if not is_checked:
-        return function
 
-    outputs = program.output_types
+    def trace_with(converted_args: tuple) -> _Traced:
+        program, captured, data = trace_user_function("constraints", name, constraints, x, rebuild, converted_args)
+        return _Traced(program=program, consts=captured, args=data)
+
+    function = call_with_converted_args(args, trace_with)
+    if is_checked:
+        _check_constraint_values(function, name, x)
+    return function
+
+
+def _check_constraint_values(function: _Traced, name: str, x: PyTree) -> None:
+    """Raise `InputError` unless the constraint function called `name` returns real, finite numbers at `x`."""
+    outputs = function.program.output_types
     are_real = all(jnp.issubdtype(output.dtype, jnp.floating) for output in outputs)
     if not are_real or sum(output.size for output in outputs) == 0:
         got = ", ".join(map(trees.describe_array, outputs)) or "nothing"
         raise InputError("constraints", got=f"{name} returning {got}", expected="real floating arrays")
 
-    # The values can be checked only outside of `jit` and `vmap`.
-    if not is_traced((x, consts, argument_arrays)):
+    # Inside `jit` or `vmap`, there are no concrete numbers to check.
+    is_inside_transformation = is_traced((x, function.consts, function.args))
+    if not is_inside_transformation:
         inputs.check_finite("constraints", function(x))
-    return function
 
 
 def describe_dependent_constraints(jacobian: ArrayLike, violation: ArrayLike, places: ArrayLike | None = None) -> str:

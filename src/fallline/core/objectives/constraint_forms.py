@@ -67,36 +67,41 @@ def attach_constraints(
     args: tuple,
     has_aux: bool,
 ) -> Constrained:
-    """Combine a problem with its constraints, which become one vector function between two vectors of limits.
+    """Combine a problem with its constraints, which are stacked into the form lower ≤ c(x) ≤ upper.
 
-    **Arguments:** `constraints` — a function of the point and `args`, whose results should be 0; SciPy's
-    `LinearConstraint`, `NonlinearConstraint` or a dictionary for its older solvers, whose functions take the point
-    alone; or a list of these.
+    `constraints` is one of the following, or a list of them:
+    - a function `c(x, *args)` whose results should be 0;
+    - SciPy's `LinearConstraint` or `NonlinearConstraint`;
+    - a dictionary as for SciPy's older solvers.
 
-    **Raises:** `InputError` for anything else, and for a function that fails at `x`.
+    Only the first form receives `args`.
+
+    **Raises:** `InputError` for any other form, and for a function that fails at `x`.
     """
     if isinstance(problem, Constrained):
         raise InputError("constraints", got="given twice", expected=f"None with {problem.label}, which has its own")
     if not isinstance(problem, Problem):
         problem = Objective(problem, args, has_aux=has_aux)
 
-    # Each spec is one constraint as lower ≤ function(x) ≤ upper. Trace it to learn how many values it has, and give
-    # each value its pair of limits.
     specs = parse_constraints(constraints, trees.flat_size(x))
-    limits = []
-    for spec in specs:
-        spec_args = args if spec.takes_args else ()
-        trace = functools.partial(jax.eval_shape, spec.evaluate, rebuild(x), *spec_args)
-        outputs = jax.tree.leaves(call_or_raise_input_error(spec.name, spec.label, trace))
-        limits.append(check_constraint_output(spec.name, spec.function, outputs, spec.lower, spec.upper))
+    limit_pairs = [_broadcast_limits(spec, rebuild(x), args) for spec in specs]
+    lower, upper = map(np.concatenate, zip(*limit_pairs, strict=True))
 
     def all_rows(x: PyTree, *args: PyTree) -> list[jax.Array]:
-        """Evaluate all constraints, and return their arrays in one list."""
+        """Compute the stacked constraint values c(x), as a list of floating-point arrays."""
         values = [spec.evaluate(x, *args) for spec in specs]
-        return [jnp.asarray(leaf) * 1.0 for leaf in jax.tree.leaves(values)]  # integers become floats
+        return [jnp.asarray(leaf) * 1.0 for leaf in jax.tree.leaves(values)]  # Integers become floats.
 
-    lower, upper = map(np.concatenate, zip(*limits, strict=True))
     return Constrained(problem, all_rows, args, least=lower, most=upper)
+
+
+def _broadcast_limits(spec: ConstraintSpec, point: PyTree, args: tuple) -> tuple[np.ndarray, np.ndarray]:
+    """Trace a constraint at `point` to count its values, and return a lower and an upper limit for each value."""
+    spec_args = args if spec.takes_args else ()
+    compute_shapes = functools.partial(jax.eval_shape, spec.evaluate, point, *spec_args)
+    outputs = jax.tree.leaves(call_or_raise_input_error(spec.name, spec.label, compute_shapes))
+    lower, upper = check_constraint_output(spec.name, spec.function, outputs, spec.lower, spec.upper)
+    return lower, upper
 
 
 def parse_constraints(constraints: object, n: int) -> list[ConstraintSpec]:

@@ -216,7 +216,7 @@ def _drop_missing(data: FitData, has_covariance: bool) -> FitData:
     """Return the data of a fit without their missing values, which are the entries that are not finite.
 
     A data point with a missing input is removed. A target with a missing value or uncertainty stays in its array as
-    a placeholder 0. The field `kept` of the result lists the flat indices of the other targets.
+    a placeholder 0. The field `kept` of the result has the flat indices of the targets that are no placeholders.
 
     `has_covariance` says whether `data.sigma` is the covariance matrix of the targets.
     """
@@ -225,31 +225,50 @@ def _drop_missing(data: FitData, has_covariance: bool) -> FitData:
     # A finite sum shows cheaply that nothing is missing.
     if all(np.isfinite(np.sum(np.asarray(array))) for array in jax.tree.leaves(arrays)):
         return data
-    all_inputs, all_targets, sigma, all_sigma_x = jax.tree.map(np.asarray, arrays)
+    all_inputs, all_targets, all_sigma, all_sigma_x = jax.tree.map(np.asarray, arrays)
 
-    # The points lie along the first axis of the targets. `has_input` is the mask of the points that remain.
+    # The points lie along the first axis of the targets.
     num_points = len(np.atleast_1d(all_targets))
-    (inputs, sigma_x), has_input = _drop_incomplete_points((all_inputs, all_sigma_x), num_points)
-    trailing_axes = [1] * (all_targets.ndim - 1)
-    is_used = np.isfinite(all_targets) & has_input.reshape(-1, *trailing_axes)
+    (inputs, sigma_x), is_complete_point = _drop_incomplete_points((all_inputs, all_sigma_x), num_points)
+    is_valid_target = _find_valid_targets(all_targets, all_sigma, is_complete_point, has_covariance=has_covariance)
 
-    # A covariance matrix is cut down to the used targets. In an array of uncertainties, the unused entries become 1.
     if has_covariance:
-        is_used &= np.isfinite(np.diagonal(sigma)).reshape(all_targets.shape)
-        sigma = sigma[np.ix_(is_used.ravel(), is_used.ravel())]
-    elif sigma is not None:
-        is_used &= np.isfinite(sigma)
-        sigma = np.where(is_used, sigma, 1)[has_input]
+        sigma = all_sigma[np.ix_(is_valid_target.ravel(), is_valid_target.ravel())]
+    elif all_sigma is not None:
+        sigma = np.where(is_valid_target, all_sigma, 1)[is_complete_point]  # A placeholder gets the uncertainty 1.
+    else:
+        sigma = None
+    targets = np.where(is_valid_target, all_targets, 0)[is_complete_point]
 
-    targets = np.where(is_used, all_targets, 0)[has_input]
-    is_kept = is_used[has_input]  # This mask has the shape of the remaining targets.
-    if not is_kept.any():
+    remaining_mask = is_valid_target[is_complete_point]
+    if not remaining_mask.any():
         got = f"no points after omitting {all_targets.size} with missing values"
         raise InputError("targets", got=got, expected="some points")
+    return data._replace(
+        inputs=inputs,
+        targets=targets,
+        sigma=sigma,
+        sigma_x=sigma_x,
+        kept=None if remaining_mask.all() else np.flatnonzero(remaining_mask),
+        omitted=all_targets.size - int(remaining_mask.sum()),
+    )
 
-    kept_indices = None if is_kept.all() else np.flatnonzero(is_kept)
-    num_omitted = all_targets.size - int(is_kept.sum())
-    return FitData(inputs, targets, sigma, sigma_x, kept=kept_indices, omitted=num_omitted, integers=data.integers)
+
+def _find_valid_targets(
+    targets: np.ndarray, sigma: PyTree, is_complete_point: np.ndarray, *, has_covariance: bool
+) -> np.ndarray:
+    """Return the mask of the targets that are finite, have a finite uncertainty, and belong to a complete point.
+
+    `is_complete_point` is a mask along the first axis of `targets`. `sigma` has the uncertainties, or with
+    `has_covariance` the covariance matrix, or is None.
+    """
+    broadcastable_shape = (-1,) + (1,) * (targets.ndim - 1)
+    is_valid = np.isfinite(targets) & is_complete_point.reshape(broadcastable_shape)
+    if has_covariance:
+        is_valid &= np.isfinite(np.diagonal(sigma)).reshape(targets.shape)
+    elif sigma is not None:
+        is_valid &= np.isfinite(sigma)
+    return is_valid
 
 
 def _drop_incomplete_points(inputs: PyTree, num_points: int) -> tuple[PyTree, np.ndarray]:

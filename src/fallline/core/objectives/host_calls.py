@@ -75,30 +75,43 @@ class _BitwiseCallback:
         self.__wrapped__ = user_functions
 
     def __call__(self, *bits: np.ndarray) -> np.ndarray:
-        """Apply the user's function to vectors that arrive as their bits, and return the bits of the results.
+        """Decode vectors from their raw bits, apply the user's function, and return the raw bits of the results.
 
-        Floats cross the callback as 32-bit words, since JAX would round float64 in a thread that is not set to 64 bits.
-        Each argument has the shape (*batch, n), with a last axis of 2 words for float64; the batch axes come from
-        `vmap`. The function is called once for each entry of the batch, on vectors of float64.
+        JAX would round float64 in a thread that is not set to 64 bits, so floats cross the callback as uint32. Under
+        `vmap` the arguments have leading batch axes, and the function is called once for each member of the batch.
         """
-        # Viewing two words as one float64 leaves a last axis of length 1, which is dropped.
-        has_two_words = self.dtype.itemsize == 8
-        vectors = [np.asarray(words).view(self.dtype).astype(np.float64) for words in bits]
-        if has_two_words:
-            vectors = [vector[..., 0] for vector in vectors]
+        arguments = [self._decode(argument_bits) for argument_bits in bits]  # Each has the shape (*batch, n).
+        batch_shape = np.broadcast_shapes(*(argument.shape[:-1] for argument in arguments))
 
-        # Broadcast the batch axes, and flatten them, so that each call takes one row of every matrix.
-        batch_shape = np.broadcast_shapes(*(vector.shape[:-1] for vector in vectors))
-        matrices = [np.broadcast_to(v, (*batch_shape, v.shape[-1])).reshape(-1, v.shape[-1]) for v in vectors]
+        def flatten_batch(argument: np.ndarray) -> np.ndarray:
+            n = argument.shape[-1]
+            return np.broadcast_to(argument, (*batch_shape, n)).reshape(-1, n)
+
+        arguments_per_call = zip(*map(flatten_batch, arguments), strict=True)
 
         # An error of the function is remembered, so that it can be raised again in the place of JAX's report.
         with recording_callback_error():
-            results = np.stack([np.atleast_1d(self.function(*rows)) for rows in zip(*matrices, strict=True)])
-        with np.errstate(over="ignore"):  # a number too large for the dtype of the run becomes infinite
-            results = results.astype(self.dtype)
+            results = np.stack([np.atleast_1d(self.function(*vectors)) for vectors in arguments_per_call])
+        return self._encode(results, batch_shape)
 
-        word_axis = (2,) if has_two_words else ()
-        return results.view(np.uint32).reshape(*batch_shape, -1, *word_axis)
+    def _decode(self, bits: np.ndarray) -> np.ndarray:
+        """Reinterpret an array of uint32 as floats of `self.dtype`, and return them in float64."""
+        floats = np.asarray(bits).view(self.dtype).astype(np.float64)
+
+        # A float64 arrives as a last axis of two uint32. The view has shrunk that axis to length 1.
+        is_float64 = self.dtype.itemsize == 8
+        return floats[..., 0] if is_float64 else floats
+
+    def _encode(self, results: np.ndarray, batch_shape: tuple[int, ...]) -> np.ndarray:
+        """Cast the rows of `results` to `self.dtype`, and return their bits as uint32 with leading batch axes."""
+        with np.errstate(over="ignore"):  # A number that is too large for the dtype becomes infinite.
+            floats = results.astype(self.dtype)
+        bits = floats.view(np.uint32)
+
+        is_float64 = self.dtype.itemsize == 8
+        if is_float64:  # Each float64 becomes a last axis of two uint32.
+            return bits.reshape(*batch_shape, -1, 2)
+        return bits.reshape(*batch_shape, -1)
 
 
 # The latest errors that functions on the host have raised. JAX passes on only their text.

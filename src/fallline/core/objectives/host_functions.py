@@ -231,39 +231,45 @@ class HostObjective:
         return gradient, error_norm
 
     def _differenced_product(self, x: Vector, v: Vector) -> tuple[Vector, float]:
-        """Estimate the Hessian times `v` by differences of the gradient. Return it with the norm of its error.
+        """Estimate the Hessian times `v` by differences of the gradient g. Return it with the norm of its error.
 
-        The product is the derivative of the gradient along the line x + t · v / length at t = 0, times that length.
+            H v = s · d/dt g(x + t · v / s) at t = 0,  with s = maxᵢ |vᵢ| / max(|xᵢ|, 1).
+
+        The scale s makes t a relative change of x, so that the usual finite-difference steps suit t.
         """
-        # Scale the line so that t = 1 moves no coordinate by more than `coordinate_scales(x)`, which is max(|x|, 1).
-        length = float(np.max(np.abs(v) / coordinate_scales(x)))
-        if length == 0:
+        scale = float(np.max(np.abs(v) / coordinate_scales(x)))
+        if scale == 0:
             return np.zeros_like(x), 0.0
 
-        def gradient_on_line(t: np.ndarray) -> np.ndarray:
-            return self.gradient(x + t[0] / length * v).astype(np.float64)
+        def gradient_on_line(variables: np.ndarray) -> np.ndarray:
+            (t,) = variables
+            return self.gradient(x + t / scale * v).astype(np.float64)
 
-        if self.functions.gradient is None:
-            gradient, gradient_error = self._differenced_gradient(x)
-        else:
-            gradient = self.gradient(x)
-            gradient_error = 0.0
-
-        # The noise of the gradient is its own error of differences, but at least a rounding error in its dtype.
+        gradient, gradient_error = self._gradient_with_error(x)
         eps = machine_epsilon_of(gradient)
-        gradient = gradient.astype(np.float64)
+        gradient_64 = gradient.astype(np.float64)
 
         with np.errstate(all="ignore"):
-            noise = max(gradient_error, eps * float(np.linalg.norm(gradient)), _TINY)
-
-            # t is the only variable, and ε^(1/3) is the usual step of a central difference.
+            rounding_error = eps * float(np.linalg.norm(gradient_64))
             derivative = estimate_partial_derivative(
-                gradient_on_line, np.zeros(1), gradient, 0, noise, uses_five_points=False, first_step=eps ** (1 / 3)
+                gradient_on_line,
+                x=np.zeros(1),  # t = 0
+                value_at_x=gradient_64,
+                index=0,
+                noise=max(gradient_error, rounding_error, _TINY),
+                uses_five_points=False,
+                first_step=eps ** (1 / 3),  # the usual step of a central difference
             )
 
         # Add the rounding error of the result, since the noise above says nothing where the gradient at `x` is 0.
         error = derivative.error + eps * float(np.linalg.norm(derivative.value))
-        return length * derivative.value, length * error
+        return scale * derivative.value, scale * error
+
+    def _gradient_with_error(self, x: Vector) -> tuple[Vector, float]:
+        """Return the gradient and the norm of its finite-difference error, which is 0 for a gradient of the user."""
+        if self.functions.gradient is None:
+            return self._differenced_gradient(x)
+        return self.gradient(x), 0.0
 
     def _call_for_vector(self, name: str, *vectors: Vector) -> Vector:
         """Call the user's "gradient" or "hvp" on flat vectors, and flatten the pytree that it returns."""

@@ -80,31 +80,36 @@ def split_model_state(x0: PyTree, *, training: bool = True) -> tuple[PyTree, Cal
 
     With `training`, the model may use dropout and running statistics. The statistics are then not among the parameters.
 
-    **Returns:** the parameters, and a function `rebuild` that makes a model from such parameters. Unless `x0` consists
-    of plain arrays, `rebuild` also records whether the model draws random numbers and updates running statistics.
+    **Returns:** the parameters, and a callable that rebuilds the model from such parameters. For a Flax or Equinox
+    model, the callable is a `Rebuild` object, which also has flags for dropout and for running statistics.
     """
     if inputs.is_nnx_module(x0):
-        # In a Flax model, each layer's own flags tell whether the layer is in training mode.
-        x, rebuild = inputs.split_parameters(x0, training=training)
-        modules = [module for _, module in _nnx().iter_modules(x0)]
-        uses_dropout = any(getattr(module, "deterministic", None) is False for module in modules)
-        updates_statistics = any(getattr(module, "use_running_average", None) is False for module in modules)
-        return x, _wrap_rebuild(rebuild, uses_dropout=uses_dropout, updates_statistics=updates_statistics)
+        return _split_flax_model(x0, training=training)
 
     # An Equinox model keeps its running statistics in separate `State` objects. Its dropout gets keys from the loss.
     states, without_states = eqx.partition(x0, _is_state, is_leaf=_is_state)
-    has_states = training and bool(jax.tree.leaves(states))
-    if has_states:
+    if training and jax.tree.leaves(states):
         updates_statistics = not _is_frozen(x0)
         x, rebuild = inputs.split_parameters(without_states)
         rebuild_with_states = jax.tree_util.Partial(_with_states, states, rebuild)
         return x, _wrap_rebuild(rebuild_with_states, uses_dropout=False, updates_statistics=updates_statistics)
 
+    # `split_parameters` returns a `Partial` for a model, and the identity function for plain arrays.
     x, rebuild = inputs.split_parameters(x0)
-    is_model = isinstance(rebuild, jax.tree_util.Partial)
-    if not is_model:
-        return x, rebuild
-    return x, _wrap_rebuild(rebuild, uses_dropout=False, updates_statistics=False)
+    if isinstance(rebuild, jax.tree_util.Partial):
+        return x, _wrap_rebuild(rebuild, uses_dropout=False, updates_statistics=False)
+    return x, rebuild
+
+
+def _split_flax_model(model: PyTree, *, training: bool) -> tuple[PyTree, Rebuild]:
+    """Return a Flax model's parameters, and a callable that rebuilds the model. `training` allows training mode."""
+    x, rebuild = inputs.split_parameters(model, training=training)
+
+    # Each layer has its own flags, which are False in training mode.
+    layers = [layer for _, layer in _nnx().iter_modules(model)]
+    uses_dropout = any(getattr(layer, "deterministic", None) is False for layer in layers)
+    updates_statistics = any(getattr(layer, "use_running_average", None) is False for layer in layers)
+    return x, _wrap_rebuild(rebuild, uses_dropout=uses_dropout, updates_statistics=updates_statistics)
 
 
 def _wrap_rebuild(rebuild: Callable[[PyTree], PyTree], *, uses_dropout: bool, updates_statistics: bool) -> Rebuild:
@@ -163,30 +168,44 @@ def call_loss(
 ) -> tuple[Any, Statistics | None]:
     """Call `loss` on the model `rebuild(x)` and a batch.
 
+    The call has one of three modes:
+    - With `is_testing`, dropout is off, and batch normalization uses the running statistics.
+    - Otherwise, with a random `key`, the model is in training mode.
+    - With neither, dropout is off, and batch normalization uses the statistics of the batch.
+
     **Arguments:**
-    - `rebuild`: makes the model from the parameters `x`. It may be None if `x` is the model itself.
-    - `key`: the random key for dropout in training mode. Without a key, dropout is off.
+    - `rebuild`: an object that makes the model from the parameters `x`, and knows whether the model has dropout and
+      running statistics. It may be None if `x` is the model itself.
     - `statistics`: running statistics that replace those of the model before the call.
-    - `is_testing`: whether dropout is off and batch normalization uses the running statistics.
 
     **Returns:** the output of the loss, and the new running statistics, or None if the model has none.
     """
     model = with_statistics(x if rebuild is None else rebuild(x), statistics)
-    if uses_randomness(loss, rebuild) or has_running_statistics(rebuild):
+    has_statistics = has_running_statistics(rebuild)
+    if uses_randomness(loss, rebuild) or has_statistics:
         model = _set_model_mode(model, key, is_testing)
-    output = loss(model, batch, *_choose_key_arguments(loss, key))
 
-    # An Equinox loss returns the new statistics, whereas a Flax model updates its statistics in place.
+    key_arguments = _choose_key_arguments(loss, key)  # This is (key,) if the loss takes a key, and else empty.
+    output = loss(model, batch, *key_arguments)
+    return _extract_new_statistics(output, model, has_statistics=has_statistics)
+
+
+def _extract_new_statistics(output: PyTree, model: PyTree, *, has_statistics: bool) -> tuple[PyTree, Statistics | None]:
+    """Return the losses and the model's updated running statistics, given the `output` of a call of the loss."""
+    # An Equinox loss returns the pair (losses, state), where the state holds the statistics.
     returns_state = isinstance(output, tuple) and len(output) == 2 and _is_state(output[1])
     if returns_state:
         losses, state = output
         return losses, jax.tree.leaves(state)
-    if not has_running_statistics(rebuild):
+    if not has_statistics:
         return output, None
-    if not inputs.is_nnx_module(model):
-        expected = "(losses, state), since x0 has an equinox.nn.State"
-        raise InputError("loss", got="one that returns no state", expected=expected)
-    return output, get_running_statistics(model)
+
+    # A Flax model has updated its statistics in place.
+    if inputs.is_nnx_module(model):
+        return output, get_running_statistics(model)
+
+    expected = "(losses, state), since x0 has an equinox.nn.State"
+    raise InputError("loss", got="one that returns no state", expected=expected)
 
 
 def _choose_key_arguments(loss: Callable[..., object], key: Array | None) -> tuple[Array, ...]:

@@ -55,12 +55,12 @@ def prepare_problem(
     `required_oracles` names the oracles that the user's solver calls. It is empty if the user has given no solver.
 
     **Returns:** the traced problem, the arrays `x` that are optimized, the function `rebuild` that gives such arrays
-    the form of `x0`, and the problem as the user declared it.
+    the form of `x0`, and the untraced problem in the field `declared`.
 
     **Raises:** `InputError` where an argument cannot be used.
     """
     check_flag("has_aux", has_aux)
-    has_solver = bool(required_oracles)
+    has_solver = len(required_oracles) > 0  # Every solver calls at least one oracle.
 
     # A stream has no data yet, so it is traced later, when the run opens it.
     if isinstance(problem, Stream):
@@ -71,23 +71,33 @@ def prepare_problem(
         return PreparedProblem(problem=problem, x=x, rebuild=rebuild, declared=problem)
 
     # A network may use dropout and running statistics only if the user has chosen a solver and given no constraints.
-    # `NetworkSum` then handles the random keys and the statistics.
     allows_training_mode = has_solver and constraints is None and model_state.accepts_training_mode(problem)
     x, rebuild = model_state.split_model_state(x0, training=allows_training_mode)
-    if allows_training_mode and isinstance(problem, FiniteSum):
-        is_random = model_state.uses_randomness(problem.loss, rebuild)
-        if is_random or model_state.has_running_statistics(rebuild):
-            problem = NetworkSum(problem, rebuild)
+    objective = _with_training_support(problem, rebuild) if allows_training_mode else problem
 
     has_constraints = len(list_named_constraints(constraints)) > 0
     if has_constraints:
-        declared = attach_constraints(problem, constraints, x, rebuild, args, has_aux)
-        traced = trace_problem(declared, x, rebuild, required_oracles=required_oracles)
-    elif isinstance(problem, Problem):
-        # `args` and `has_aux` are passed on only to be checked against the problem's own data and output.
-        declared = problem
-        traced = trace_problem(declared, x, rebuild, args=args, has_aux=has_aux, required_oracles=required_oracles)
+        untraced = attach_constraints(objective, constraints, x, rebuild, args, has_aux)
+        traced = trace_problem(untraced, x, rebuild, required_oracles=required_oracles)
+    elif isinstance(objective, Problem):
+        # A `Problem` holds its own data, so `trace_problem` refuses `args` and `has_aux` that conflict with it.
+        untraced = objective
+        traced = trace_problem(untraced, x, rebuild, args=args, has_aux=has_aux, required_oracles=required_oracles)
     else:
-        declared = Objective(problem, args, has_aux=has_aux)
-        traced = trace_problem(declared, x, rebuild, required_oracles=required_oracles)
-    return PreparedProblem(problem=traced, x=x, rebuild=rebuild, declared=declared)
+        untraced = Objective(objective, args, has_aux=has_aux)
+        traced = trace_problem(untraced, x, rebuild, required_oracles=required_oracles)
+    return PreparedProblem(problem=traced, x=x, rebuild=rebuild, declared=untraced)
+
+
+def _with_training_support(
+    problem: Problem | Callable[..., PyTree], rebuild: Callable[[PyTree], PyTree]
+) -> Problem | Callable[..., PyTree]:
+    """Wrap a `FiniteSum` in a `NetworkSum` if its network needs random keys or running statistics.
+
+    `rebuild` is the object that builds the network from its parameters. It has a flag for each of these two needs.
+    """
+    if not isinstance(problem, FiniteSum):
+        return problem
+    if model_state.uses_randomness(problem.loss, rebuild) or model_state.has_running_statistics(rebuild):
+        return NetworkSum(problem, rebuild)
+    return problem

@@ -196,22 +196,29 @@ class Residuals(LeastSquares):
 
     @property
     def magnitude(self) -> float:
-        """The norm of the targets in the units of the residuals; 0 without targets."""
+        """The norm of the targets, weighted in the same way as the residuals. It is 0 without targets."""
         if self.targets is None:
             return 0.0
+        weighted_targets = self._weight_targets()
+        if self.loss == "poisson":  # A count k has the standard deviation √k, so that Σ (k / √k)² = Σ k.
+            return float(np.sqrt(weighted_targets.sum()))
+        return float(np.linalg.norm(weighted_targets))
+
+    def _weight_targets(self) -> np.ndarray:
+        """Return the flat targets y in units of their errors: y / sigma, or |L⁻¹| |y| for a covariance matrix L Lᵀ.
+
+        The entrywise absolute values prevent cancellation, which would understate the size of the targets.
+        """
         sigma = 1 if self.sigma is None else np.asarray(self.sigma)
-        targets = np.ravel(np.asarray(self.targets) / sigma)
+        scaled_targets = np.ravel(np.asarray(self.targets) / sigma)
+        inverse_cholesky = self.whitener
+        if inverse_cholesky is None:
+            return scaled_targets
 
-        # With correlated errors, the residuals are multiplied by the whitener L⁻¹, whose columns are those of the
-        # targets that are `kept`. Absolute values keep its terms from canceling.
-        if self.whitener is not None:
-            if self.kept is not None:
-                targets = targets[self.kept]
-            targets = np.abs(self.whitener) @ np.abs(targets)
-
-        if self.loss == "poisson":  # a count k has the standard deviation √k, so that Σ (k / √k)² = Σ k
-            return float(np.sqrt(targets.sum()))
-        return float(np.linalg.norm(targets))
+        # Missing targets are stored as zeros, but L⁻¹ has no columns for them.
+        observed_indices = self.kept
+        observed_targets = scaled_targets if observed_indices is None else scaled_targets[observed_indices]
+        return np.abs(inverse_cholesky) @ np.abs(observed_targets)
 
     @property
     def label(self) -> str:
@@ -247,26 +254,30 @@ class Residuals(LeastSquares):
     def _trace_model(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Residuals:
         """Return a copy of the problem whose model is a traced program, after checking the shapes that it returns.
 
-        `rebuild(x)` gives the parameters the user's form. The arrays that the model captures are kept in `consts`, so
-        that equal models share compiled code.
+        `rebuild(x)` converts the parameter arrays to the type that the model expects. The arrays that the model
+        captures are stored apart from the program, so that equal models share compiled code.
         """
 
-        def flat(x: PyTree, *inputs: PyTree) -> Any:
+        def predict(x: PyTree, *inputs: PyTree) -> Any:
             return self.model(rebuild(x), *inputs)
 
         inputs = () if self.inputs is None else (self.inputs,)
-        program, consts = call_or_raise_input_error("model", self.label, lambda: trace_to_program(flat, x, *inputs))
-        if mixes_precisions(program, consts):
-            # The model captures a NumPy array that JAX has already compiled in another precision. This error is not
-            # chained to another one, since a call of the model on numbers would fail too.
+        program, captured_arrays = call_or_raise_input_error(
+            "model", self.label, lambda: trace_to_program(predict, x, *inputs)
+        )
+        if mixes_precisions(program, captured_arrays):
             got = f"{self.label}, which {MIXED_PRECISION_MESSAGE}"
             raise InputError("model", got, expected="one that captures a copy of it")
-        check_no_nan("model", consts)
+        check_no_nan("model", captured_arrays)
         self.check_predictions(program.output_types, x)
 
-        # The constructor would check the data again, so the fields are copied directly.
+        # Copy the fields without calling the constructor, which would check the data again.
         traced = object.__new__(_Traced)
-        vars(traced).update(vars(self), model=program, consts=consts, omitted=0, integers=())
+        vars(traced).update(vars(self), model=program, consts=captured_arrays)
+
+        # Reset the number of omitted targets and the flags of integer inputs. These fields are static, so other values
+        # would cause another compilation.
+        vars(traced).update(omitted=0, integers=())
         return traced
 
     def check_predictions(self, leaves: list[PyTree], x: PyTree) -> None:

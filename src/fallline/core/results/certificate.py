@@ -140,33 +140,40 @@ class Certificate:
         return rows
 
     def _second_order_rows(self) -> list[tuple[str, str]]:
-        """Return the labels and texts of the printed rows on the Hessian, and on the errors of finite differences.
-
-        `rayleigh` is the curvature along the direction v that was found, and `lower` a lower bound on the smallest
-        eigenvalue. `symmetry_dimension` counts the directions t that were left out as declared symmetries.
-        """
+        """Return the labels and texts of the printed rows on the Hessian, and on the errors of finite differences."""
         rows = []
-        if self.rayleigh is not None:
+
+        # The first row gives the Rayleigh quotient of the approximate eigenvector v, with the residual ‖Hv − (vᵀHv)v‖
+        # and the threshold below which a curvature counts as zero.
+        curvature = self.rayleigh
+        if curvature is not None:
             accuracy = f"residual {self.residual:.1e}; zero at {self.curvature_tolerance:.1e}"
-            rows.append(("curvature vᵀHv", f"{self.rayleigh:.6e}  ({accuracy})"))
+            rows.append(("curvature vᵀHv", f"{curvature:.6e}  ({accuracy})"))
 
-        if self.lower is not None:
-            method = f"{self.method}, rounding included"
-            if self.method == "lanczos":
-                confidence = 1 - (self.failure_probability or 0)
-                method = (
-                    f"probability {confidence:g}, {self.lanczos_steps} Lanczos steps, spectral range {self.spread:.3g}"
-                )
-            rows.append(("λ_min at least", f"{self.lower:.6e}  ({method})"))
+        eigenvalue_bound = self.lower
+        if eigenvalue_bound is not None:
+            rows.append(("λ_min at least", f"{eigenvalue_bound:.6e}  ({self._describe_eigenvalue_method()})"))
 
+        # The tangents t of declared symmetries are deflated from the Hessian. They should satisfy Ht = 0.
         if self.symmetry_dimension:
-            residual = "" if self.symmetry_residual is None else f", ‖Ht‖/‖H‖ ≤ {self.symmetry_residual:.1e}"
-            rows.append(("symmetry", f"{self.symmetry_dimension} directions deflated{residual}"))
+            text = f"{self.symmetry_dimension} directions deflated"
+            if self.symmetry_residual is not None:
+                text += f", ‖Ht‖/‖H‖ ≤ {self.symmetry_residual:.1e}"
+            rows.append(("symmetry", text))
 
+        # The last row gives the accuracy of finite differences, as in "gradient to 1.0e-08". Exact derivatives have 0.
         errors = {"gradient": self.gradient_error, "Hv": self.product_error}
-        if any(errors.values()):
-            rows.append(("by differences", ", ".join(f"{name} to {e:.1e}" for name, e in errors.items() if e)))
+        accuracies = [f"{name} to {error:.1e}" for name, error in errors.items() if error]
+        if accuracies:
+            rows.append(("by differences", ", ".join(accuracies)))
         return rows
+
+    def _describe_eigenvalue_method(self) -> str:
+        """Say how the lower bound on the smallest eigenvalue was found, and how reliable it is."""
+        if self.method != "lanczos":
+            return f"{self.method}, rounding included"
+        confidence = 1 - (self.failure_probability or 0)
+        return f"probability {confidence:g}, {self.lanczos_steps} Lanczos steps, spectral range {self.spread:.3g}"
 
     def _neighborhood_rows(self) -> list[tuple[str, str]]:
         """Return the labels and texts of the printed rows on what lies near the point, constraints included."""

@@ -20,26 +20,30 @@ class History:
     """
 
     def __init__(self, first_records: np.ndarray, best_column: int | None = None, max_records: int = MAX_RECORDS):
-        """Start a history with `first_records`, of shape (records, quantities) or (records, runs, quantities).
+        """Start a history.
 
-        At most `max_records` evenly spaced records are kept. `best_column` is the index of a quantity whose lowest
-        record is kept in any case, for each run, or None.
+        **Arguments:**
+        - `first_records`: an array of shape (records, quantities), or (records, runs, quantities) for several runs.
+        - `best_column`: the index of a quantity, or None. The record at which this quantity is lowest is always kept.
+        - `max_records`: the largest number of evenly spaced records that are kept.
         """
         self._best_column = best_column
         self._max_records = max_records
-
-        # The grid holds the records number 0, spacing, 2·spacing, ..., in blocks as they arrived. It starts with an
-        # empty block of the right shape.
-        self._blocks = [first_records[:0]]
-        self._grid_size = 0
-        self._spacing = 1
         self._num_received = 0
 
-        # Records that are kept also if they are off the grid, each as (number, row).
-        self._last = (0, first_records[0])
+        # The records number 0, spacing, 2 · spacing, ... are stored as a list of arrays, to be concatenated later.
+        no_records = first_records[:0]
+        self._spaced_records = [no_records]
+        self._num_spaced = 0
+        self._spacing = 1
+
+        # The last record and each run's best record are stored separately, as pairs (record number, record).
+        first_record = first_records[0]
+        self._last = (0, first_record)
         self._best_by_run: dict[int, tuple[int, np.ndarray]] = {}
-        num_runs = first_records[0, ..., 0].size if best_column is not None else 0
-        self._best_values = np.full(num_runs, np.inf)
+
+        num_runs = math.prod(first_record.shape[:-1])
+        self._best_values = np.full(0 if best_column is None else num_runs, np.inf)
 
         self.extend(first_records)
 
@@ -60,37 +64,36 @@ class History:
         while math.ceil(history._num_received / history._spacing) > history._max_records:
             history._spacing *= 2
         grid_rows = rows[numbers % history._spacing == 0]
-        history._blocks = [grid_rows]
-        history._grid_size = len(grid_rows)
+        history._spaced_records = [grid_rows]
+        history._num_spaced = len(grid_rows)
 
         # The last record and the best ones are kept apart, since they may be off the grid.
         history._last = (int(numbers[-1]), rows[-1])
         history._update_best(numbers, rows)
         return history
 
-    def extend(self, rows: np.ndarray) -> None:
+    def extend(self, records: np.ndarray) -> None:
         """Add the next records, and thin out the stored records if there are too many.
 
-        The records whose number is a multiple of the current spacing form the grid. Only the grid, the best records and
-        the last record are stored.
+        Three kinds of records are stored: the best, the last, and those whose number is a multiple of the spacing.
         """
-        if not len(rows):
+        if not len(records):
             return
-        numbers = np.arange(self._num_received, self._num_received + len(rows))
-        self._num_received += len(rows)
-        self._update_best(numbers, rows)
-        self._last = (int(numbers[-1]), rows[-1].copy())
+        numbers = np.arange(self._num_received, self._num_received + len(records))
+        self._num_received += len(records)
+        self._update_best(numbers, records)
+        self._last = (int(numbers[-1]), records[-1].copy())
 
-        first_on_grid = -numbers[0] % self._spacing
-        grid_rows = rows[first_on_grid :: self._spacing]
-        self._blocks.append(grid_rows.copy())  # A view would keep the whole array in memory.
-        self._grid_size += len(grid_rows)
+        is_multiple = numbers % self._spacing == 0
+        new_spaced_records = records[is_multiple]
+        self._spaced_records.append(new_spaced_records)
+        self._num_spaced += len(new_spaced_records)
 
-        # If the grid has grown too large, drop every second record, which doubles the spacing.
-        while self._grid_size > self._max_records:
-            every_second_row = np.concatenate(self._blocks)[::2].copy()
-            self._blocks = [every_second_row]
-            self._grid_size = len(every_second_row)
+        # If there are too many records, drop every second record, which doubles the spacing.
+        while self._num_spaced > self._max_records:
+            every_second_record = np.concatenate(self._spaced_records)[::2].copy()
+            self._spaced_records = [every_second_record]
+            self._num_spaced = len(every_second_record)
             self._spacing *= 2
 
     def _update_best(self, numbers: np.ndarray, rows: np.ndarray) -> None:
@@ -116,9 +119,9 @@ class History:
     def numbers_and_rows(self) -> tuple[np.ndarray, np.ndarray]:
         """Return the numbers and the rows of all stored records, in ascending order.
 
-        These are the evenly spaced records of the grid, each run's best record, and the last one.
+        These are the evenly spaced records, each run's best record, and the last one.
         """
-        rows = np.concatenate(self._blocks)
+        rows = np.concatenate(self._spaced_records)
         numbers = np.arange(len(rows)) * self._spacing
 
         # Each of these is a pair (number, row). Those on the grid are included already.

@@ -93,23 +93,30 @@ class Status(eqx.Module):
         return _ADVICE.get(self.ending, "")
 
     def __str__(self) -> str:
-        """Say how and at which step the run ended; for a batch of runs, count the runs with each ending."""
-        if np.ndim(self.code):
-            codes, counts = np.unique(np.asarray(self.code), return_counts=True)
-            endings = [_ending_name(Ending(int(code))) for code in codes]
-            return ", ".join(f"{count} × {ending}" for ending, count in zip(endings, counts, strict=True))
+        """Say how and at which step the run ended. For a batch of runs, count the runs with each ending."""
+        is_batch = np.ndim(self.code) > 0
+        if is_batch:
+            return self._count_endings()
 
         step = int(self.step)
-
-        # `test` is `SOLVER_TEST_INDEX` if the solver itself ended the run. `met` describes the stopping rule that did,
-        # if any.
-        if self.ending is Ending.CONVERGED and int(self.test) == SOLVER_TEST_INDEX:
-            text = f"converged at step {step} ({self.solver})"
-        elif self.met:
-            text = f"{self.name} by {self.met} at step {step}"
+        rule_description = self.met  # This is None unless a stopping rule or the solver's own test was met.
+        if self._has_converged_by_solver_test():
+            summary = f"converged at step {step} ({self.solver})"
+        elif rule_description:
+            summary = f"{self.name} by {rule_description} at step {step}"
         else:
-            text = f"{self.name} at step {step}"
-        return f"{text}: {self.cause}" if self.cause else text
+            summary = f"{self.name} at step {step}"
+        return f"{summary}: {self.cause}" if self.cause else summary
+
+    def _count_endings(self) -> str:
+        """Count the runs of a batch by their endings, as in "3 × converged, 1 × diverged"."""
+        codes, counts = np.unique(np.asarray(self.code), return_counts=True)
+        names = [_ending_name(Ending(int(code))) for code in codes]
+        return ", ".join(f"{count} × {name}" for name, count in zip(names, counts, strict=True))
+
+    def _has_converged_by_solver_test(self) -> bool:
+        """Tell whether the run has converged by the solver's own test, as opposed to a stopping rule."""
+        return self.ending is Ending.CONVERGED and int(self.test) == SOLVER_TEST_INDEX
 
     def __repr__(self) -> str:
         return f"<Status: {self}>"

@@ -64,7 +64,7 @@ class HostLoop:
         self.label = label
         self.steps = steps
         self.stop_reason: Ending | None = None
-        self._get_view = get_view
+        self._get_progress = get_view
         self._display_options = display_options
         self._hosts = hosts or ProcessTeam(None)
         self._checkpoint_manager: CheckpointManager | None = None
@@ -128,17 +128,14 @@ class HostLoop:
     def run(self, advance: Callable[[], None], is_running: Callable[[], bool]) -> None:
         """Call `advance` until `is_running()` is false, or until Ctrl-C, the callback or the time limit stops the loop.
 
-        After each call, the user's metrics are recorded, and `report_and_check_stop` shows progress and saves
-        checkpoints. If the loop is stopped early, `self.stop_reason` holds the reason.
+        After each call, the user's metrics are recorded, progress is shown, and a checkpoint is saved if one is due. If
+        the loop is stopped early, `self.stop_reason` holds the reason.
         """
         self._record_metrics()
         has_ended = not is_running()
 
-        # Check for a request to stop before the first step only if the job has already made progress or been stopped.
-        # Otherwise take at least one step, so that a run that is resumed again and again gets ahead.
-        may_stop_at_once = self.job.has_advanced or self.job.stop_reason
-        if not has_ended and may_stop_at_once:
-            self._synchronize(is_last=False)
+        if not has_ended and self._may_stop_before_first_step():
+            self._agree_on_stop_and_checkpoint(is_last=False)  # This may set `self.stop_reason`.
 
         while not (has_ended or self.stop_reason):
             advance()
@@ -146,31 +143,41 @@ class HostLoop:
             has_ended = not is_running()
             self.report_and_check_stop(is_last=has_ended)
 
+    def _may_stop_before_first_step(self) -> bool:
+        """Tell whether the user's call (the job) has already made progress or been stopped, in an earlier loop.
+
+        Otherwise this loop must take at least one step, so that a run which is resumed again and again gets ahead.
+        """
+        return bool(self.job.has_advanced or self.job.stop_reason)
+
     def report_and_check_stop(self, *, is_last: bool = False) -> bool:
         """Report the progress after a step, save a checkpoint if one is due, and return whether to stop.
 
         `is_last` says that the iteration has ended by itself with this step.
         """
-        # If the job was stopped during the step, a part of the step was skipped, and its state must not be saved.
+        # The job is the user's whole call, which may run further loops inside a step. If one of these loops was
+        # stopped, the step is incomplete, and its state must not be saved.
         is_step_complete = not self.job.stop_reason
         if not is_last:
             self._report_if_due()
 
-        # All processes agree on whether to stop and whether to save. This call sets `self.stop_reason`.
-        is_checkpoint_due = self._synchronize(is_last=is_last and is_step_complete)
-        if self._checkpoint_manager is not None:
-            should_save = is_checkpoint_due or is_last or self.stop_reason
+        is_checkpoint_due = self._agree_on_stop_and_checkpoint(is_last=is_last and is_step_complete)
+        must_stop = self.stop_reason is not None
+
+        loop_saves_checkpoints = self._checkpoint_manager is not None
+        if loop_saves_checkpoints:
+            should_save = is_checkpoint_due or is_last or must_stop
             if is_step_complete and should_save:
                 self._save()
         elif self.job.checkpoint is None:
-            # A job may stop only after it has advanced. Without checkpoints, any step counts as an advance.
+            # With checkpoints, only a saved step counts as progress. The user has asked for none, so every step counts.
             self.job.has_advanced = True
-        return self.stop_reason is not None
+        return must_stop
 
     def _report_if_due(self) -> None:
         """Update the progress bar and call the callback, at most a few times a second."""
         if time.perf_counter() - self._last_shown >= pacing.CHUNK_SECONDS:
-            view = self._get_view()
+            view = self._get_progress()
             self._last_shown = time.perf_counter()
             self._bar.update(view.step, view.note + format_metrics(view.measures))
             self._call_back(view)
@@ -178,9 +185,9 @@ class HostLoop:
     def report_final_progress(self) -> None:
         """Show the end of the iteration to the callback."""
         if self._callback is not None:
-            self._call_back(self._get_view())
+            self._call_back(self._get_progress())
 
-    def _synchronize(self, *, is_last: bool) -> bool:
+    def _agree_on_stop_and_checkpoint(self, *, is_last: bool) -> bool:
         """Agree with the other processes on `stop_reason`, and return whether a checkpoint is due."""
         is_due = self._checkpoint_manager is not None and self._checkpoint_manager.is_due()
         reason, is_due = self._hosts.max_over_processes(int(self.job.reason_to_stop() or 0), is_due)
@@ -192,16 +199,21 @@ class HostLoop:
         """Evaluate the user's metrics if they are due, unless the run has diverged."""
         if self.metrics is None:
             return
-        view = self._get_view()
-        if not self.metrics.is_due(view.step):
+        progress = self._get_progress()
+        if not self.metrics.is_due(progress.step):
             return
-        point = view.point()
+        point = progress.point()
         if not is_finite(point):
             return
 
-        model = self.job.export_model(self.job.point_exporter()(point))
-        with set_job(None):  # a metric may call the library itself
-            self.metrics.record(view.step, model)
+        # The loop may work in transformed variables, whereas the metrics take the user's model.
+        to_user_variables = self.job.point_exporter()
+        user_variables = to_user_variables(point)
+        model = self.job.export_model(user_variables)
+
+        # A metric may call the library itself. Such a call must not inherit this call's options, so they are hidden.
+        with set_job(None):
+            self.metrics.record(progress.step, model)
 
     def _call_back(self, view: ProgressView) -> None:
         """Call the user's callback, at most once for each step. If it returns a true value, the job is canceled."""
@@ -260,23 +272,17 @@ class StateLoop(HostLoop, Generic[_S]):
     def resume_from_checkpoint(
         self, identity: Mapping[str, object] | None = None, template: Callable[[], _S] | None = None
     ) -> None:
-        """Turn on checkpoints if the job has a folder for them, and continue from the latest checkpoint, if any.
+        """Turn on checkpoints if the user has given a folder, and continue from the latest checkpoint, if any.
+
+        A checkpoint is recognized by the arguments of the call that wrote it.
 
         **Arguments:**
-        - `identity`: values that replace the call's arguments of the same names in the checkpoint's header.
-        - `template()`: returns a pytree with the structure of the stored state, if the current state has another one.
+        - `identity`: substitutes for some of these arguments, by name. For example, batches can stand for a loader.
+        - `template()`: returns a pytree with the structure of the stored state. By default the current state is used.
 
-        **Raises:** `InputError` where the checkpoint belongs to another call.
+        **Raises:** `InputError` if the checkpoint belongs to another call.
         """
-
-        def build_header() -> Mapping[str, object]:
-            # Only the job's first loop stores the call's arguments, since a resumed call always passes this loop first.
-            is_first_loop = self.job.stage == 0
-            arguments = self.job.read_arguments() if is_first_loop else {}
-            recorded_names = list(self.records[0])
-            return build_call_header(self.label, {**arguments, **(identity or {})}, recorded_names)
-
-        manager = self.enable_checkpoints(build_header, self._save_state)
+        manager = self.enable_checkpoints(lambda: self._build_header(identity or {}), self._save_state)
         if manager is None:
             return
         saved = manager.load()
@@ -287,7 +293,18 @@ class StateLoop(HostLoop, Generic[_S]):
         self.state = unpack_state(saved, manager.run_header, state_template)
         self._restore_records(saved)
         if self.metrics is not None:
-            self.metrics.restore(saved.about)
+            stored_header = saved.about
+            self.metrics.restore(stored_header)
+
+    def _build_header(self, substitutes: Mapping[str, object]) -> Mapping[str, object]:
+        """Build the header that identifies this loop's checkpoints. `substitutes` replace arguments of the call."""
+        # One call may run several loops in a row. Comparing the arguments in the first loop is enough.
+        num_finished_loops = self.job.stage
+        arguments = self.job.read_arguments() if num_finished_loops == 0 else {}
+
+        initial_record = self.records[0]
+        recorded_names = list(initial_record.keys())
+        return build_call_header(self.label, {**arguments, **substitutes}, recorded_names)
 
     def record(self, state: _S, step: int) -> None:
         """Set the state after a step, and add its measures to the history."""
@@ -344,17 +361,20 @@ def run_host_loop(
     **Arguments:**
     - `state`: all that a step reads and changes: a pytree of NumPy arrays, JAX arrays, PyTorch tensors, numbers and
       NumPy generators. Its structure must stay the same, but shapes may change.
-    - `advance(state, t)`: returns the state after step `t`, counted from 1. It takes up to `chunk` steps at once.
+    - `advance(state, t)`: continues the iteration until `t` steps have been taken in total, and returns the new state.
     - `steps`: the step limit, or None.
-    - `count(state)`: returns the number of steps taken. It is needed if `advance` can stop before step `t`.
+    - `chunk`: the number of steps for each call of `advance`. With `chunk=10`, `t` is 10, 20, 30, and so on.
+    - `count(state)`: returns the total number of steps taken. It is needed only if `advance` can stop early.
     - `is_done(state)`: the method's stopping test.
     - `compute_metrics(state)`: returns cheap numbers for the bar, the callback and the history.
     - `get_point(state)`: returns the current solution.
-    - `identity`: values that replace some of the call's arguments in a checkpoint, such as the batches of a loader.
+    - `identity`: a checkpoint is recognized by the arguments of the call. This mapping gives substitutes for some
+      arguments, by name. For example, batches can stand for a loader.
     - `template()`: returns the structure of the state after a step. It is needed if the first step creates the state.
 
     **Returns:** the finished loop, with its last `state`, `step`, `history` and `stop_reason`.
     """
+    loop = StateLoop(label, state, steps, compute_metrics, get_point)
 
     def take_chunk() -> None:
         """Advance by up to `chunk` steps and record the result. Taking fewer steps than asked ends the loop."""
@@ -367,12 +387,13 @@ def run_host_loop(
     def is_running() -> bool:
         return not (loop.has_ended or loop.step == steps or is_done(loop.state))
 
-    with StateLoop(label, state, steps, compute_metrics, get_point) as loop:
+    with loop:
         loop.resume_from_checkpoint(identity, template)
         loop.run(take_chunk, is_running)
         loop.report_final_progress()
 
-    # Without a decorated caller, the job has no options, and no result would say that the work is unfinished.
-    if loop.stop_reason and not loop.job.options:
+    # Only a decorated caller reports an early stop in its result. Any other caller gets Ctrl-C as an exception.
+    has_decorated_caller = bool(loop.job.options)
+    if loop.stop_reason and not has_decorated_caller:
         raise KeyboardInterrupt
     return loop

@@ -15,7 +15,7 @@ __all__ = ["deferring_interrupts", "raising_interrupts"]
 # A call that is interrupted sooner has little to lose, and is probably one of many in a loop that should end.
 MIN_SECONDS_FOR_PARTIAL_RESULT = 1.0
 
-_raises_at_once = contextvars.ContextVar("raises_at_once", default=False)
+_is_deferring_disabled = contextvars.ContextVar("raises_at_once", default=False)
 
 
 class _InterruptHandler:
@@ -44,22 +44,24 @@ def deferring_interrupts(
 
     The work can then stop in good order and return its result so far. A second Ctrl-C interrupts at once.
 
-    At the end of the outermost block, `KeyboardInterrupt` is still raised in two cases: if Ctrl-C came within the first
-    second, when little is lost, or if it has not stopped any work and would go unnoticed. `has_stopped()` tells whether
-    it has stopped work; by default, that is assumed if the flag was read after Ctrl-C. `may_raise=False` suppresses the
-    exception, for a command-line program that reports its result in any case.
+    The end of the outermost block still raises `KeyboardInterrupt` in two cases:
+    - Ctrl-C came within the first second, so that little work is lost.
+    - The work has ignored Ctrl-C.
+
+    **Arguments:**
+    - `has_stopped()`: tells whether the work has obeyed Ctrl-C. By default, reading the set flag counts as obeying.
+    - `may_raise`: False suppresses the exception, for a command-line program that reports its result in any case.
     """
     handler = _InterruptHandler()
     is_main_thread = threading.current_thread() is threading.main_thread()
     previous_handler = signal.getsignal(signal.SIGINT) if is_main_thread else None
 
-    # Leave Ctrl-C alone outside the main thread, inside `raising_interrupts`, and where the current handler is not
-    # callable, because the signal is ignored or handled outside of Python. The flag then stays false.
-    if not callable(previous_handler) or _raises_at_once.get():
+    # Only a Python handler in the main thread can be replaced. Otherwise the flag stays false.
+    if not callable(previous_handler) or _is_deferring_disabled.get():
         yield handler.is_pressed
         return
 
-    began = time.perf_counter()
+    start_time = time.perf_counter()
     signal.signal(signal.SIGINT, handler)
     try:
         yield handler.is_pressed
@@ -67,26 +69,35 @@ def deferring_interrupts(
         signal.signal(signal.SIGINT, previous_handler)
     if handler.pressed_at is None:
         return
+    was_obeyed = _was_interrupt_obeyed(handler, has_stopped)
 
-    has_stopped_work = handler.has_stopped_inner_block or (has_stopped() if has_stopped else handler.was_noticed)
-
-    # In a nested block, pass the Ctrl-C on to the enclosing block's handler, and let that block decide.
+    # In a nested block, forward the signal to the enclosing block, which decides whether to raise.
     if isinstance(previous_handler, _InterruptHandler):
         previous_handler(signal.SIGINT, None)
         previous_handler.pressed_at = handler.pressed_at
-        previous_handler.has_stopped_inner_block = has_stopped_work
+        previous_handler.has_stopped_inner_block = was_obeyed
         return
 
-    came_early = handler.pressed_at - began < MIN_SECONDS_FOR_PARTIAL_RESULT
-    if may_raise and (came_early or not has_stopped_work):
-        previous_handler(signal.SIGINT, None)  # Python's own handler raises KeyboardInterrupt
+    came_early = handler.pressed_at - start_time < MIN_SECONDS_FOR_PARTIAL_RESULT
+    if may_raise and (came_early or not was_obeyed):
+        # Forward the signal to the original handler. Python's default handler raises `KeyboardInterrupt`.
+        previous_handler(signal.SIGINT, None)
+
+
+def _was_interrupt_obeyed(handler: _InterruptHandler, has_stopped: Callable[[], bool] | None) -> bool:
+    """Tell whether Ctrl-C has stopped any work. `has_stopped` is the caller's own test of that, if there is one."""
+    if handler.has_stopped_inner_block:
+        return True
+    if has_stopped is not None:
+        return has_stopped()
+    return handler.was_noticed
 
 
 @contextmanager
 def raising_interrupts() -> Generator[None]:
     """Leave Ctrl-C to Python in this block, for functions that stand in for those of another library."""
-    token = _raises_at_once.set(True)
+    token = _is_deferring_disabled.set(True)
     try:
         yield
     finally:
-        _raises_at_once.reset(token)
+        _is_deferring_disabled.reset(token)

@@ -57,36 +57,33 @@ class Job:
     def __init__(self, options: WatchOptions, read_arguments: Callable[[], Mapping[str, object]] = dict):
         """Start the clock of one call, and check its options `callback`, `progress` and `seconds`.
 
-        `read_arguments()` returns the call's other arguments, which identify its checkpoints.
+        `read_arguments()` returns the call's other arguments, which identify its checkpoints. The default, `dict`,
+        returns an empty mapping.
         """
         self.options = options
         self.read_arguments = read_arguments
         self.start_time = time.perf_counter()
 
-        # Whether and why the call must stop.
+        # These attributes tell whether and why the call must stop.
         self.is_interrupted: Callable[[], bool] = lambda: False  # reads the flag that Ctrl-C sets
-        self.is_canceled = False  # by the callback
-        self.stop_reason: Ending | None = None  # the reason for which work was left undone
-        self.has_advanced = False  # whether this call has done work that a resumed one would not repeat
-        self.is_in_loop = False  # whether one of its host loops is running
-        self.stage = 0  # the number of its loops with checkpoints that have finished
+        self.is_canceled = False  # whether the user's callback has asked to stop
+        self.stop_reason: Ending | None = None
 
-        # These turn the point of a loop into the user's variables, and those into the user's model.
-        self.point_maps: list[Callable[[PyTree], PyTree]] = []
-        self.export_model: Callable[[PyTree], PyTree] = lambda point: point
-        self.metrics: MetricLog | None = None  # of the exported model, while `using_point_transform` has set them
+        # These attributes track the progress of the call.
+        self.has_advanced = False  # whether a checkpoint was saved or, without checkpoints, a step was taken
+        self.is_in_loop = False  # whether a loop is running
+        self.stage = 0  # the number of finished loops that save checkpoints
+
+        # A loop may work in transformed variables. `using_point_transform` then sets these attributes.
+        self.point_maps: list[Callable[[PyTree], PyTree]] = []  # from the loop's point to the user's variables
+        self.export_model: Callable[[PyTree], PyTree] = lambda point: point  # from the user's variables to a model
+        self.metrics: MetricLog | None = None  # the user's metrics of that model
 
         callback = options.get("callback")
         if callback is not None and not callable(callback):
             raise InputError("callback", got=repr(callback), expected="a function of a Progress, or None")
         check_progress_option(options.get("progress", "auto"))
-
-        seconds = options.get("seconds")
-        self._deadline = math.inf
-        is_unlimited = isinstance(seconds, float) and seconds == math.inf
-        if seconds is not None and not is_unlimited:
-            check_positive("seconds", seconds)
-            self._deadline = self.start_time + float(seconds)
+        self._deadline = _compute_deadline(self.start_time, options.get("seconds"))
 
     def reason_to_stop(self) -> Ending | None:
         """Return `INTERRUPTED` after Ctrl-C or a callback's true answer, `BUDGET` after the time limit, else None."""
@@ -167,13 +164,8 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
     @functools.wraps(function)
     def run_job(*args: _P.args, **kwargs: _P.kwargs) -> _T:
         options = {name: kwargs.get(name, default) for name, default in _DEFAULT_OPTIONS.items()}
-
-        # If another driver has passed on its own options, outside of its loops, this call is a part of that job.
-        outer_job = _current_job.get()
-        if outer_job is not None and not outer_job.is_in_loop:
-            shares_options = all(outer_job.options.get(name) is options[name] for name in options)
-            if shares_options:
-                return function(*args, **kwargs)
+        if _continues_current_job(options):
+            return function(*args, **kwargs)
 
         def read_arguments() -> Mapping[str, object]:
             """Return the call's other arguments by name, with defaults filled in. They identify its checkpoints."""
@@ -184,7 +176,7 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
 
         job = Job(cast(WatchOptions, options), read_arguments)
 
-        # Inside `jit` or `vmap` no Python runs between the steps, so callbacks and the like are impossible.
+        # Inside `jit` or `vmap` no Python runs between the steps, so refuse a callback, a checkpoint or a time limit.
         if is_inside_jax_transform():
             job.refuse_host_options()
 
@@ -193,6 +185,28 @@ def accepts_run_options(function: Callable[_P, _T]) -> Callable[_P, _T]:
             return function(*args, **kwargs)
 
     return run_job
+
+
+def _continues_current_job(options: Mapping[str, object]) -> bool:
+    """Tell whether a call with these options is a part of an enclosing call, and so shares its clock and checkpoints.
+
+    This is the case if the enclosing call has forwarded its own options, and is not in the middle of a loop.
+    """
+    outer_job = _current_job.get()
+    if outer_job is None or outer_job.is_in_loop:
+        return False
+
+    # Forwarded options are the very same objects.
+    return all(outer_job.options.get(name) is value for name, value in options.items())
+
+
+def _compute_deadline(start_time: float, seconds: float | None) -> float:
+    """Check the time limit `seconds`, and return the time at which it expires. Without a limit, return infinity."""
+    is_infinite = isinstance(seconds, float) and seconds == math.inf
+    if seconds is None or is_infinite:
+        return math.inf
+    check_positive("seconds", seconds)
+    return start_time + float(seconds)
 
 
 @contextmanager

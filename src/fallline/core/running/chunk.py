@@ -74,6 +74,11 @@ class Monitor(eqx.Module):
     memory: tuple[Any, ...]  # one for each stopping rule
     measures: dict[str, Array] | None
 
+    @property
+    def is_running(self) -> Array:
+        """Whether the run continues. Only the code of a run that has ended is positive."""
+        return self.code <= Ending.RUNNING
+
 
 class Carry(eqx.Module):
     """All that one step passes to the next."""
@@ -85,6 +90,11 @@ class Carry(eqx.Module):
     rows: Array  # (capacity + 1, quantities): the records of this chunk; the last row takes what is not kept
     last_finite: Any  # the last point known to be finite, if `keep_last_finite`; else None
     laps: Array  # how often each of the state's counts has wrapped around
+
+    @property
+    def overflows(self) -> Array:
+        """How often each of the solver's 32-bit counts of oracle calls has overflowed. Checkpoints call it `laps`."""
+        return self.laps
 
 
 class Plan(eqx.Module):
@@ -111,6 +121,11 @@ class Plan(eqx.Module):
     shardings: Shardings = eqx.field(static=True, default=())
     estimates: bool = eqx.field(static=True, default=False)
     estimates_result: bool = eqx.field(static=True, default=False)
+
+    @property
+    def is_inside_transformation(self) -> bool:
+        """Whether the steps run inside `jit` or `vmap`, as in a sweep. Only such runs keep their last finite point."""
+        return self.keep_last_finite
 
     def best_metric_column(self, problem: Problem) -> int | None:
         """The column of the records in which the lowest value is the best: the problem's first measure, if recorded."""
@@ -196,14 +211,17 @@ def _check_termination(
 ) -> Monitor:
     """Decide whether the run ends at this state, and return a new monitor with the resulting status code.
 
-    Four tests are applied in order: stalling, the stopping rules, the solver's flag `done`, and divergence. A later
-    test overrides an earlier test.
+    Four tests are applied in order: stalling, the stopping rules, the solver's own test, and divergence. A later test
+    overrides an earlier test.
 
-    `solver_calls` counts the solver's oracle calls, and `loop_calls` counts the calls that evaluated the metrics.
+    **Arguments:**
+    - `solver_calls`, `loop_calls`: the oracle calls made by the solver, and those made to evaluate the metrics.
+    - `may_stall`: whether the run ends as stalled when the metrics stay exactly the same for a long time.
     """
-    # A solver that has a flag `done` never stalls, since it may keep a point for many steps.
-    code = jnp.int32(Ending.RUNNING)
-    if state.done is None and may_stall:
+    # A solver with its own test never counts as stalled, since it may keep a point for many steps.
+    solver_is_done = state.done  # This is None if the solver has no test of its own.
+    code = jnp.int32(encode_status(Ending.RUNNING))
+    if solver_is_done is None and may_stall:
         code = _test_stalling(monitor.code, metrics, previous_metrics)
 
     lower_bound = problem.lower_bound
@@ -212,19 +230,20 @@ def _check_termination(
         lower_bound=None if lower_bound is None else jnp.asarray(lower_bound),
         calls=solver_calls + loop_calls,
         solver_calls=solver_calls,
-        prices=problem.prices,
+        prices=problem.prices,  # the cost of one call of each oracle
         seconds=seconds,
     )
-    code, rule_states = _apply_rules(settings.rules, observation, monitor.memory, code)
+    rule_states = monitor.memory
+    code, new_rule_states = _apply_rules(settings.rules, observation, rule_states, code)
 
-    if state.done is not None:
+    if solver_is_done is not None:
         solver_code = jnp.where(state.has_given_up, encode_status(Ending.UNCERTIFIED), encode_status(Ending.CONVERGED))
-        code = jnp.where(state.done, solver_code, code)
+        code = jnp.where(solver_is_done, solver_code, code)
     code = jnp.where(_all_finite(metrics), code, encode_status(Ending.DIVERGED))
 
     # The next check compares with these metrics. They need no copy if the solver's state holds them.
     stored_metrics = None if state_has_metrics(problem, state) else metrics
-    return Monitor(code=code.astype(jnp.int32), memory=rule_states, measures=stored_metrics)
+    return Monitor(code.astype(jnp.int32), new_rule_states, stored_metrics)
 
 
 def _test_stalling(previous_code: Array, metrics: dict[str, Array], previous_metrics: dict[str, Array]) -> Array:
@@ -261,37 +280,28 @@ def init_carry(
 ) -> tuple[Carry, Array]:
     """Initialize the solver at `x`, and return the carry of the compiled loop and the record of step 0.
 
-    The carry is all that one step passes to the next. Its table `rows` has room for `capacity` records, and one scratch
-    row for records that are not kept. Its `laps` count how often each 32-bit count of oracle calls has overflowed.
+    The carry is all that one step passes to the next. It includes a table with room for `capacity` records.
     """
     dtype = trees.real_dtype(x)
-    key = jax.random.fold_in(settings.key, 0) if plan.random else None
+    needs_key = plan.random
+    key = jax.random.fold_in(settings.key, 0) if needs_key else None
 
     # The carry is donated to the compiled loop, so without the copy the caller's own arrays would be deleted.
     solver_state = init_solver_state(solver, problem, trees.copy_tree(x), key)
     state = constrain_shardings(solver_state, plan.shardings)
-    metrics, calls = evaluate_metrics(problem, state, dtype, uses_subsample=plan.estimates)
-    loop_calls = counts_as_int32(calls)  # as arrays of a fixed dtype, which a loop can carry
 
-    # The initial point may meet a stopping rule already. NaN as the previous metrics never counts as unchanged.
-    rule_states = tuple(init_rule_state(rule, dtype) for rule in settings.rules)
-    nan_metrics = {name: jnp.asarray(jnp.nan, dtype) for name in metrics}
-    monitor = _check_termination(
-        problem,
-        settings,
-        Monitor(code=jnp.int32(Ending.RUNNING), memory=rule_states, measures=None),
-        state,
-        solver_calls=state.calls,
-        loop_calls=loop_calls,
-        metrics=metrics,
-        previous_metrics=nan_metrics,
-        seconds=jnp.zeros((), dtype),
-    )
+    # The loop counts the oracle calls for the metrics apart from the solver's calls.
+    metrics, metric_calls = evaluate_metrics(problem, state, dtype, uses_subsample=plan.estimates)
+    loop_calls = counts_as_int32(metric_calls)
+    monitor = _check_initial_point(problem, settings, state, metrics, loop_calls, dtype)
 
+    record_table = jnp.full((capacity + 1, len(plan.record)), jnp.nan, dtype)  # One extra row takes unwanted records.
+    last_finite_point = trees.copy_tree(x) if plan.keep_last_finite else None
+    overflow_counts = jnp.zeros(len(state.calls.counts), jnp.int32)  # one for each 32-bit counter of oracle calls
     carry = Carry(
-        rows=jnp.full((capacity + 1, len(plan.record)), jnp.nan, dtype),
-        last_finite=trees.copy_tree(x) if plan.keep_last_finite else None,
-        laps=jnp.zeros(len(state.calls.counts), jnp.int32),
+        rows=record_table,
+        last_finite=last_finite_point,
+        laps=overflow_counts,
         step=jnp.int32(0),
         state=state,
         monitor=monitor,
@@ -300,29 +310,58 @@ def init_carry(
     return carry, _make_record(plan, state, state.calls, metrics, dtype)
 
 
+def _check_initial_point(
+    problem: Problem, settings: Settings, state: State, metrics: dict[str, Array], loop_calls: Calls, dtype: DTypeLike
+) -> Monitor:
+    """Initialize the stopping rules, and test whether the run ends at its initial state already.
+
+    `loop_calls` are the oracle calls that the `metrics` have cost.
+    """
+    rule_states = tuple(init_rule_state(rule, dtype) for rule in settings.rules)
+
+    # There are no previous metrics. NaN stands in for them, since it differs from every number and so signals no stall.
+    no_metrics = {name: jnp.asarray(jnp.nan, dtype) for name in metrics}
+    running_monitor = Monitor(jnp.int32(Ending.RUNNING), rule_states, measures=None)
+    return _check_termination(
+        problem,
+        settings,
+        running_monitor,
+        state,
+        solver_calls=state.calls,
+        loop_calls=loop_calls,
+        metrics=metrics,
+        previous_metrics=no_metrics,
+        seconds=jnp.zeros((), dtype),
+    )
+
+
 def take_step(
     carry: Carry, problem: Problem, solver: Solver, settings: Settings, plan: Plan, step: Array, seconds: Array
 ) -> tuple[Carry, Array, Array | None]:
-    """Take the solver's step number `step`, and test whether the run ends there.
+    """Take one step of the solver, and test whether the run ends there.
 
-    `carry` is the loop's state after the previous step, and `seconds` is the run time that stopping rules see.
+    **Arguments:**
+    - `carry`: the loop's state after the previous step.
+    - `step`: the number of the new step.
+    - `seconds`: the run time that the stopping rules see.
 
-    **Returns:** the new carry, the step's record for the history, and whether to keep this record. The last result is
-    None if every record is kept.
+    **Returns:** the new carry, the step's record for the history, and a flag that says whether to keep this record. The
+    flag is None if every record is kept, which saves a test in the compiled loop.
     """
     dtype = trees.real_dtype(carry.state.x)
     state = _step_solver(carry.state, problem, solver, settings, plan, step)
 
-    # The counts of oracle calls have 32 bits, so the true totals need the number of overflows.
-    overflows = carry.laps + count_overflows(carry.state.calls, state.calls)
+    # The solver counts its oracle calls in 32 bits. Adding 2³² for each overflow gives the true counts.
+    overflows = carry.overflows + count_overflows(carry.state.calls, state.calls)
     solver_calls = true_counts_as_floats(state.calls, overflows, dtype)
 
+    # None stands for "always due".
     is_record_due = None if plan.record_each_step else jax.lax.rem(step, settings.every) == 0
-    monitor, loop_calls, metrics = _monitor_step(
-        carry, problem, solver, settings, plan, state, solver_calls, is_record_due, seconds
+    monitor, metric_calls, metrics = _monitor_step(
+        carry, problem, solver, settings, plan, state, solver_calls=solver_calls, is_due=is_record_due, seconds=seconds
     )
     new_carry = dataclasses.replace(
-        carry, state=state, step=step, monitor=monitor, loop_calls=loop_calls, laps=overflows
+        carry, state=state, step=step, monitor=monitor, loop_calls=metric_calls, laps=overflows
     )
 
     keeps_record = is_record_due
@@ -399,14 +438,8 @@ def _monitor_step(
     **Returns:** the new monitor, the total oracle calls that the loop has spent on metrics, and the latest metrics.
     """
     dtype = trees.real_dtype(state.x)
-
-    # Only Python code can tell a pause of the solver from a stall, and it cannot run inside `jit`, `vmap` or a sweep.
-    runs_without_python = plan.keep_last_finite
-    may_stall = not (runs_without_python and solver.may_pause(state))
-    previous_metrics = carry.monitor.measures
-    if previous_metrics is None:  # The previous state holds the metrics, so this costs no oracle call.
-        previous_metrics, _ = evaluate_metrics(problem, carry.state, dtype)
-
+    may_stall = _can_detect_stall(solver, state, plan)
+    previous_metrics = _read_last_metrics(problem, carry, dtype)
     check_termination = functools.partial(
         _check_termination,
         problem,
@@ -422,28 +455,51 @@ def _monitor_step(
         metrics, _ = evaluate_metrics(problem, state, dtype)
         return check_termination(metrics=metrics, loop_calls=carry.loop_calls), carry.loop_calls, metrics
 
-    def measure_and_check() -> tuple[Monitor, Calls]:
-        metrics, calls = evaluate_metrics(problem, state, dtype, uses_subsample=plan.estimates)
+    uses_subsample = plan.estimates
+
+    def evaluate_and_check() -> tuple[Monitor, Calls]:
+        metrics, calls = evaluate_metrics(problem, state, dtype, uses_subsample=uses_subsample)
         loop_calls = counts_as_int32(carry.loop_calls + calls)
         return check_termination(metrics=metrics, loop_calls=loop_calls), loop_calls
 
     if is_due is None:
-        monitor, loop_calls = measure_and_check()
-        return monitor, loop_calls, monitor.measures or {}
+        monitor, loop_calls = evaluate_and_check()
+    else:
+        should_check = is_due
+        if uses_subsample:
+            # Such a run has few records, so it is also checked as soon as a budget of oracle calls is spent.
+            observation = RunObservation(
+                measures=previous_metrics,
+                lower_bound=None,
+                calls=solver_calls + carry.loop_calls,
+                solver_calls=solver_calls,
+                prices=problem.prices,
+                seconds=seconds,
+            )
+            should_check = _is_due_or_over_budget(is_due, settings.rules, observation)
+        monitor, loop_calls = jax.lax.cond(should_check, evaluate_and_check, lambda: (carry.monitor, carry.loop_calls))
 
-    if plan.estimates:
-        # Estimated records are at least a pass over the data apart. A budget of oracle calls must be noticed sooner.
-        observation = RunObservation(
-            measures=previous_metrics,
-            lower_bound=None,
-            calls=solver_calls + carry.loop_calls,
-            solver_calls=solver_calls,
-            prices=problem.prices,
-            seconds=seconds,
-        )
-        is_due = _is_due_or_over_budget(is_due, settings.rules, observation)
-    monitor, loop_calls = jax.lax.cond(is_due, measure_and_check, lambda: (carry.monitor, carry.loop_calls))
-    return monitor, loop_calls, monitor.measures or {}
+    latest_metrics = monitor.measures or {}
+    return monitor, loop_calls, latest_metrics
+
+
+def _can_detect_stall(solver: Solver, state: State, plan: Plan) -> bool:
+    """Tell whether metrics that stay unchanged may end the run as stalled.
+
+    Some solvers keep their point fixed on purpose, as during a burn-in. Python code tells such a pause from a stall,
+    but no Python code can run inside `jit` or `vmap`.
+    """
+    if plan.is_inside_transformation:
+        return not solver.may_pause(state)
+    return True
+
+
+def _read_last_metrics(problem: Problem, carry: Carry, dtype: DTypeLike) -> dict[str, Array]:
+    """Return the latest metrics without any oracle call. Either the monitor or the solver's state holds them."""
+    metrics = carry.monitor.measures
+    if metrics is None:
+        metrics, _ = evaluate_metrics(problem, carry.state, dtype)
+    return metrics
 
 
 def _is_due_or_over_budget(is_due: Array, rules: tuple[StoppingRule, ...], observation: RunObservation) -> Array:
@@ -468,16 +524,17 @@ def run_chunk(
 ) -> Carry:
     """Run steps in one `while_loop` until step number `last_step` or the end of the run, and return the new carry.
 
-    Every `settings.every` steps, a record is written to the table `carry.rows`. The record of step t goes to the row
+    Every `settings.every` steps, a record is written to the table `carry.rows`. Step t has the record number t / every.
 
-        t / every − first_row.
+    **Arguments:**
+    - `first_row`: the number of the record that goes to row 0 of the table.
+    - `seconds`: the run time that the stopping rules see.
     """
     # Unwanted records are written to the last row, which is cheaper than a branch.
     scratch_row = carry.rows.shape[0] - 1
 
-    def is_running(carry: Carry) -> Array:
-        # A status code above RUNNING means that the run has ended.
-        return (carry.step < last_step) & (carry.monitor.code <= Ending.RUNNING)
+    def should_continue(carry: Carry) -> Array:
+        return (carry.step < last_step) & carry.monitor.is_running
 
     def step_and_record(carry: Carry) -> Carry:
         step = carry.step + 1
@@ -485,12 +542,12 @@ def run_chunk(
 
         record_number = step if plan.record_each_step else jax.lax.div(step, settings.every)
         row = record_number - first_row
-        if keeps_record is not None:
+        if keeps_record is not None:  # The flag is None if every record is kept.
             row = jnp.where(keeps_record, row, scratch_row)
-        rows = jax.lax.dynamic_update_slice(new_carry.rows, record[None], (row, jnp.int32(0)))
-        return dataclasses.replace(new_carry, rows=rows)
+        table = jax.lax.dynamic_update_slice(new_carry.rows, record[None], (row, jnp.int32(0)))
+        return dataclasses.replace(new_carry, rows=table)
 
-    return jax.lax.while_loop(is_running, step_and_record, carry)
+    return jax.lax.while_loop(should_continue, step_and_record, carry)
 
 
 def select_tree(condition: Array, a: PyTree, b: PyTree) -> PyTree:
@@ -526,32 +583,35 @@ def finalize_run(problem: Problem, carry: Carry) -> RunOutcome:
     """
     final_metrics, final_aux, final_calls = evaluate_final_point(problem, carry.state)
 
-    # Add zero counts for the oracles that measuring uses, since both branches of `cond` need the same structure.
-    final_calls = final_calls + Calls(**dict.fromkeys(problem.measuring.counts, 0))
+    # Both branches of `cond` below must count the same oracles, so add a zero count for each oracle of the metrics.
+    cost_of_metrics = problem.measuring
+    zero_counts = dict.fromkeys(cost_of_metrics.counts, 0)
+    final_calls = final_calls + Calls(**zero_counts)
 
     # A loop that has finished while its status is still RUNNING has reached the step limit.
-    ending, rule_index = decode_status(carry.monitor.code)
-    ending = jnp.where(ending == Ending.RUNNING, Ending.STEP_LIMIT, ending)
+    loop_ending, rule_index = decode_status(carry.monitor.code)
+    ending = jnp.where(loop_ending == Ending.RUNNING, Ending.STEP_LIMIT, loop_ending)
     has_diverged = (ending == Ending.DIVERGED) | ~_all_finite(final_metrics)
     x = select_tree(has_diverged, carry.last_finite, carry.state.x)
 
     def evaluate_last_finite() -> tuple[dict[str, Array], PyTree, Calls]:
         # Compute the metrics anew, since any that the state holds belong to the point that is not finite.
         metrics = _compute_metrics(problem, x, trees.real_dtype(x))
-        return metrics, problem.aux(x), counts_as_int32(final_calls + problem.measuring)
+        return metrics, problem.aux(x), counts_as_int32(final_calls + cost_of_metrics)
 
     def keep_final() -> tuple[dict[str, Array], PyTree, Calls]:
         return final_metrics, final_aux, counts_as_int32(final_calls)
 
-    metrics, aux, evaluation_calls = jax.lax.cond(has_diverged, evaluate_last_finite, keep_final)
+    metrics, aux, calls_after_loop = jax.lax.cond(has_diverged, evaluate_last_finite, keep_final)
+    calls_in_loop = carry.state.calls + carry.loop_calls  # made by the solver, and for the records
     return RunOutcome(
         state=eqx.tree_at(lambda state: state.x, carry.state, x),
         metrics=metrics,
         aux=aux,
-        calls=carry.state.calls + carry.loop_calls + evaluation_calls,
+        calls=calls_in_loop + calls_after_loop,
         ending=jnp.where(has_diverged, Ending.DIVERGED, ending),
         rule_index=rule_index,
-        overflows=carry.laps,
+        overflows=carry.overflows,
     )
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import operator
 import time
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -91,51 +90,48 @@ class RunExecutor:
     """One call of `minimize` with checked inputs. `plain_objective` is the user's objective, which JAX can debug."""
 
     def __init__(self, setup: RunSetup, plain_objective: Callable[[PyTree], Any]):
-        """Take over a prepared run, note how its point is sharded, and move its data to the device.
+        """Store a prepared run, after placing its data on the device.
 
         `plain_objective` is the user's objective as a plain Python function, which is called again after a divergence
         if `jax.debug_nans` is on.
         """
         plan = dataclasses.replace(setup.plan, shardings=shardings_of(setup.x))
-        setup = dataclasses.replace(setup, plan=plan)
 
-        # `keep_last_finite` is set inside `jit` and `vmap`, where the whole run is one compiled call. Otherwise the
-        # loop is called once for each chunk of steps, and would copy NumPy data to the device every time.
-        runs_in_chunks = not plan.keep_last_finite
-        if runs_in_chunks:
-            setup = dataclasses.replace(setup, problem=move_data_to_device(setup.problem))
+        # Outside of `jit` and `vmap`, the compiled loop is called many times, and each call would copy NumPy data anew.
+        problem = setup.problem if plan.is_inside_transformation else move_data_to_device(setup.problem)
 
+        self.setup = dataclasses.replace(setup, plan=plan, problem=problem)
+        self.loop_arguments = self.setup.loop_arguments
+        self.problem, self.solver, self.settings = self.loop_arguments
+        self.plan = plan
         self.plain_objective = plain_objective
-        self.loop_arguments = setup.loop_arguments
-        self.problem, self.solver, self.settings = setup.loop_arguments
-        self.plan = setup.plan
         self.x = setup.x
-        self.rebuild = setup.rebuild
+        self.rebuild = setup.rebuild  # converts arrays like `x` to the type of the user's x0
         self.steps = setup.steps
-        self.rule_names = setup.names
+        self.rule_names = setup.names  # the descriptions of the stopping rules
         self.dtype = setup.dtype
-        self.setup = setup
 
     def run_inside_jit(self) -> Solution:
         """Execute the whole run as one `while_loop`, as `jit` and `vmap` require."""
-        if any("seconds" in rule.needs for rule in self.settings.rules):
+        has_time_limit = any("seconds" in rule.needs for rule in self.settings.rules)
+        if has_time_limit:
             raise InputError("stop", got="time_limit", expected="a rule that needs no clock, inside jit or vmap")
 
-        # The table for all records must be allocated in advance, so check that it fits in memory.
+        # The steps 0, every, 2 · every, ... are recorded in a table, which must be allocated in advance.
         every = self._record_interval
-        record_count = self.steps // every
-        nbytes = (record_count + 1) * len(self.plan.record) * self.dtype.itemsize
+        num_records_after_start = self.steps // every
+        num_records = num_records_after_start + 1
+        nbytes = num_records * len(self.plan.record) * self.dtype.itemsize
         check_fits_in_memory("steps", self.steps, nbytes, f"fewer steps, or a larger interval than {every=}")
 
         leaves, static = self.leaves_and_static
         outcome, final_step, records = compiled_run(
-            leaves, self.x, static=static, plan=self.plan, steps=self.steps, rows=record_count
+            leaves, self.x, static=static, plan=self.plan, steps=self.steps, rows=num_records_after_start
         )
-
-        # `records` has a row for each of the steps 0, every, 2 · every, ..., and a column for each recorded quantity.
         history = {name: records[:, i] for i, name in enumerate(self.plan.record)}
-        history["step"] = jnp.arange(record_count + 1) * every
+        history["step"] = jnp.arange(num_records) * every
 
+        # `tests` lists the stopping rules, and `test` is the index of the rule that was met.
         status = Status(
             code=outcome.ending,
             step=final_step,
@@ -143,13 +139,19 @@ class RunExecutor:
             tests=self.rule_names,
             solver=self.solver.name,
         )
+        model = self._export_model(outcome.state)
+
+        # A total count of oracle calls is capped at the largest int32 if the solver's counter has overflowed.
+        total_calls = saturate_overflowed_counts(
+            outcome.calls, solver_calls=outcome.state.calls, overflows=outcome.overflows
+        )
         return Solution(
-            x=self._export_model(outcome.state),
+            x=model,
             measures=outcome.metrics,
             status=status,
             steps=final_step,
             history=history,
-            calls=saturate_overflowed_counts(outcome.calls, outcome.state.calls, outcome.overflows),
+            calls=total_calls,
             state=outcome.state,
             aux=outcome.aux,
         )
@@ -161,30 +163,30 @@ class RunExecutor:
         checkpoint, the run continues from it. `start_time` is the `time.perf_counter()` at the start of the call.
         """
         compile_seconds_before = compile_clock.seconds
-        pace = self._compile()
+        pace = self._compile_and_get_pace()  # The pace sets the number of steps in a chunk.
 
         # If any array of the problem or the point is spread over processes, these processes must act together.
         leaves, _ = self.leaves_and_static
-        hosts = ProcessTeam((leaves, self.x))
+        processes = ProcessTeam((leaves, self.x))
 
-        # The loop calls these two functions only after `host_state` has been created below.
+        # The loop needs its two callbacks before the checkpoint is loaded. It calls them only afterward.
         def view_progress() -> ProgressView:
             return self._progress_view(host_state)
 
         def save_checkpoint() -> None:
-            self._save(host_state, loop, is_staged)
+            self._save(host_state, loop, began_after_0_3_0)
 
-        with HostLoop(self.solver.name, self.steps, view_progress, hosts=hosts) as loop:
+        with HostLoop(self.solver.name, self.steps, view_progress, hosts=processes) as loop:
             manager = loop.enable_checkpoints(lambda: build_identity_header(self.setup), save_checkpoint)
 
-            # `is_staged` is a flag of the checkpoint's format, which later checkpoints of the run must keep.
-            resumed, is_staged = self._load_checkpoint(manager, loop)
+            # Every checkpoint notes whether its run began after release 0.3.0, since older runs resume differently.
+            resumed, began_after_0_3_0 = self._load_checkpoint(manager, loop)
             host_state = self._init_host_state(resumed, start_time)
-            self._run_chunks(host_state, loop, hosts, pace)
+            self._run_chunks(host_state, loop, processes, pace)
 
         # If Ctrl-C, the callback or the time limit has stopped the loop, that reason replaces the run's own status.
-        code = encode_status(loop.stop_reason) if loop.stop_reason else host_state.status_code
-        return self._finalize(host_state, loop, resumed, code, compile_seconds_before)
+        status_code = encode_status(loop.stop_reason) if loop.stop_reason else host_state.status_code
+        return self._finalize(host_state, loop, resumed, status_code, compile_seconds_before)
 
     def _init_host_state(self, resumed: VerifiedCheckpoint | None, start_time: float) -> _HostState:
         """Return the run's state before the first chunk, restored from the checkpoint `resumed` if there is one."""
@@ -200,7 +202,7 @@ class RunExecutor:
         """The number of steps between two records."""
         return int(self.settings.every)
 
-    def _compile(self) -> pacing.ChunkPace:
+    def _compile_and_get_pace(self) -> pacing.ChunkPace:
         """Compile the run's programs unless an earlier run has used them, and return what is known of their speed."""
         leaves, static = self.leaves_and_static
         pace = pacing.get_chunk_pace(static, self.plan, trees.shapes_and_dtypes((leaves, self.x)))
@@ -231,20 +233,20 @@ class RunExecutor:
         """Whether the compiled loop has computed the metrics of the current point, and so has seen if it is finite."""
         return state_has_metrics(self.problem, host_state.carry.state) or host_state.step % self._record_interval == 0
 
-    def _run_chunks(self, host_state: _HostState, loop: HostLoop, hosts: ProcessTeam, pace: pacing.ChunkPace) -> None:
-        """Run compiled chunks of steps until the run ends or is stopped, and update `host_state` in place."""
+    def _run_chunks(
+        self, host_state: _HostState, loop: HostLoop, processes: ProcessTeam, pace: pacing.ChunkPace
+    ) -> None:
+        """Run compiled chunks of steps until the run ends or is stopped, and update `host_state` in place.
 
-        def advance(until: int, first_row: int) -> tuple[int, np.ndarray]:
-            """Run up to the step `until`, and return the step reached and the records. `first_row` is not needed."""
-            host_state.carry = self._advance(host_state.carry, until, host_state.agreed_seconds)
+        `pace.chunk_steps` is the length of the next chunk. It is read anew before each chunk.
+        """
+
+        def advance(last_step: int, _first_record_number: int) -> tuple[int, np.ndarray]:
+            """Run up to `last_step`, and return the step reached and the table of the chunk's records."""
+            host_state.carry = self._advance(host_state.carry, last_step, seconds=host_state.agreed_seconds)
             return int(host_state.carry.step), np.array(host_state.carry.rows)
 
-        # All processes must use the same run time and the same chunk length.
-        pace.plan_first_chunk()
-        host_state.agreed_seconds, chunk_steps = hosts.max_over_processes(host_state.run_seconds(), pace.chunk_steps)
-        pace.chunk_steps = int(chunk_steps)
-        host_state.snapshot_time = time.perf_counter()
-
+        _prepare_first_chunk(host_state, processes, pace)
         chunks = pacing.iterate_chunks(
             advance,
             step=host_state.step,
@@ -261,7 +263,7 @@ class RunExecutor:
                 steps_until_metrics = loop.metrics.every - host_state.step % loop.metrics.every
                 pace.chunk_steps = min(pace.chunk_steps, steps_until_metrics)
             host_state.step = next(chunks)
-            self._finish_chunk(host_state, hosts, pace)
+            self._finish_chunk(host_state, processes, pace)
 
         loop.run(take_chunk, lambda: self._is_running(host_state))
 
@@ -283,10 +285,10 @@ class RunExecutor:
             host_state.snapshot = _to_host(host_state.carry)
             host_state.snapshot_time = time.perf_counter()
 
-    def _save(self, host_state: _HostState, loop: HostLoop, is_staged: bool) -> None:
+    def _save(self, host_state: _HostState, loop: HostLoop, began_after_0_3_0: bool) -> None:
         """Write a checkpoint of the run, provided that the current point is known to be finite.
 
-        `is_staged` is a format flag for the header. It is False only for a run that began in version 0.3.0 or earlier.
+        The header notes whether the run began after release 0.3.0, since older runs are resumed differently.
         """
         if not self._confirm_finite_point(host_state, loop):
             return
@@ -298,14 +300,14 @@ class RunExecutor:
             "seconds": np.float64(host_state.run_seconds()),
         }
 
-        # If the loop runs in transformed variables, the exporter returns new arrays, which are stored too.
-        user_point = loop.job.point_exporter()(x)
-        is_transformed = any(map(operator.is_not, jax.tree.leaves(user_point), jax.tree.leaves(x)))
-        if is_transformed:
+        # If the loop runs in transformed variables, the point is also stored in the user's variables.
+        to_user_variables = loop.job.point_exporter()
+        user_point = to_user_variables(x)
+        if not _are_same_arrays(user_point, x):
             content["exported"] = user_point
 
         header = self._extra_header_fields()
-        if is_staged:
+        if began_after_0_3_0:
             header[STAGED_HEADER_FIELD] = True
         loop.write(host_state.step, content, header, x)
 
@@ -331,39 +333,44 @@ class RunExecutor:
         host_state: _HostState,
         loop: HostLoop,
         resumed: VerifiedCheckpoint | None,
-        code: int,
+        status_code: int,
         compile_seconds_before: float,
     ) -> Solution:
-        """Evaluate the point at which the loop has ended with the status `code`, and assemble the solution.
+        """Evaluate the point at which the loop has ended, and assemble the solution.
 
-        After a divergence, the run first returns to its last finite point. `resumed` is the checkpoint that the run
-        continued from, if any.
+        After a divergence, the run is first rolled back to its last finite point. `resumed` is the checkpoint that the
+        run continued from, if any.
         """
-        # Collect the oracle calls before any return to an earlier point.
-        solver_calls = true_counts_as_integers(host_state.carry.state.calls, host_state.carry.laps)
-        call_counts = [solver_calls, host_state.carry.loop_calls, host_state.checkpoint_calls]
+        # Read the counts of oracle calls now, since a rollback would lower them.
+        last_carry = host_state.carry
+        solver_calls = true_counts_as_integers(last_carry.state.calls, last_carry.overflows)
+        all_calls = [solver_calls, last_carry.loop_calls, host_state.checkpoint_calls]
 
-        metrics = None
-        aux = None
-        if code != encode_status(Ending.DIVERGED):
-            metrics, aux, final_calls = self._evaluate_final_point(host_state.carry.state)
-            call_counts.append(final_calls)
+        def evaluate_current_point() -> tuple[dict[str, Array], PyTree]:
+            metrics, aux, calls = self._evaluate_final_point(host_state.carry.state)
+            all_calls.append(calls)
+            return metrics, aux
 
-        # The run has diverged if the loop said so, or if the final metrics are not finite.
-        if metrics is None or not _is_finite(metrics):
+        # The loop may not have evaluated its last point, so a divergence can still show up here.
+        metrics, aux = None, None
+        has_diverged = status_code == encode_status(Ending.DIVERGED)
+        if not has_diverged:
+            metrics, aux = evaluate_current_point()
+            has_diverged = not _is_finite(metrics)
+
+        if has_diverged:
             self._return_to_finite_point(host_state, resumed)
-            metrics, aux, final_calls = self._evaluate_final_point(host_state.carry.state)
-            call_counts.append(final_calls)
+            metrics, aux = evaluate_current_point()
             cause = self._diagnose_divergence(host_state)
             status = self._make_status(encode_status(Ending.DIVERGED), host_state.step, cause)
         else:
-            status = self._make_status(code, host_state.step, cause="")
+            status = self._make_status(status_code, host_state.step, cause="")
         host_state.final_metrics = metrics
         loop.report_final_progress()
 
         # The total lists every standard oracle, even if it was never called.
         zero_calls = Calls(**dict.fromkeys(DEFAULT_ORACLE_COSTS, np.int32(0)))
-        total_calls = sum(call_counts, start=zero_calls)
+        total_calls = sum(all_calls, start=zero_calls)
         return self._build_solution(host_state, status, aux, solver_calls, total_calls, compile_seconds_before)
 
     def _diagnose_divergence(self, host_state: _HostState) -> str:
@@ -405,33 +412,36 @@ class RunExecutor:
     ) -> Solution:
         """Assemble the solution of a run whose final point has been evaluated.
 
-        `solver_calls` are the solver's oracle calls. `total_calls` also include the calls for records and checkpoints.
+        **Arguments:**
+        - `solver_calls`: the solver's oracle calls, corrected for overflows.
+        - `total_calls`: all oracle calls, including those for records and checkpoints.
+        - `compile_seconds_before`: the reading of `compile_clock` when the run began.
         """
-        assert host_state.final_metrics is not None
+        final_metrics = host_state.final_metrics
+        assert final_metrics is not None
 
-        # The table has a row for each kept record. Record number k belongs to step k · every.
         record_numbers, table = host_state.history.numbers_and_rows()
         columns = {name: table[:, i] for i, name in enumerate(self.plan.record)}
+        recorded_steps = record_numbers * self._record_interval
         seconds = time.perf_counter() - host_state.start_time
 
         # If a 32-bit count in the solver's state has overflowed, replace the counts by the true counts.
         state = host_state.carry.state
-        has_overflowed_counts = np.any(np.asarray(host_state.carry.laps))
-        if has_overflowed_counts:
+        if np.any(np.asarray(host_state.carry.overflows)):
             state = eqx.tree_at(lambda state: state.calls, state, solver_calls)
 
         return Solution(
             x=self._export_model(state),
-            measures=host_state.final_metrics,
+            measures=final_metrics,
             status=status,
             steps=status.step,
-            history={**columns, "step": record_numbers * self._record_interval},
+            history={**columns, "step": recorded_steps},
             calls=total_calls,
             seconds=seconds,
             compile_seconds=min(seconds, compile_clock.seconds - compile_seconds_before),
             state=state,
             aux=aux,
-            warnings=_warnings_of_increase(host_state.final_metrics, columns),
+            warnings=_warnings_if_value_rose(final_metrics, columns),
         )
 
     def _return_to_finite_point(self, host_state: _HostState, resumed: VerifiedCheckpoint | None) -> None:
@@ -475,36 +485,54 @@ class RunExecutor:
     def _advance(self, carry: Carry, last_step: int, seconds: float = 0.0) -> Carry:
         """Run the compiled loop up to the step `last_step`, or until the run ends, and return the loop's new state.
 
-        `seconds` is the run time so far. The loop is entered again after a false ending, of which there are two kinds:
-        - Metrics that were estimated on a subsample have met a stopping rule, but the exact metrics do not meet it.
-        - The metrics have stalled, but the solver only pauses.
+        The compiled loop reports a stall when the metrics stay unchanged for a long time. But a solver may keep its
+        point fixed on purpose, as during a burn-in. If the solver confirms such a pause, the loop is resumed.
+
+        `seconds` is the run time so far.
         """
         leaves, static = self.leaves_and_static
         next_record_number = np.int32(int(carry.step) // self._record_interval + 1)
+
+        last_chance_step = None
+        while True:
+            carry = self._run_with_exact_stopping(carry, last_step, next_record_number, seconds)
+
+            has_stalled = int(carry.monitor.code) == Ending.STALLED
+            if not has_stalled:
+                return carry
+            has_missed_last_chance = int(carry.step) == last_chance_step
+            if has_missed_last_chance or not self.solver.may_pause(carry.state):
+                return carry
+
+            # Ask the solver whether it is pausing now. The resulting code lets the loop resume in either case.
+            resuming_code = compiled_check_pause(leaves, carry.state, carry.step, static=static, plan=self.plan)
+            is_pausing = int(resuming_code) == Ending.RUNNING
+
+            # If the solver is not pausing, its pause may have just ended. So the metrics get one last chance to change.
+            next_checked_step = int(carry.step) + self._record_interval
+            last_chance_step = None if is_pausing else next_checked_step
+            carry = eqx.tree_at(lambda carry: carry.monitor.code, carry, resuming_code)
+
+    def _run_with_exact_stopping(
+        self, carry: Carry, last_step: int, next_record_number: np.int32, seconds: float
+    ) -> Carry:
+        """Run the compiled loop up to `last_step` or the end of the run, and return the loop's new state.
+
+        The loop may estimate its metrics on a subsample of the data. If an estimate meets a stopping rule but the exact
+        metrics do not, the loop is resumed.
+
+        `next_record_number` is the number of the chunk's first record, and `seconds` is the run time so far.
+        """
+        leaves, static = self.leaves_and_static
         run_time = np.asarray(seconds, self.dtype)
         run_loop = functools.partial(select_chunk_program(self.plan), static=static, plan=self.plan)
-
-        final_check_step = None  # A stall at this step ends the run without asking the solver again.
         while True:
             unconfirmed = run_loop(carry, leaves, np.int32(last_step), next_record_number, run_time)
             carry = self._confirm_convergence(unconfirmed, seconds)
-            code = int(carry.monitor.code)
 
-            was_retested_on_all_data = carry is not unconfirmed
-            if was_retested_on_all_data and code <= Ending.RUNNING:
-                continue
-
-            is_new_stall = code == Ending.STALLED and int(carry.step) != final_check_step
-            may_be_pause = is_new_stall and self.solver.may_pause(carry.state)
-            if not may_be_pause:
+            was_convergence_refuted = _has_ended(unconfirmed) and not _has_ended(carry)
+            if not was_convergence_refuted:
                 return carry
-
-            # If the solver pauses, the test for stalling starts anew. Otherwise the run gets one more check, since a
-            # pause may end with the next step.
-            new_code = compiled_check_pause(leaves, carry.state, carry.step, static=static, plan=self.plan)
-            is_paused = int(new_code) == Ending.RUNNING
-            final_check_step = None if is_paused else int(carry.step) + self._record_interval
-            carry = eqx.tree_at(lambda carry: carry.monitor.code, carry, new_code)
 
     def _replay(self, carry: Carry, last_step: int) -> Carry:
         """Run up to the step `last_step` from a copy of the carry, which itself stays valid."""
@@ -554,15 +582,14 @@ class RunExecutor:
         **Returns:** the loop's state at the last finite point, and the first step whose point is not finite.
         """
 
-        def repeat_steps(carry: Carry, until: int) -> Carry:
-            return self._advance(copy_to_device(carry), until)
+        def repeat_steps(carry: Carry, last_step: int) -> Carry:
+            return self._advance(copy_to_device(carry), last_step)
 
-        def is_finite(carry: Carry) -> bool:
-            has_ended = int(carry.monitor.code) > Ending.RUNNING
-            if has_ended:
-                return False
+        def has_diverged(carry: Carry) -> bool:
+            if _has_ended(carry):  # Nothing but the divergence has ended the run in these steps.
+                return True
             metrics, _, _ = self._evaluate_final_point(carry.state)
-            return _is_finite(metrics)
+            return not _is_finite(metrics)
 
         # If the state holds the metrics, every step was tested, so the divergence was noticed at once.
         if state_has_metrics(self.problem, snapshot.state):
@@ -575,36 +602,55 @@ class RunExecutor:
         while nonfinite_step - int(finite_carry.step) > 1:
             finite_step = int(finite_carry.step)
             middle = repeat_steps(finite_carry, (finite_step + nonfinite_step) // 2)
-            if is_finite(middle):
-                finite_carry = _to_host(middle)
-            else:
+            if has_diverged(middle):
+                # A failed step may not be counted, so keep the upper end above the lower end.
                 nonfinite_step = max(int(middle.step), finite_step + 1)
+            else:
+                finite_carry = _to_host(middle)
         return copy_to_device(finite_carry), nonfinite_step
 
     def _progress_view(self, host_state: _HostState) -> ProgressView:
         """Describe the current state of the run for the progress bar and the callback, without any oracle call."""
         state = host_state.carry.state
-        metrics = host_state.final_metrics or host_state.carry.monitor.measures
-        if not metrics:  # the solver's state has them
-            metrics, _ = evaluate_metrics(self.problem, state, self.dtype)
-
-        # Records may be rare, so the bar also shows the loss of the last minibatch. The value 0 means that there is
-        # none.
-        batch_loss = 0.0
-        if state.batch_value is not None and not state_has_metrics(self.problem, state):
-            batch_loss = float(state.batch_value)
+        metrics = self._read_latest_metrics(host_state)
+        metric_names = self.problem.measures
         return ProgressView(
             step=host_state.step,
-            measures={name: float(metrics[name]) for name in self.problem.measures},
+            measures={name: float(metrics[name]) for name in metric_names},
             point=lambda: self.rebuild(_to_host(state.x)),
             state=lambda: _to_host(state),
             problem=self.problem,
             solver=self.solver,
-            note=f"batch loss {batch_loss:.3g}, " if batch_loss else "",
+            note=self._describe_batch_loss(state),
         )
 
+    def _read_latest_metrics(self, host_state: _HostState) -> dict[str, Array]:
+        """Return the final metrics if the run has ended, and otherwise the last metrics that the loop has seen."""
+        if host_state.final_metrics:
+            return host_state.final_metrics
 
-def _warnings_of_increase(final_metrics: dict[str, Array], records: dict[str, np.ndarray]) -> tuple[str, ...]:
+        monitored_metrics = host_state.carry.monitor.measures
+        if monitored_metrics:
+            return monitored_metrics
+
+        # The monitor keeps no metrics if the solver's state holds them. Reading them there costs no oracle call.
+        metrics, _ = evaluate_metrics(self.problem, host_state.carry.state, self.dtype)
+        return metrics
+
+    def _describe_batch_loss(self, state: State) -> str:
+        """Return the loss of the last minibatch as a text that precedes the metrics in the progress bar, or "".
+
+        The minibatch loss is shown only if the metrics are not updated at every step.
+        """
+        if state.batch_value is None or state_has_metrics(self.problem, state):
+            return ""
+        batch_loss = float(state.batch_value)
+        if batch_loss == 0:  # The state holds 0 until the first step.
+            return ""
+        return f"batch loss {batch_loss:.3g}, "
+
+
+def _warnings_if_value_rose(final_metrics: dict[str, Array], records: dict[str, np.ndarray]) -> tuple[str, ...]:
     """Return a warning if the value of a run without constraints has risen by more than its initial magnitude."""
     if "value" not in records or "infeasibility" in final_metrics:
         return ()
@@ -630,3 +676,24 @@ def _to_host(tree: PyTree) -> PyTree:
 def copy_to_device(tree: PyTree) -> PyTree:
     """Return a copy on the device, which a compiled function may take over (donation)."""
     return jax.tree.map(lambda leaf: leaf.copy() if is_sharded(leaf) else jax.device_put(leaf.copy()), tree)
+
+
+def _has_ended(carry: Carry) -> bool:
+    """Tell whether the compiled loop has ended the run. Only the status code of such a run is positive."""
+    return int(carry.monitor.code) > Ending.RUNNING
+
+
+def _prepare_first_chunk(host_state: _HostState, processes: ProcessTeam, pace: pacing.ChunkPace) -> None:
+    """Make all processes agree on the run time and on the length of the first chunk, by taking the maxima."""
+    pace.plan_first_chunk()
+    run_seconds, chunk_steps = processes.max_over_processes(host_state.run_seconds(), pace.chunk_steps)
+    host_state.agreed_seconds = run_seconds
+    pace.chunk_steps = int(chunk_steps)
+
+    # A copy of the state is taken every few seconds, in case the run diverges. Start that timer now.
+    host_state.snapshot_time = time.perf_counter()
+
+
+def _are_same_arrays(first: PyTree, second: PyTree) -> bool:
+    """Tell whether corresponding leaves of two pytrees are the very same objects."""
+    return all(a is b for a, b in zip(jax.tree.leaves(first), jax.tree.leaves(second), strict=False))

@@ -57,59 +57,67 @@ def run(
 ) -> Solution:
     """Run a solver from `x0`. Arguments, result and errors are those of `fallline.minimize` with a solver.
 
-    Two more arguments serve the library's own tools. `default_every` is the number of steps between records if the
-    user gives no `every`. With `measures_result=False`, a run whose records are estimated on a subsample estimates its
-    final metrics too, since the caller evaluates the final point itself.
+    Two more arguments serve the library's own tools:
+    - `default_every`: the number of steps between records if the user gives no `every`.
+    - `measures_result`: whether the final metrics must be computed on all data. If False, a subsample may be used,
+      which suits a caller that evaluates the final point itself.
     """
     start_time = time.perf_counter()
     check_flag("throw", throw)
     if key is None and isinstance(solver, Solver) and solver.is_private:
-        # The noise of a private method must not be predictable, and records would reveal the data.
+        # Differential privacy needs unpredictable noise, and records would reveal the data.
         key = load_or_create_secret_key(checkpoint)
         record = () if record is None else record
-    interval = default_every if every is None else every  # the steps between two records
+    record_interval = default_every if every is None else every
+    user_problem = problem.declared if isinstance(problem, PreparedProblem) else problem
 
-    # `declared` is the problem as the user gave it. A stream of batches needs a loop of its own, in which the host
-    # hands each step its batch; by default every step is recorded.
-    declared = problem.declared if isinstance(problem, PreparedProblem) else problem
-
-    if isinstance(declared, Stream):
-        if not isinstance(problem, PreparedProblem):
-            problem = prepare_problem(declared, x0, args=args, has_aux=has_aux, required_oracles=solver.needs)
-            x0 = problem.x
-        problem, solver, reader = open_stream(problem, solver, tracks_position=checkpoint is not None)
+    # A stream of batches needs a loop of its own, in which Python hands each step its batch.
+    if isinstance(user_problem, Stream):
+        if isinstance(problem, PreparedProblem):
+            stream, start = problem, x0
+        else:
+            stream = prepare_problem(user_problem, x0, args=args, has_aux=has_aux, required_oracles=solver.needs)
+            start = stream.x
+        batch_problem, batch_solver, reader = open_stream(stream, solver, tracks_position=checkpoint is not None)
         with closing(reader):
-            interval = 1 if interval is None else interval
-
-            # The prepared problem has bound `args` and `has_aux` already.
             setup = prepare_run(
-                problem,
-                x0,
-                solver,
+                batch_problem,
+                start,
+                batch_solver,
                 args=(),
                 has_aux=False,
                 steps=steps,
                 stop=stop,
                 key=key,
                 record=record,
-                every=interval,
+                every=1 if record_interval is None else record_interval,
             )
             return _execute(StreamRun(setup, reader), start_time, throw)
 
-    setup = prepare_run(problem, x0, solver, args, has_aux, steps, stop, key, record, interval)
+    setup = prepare_run(
+        problem, x0, solver, args, has_aux, steps=steps, stop=stop, key=key, record=record, every=record_interval
+    )
 
     # By default, the records of a large problem are estimated on a subsample of its data.
     if every is None:
         setup = _with_default_records(setup, stop, checkpoint)
-    if setup.plan.estimates and not measures_result:
-        setup = dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, estimates_result=True))
+    if not measures_result:
+        setup = _with_subsampled_final_metrics(setup)
 
     def untraced_objective(x: PyTree) -> Array:
         """Call the user's original objective, so that `jax.debug_nans` can locate a NaN after a divergence."""
         point = setup.rebuild(x)
-        return declared.value(point) if isinstance(declared, Problem) else declared(point, *args)
+        return user_problem.value(point) if isinstance(user_problem, Problem) else user_problem(point, *args)
 
     return _execute(RunExecutor(setup, untraced_objective), start_time, throw)
+
+
+def _with_subsampled_final_metrics(setup: RunSetup) -> RunSetup:
+    """If a run estimates its records on a subsample, return a setup that estimates the final metrics there too."""
+    subsamples_records = setup.plan.estimates
+    if not subsamples_records:
+        return setup
+    return dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, estimates_result=True))
 
 
 def _with_default_records(

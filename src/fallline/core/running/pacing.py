@@ -50,36 +50,44 @@ def iterate_chunks(
     history: History,
     pace: ChunkPace,
 ) -> Iterator[int]:
-    """Run the steps from `step` to `steps` in chunks, and yield the step reached after each chunk.
+    """Continue a run in chunks until it has taken `steps` steps, and yield the step reached after each chunk.
 
     **Arguments:**
-    - `advance(until, first_row)`: runs the compiled loop up to the step `until`, or until the run ends. It returns the
-      step reached and the chunk's records, which are numbered from `first_row`.
-    - `every`: the number of steps between two records.
+    - `advance(end_step, first_record_number)`: runs the compiled loop up to `end_step`, or until the run ends. It
+      returns the step reached, and an array that begins with the chunk's records.
+    - `step`: the number of steps taken so far.
+    - `every`: the number of steps between two records. Record number k belongs to step k · every.
     - `max_rows`: the number of records that a chunk can hold.
     - `history`: collects the records.
     - `pace`: holds the length of the next chunk, which the caller may change between two chunks.
     """
     while step < steps:
-        # Record number k belongs to step k · every. The chunk must end before its records overflow the table.
-        first_row = step // every + 1
-        last_step_with_room = (first_row + max_rows) * every - 1
-        latest_end = min(steps, step + pace.chunk_steps, last_step_with_room)
-
-        # If possible, end at a recorded step, whose point has been evaluated.
-        last_recorded_step = latest_end // every * every
-        until = last_recorded_step if last_recorded_step > step else latest_end
+        last_record_number = step // every
+        desired_end_step = min(steps, step + pace.chunk_steps)
+        end_step = _choose_end_step(step, desired_end_step, every=every, max_records=max_rows)
 
         # The duration of the chunk excludes the time that JAX spends compiling.
         began = time.perf_counter() - compile_clock.seconds
-        reached, records = advance(until, first_row)
+        reached_step, records = advance(end_step, last_record_number + 1)
         duration = time.perf_counter() - compile_clock.seconds - began
 
-        num_records = reached // every + 1 - first_row
-        history.extend(records[:num_records])
-        _update_pace(pace, duration, steps_taken=reached - step)
-        step = reached
+        num_new_records = reached_step // every - last_record_number
+        history.extend(records[:num_new_records])
+        _update_pace(pace, duration, steps_taken=reached_step - step)
+        step = reached_step
         yield step
+
+
+def _choose_end_step(start_step: int, desired_end_step: int, *, every: int, max_records: int) -> int:
+    """Choose the last step of a chunk that can hold `max_records` records. Record k belongs to step k · every."""
+    # The chunk must end before the first record that does not fit.
+    first_record = start_step // every + 1
+    first_excess_record = first_record + max_records
+    end_step = min(desired_end_step, first_excess_record * every - 1)
+
+    # If possible, round down to a recorded step, whose point has been evaluated.
+    rounded_end_step = end_step // every * every
+    return rounded_end_step if rounded_end_step > start_step else end_step
 
 
 def _update_pace(pace: ChunkPace, duration: float, steps_taken: int) -> None:

@@ -95,29 +95,21 @@ def prepare_run(
     label = prepared.declared.label
     check_required_oracles(solver, traced_problem)
 
-    is_random = solver.random or bool(traced_problem.random)
-    random_key = as_random_key(key, needed_by=solver.name if solver.random else label) if is_random else None
+    random_key = _convert_key_if_needed(key, solver, traced_problem, label)
     interval = _steps_per_pass(traced_problem) if every is None else every
     check_count("every", interval, 1)
     recorded_names = _record_names(record, traced_problem)
-    rules = parse_stopping_rules(stop, solver.stopping(), traced_problem.measures, traced_problem.lower_bound, label)
+    default_rule = solver.stopping()
+    rules = parse_stopping_rules(stop, default_rule, traced_problem.measures, traced_problem.lower_bound, label)
 
-    # As arrays, the numbers are arguments of the compiled code, so that changing a number needs no recompiling.
+    # The solver and the settings become array arguments of the compiled code, so they can change without recompiling.
     dtype = trees.real_dtype(prepared.x)
     settings = numbers_as_arrays(Settings(key=random_key, every=int(interval), rules=rules), dtype)
     array_solver = numbers_as_arrays(solver, dtype)
 
-    # Inside `jit` or `vmap`, steps cannot be repeated after a divergence, so the loop must keep the last finite point.
-    is_inside_transformation = is_traced((prepared.x, traced_problem, array_solver, settings)) or is_inside_jit()
-    plan = Plan(
-        record=recorded_names,
-        random=is_random,
-        keep_last_finite=is_inside_transformation,
-        record_each_step=interval == 1,
-        compile_quickly=_is_short_run(traced_problem, array_solver, prepared.x),
-        is_mostly_products=array_solver.is_mostly_products(traced_problem, prepared.x),
-    )
-
+    # The plan holds all that is fixed at compile time.
+    plan = _make_plan(prepared, array_solver, settings, recorded_names, record_each_step=interval == 1)
+    rule_descriptions = tuple(rule.describe() for rule in rules)
     setup = RunSetup(
         problem=traced_problem,
         solver=array_solver,
@@ -126,10 +118,42 @@ def prepare_run(
         x=prepared.x,
         rebuild=prepared.rebuild,
         steps=int(steps),
-        names=tuple(rule.describe() for rule in rules),
+        names=rule_descriptions,
     )
     _check_record(setup)
     return setup
+
+
+def _convert_key_if_needed(key: object, solver: Solver, problem: Problem, problem_label: str) -> Array | None:
+    """Convert the user's seed to a JAX key if the solver or the problem is random. Otherwise return None."""
+    if solver.random:
+        return as_random_key(key, needed_by=solver.name)
+    if problem.random:
+        return as_random_key(key, needed_by=problem_label)
+    return None
+
+
+def _make_plan(
+    prepared: PreparedProblem,
+    solver: Solver,
+    settings: Settings,
+    recorded_names: tuple[str, ...],
+    *,
+    record_each_step: bool,
+) -> Plan:
+    """Collect the choices that are fixed when a run is compiled."""
+    problem, x = prepared.problem, prepared.x
+    is_inside_transformation = is_traced((x, problem, solver, settings)) or is_inside_jit()
+    return Plan(
+        record=recorded_names,
+        record_each_step=record_each_step,
+        random=settings.key is not None,
+        # Inside `jit` or `vmap`, steps cannot be repeated after a divergence to find the last finite point.
+        keep_last_finite=is_inside_transformation,
+        # A short run, or a run that consists mostly of matrix products, gains little from compiler optimizations.
+        compile_quickly=_is_short_run(problem, solver, x),
+        is_mostly_products=solver.is_mostly_products(problem, x),
+    )
 
 
 def _check_steps(steps: int, every: int | None) -> None:
@@ -166,22 +190,27 @@ def _is_short_run(problem: Problem, solver: Solver, x: PyTree) -> bool:
 
 
 def with_subsampled_records(setup: RunSetup, *, has_user_rule: bool) -> RunSetup:
-    """Return a setup that estimates its records on a subsample of the data, if that is allowed and saves work.
+    """Return a setup that estimates the problem's metrics on a subsample of the data, if allowed and worthwhile.
 
     `has_user_rule` says whether the user has chosen the stopping rule. A user's rule always gets exact metrics.
     """
     problem = setup.problem
-    user_needs_metrics = has_user_rule and any(rule.needs & set(problem.measures) for rule in setup.settings.rules)
-    is_inside_transformation = setup.plan.keep_last_finite
-    if user_needs_metrics or is_inside_transformation or not problem.random:
+    metric_names = set(problem.measures)
+
+    # The `needs` of a stopping rule are the names of the quantities that it reads.
+    needs_exact_metrics = has_user_rule and any(rule.needs & metric_names for rule in setup.settings.rules)
+    uses_minibatches = problem.random
+    if needs_exact_metrics or setup.plan.is_inside_transformation or not uses_minibatches:
         return setup
 
     subsample = eqx.filter_eval_shape(lambda problem, x: problem.subsample_for_records(x), problem, setup.x)
     if subsample is None:  # The data are small.
         return setup
-    if state_has_metrics(problem, state_shapes(setup)):  # Exact records cost nothing.
+    if state_has_metrics(problem, state_shapes(setup)):  # The solver computes exact metrics anyway.
         return setup
-    return dataclasses.replace(setup, plan=dataclasses.replace(setup.plan, estimates=True))
+
+    subsampling_plan = dataclasses.replace(setup.plan, estimates=True)
+    return dataclasses.replace(setup, plan=subsampling_plan)
 
 
 def as_random_key(key: object, needed_by: str) -> Array:
@@ -258,20 +287,29 @@ def parse_stopping_rules(
 
 def _check_record(setup: RunSetup) -> None:
     """Check that each name to be recorded is a metric of the problem, a scalar of the state, or a count of calls."""
-    metrics = set(setup.problem.measures)
-    if set(setup.plan.record) <= metrics:
+    requested_names = setup.plan.record
+    metric_names = set(setup.problem.measures)
+    if set(requested_names) <= metric_names:
         return
 
-    # The other names are looked up in the solver's initial state, of which only the shapes are computed.
+    # The other names are looked up in the solver's initial state, of which only the shapes are computed. `vars` lists
+    # no properties, so the requested names are tried as attributes too.
     state = state_shapes(setup)
-    candidates = {*vars(state), *setup.plan.record} - {"done"}  # a recorded name may be a property of the state
-    scalars = {name for name in candidates if getattr(getattr(state, name, None), "shape", None) == ()}
-    counts = {f"calls.{oracle}" for oracle in state.calls.counts}
+    scalar_names = {name for name in (*vars(state), *requested_names) if _is_recordable_scalar(state, name)}
+    count_names = {f"calls.{oracle}" for oracle in state.calls.counts}
 
-    available = metrics | scalars | counts
-    for name in setup.plan.record:
+    available = metric_names | scalar_names | count_names
+    for name in requested_names:
         if name not in available:
             raise InputError("record", got=repr(name), expected=f"one of {', '.join(sorted(available))}")
+
+
+def _is_recordable_scalar(state: PyTree, name: str) -> bool:
+    """Tell whether a solver's state has a scalar array of this name. The termination flag `done` does not count."""
+    if name == "done":
+        return False
+    attribute = getattr(state, name, None)
+    return getattr(attribute, "shape", None) == ()
 
 
 def state_shapes(setup: RunSetup) -> PyTree:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
@@ -34,19 +34,19 @@ __all__ = ["StreamRun", "open_stream"]
 
 
 def open_stream(
-    stream: PreparedProblem, solver: Solver, *, tracks_position: bool
+    prepared: PreparedProblem, solver: Solver, *, tracks_position: bool
 ) -> tuple[PreparedProblem, Solver, BatchReader]:
-    """Start reading a stream of batches.
+    """Start reading the batches of a problem that the user has declared as a `Stream`.
 
     With `tracks_position`, the reader keeps its position in the stream, which checkpoints need.
 
     **Returns:** the problem, the solver to run, and the batch reader. The problem holds the first batch, which the loop
     replaces at each step.
     """
-    user_stream = stream.declared
-    assert isinstance(user_stream, Stream)
-    user_stream.check_solver(solver)
-    place_batch = user_stream.placed
+    stream = prepared.declared
+    assert isinstance(stream, Stream)
+    stream.check_solver(solver)
+    place_on_device = stream.placed
     uses_64_bits = jax.config.read("jax_enable_x64")
 
     def convert(batch: PyTree) -> PyTree:
@@ -57,15 +57,16 @@ def open_stream(
         with jax.enable_x64(uses_64_bits):
             arrays = inputs.as_arrays(plain_batch)
             _check_numeric_batch(arrays)
-            return place_batch(arrays)
+            return place_on_device(arrays)
 
-    reader = BatchReader(user_stream.source(), convert, user_stream.prefetch, tracks_position=tracks_position)
-    problem = trace_problem(user_stream.problem_of(reader.first), stream.x, stream.rebuild)
+    reader = BatchReader(stream.source(), convert, stream.prefetch, tracks_position=tracks_position)
+    first_batch = reader.first
+    batch_problem = trace_problem(stream.problem_of(first_batch), prepared.x, prepared.rebuild)
 
-    # The wrapper keeps the loss of each batch, and a network's running statistics, beside the solver's state.
-    if user_stream.follows_steps:
-        solver = _Streamed(solver)
-    return dataclasses.replace(stream, problem=problem), solver, reader
+    # `_Streamed` extends the solver's state by the loss of the last batch and by a network's running statistics.
+    tracks_loss_and_statistics = stream.follows_steps
+    batch_solver = _Streamed(solver) if tracks_loss_and_statistics else solver
+    return dataclasses.replace(prepared, problem=batch_problem), batch_solver, reader
 
 
 def _check_numeric_batch(batch: PyTree) -> None:
@@ -163,25 +164,22 @@ class StreamRun(RunExecutor):
     def _advance(self, carry: Carry, last_step: int, seconds: float = 0.0) -> Carry:
         """Run up to the step `last_step`, reading one batch for each step, and return the loop's new state.
 
-        If the stream ends first, the step limit `self.steps` is lowered to the last step that had a batch.
+        If the stream ends first, the step limit `self.steps` is lowered to the last step that had a batch. If the final
+        point is not finite, the run is marked as diverged. `seconds` is the run time that the stopping rules see.
         """
-        _, static = self.leaves_and_static
-        first_step = int(carry.step) + 1
-        next_record_number = np.int32(int(carry.step) // self._record_interval + 1)
-        run_time = np.asarray(seconds, self.dtype)
-        run_until = functools.partial(select_chunk_program(self.plan), static=static, plan=self.plan)
+        run_until = self._bind_compiled_loop(int(carry.step), seconds)
 
-        # `leaves` are the array arguments of the compiled loop. Each batch overwrites the leaves that hold the data.
-        leaves = list(self._device_leaves)
+        # Each batch overwrites the data among the array arguments of the compiled loop.
+        arrays = list(self._device_leaves)
         position_by_step = {}
-        for step in range(first_step, last_step + 1):
+        for step in range(int(carry.step) + 1, last_step + 1):
             batch = self._reader.next_batch()
             if batch is None:
                 self.steps = step - 1
                 break
-            leaves[self._batch_slice] = self._flatten_batch(batch, step)
+            arrays[self._batch_slice] = self._flatten_batch(batch, step)
             position_by_step[step] = self._reader.position
-            carry = run_until(carry, leaves, np.int32(step), next_record_number, run_time)
+            carry = run_until(carry, arrays, step)
 
         # The run may have ended before the last batch that was read. A checkpoint needs the reader's position at the
         # last step that was really taken.
@@ -191,6 +189,29 @@ class StreamRun(RunExecutor):
             return carry
         monitor = dataclasses.replace(carry.monitor, code=jnp.int32(encode_status(Ending.DIVERGED)))
         return dataclasses.replace(carry, monitor=monitor)
+
+    def _bind_compiled_loop(self, start_step: int, seconds: float) -> Callable[[Carry, list[PyTree], int], Carry]:
+        """Return the compiled loop with the arguments fixed that stay the same during a chunk of steps.
+
+        The chunk begins after the step `start_step`, at the run time `seconds`.
+        """
+        compiled_loop = select_chunk_program(self.plan)
+        _, static_arguments = self.leaves_and_static
+        first_record_number = np.int32(start_step // self._record_interval + 1)
+        run_time = np.asarray(seconds, self.dtype)
+
+        def run_until(carry: Carry, arrays: list[PyTree], last_step: int) -> Carry:
+            return compiled_loop(
+                carry,
+                arrays,
+                np.int32(last_step),
+                first_record_number,
+                run_time,
+                static=static_arguments,
+                plan=self.plan,
+            )
+
+        return run_until
 
     def _flatten_batch(self, batch: PyTree, step: int) -> list[PyTree]:
         """Return the arrays of the batch for this step. Raise `InputError` if the first batch had another structure."""

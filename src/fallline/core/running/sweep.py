@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from itertools import zip_longest
 from types import MappingProxyType
-from typing import Any
+from typing import Any, cast
 
 import equinox as eqx
 import jax
@@ -107,7 +107,7 @@ def sweep(
     **Arguments:**
     - `problem`, `args`, `has_aux`, `steps`, `record`, `every`, `progress`: as for `minimize`.
     - `x0`: the initial point of all runs, or a function that makes one from the key of a run.
-    - `solvers`: a solver, or several that differ only in their numbers.
+    - `solvers`: a solver, or several solvers that differ only in numeric options, such as the learning rate.
     - `keys`: seeds or keys, needed where solver or problem is random. Run `(i, j)` is
       `minimize(problem, x0(keys[j]), solvers[i], key=keys[j])`.
     - `stop`: as for `minimize`. The runs share one clock, so that a `time_limit` applies to the whole sweep, compiling
@@ -115,12 +115,15 @@ def sweep(
     - `metrics`: further numbers to show, by name: functions of a point, such as the accuracy on held-out data. They are
       tried once on the first initial point, and computed at the end of each run.
 
-    **Returns:** a `Solution` whose arrays have the leading axes `(len(solvers), len(keys))`; a single solver has no
-    first axis, and a call without `keys` no second one. Records after the end of a run are NaN; `history["step"]` is
-    shared. A long sweep keeps only every second record, or every fourth, and so on; always the last one, and for up to
-    about 4,000 runs the one with the lowest value of each. The first Ctrl-C returns the current points.
-    It also has the `metrics` of each run, by name, and the `cost` of its method's oracle calls, in gradients.
-    One warning counts the runs that have diverged.
+    **Returns:** a `Solution` whose arrays have the leading axes `(len(solvers), len(keys))`. The first axis is missing
+    for a single solver, and the second axis is missing without `keys`.
+    - `metrics` has the final metrics of each run, by name.
+    - `cost` has the cost of the solver's oracle calls in each run, measured in gradients.
+    - `history["step"]` is shared by all runs. The records after the end of a run are NaN.
+    - A long sweep keeps only every second record, or every fourth, and so on. The last record is always kept. With up
+      to about 4,000 runs, the record with each run's lowest value is kept too.
+
+    The first Ctrl-C returns the current points. One warning counts the runs that have diverged.
 
     **Raises:** `InputError` before anything is compiled where an argument cannot be used.
 
@@ -137,33 +140,57 @@ def sweep(
     (3, 4, 2) [0. 1. 0.]
     ```
     """
-    clock = time.perf_counter()
+    start_time = time.perf_counter()
     check_progress_option(progress)
     solver_list = _list_solvers(solvers)
     key_list = _list_keys(keys)
     starts = _list_starts(x0, key_list, has_keys=keys is not None)
 
     # The first run stands for all in the checks and in tracing.
-    setup = prepare_run(problem, starts[0], solver_list[0], args, has_aux, steps, stop, key_list[0], record, every)
+    setup = prepare_run(
+        problem,
+        x0=starts[0],
+        solver=solver_list[0],
+        key=key_list[0],
+        args=args,
+        has_aux=has_aux,
+        steps=steps,
+        stop=stop,
+        record=record,
+        every=every,
+    )
     _check_can_vectorize(setup, solver_list)
     batch = _stack_runs(setup, solver_list, key_list, starts, is_training=model_state.accepts_training_mode(problem))
     check_metrics(metrics, setup)
 
-    # The results have a leading axis for the solvers and one for the keys, each only if a sequence was given. `labels`
-    # name the lines of the printed table: several solvers by the settings in which they differ.
-    shape: tuple[int, ...] = () if keys is None else (len(key_list),)
-    if isinstance(solvers, Solver):
-        labels = (solvers.name,) if metrics else ()
-    else:
-        labels = label_solvers(solver_list)
-        shape = (len(solver_list), *shape)
+    solver_axis = () if isinstance(solvers, Solver) else (len(solver_list),)
+    key_axis = () if keys is None else (len(key_list),)
+    shape = (*solver_axis, *key_axis)
+    line_labels = _label_table_lines(solvers if isinstance(solvers, Solver) else solver_list, has_metrics=bool(metrics))
 
     title = f"{batch.num_runs} × {setup.solver.name}"
-    with reraising_callback_errors(), current_job(), closing(ProgressBar(title, setup.steps, progress, clock)) as bar:
-        result = batch.run(clock, shape, title, progress)
+    with (
+        reraising_callback_errors(),
+        current_job(),
+        closing(ProgressBar(title, setup.steps, progress, start_time)) as bar,
+    ):
+        result = batch.run(start_time, shape, title, progress)
         metric_values = _evaluate_final_points(metrics, result, setup, shape, bar)
     warn_if_diverged(result.status)
-    return dataclasses.replace(result, lanes=labels, metrics=metric_values)
+
+    # The printed result is a table with one line, or "lane", for each solver.
+    return dataclasses.replace(result, lanes=line_labels, metrics=metric_values)
+
+
+def _label_table_lines(solvers: Solver | list[Solver], *, has_metrics: bool) -> tuple[str, ...]:
+    """Return a label for each line of the table that a sweep prints.
+
+    Several solvers are labeled by the options in which they differ. A single solver gets a line only if there are
+    metrics to show.
+    """
+    if not isinstance(solvers, Solver):
+        return label_solvers(solvers)
+    return (solvers.name,) if has_metrics else ()
 
 
 def _list_solvers(solvers: Solver | Sequence[Solver]) -> list[Solver]:
@@ -211,23 +238,28 @@ def _stack_runs(
 ) -> _RunBatch:
     """Stack the solvers, keys and initial points along one leading axis, with a run for each solver and key.
 
-    Run i · len(keys) + j has solver i, and key and start j. `is_training` says whether a network among the starts may
-    be in training mode.
+    Each key has its own start. For the solvers A, B and the keys 0, 1, the runs are A0, A1, B0, B1. `is_training` says
+    whether a network among the starts may be in training mode.
     """
+    # Each solver is repeated in a row: A, A, B, B.
     array_solvers = [numbers_as_arrays(solver, setup.dtype) for solver in solvers]
-    stacked_solver = _stack("solvers", array_solvers, repeats=len(keys))
+    stacked_solvers = _stack("solvers", array_solvers, repeats=len(keys))
 
-    # The first result of `split_model_state` has the arrays that are optimized.
-    points = [model_state.split_model_state(start, training=is_training)[0] for start in starts]
-    stacked_points = _stack("x0", points, repeats=1)
-    stacked_points = jax.tree.map(lambda leaf: jnp.concatenate([leaf] * len(solvers)), stacked_points)
+    # The starts and the keys are repeated as whole lists: 0, 1, 0, 1.
+    points = []
+    for start in starts:
+        parameters, _rebuild = model_state.split_model_state(start, training=is_training)
+        points.append(parameters)
+    points_of_one_solver = _stack("x0", points, repeats=1)
+    stacked_points = jax.tree.map(lambda leaf: jnp.concatenate([leaf] * len(solvers)), points_of_one_solver)
 
-    # The setup has no key if neither the solver nor the problem is random.
     stacked_keys = None
-    if setup.settings.key is not None:
-        stacked_keys = jnp.stack([key for key in keys if key is not None] * len(solvers))
+    is_random = setup.settings.key is not None
+    if is_random:
+        random_keys = cast(list[Array], keys)  # No key is None in a random run.
+        stacked_keys = jnp.stack(random_keys * len(solvers))
     settings = dataclasses.replace(setup.settings, key=stacked_keys)
-    return _RunBatch(setup, stacked_solver, settings, stacked_points, count=len(solvers) * len(keys))
+    return _RunBatch(setup, stacked_solvers, settings, stacked_points, count=len(solvers) * len(keys))
 
 
 def _evaluate_final_points(
@@ -334,7 +366,7 @@ def _advance_all_runs(
     leaves: list[PyTree],
     step: Array,
     until: Array,
-    first_row: Array,
+    first_record_number: Array,
     seconds: Array,
     *,
     static: StaticPart,
@@ -343,42 +375,43 @@ def _advance_all_runs(
     """Advance all runs together from `step` to `until`, or until all runs have ended.
 
     **Arguments:**
-    - `carry`: the loop states of all runs, stacked on a leading axis.
-    - `table`: receives the records, in the shape (rows, runs, quantities). Row 0 gets record number `first_row`.
+    - `carry`: the states of all runs, stacked on a leading axis.
+    - `table`: receives the records, in the shape (rows, runs, quantities). Row 0 gets record `first_record_number`.
     - `leaves`, `static`: the arrays and the static rest of the problem, the stacked solvers and the settings.
+    - `seconds`: the run time that the stopping rules see.
 
-    **Returns:** the new carry, the table, and the step reached.
+    **Returns:** the new states of the runs, the table, and the step reached.
     """
-    problem, solver, settings = static.join(leaves)
+    problem, all_solvers, all_settings = static.join(leaves)
     scratch_row = table.shape[0] - 1  # The last row receives the records that are not kept.
 
-    def step_one(solver: Solver, settings: Settings, carry: Carry, step: Array) -> tuple[Carry, Array, Array | None]:
-        return take_step(carry, problem, solver, settings, plan, step, seconds)
+    def step_one(solver: Solver, settings: Settings, run: Carry, number: Array) -> tuple[Carry, Array, Array | None]:
+        return take_step(run, problem, solver, settings, plan, number, seconds)
 
-    # Each run has its own solver, key and carry. The other settings and the step number are shared.
+    # Each run has its own solver, key and state. The other settings and the step number are shared.
     step_all = jax.vmap(step_one, in_axes=(0, _SETTINGS_AXES, 0, None))
 
-    def is_any_running(loop_state: tuple[Carry, Array, Array]) -> Array:
-        carry, _, step = loop_state
-        return (step < until) & jnp.any(carry.monitor.code <= Ending.RUNNING)
+    def should_continue(loop_variables: tuple[Carry, Array, Array]) -> Array:
+        runs, _, steps_taken = loop_variables
+        return (steps_taken < until) & jnp.any(runs.monitor.is_running)
 
-    def step_and_record(loop_state: tuple[Carry, Array, Array]) -> tuple[Carry, Array, Array]:
-        carry, table, previous_step = loop_state
-        step = previous_step + 1
-        is_running = carry.monitor.code <= Ending.RUNNING
-        stepped_carry, records, keeps_record = step_all(solver, settings, carry, step)
+    def step_and_record(loop_variables: tuple[Carry, Array, Array]) -> tuple[Carry, Array, Array]:
+        runs, old_table, steps_taken = loop_variables
+        step_number = steps_taken + 1
+        is_running = runs.monitor.is_running
+        stepped_runs, records, keeps_record = step_all(all_solvers, all_settings, runs, step_number)
 
-        # A run that has ended, or has no record at this step, gets NaN.
+        # A run that has ended, or has no record at this step, gets NaN. `keeps_record` is None if all records are kept.
         has_record = is_running if keeps_record is None else is_running & keeps_record
         valid_records = jnp.where(has_record[:, None], records, jnp.nan)
-        row = _find_record_row(step, settings, plan, first_row, scratch_row)
-        new_table = jax.lax.dynamic_update_slice(table, valid_records[None], (row, jnp.int32(0), jnp.int32(0)))
+        row = _find_record_row(step_number, all_settings, plan, first_record_number, scratch_row)
+        new_table = jax.lax.dynamic_update_slice(old_table, valid_records[None], (row, jnp.int32(0), jnp.int32(0)))
 
         # A run that has ended keeps its state.
-        new_carry = jax.tree.map(lambda new, old: _select_by_run(is_running, new, old), stepped_carry, carry)
-        return new_carry, new_table, step
+        new_runs = jax.tree.map(lambda new, old: _select_by_run(is_running, new, old), stepped_runs, runs)
+        return new_runs, new_table, step_number
 
-    return jax.lax.while_loop(is_any_running, step_and_record, (carry, table, step))
+    return jax.lax.while_loop(should_continue, step_and_record, (carry, table, step))
 
 
 def _find_record_row(step: Array, settings: Settings, plan: Plan, first_row: Array, scratch_row: int) -> Array:
@@ -441,44 +474,29 @@ class _RunBatch:
         **Returns:** the final loop state of all runs, and the reason for an early stop, such as Ctrl-C, or None.
         """
         setup = self.setup
+        records_per_chunk = max(_MIN_CHUNK_ROWS, min(_CHUNK_ENTRIES // self.record_size, pacing.MAX_RECORDS_PER_CHUNK))
+        runner = _ChunkRunner(self, carry, records_per_chunk, start_time)
 
-        # The table holds the records of one chunk. Its extra last row receives the records that are not kept.
-        num_rows = max(_MIN_CHUNK_ROWS, min(_CHUNK_ENTRIES // self.record_size, pacing.MAX_RECORDS_PER_CHUNK))
-        table = jnp.full((num_rows + 1, self.num_runs, len(self.plan.record)), jnp.nan, setup.dtype)
-        step = 0
-
-        def advance(until: int, first_row: int) -> tuple[int, np.ndarray]:
-            """Run one chunk up to the step `until`, and return the step reached and a copy of the table."""
-            nonlocal carry, table
-            seconds = np.asarray(time.perf_counter() - start_time, setup.dtype)
-            scalars = (np.int32(step), np.int32(until), np.int32(first_row), seconds)
-            carry, table, reached = _advance_all_runs(
-                carry, table, self.leaves, *scalars, static=self.static, plan=self.plan
-            )
-            return int(reached), np.array(table)
-
-        # The pace sizes the chunks by the measured speed of this compiled program.
+        # The pace sets the number of steps in a chunk, from the measured speed of this compiled program.
         input_shapes = trees.shapes_and_dtypes((self.leaves, self.initial_points))
         pace = pacing.get_chunk_pace(self.static, self.plan, input_shapes)
         pace.plan_first_chunk()
-        every = int(setup.settings.every)
         chunks = pacing.iterate_chunks(
-            advance, step=0, steps=setup.steps, every=every, max_rows=num_rows, history=history, pace=pace
+            runner.advance,
+            step=0,
+            steps=setup.steps,
+            every=int(setup.settings.every),
+            max_rows=records_per_chunk,
+            history=history,
+            pace=pace,
         )
 
         def take_chunk() -> None:
-            nonlocal step
-            step = next(chunks)
+            next(chunks)
 
-        def count_ended() -> int:
-            return int(np.sum(np.asarray(carry.monitor.code) > Ending.RUNNING))
-
-        def view_progress() -> ProgressView:
-            return ProgressView(step, note=f"{count_ended()} of {self.num_runs} runs have ended")
-
-        with HostLoop(title, setup.steps, view_progress, display_options={"progress": progress}) as loop:
-            loop.run(take_chunk, is_running=lambda: step < setup.steps and count_ended() < self.num_runs)
-        return carry, loop.stop_reason
+        with HostLoop(title, setup.steps, runner.view_progress, display_options={"progress": progress}) as loop:
+            loop.run(take_chunk, runner.is_running)
+        return runner.carry, loop.stop_reason
 
     def _new_history(self, first_record: np.ndarray) -> History:
         """Start a history whose memory is bounded, however many runs there are."""
@@ -499,15 +517,17 @@ class _RunBatch:
         def reshape_runs(tree: PyTree) -> PyTree:
             return jax.tree.map(lambda leaf: leaf.reshape(shape + leaf.shape[1:]), tree)
 
+        # `leaves` and `static` are the arrays and the static rest of the problem, the solvers and the settings.
         setup = self.setup
         outcome = _finalize_all_runs(self.leaves, carry, static=self.static)
         endings = np.array(outcome.ending)
 
         # A run that was cut short has been reported as reaching the step limit. Give it the real reason.
         if stop_reason:
-            is_unfinished = (endings == Ending.STEP_LIMIT) & (np.asarray(carry.monitor.code) <= Ending.RUNNING)
-            endings[is_unfinished] = stop_reason
+            was_cut_short = (endings == Ending.STEP_LIMIT) & ~_find_ended_runs(carry)
+            endings[was_cut_short] = stop_reason
 
+        # `tests` describes the stopping rules, and `test` is the index of the rule that each run has met.
         steps = reshape_runs(np.asarray(carry.step))
         status = Status(
             code=reshape_runs(endings),
@@ -525,7 +545,7 @@ class _RunBatch:
         total_calls, cost = self._count_calls(outcome)
         return Sweep(
             x=setup.rebuild(reshape_runs(outcome.state.x)),
-            measures=reshape_runs(outcome.metrics),
+            measures=reshape_runs(outcome.metrics),  # the problem's own metrics, such as the value
             status=status,
             steps=steps,
             history=columns,
@@ -541,16 +561,73 @@ class _RunBatch:
         The cost is None if the solver has called an oracle that has no price.
         """
         problem = self.setup.problem
-        solver_calls = true_counts_as_integers(outcome.state.calls, outcome.overflows)
 
-        # The loop's calls are the total minus the solver's calls. Overflows of the 32-bit counts cancel in this
-        # difference.
-        solver_counts = outcome.state.calls.counts
-        loop_counts = {name: np.asarray(n - solver_counts.get(name, 0)) for name, n in outcome.calls.counts.items()}
-        total_calls = solver_calls + Calls(**loop_counts)
+        # The solver's 32-bit counters may have overflowed, so its calls are corrected before the other calls are added.
+        solver_calls = true_counts_as_integers(outcome.state.calls, outcome.overflows)
+        total_calls = solver_calls + _count_calls_for_metrics(outcome)
 
         are_all_priced = solver_calls.counts.keys() <= problem.prices.keys()
         if not are_all_priced:
             return total_calls, None
         cost = solver_calls.cost(problem.prices, minibatch_fraction(problem))
         return total_calls, np.zeros(self.num_runs) + cost  # The sum broadcasts the cost to all runs.
+
+
+class _ChunkRunner:
+    """Runs the compiled loop of a sweep chunk by chunk, and holds the state of all runs in between."""
+
+    def __init__(self, batch: _RunBatch, carry: Carry, records_per_chunk: int, start_time: float):
+        """Start at step 0 with the states `carry`. `start_time` is the `time.perf_counter()` of the user's call."""
+        self.carry = carry
+        self._step = 0
+        self._batch = batch
+        self._start_time = start_time
+
+        # The table holds the records of one chunk. Its extra last row receives the records that are not kept.
+        table_shape = (records_per_chunk + 1, batch.num_runs, len(batch.plan.record))
+        self._table = jnp.full(table_shape, jnp.nan, batch.setup.dtype)
+
+    def advance(self, last_step: int, first_record_number: int) -> tuple[int, np.ndarray]:
+        """Run one chunk up to `last_step`, and return the step reached and a copy of the table of records."""
+        batch = self._batch
+        seconds = np.asarray(time.perf_counter() - self._start_time, batch.setup.dtype)
+        self.carry, self._table, reached_step = _advance_all_runs(
+            self.carry,
+            self._table,
+            batch.leaves,
+            np.int32(self._step),
+            np.int32(last_step),
+            np.int32(first_record_number),
+            seconds,
+            static=batch.static,
+            plan=batch.plan,
+        )
+        self._step = int(reached_step)
+        return self._step, np.array(self._table)
+
+    def is_running(self) -> bool:
+        """Tell whether steps are left and some run has not ended."""
+        return self._step < self._batch.setup.steps and self._count_ended() < self._batch.num_runs
+
+    def view_progress(self) -> ProgressView:
+        """Describe the sweep for the progress bar."""
+        return ProgressView(self._step, note=f"{self._count_ended()} of {self._batch.num_runs} runs have ended")
+
+    def _count_ended(self) -> int:
+        return int(np.sum(_find_ended_runs(self.carry)))
+
+
+def _find_ended_runs(carry: Carry) -> np.ndarray:
+    """Return the mask of the runs that have ended. Only the status code of such a run is positive."""
+    return np.asarray(carry.monitor.code) > Ending.RUNNING
+
+
+def _count_calls_for_metrics(outcome: RunOutcome) -> Calls:
+    """Return the oracle calls that evaluated the metrics: all calls minus the solver's calls.
+
+    Both counts have 32 bits and overflow together, so their difference is correct.
+    """
+    all_counts = outcome.calls.counts
+    solver_counts = outcome.state.calls.counts
+    metric_counts = {oracle: np.asarray(count - solver_counts.get(oracle, 0)) for oracle, count in all_counts.items()}
+    return Calls(**metric_counts)

@@ -53,20 +53,28 @@ class ArrayRules:
     def _build_scalar_rules(self) -> dict[str, Callable[..., int]]:
         """Map the name of each elementwise primitive to a function from the nodes of its operands to its own node.
 
-        Nodes are integer indices into the graph. `graph.select(condition, if_false, if_true)` takes the false branch
-        first, which the logical operations below rely on.
+        Nodes are integer indices into the graph.
         """
         graph = self.graph
-        return {
-            # Operations that the graph has itself.
-            **{name: functools.partial(graph.apply, name) for name in (*UNARY_PRIMITIVES, "atan2")},
-            **{name: functools.partial(graph.constant_power, exponent=exponent) for name, exponent in _POWERS.items()},
-            **{name: getattr(graph, name) for name in name_set("sub mul div neg max min")},
+        rules: dict[str, Callable[..., int]] = {}
+        for name in (*UNARY_PRIMITIVES, "atan2"):
+            rules[name] = functools.partial(graph.apply, name)
+        for name, exponent in _POWERS.items():
+            rules[name] = functools.partial(graph.constant_power, exponent=exponent)
+
+        arithmetic_rules: dict[str, Callable[..., int]] = {
+            # The graph has these operations itself.
             "add_any": graph.add,
-            # These two also recognize log-sum-exp.
+            "sub": graph.sub,
+            "mul": graph.mul,
+            "div": graph.div,
+            "neg": graph.neg,
+            "max": graph.max,
+            "min": graph.min,
+            # These two rules also recognize log-sum-exp.
             "add": functools.partial(_log_sums.add, graph),
             "log": functools.partial(_log_sums.log, graph),
-            # Operations that are composed of others.
+            # These operations are composed of others.
             "one_minus_square": lambda a: graph.sub(graph.constant(1.0), graph.constant_power(a, 2.0)),
             "fma": self._multiply_add,
             "fmuladd": self._multiply_add,
@@ -74,16 +82,24 @@ class ArrayRules:
             "log2": lambda a: graph.div(graph.apply("log", a), graph.apply("log", graph.constant(2.0))),
             "clamp": lambda lower, a, upper: graph.min(graph.max(a, lower), upper),
             "rem": lambda a, b: graph.sub(a, graph.mul(b, graph.apply("trunc", graph.div(a, b)))),
-            # Truth values, which are nodes with the values 0 and 1.
-            **{name: functools.partial(graph.compare, name) for name in ("lt", "le", "eq")},
+            "select_n": self.select,
+        }
+        return rules | arithmetic_rules | self._build_logical_rules()
+
+    def _build_logical_rules(self) -> dict[str, Callable[..., int]]:
+        """Map each comparison and logical primitive to its rule. A truth value is a node with the value 0 or 1."""
+        graph = self.graph
+        return {
+            "lt": functools.partial(graph.compare, "lt"),
+            "le": functools.partial(graph.compare, "le"),
+            "eq": functools.partial(graph.compare, "eq"),
             "gt": lambda a, b: graph.compare("lt", b, a),
             "ge": lambda a, b: graph.compare("le", b, a),
             "ne": lambda a, b: graph.logical_not(graph.compare("eq", a, b)),
             "not": graph.logical_not,
-            "and": lambda a, b: graph.select(a, graph.constant(0.0), b),
-            "or": lambda a, b: graph.select(a, b, graph.constant(1.0)),
-            "xor": lambda a, b: graph.select(a, b, graph.logical_not(b)),
-            "select_n": self.select,
+            "and": lambda a, b: graph.select(a, if_true=b, if_false=graph.constant(0.0)),
+            "or": lambda a, b: graph.select(a, if_true=graph.constant(1.0), if_false=b),
+            "xor": lambda a, b: graph.select(a, if_true=graph.logical_not(b), if_false=b),
         }
 
     def apply(self, eqn: jex.JaxprEqn, operands: list[Value]) -> list[NodeArray]:

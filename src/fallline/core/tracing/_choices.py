@@ -45,33 +45,34 @@ class ArgmaxCases:
         self._label_of: dict[int, int] = {}
         self._cases_of: dict[int, tuple[int, ...]] = {}
 
-    def add_label(self, name: str, keys: Sequence[int]) -> int:
+    def add_label(self, name: str, candidates: Sequence[int]) -> int:
         """Add an `argmin` or `argmax` to the expression graph, and return the node of the resulting index.
 
-        The index is registered as a label, so that later operations can be applied to each of its possible values.
+        The index has only the possible values 0, 1, ..., n − 1. These values are registered, so that later operations
+        can be applied to each value separately.
 
         **Arguments:**
         - `name`: "argmin" or "argmax".
-        - `keys`: the nodes whose values are compared.
+        - `candidates`: the n nodes whose values are compared.
         """
         graph = self.graph
-        if len(keys) > _MAX_CASES:
+        if len(candidates) > _MAX_CASES:
             raise unsupported_operation_error(f"`{name}` of more than {_MAX_CASES} numbers")
 
         # Euclidean norms are compared by their squares, which have the same order and no kink.
-        are_norms = all(map(self._is_norm, keys))
-        compared_keys = [graph.nodes[key].operands[0] for key in keys] if are_norms else keys
+        are_norms = all(map(self._is_norm, candidates))
+        compared = [graph.nodes[norm].operands[0] for norm in candidates] if are_norms else candidates
+
+        # The result is the index of the last candidate that beats all earlier candidates, or 0 if there is none.
+        beats_earlier = self._compare_with_earlier_keys(name, compared)
+        possible_indices = [graph.constant(index) for index in range(len(compared))]
+        index_node = self._select_winner(beats_earlier, possible_indices)
+
+        # Remember how the index was chosen, and which values it can take.
         extreme = graph.min if name == "argmin" else graph.max
-        wins = self._compare_with_earlier_keys(name, compared_keys)
-
-        # The result is the index of the last key that beats all earlier keys, or 0 if there is no such key.
-        indices = [graph.constant(index) for index in range(len(compared_keys))]
-        label = self._select_winner(wins, indices)
-        self._labels.setdefault(label, _Label(keys=tuple(compared_keys), wins=tuple(wins), extreme=extreme))
-
-        # The label is itself a value that depends on the label. In case i, its value is the constant i.
-        self._register_cases(label, label, indices)
-        return label
+        self._labels.setdefault(index_node, _Label(tuple(compared), tuple(beats_earlier), extreme))
+        self._register_cases(node=index_node, label=index_node, cases=possible_indices)
+        return index_node
 
     def _compare_with_earlier_keys(self, name: str, keys: Sequence[int]) -> list[int]:
         """Return for each key after the first a boolean node that tells whether the key beats all earlier keys.

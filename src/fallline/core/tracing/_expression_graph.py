@@ -64,31 +64,35 @@ class ExpressionGraph:
         if is_new:
             if index == _MAX_NODES:
                 raise Untranslatable(f"the function has more than {_MAX_NODES:,} scalar operations")
-            self._is_defined_everywhere.append(self._has_value_everywhere(node))
+            self._is_defined_everywhere.append(self._infer_defined_everywhere(node))
             self.nodes.append(node)
         return index
 
-    def _has_value_everywhere(self, node: Node) -> bool:
-        """Tell whether a new node is "total": known to have a value at every point, as exp(x) has and log(x) has not.
+    def _infer_defined_everywhere(self, node: Node) -> bool:
+        """Tell whether a new node is known to be defined at every point, as exp(x) is and log(x) is not.
 
-        `_is_defined_everywhere` holds the answer for each earlier node, by its index.
+        The answer is inferred from the answers for the node's operands, which are in the graph already.
         """
-        operation, operands, parameter = node
-        if operation == "constant":
-            return math.isfinite(parameter)
-        if operation in TRUTH_OPERATIONS:  # a comparison is false, not undefined, where an operand has no value
+        if node.operation == "constant":
+            value = node.parameter
+            return math.isfinite(value)
+        if node.operation in TRUTH_OPERATIONS:  # A comparison with an undefined operand is false, not undefined.
             return True
-        if operation == "select":
-            condition, if_false, if_true = operands
 
-            # where(isfinite(u), u, fallback) takes u only where u has a value, so the fallback alone decides.
-            if self.nodes[condition] == Node("is_finite", (if_true,)):
-                return self._is_defined_everywhere[if_false]
+        if node.operation == "select":
+            # In where(isfinite(u), u, fallback), u is taken only where it is defined, so the fallback alone decides.
+            condition, if_false, if_true = node.operands
+            is_guarded = self.nodes[condition] == Node("is_finite", (if_true,))
+            if is_guarded:
+                return self.is_defined_everywhere(if_false)
 
-        # Any other node is total if its operands are, and its operation has no restricted domain.
-        is_monomial = operation == "power" and parameter > 0 and parameter % 1 == 0
-        is_total_operation = operation in _ALWAYS_DEFINED_OPERATIONS or is_monomial
-        return is_total_operation and all(self._is_defined_everywhere[operand] for operand in operands)
+        # Every other node, including an unguarded `select`, needs an unrestricted domain and defined operands.
+        if node.operation == "power":
+            exponent = node.parameter
+            has_unrestricted_domain = exponent > 0 and exponent % 1 == 0
+        else:
+            has_unrestricted_domain = node.operation in _ALWAYS_DEFINED_OPERATIONS
+        return has_unrestricted_domain and all(map(self.is_defined_everywhere, node.operands))
 
     def is_defined_everywhere(self, index: int) -> bool:
         """Tell whether a node is known to have a value at every point."""
@@ -107,13 +111,13 @@ class ExpressionGraph:
     def sum(self, operands: Iterable[int]) -> int:
         """Return the node of a sum. Zeros are dropped, and a sum of small integers becomes a constant."""
         terms = sorted(operand for operand in operands if self.constant_value(operand) != 0)
-        if all(map(self._is_small_integer, terms)):
+        if all(map(self._is_small_integer_constant, terms)):
             return self.constant(sum(float(self.nodes[term].parameter) for term in terms))
         if len(terms) == 1:
             return terms[0]
         return self.apply("sum", *terms)
 
-    def _is_small_integer(self, index: int) -> bool:
+    def _is_small_integer_constant(self, index: int) -> bool:
         """Tell whether a node is a constant such as an index, with which sums and products are exact."""
         number = self.constant_value(index)
         return number is not None and number.is_integer() and abs(number) < _MAX_EXACT_INTEGER
@@ -124,16 +128,20 @@ class ExpressionGraph:
         Nested factors are merged in exact arithmetic, so that 2·(3·u) becomes 6·u.
         """
         inner_factor, base = self._split_factor(operand)
-        total_factor = Fraction(factor) if inner_factor == 1 else factor * inner_factor
+        total_factor = Fraction(factor)
+        if inner_factor != 1:  # Multiplying fractions is slow, so a factor of 1 is skipped.
+            total_factor *= inner_factor
 
-        # The product 0·u is 0 only where u has a value.
-        if total_factor == 0 and self._is_defined_everywhere[base]:
+        # The product 0·u is 0 only where u is defined.
+        if total_factor == 0 and self.is_defined_everywhere(base):
             return self.constant(0.0)
 
+        # A product of two small integers is exact in floating point, so it can be folded into one constant.
         is_small_integer_factor = total_factor.denominator == 1 and abs(total_factor) < _MAX_EXACT_INTEGER
-        if is_small_integer_factor and self._is_small_integer(base):
-            base_value = self.nodes[base].parameter
+        if is_small_integer_factor and self._is_small_integer_constant(base):
+            base_value = self.nodes[base].parameter  # The parameter of a constant node is its value.
             return self.constant(float(total_factor * base_value))
+
         if total_factor == 1:
             return base
         return self.apply("scale", base, parameter=total_factor)

@@ -82,37 +82,49 @@ def _move_by_cases(
 ) -> np.ndarray:
     """Translate a `gather` or a dynamic slice whose indices depend on the result of an `argmin` or `argmax`.
 
-    That result is called a label, and each of its few possible values is a case. In a given case the indices are
-    constants. So the operation is applied once for each case, and the label selects among the results.
+    For example, in `centers[argmin(distances)]` the index has only a few possible values. The operation is applied once
+    for each value, with constant indices. The node of the `argmin` then selects among the results.
 
-    The operands `data` and `indices`, and the result, are arrays of graph nodes.
+    The operands `data` and `indices`, and the result, are arrays of graph nodes. `choices` knows each such `argmin`.
     """
     name = eqn.primitive.name
     is_gather = name == "gather"
 
-    # The index vectors lie along the last axis. A slice has a single vector, which is given as one scalar per axis.
+    # A gather has one array of index vectors. A slice has one scalar index for each axis, and these form one vector.
     index_vectors = indices[0] if is_gather else np.stack(indices)
+
+    # Each index vector gets a table of its possible values. The table's `label` is the node of its `argmin`, or None.
     tables = _tabulate_index_vectors(choices, name, index_vectors)
 
-    # A table with fewer cases than the longest table repeats its rows. The extra results are never selected.
-    case_count = max(len(table.rows) for table in tables)
-    results_by_case = []
-    for case in range(case_count):
-        rows = [table.rows[case % len(table.rows)] for table in tables]
-        constant_vectors = np.array(rows, np.int32).reshape(index_vectors.shape)
-        constant_indices = [constant_vectors] if is_gather else list(constant_vectors)
-        results_by_case.append(_move_by_constants(choices, eqn, data, constant_indices))
+    possible_results = []
+    for possible_vectors in _list_possible_vectors(tables, index_vectors.shape):
+        constant_indices = [possible_vectors] if is_gather else list(possible_vectors)
+        possible_results.append(_move_by_constants(choices, eqn, data, constant_indices))
 
-    # The labels must broadcast against the result, to which a gather adds the axes of its slices.
-    labels = np.array([table.label for table in tables], object).reshape(index_vectors.shape[:-1])
+    # The `argmin` nodes must broadcast against the result, to which a gather adds the axes of its slices.
+    argmin_nodes = np.array([table.label for table in tables], object).reshape(index_vectors.shape[:-1])
     if is_gather:
-        labels = np.expand_dims(labels, eqn.params["dimension_numbers"].offset_dims)
+        argmin_nodes = np.expand_dims(argmin_nodes, eqn.params["dimension_numbers"].offset_dims)
 
-    def select_case(label: int | None, *cases: int) -> int:
-        """Select the value of one entry. An entry without a label has the same value in all cases."""
-        return cases[0] if label is None else choices.select_case(label, cases)
+    def select_entry(argmin_node: int | None, *possible_entries: int) -> int:
+        if argmin_node is None:  # The index is constant, so all possible entries are equal.
+            return possible_entries[0]
+        return choices.select_case(argmin_node, possible_entries)
 
-    return map_entries(select_case, labels, *results_by_case)
+    return map_entries(select_entry, argmin_nodes, *possible_results)
+
+
+def _list_possible_vectors(tables: list[CaseTable], shape: tuple[int, ...]) -> list[np.ndarray]:
+    """Return for each k the array of this `shape` that the index vectors form if every `argmin` has the result k.
+
+    Each index vector has one table, whose row k is the vector's value for the result k.
+    """
+    arrays = []
+    for k in range(max(len(table.rows) for table in tables)):
+        # A shorter table is padded by repeating its rows. Its `argmin` never selects the padding.
+        vectors = [table.rows[k % len(table.rows)] for table in tables]
+        arrays.append(np.array(vectors, np.int32).reshape(shape))
+    return arrays
 
 
 def _tabulate_index_vectors(choices: ArgmaxCases, primitive_name: str, index_vectors: np.ndarray) -> list[CaseTable]:

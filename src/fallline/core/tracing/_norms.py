@@ -87,59 +87,69 @@ class NormFinder:
         source = self._skip_reshapes(atom)
         return isinstance(source, jex.Literal) and not np.any(source.val)
 
-    def _match_squares(self, atom: Atom, nonzero: Norm | None = None) -> Norm | None:
+    def _match_squares(self, atom: Atom, positive_norm: Norm | None = None) -> Norm | None:
         """Recognize the array `atom` as a sum of squares, and return its square root as a `Norm`, or else None.
 
         A `Norm` lists the arrays that are squared, and the axes over which each array is summed.
 
-        `nonzero` is a norm that is known to be positive here, or None. A `where` that tests this norm for 0 is replaced
-        by the branch for a positive norm.
+        Code often guards a sum of squares s, as in `where(s > 0, s, 1)`. If the caller knows that the norm √s is
+        positive, it passes that norm as `positive_norm`. `_skip_guard` then reads such a `where` as plain s.
         """
-        unguarded = self._skip_guard(atom, nonzero)
+        unguarded = self._skip_guard(atom, positive_norm)
         eqn = self._producer(unguarded)
         if eqn is None or not eqn.invars or is_complex(eqn.invars[0]):
             return None
 
         name = eqn.primitive.name
         operand = eqn.invars[0]
-        shape = array_type(unguarded).shape
-        is_self_product = len(eqn.invars) == 2 and operand is eqn.invars[1]
+        result_shape = array_type(unguarded).shape
+        has_equal_operands = len(eqn.invars) == 2 and operand is eqn.invars[1]
         is_second_power = name == "integer_pow" and eqn.params["y"] == 2
 
-        # Entrywise squares are not summed over any axis yet.
-        if name == "square" or is_second_power or (name == "mul" and is_self_product):
-            return Norm(arrays=(self._skip_guard(operand, nonzero),), axes=((),))
+        is_entrywise_square = name == "square" or is_second_power or (name == "mul" and has_equal_operands)
+        is_vector_dot_itself = (
+            name == "dot_general" and has_equal_operands and array_type(operand).ndim == 1 and result_shape == ()
+        )
+        if not (is_entrywise_square or is_vector_dot_itself):
+            return self._match_combined_squares(eqn, result_shape, positive_norm)
 
-        # The inner product of a vector with itself is summed over the vector's only axis.
-        if name == "dot_general" and is_self_product and array_type(operand).ndim == 1 and not shape:
-            return Norm(arrays=(self._skip_guard(operand, nonzero),), axes=((0,),))
-        return self._match_combined_squares(eqn, shape, nonzero)
+        squared_array = self._skip_guard(operand, positive_norm)
+        summed_axes = (0,) if is_vector_dot_itself else ()
+        return Norm(arrays=(squared_array,), axes=(summed_axes,))
 
-    def _match_combined_squares(self, eqn: jex.JaxprEqn, shape: tuple[int, ...], nonzero: Norm | None) -> Norm | None:
-        """Recognize a reshape, a reduction or an addition of squares, and return its square root as a `Norm`.
+    def _match_combined_squares(
+        self, eqn: jex.JaxprEqn, shape: tuple[int, ...], positive_norm: Norm | None
+    ) -> Norm | None:
+        """Recognize a reshape, a reduction or an addition of squares. Return its square root as a `Norm`, or else None.
 
-        `shape` is the shape of the equation's result. `nonzero` is a norm that is known to be positive here, or None.
-        Return None for any other equation.
+        A `Norm` lists the arrays that are squared, and for each array a tuple of the axes that are summed.
+
+        `shape` is the shape of the equation's result. `positive_norm` is passed on to the matching of the operands.
         """
         name = eqn.primitive.name
         operand = eqn.invars[0]
 
-        # A reshape is accepted only after the summation, since it changes the axes to which a later sum refers.
+        # A reshape renumbers the axes. So it is accepted only after the summation, when the axes no longer matter.
         if name in RESHAPES and math.prod(array_type(operand).shape) == math.prod(shape):
-            operand_norm = self._match_squares(operand, nonzero)
-            is_summed = operand_norm is not None and all(operand_norm.axes)
-            return operand_norm if is_summed else None
+            operand_norm = self._match_squares(operand, positive_norm)
+            if operand_norm is None:
+                return None
+            are_all_summed = all(len(summed_axes) > 0 for summed_axes in operand_norm.axes)
+            return operand_norm if are_all_summed else None
 
         # A reduction is accepted only for squares that have not been summed before.
         if name == "reduce_sum":
-            operand_norm = self._match_squares(operand, nonzero)
-            if operand_norm is None or any(operand_norm.axes):
+            operand_norm = self._match_squares(operand, positive_norm)
+            if operand_norm is None:
                 return None
-            summed_axes = tuple(eqn.params["axes"])
-            return Norm(arrays=operand_norm.arrays, axes=(summed_axes,) * len(operand_norm.arrays))
+            is_any_summed = any(len(summed_axes) > 0 for summed_axes in operand_norm.axes)
+            if is_any_summed:
+                return None
+            reduced_axes = tuple(eqn.params["axes"])
+            return Norm(arrays=operand_norm.arrays, axes=(reduced_axes,) * len(operand_norm.arrays))
 
         if name == "add" and all(array_type(term).shape == shape for term in eqn.invars):
-            left, right = (self._match_squares(term, nonzero) for term in eqn.invars)
+            left, right = (self._match_squares(term, positive_norm) for term in eqn.invars)
             if left is not None and right is not None:
                 return Norm(arrays=left.arrays + right.arrays, axes=left.axes + right.axes)
         return None
@@ -169,9 +179,10 @@ class NormFinder:
         return self._match_comparison_with_zero(eqn)
 
     def _match_comparison_with_zero(self, eqn: jex.JaxprEqn) -> _ZeroTest | None:
-        """Recognize a binary equation that compares a norm or a sum of squares with 0.
+        """Recognize a binary equation that compares a norm or a sum of squares with 0. Return None for other equations.
 
-        Return the tested norm with the result of the comparison where the norm is 0. Return None for other equations.
+        The result holds the norm, and the truth value that the comparison has for a norm of 0. For example, that truth
+        value is False for ‖x‖ > 0.
         """
         # Bring the comparison into the form `compared <relation> 0`. For example, 0 < s becomes s > 0.
         left, right = eqn.invars
@@ -184,10 +195,13 @@ class NormFinder:
         if relation not in _RESULT_AT_ZERO:  # Only ==, !=, <= and > tell 0 from a positive number.
             return None
 
-        # A square root is 0 exactly where its argument is 0.
+        # Comparing √s with 0 is the same as comparing s with 0.
         producer = self._producer(self._skip_reshapes(compared))
-        squares = producer.invars[0] if producer is not None and is_square_root(producer) else compared
-        norm = self._match_squares(squares)
+        sum_of_squares = compared
+        if producer is not None and is_square_root(producer):
+            sum_of_squares = producer.invars[0]
+
+        norm = self._match_squares(sum_of_squares)  # A match describes the norm whose square is this sum.
         if norm is None:
             return None
         return _ZeroTest(norm, result_at_zero=_RESULT_AT_ZERO[relation])
@@ -203,14 +217,14 @@ class NormFinder:
             return None
         return _ZeroTest(Norm((array,), (tuple(reduction.params["axes"]),)), is_all)
 
-    def _skip_guard(self, atom: Atom, nonzero: Norm | None) -> Atom:
-        """Return the branch that a `where` takes if it tests the norm `nonzero`; any other array as it is."""
+    def _skip_guard(self, atom: Atom, positive_norm: Norm | None) -> Atom:
+        """Return the branch that a `where` takes if it tests `positive_norm` for 0; any other array as it is."""
         eqn = self._producer(atom)
-        if nonzero is None or eqn is None or eqn.primitive.name != "select_n" or len(eqn.invars) != 3:
+        if positive_norm is None or eqn is None or eqn.primitive.name != "select_n" or len(eqn.invars) != 3:
             return atom
         predicate, *branches = eqn.invars
         test = self._match_zero_test(predicate)
-        if test is None or not self._is_same_norm(test.norm, nonzero):
+        if test is None or not self._is_same_norm(test.norm, positive_norm):
             return atom
         return branches[not test.result_at_zero]
 

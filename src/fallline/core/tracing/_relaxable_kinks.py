@@ -86,57 +86,63 @@ class FlatProgram:
     def __init__(self, jaxpr: jex.Jaxpr):
         """Find the candidates for relaxation in a program without inner calls, whose last input is the point.
 
-        `kink_candidates` maps the index of an equation to its kink. It has only equations whose result depends on the
-        point, and reaches an output without passing through `stop_gradient`.
+        The candidates are stored in `kink_candidates`, by the index of their equation.
         """
         self.jaxpr = jaxpr
         self._producers: dict[Atom, jex.JaxprEqn] = {variable: eqn for eqn in jaxpr.eqns for variable in eqn.outvars}
 
-        # The map tells which variables vary with the point, and has a "site" for each equation that does.
+        # Analyze which variables and equations vary with the point.
         is_point = [variable is jaxpr.invars[-1] for variable in jaxpr.invars]
         self._kink_map = KinkMap(jaxpr, input_varies=is_point)
         self._varying = {variable for variable, varies in self._kink_map.varies.items() if varies}
 
         self.kink_candidates: dict[int, Kink] = {}
         for index, eqn in enumerate(jaxpr.eqns):
-            site = self._kink_map.sites.get(eqn)
-            is_differentiated = not self._kink_map.differentiated.isdisjoint(eqn.outvars[:1])
-            kink = self._match_kink(eqn, site) if site is not None and is_differentiated else None
+            analysis = self._kink_map.sites.get(eqn)  # This is None if the equation does not vary with the point.
+            if analysis is None or not self._affects_gradient(eqn):
+                continue
+            kink = self._match_kink(eqn, analysis)
             if kink is not None:
                 self.kink_candidates[index] = kink
+
+    def _affects_gradient(self, eqn: jex.JaxprEqn) -> bool:
+        """Tell whether an equation's first result reaches an output without passing through `stop_gradient`."""
+        return len(eqn.outvars) > 0 and eqn.outvars[0] in self._kink_map.differentiated
 
     def _varies(self, atom: Atom) -> bool:
         return not isinstance(atom, jex.Literal) and atom in self._varying
 
     def _match_kink(self, eqn: jex.JaxprEqn, site: KinkSite) -> Kink | None:
-        """Recognize an equation as an array of kinks, one for each entry of its real result. Return None otherwise.
+        """Recognize an equation whose result consists of support functions σ(z) = max {s·z : s ∈ C}, or return None.
 
-        Every kink is the support function σ(z) = max {s·z : s ∈ C} of a convex set C of slopes. Its `Block` records
-        that set, the number of kinks, and the length of each one's vector z. `site.kink_name` is the name of the
-        equation's primitive if that is not smooth.
+        Each entry of the result is one kink. The set C depends on the operation:
+        - [0, 1] for max(a, b) = b + σ(a − b). This covers `min` too, and |z| = max(z, −z).
+        - The simplex for the largest or smallest entry of a vector z.
+        - The unit ball for the Euclidean norm of a vector z.
+
+        The returned `Block` records C, the number of kinks, and the length of z. `site` has the operation's name.
         """
-        result_type = array_type(eqn.outvars[0])
-        kink_count = math.prod(getattr(result_type, "shape", (0,)))  # a token has no shape
-        if kink_count == 0 or not jnp.issubdtype(result_type.dtype, jnp.floating) or is_complex(eqn.invars[0]):
+        num_kinks = _count_real_entries(eqn.outvars[0])
+        if num_kinks == 0 or is_complex(eqn.invars[0]):
             return None
 
-        # An elementwise choice between two branches has its slopes in [0, 1], and a maximum over axes in the simplex.
-        if site.kink_name in ("abs", "max", "min"):
-            return Kink(Block(SubgradientSet.INTERVAL, kink_count, length=1))
-        if site.kink_name in ("reduce_max", "reduce_min"):
-            length = array_type(eqn.invars[0]).size // kink_count
+        operation_name = site.kink_name
+        if operation_name in ("abs", "max", "min"):
+            return Kink(Block(SubgradientSet.INTERVAL, num_kinks, length=1))
+        if operation_name in ("reduce_max", "reduce_min"):
+            length = array_type(eqn.invars[0]).size // num_kinks
             if length > 1:
-                return Kink(Block(SubgradientSet.SIMPLEX, kink_count, length))
+                return Kink(Block(SubgradientSet.SIMPLEX, num_kinks, length))
 
         norm = NormFinder(self._producers).match(eqn)
         if norm is not None:
-            length = sum(array_type(array).size for array in norm.arrays) // kink_count
-            return Kink(Block(SubgradientSet.BALL, kink_count, length), norm)
+            length = sum(array_type(variable).size for variable in norm.arrays) // num_kinks
+            return Kink(Block(SubgradientSet.BALL, num_kinks, length), pattern=norm)
 
-        # A hinge is a choice between two branches that is written with a comparison, as in `where(z > 0, a, b)`.
+        # A hinge is a maximum or minimum that is written with a comparison, as in `where(z > 0, a, b)`.
         hinge = self._match_hinge(eqn)
         if hinge is not None:
-            return Kink(Block(SubgradientSet.INTERVAL, kink_count, length=1), hinge)
+            return Kink(Block(SubgradientSet.INTERVAL, num_kinks, length=1), pattern=hinge)
         return None
 
     def _match_hinge(self, eqn: jex.JaxprEqn) -> Hinge | None:
@@ -184,33 +190,46 @@ class FlatProgram:
     def compares_only_in_hinges(self) -> bool:
         """Tell whether every comparison of real numbers affects the result only through hinges.
 
-        A hinge is a kink such as `where(z > 0, a, b)`. It consists of a comparison and a chain of equations that leads
-        from the comparison to the hinge's result. Any other use of a comparison may make the function jump.
+        A hinge is a kink that is written with a comparison, such as `where(z > 0, z, 0)`. Any other use of a comparison
+        may make the function jump.
         """
-        sites = self._kink_map.sites  # The keys are the equations that depend on the point.
+        # Hinges are not recognized inside loops and branches, so a comparison there may be a jump.
+        if self._compares_in_inner_program():
+            return False
 
-        # Hinges are not recognized inside loops and branches, so a use of a comparison there counts as a jump.
-        for site in sites.values():
-            if any(body.kink_names & {"where", "comparison"} for body in site.inner_kink_maps):
-                return False
+        # The results of comparisons can jump, and so can the intermediate values of hinges.
+        varying_equations = self._kink_map.sites
+        links = self._list_hinge_links()
+        jumping_ids = {variable_id for variable_id, _ in links}
+        for eqn, analysis in varying_equations.items():
+            if analysis.compares_reals:
+                jumping_ids.add(id(eqn.outvars[0]))
 
-        # A use is a pair (id of a variable, equation that reads the variable). Within a hinge, each intermediate value
-        # may be read only by the next equation of the chain.
-        allowed_uses = set()
-        for hinge in self.hinges.values():
-            for producer, user in itertools.pairwise((hinge.comparison, *hinge.chain)):
-                allowed_uses.add((id(producer.outvars[0]), user))
-
-        # The discontinuous variables are the intermediate values of the hinges and the results of all comparisons.
-        intermediate_ids = {variable_id for variable_id, _ in allowed_uses}
-        comparison_ids = {id(eqn.outvars[0]) for eqn, site in sites.items() if site.compares_reals}
-        discontinuous_ids = intermediate_ids | comparison_ids
-
-        for eqn in sites:
+        # Such a value may be read only by the next equation of its hinge.
+        for eqn in varying_equations:
             for operand in eqn.invars:
-                if id(operand) in discontinuous_ids and (id(operand), eqn) not in allowed_uses:
+                if id(operand) in jumping_ids and (id(operand), eqn) not in links:
                     return False
         return True
+
+    def _compares_in_inner_program(self) -> bool:
+        """Tell whether the body of a loop or a branch has a kink that comes from a comparison or a `where`."""
+        for analysis in self._kink_map.sites.values():
+            for body in analysis.inner_kink_maps:
+                if "where" in body.kink_names or "comparison" in body.kink_names:
+                    return True
+        return False
+
+    def _list_hinge_links(self) -> set[tuple[int, jex.JaxprEqn]]:
+        """Return a pair (id of a value, equation that reads it) for each intermediate value of each hinge.
+
+        A hinge is a comparison followed by a chain of equations, each of which reads the previous result.
+        """
+        links = set()
+        for hinge in self.hinges.values():
+            for producer, consumer in itertools.pairwise((hinge.comparison, *hinge.chain)):
+                links.add((id(producer.outvars[0]), consumer))
+        return links
 
     def relaxed_operands(self, index: int, kinks: dict[int, Kink]) -> list[jex.Var]:
         """List the variables that an equation reads if these kinks are relaxed, which bypasses their patterns."""
@@ -223,53 +242,76 @@ class FlatProgram:
             return [variable for variable in variables if variable not in internal]
         return _select_variables(self.jaxpr.eqns[index].invars)
 
-    def select_relaxable_kinks(self, hinges: frozenset[int]) -> dict[int, Kink]:
+    def select_relaxable_kinks(self, continuous_hinges: frozenset[int]) -> dict[int, Kink]:
         """Select the kinks that may be relaxed, and return them by the index of their equation.
 
         A kink is left unrelaxed in three cases:
-        - It is written with a comparison, and its index is not in `hinges`, the set of the continuous kinks of that
-          form.
+        - It is a hinge such as `where(z > 0, a, b)`, and its index is not among the `continuous_hinges`.
         - A discontinuous operation depends on it.
         - It is a clip that keeps an argument inside a domain, as in `log(maximum(p, 1e-9))`.
         """
-        discontinuous_hinges = self.hinges.keys() - hinges
+        discontinuous_hinges = self.hinges.keys() - continuous_hinges
         kinks = {index: kink for index, kink in self.kink_candidates.items() if index not in discontinuous_hinges}
 
         # One backward pass propagates three sets of variables from the results of each equation to its operands.
         needed = set(_select_variables(self.jaxpr.outvars))  # The outputs depend on these variables.
         jump_inputs = set[jex.Var]()  # A discontinuous operation depends on these variables.
-        domain_inputs = set[jex.Var]()  # These variables must stay inside a restricted domain.
+        restricted = set[jex.Var]()  # These variables must stay inside a domain, such as the positive numbers.
         for index, eqn in reversed(list(enumerate(self.jaxpr.eqns))):
-            # Skip an equation that the outputs do not need, or that does not depend on the point.
-            if needed.isdisjoint(eqn.outvars) or self._varying.isdisjoint(eqn.outvars):
+            if not (_has_result_in(eqn, needed) and _has_result_in(eqn, self._varying)):
                 continue
 
-            name = eqn.primitive.name
-            feeds_jump = name in _JUMPS or not jump_inputs.isdisjoint(eqn.outvars)
-            feeds_domain = not domain_inputs.isdisjoint(eqn.outvars)
+            feeds_jump = eqn.primitive.name in _JUMPS or _has_result_in(eqn, jump_inputs)
+            is_result_restricted = _has_result_in(eqn, restricted)
+            was_candidate = index in kinks
+            if was_candidate and (feeds_jump or (is_result_restricted and _is_elementwise_max_or_min(kinks[index]))):
+                del kinks[index]
 
-            # The restriction to a domain passes back only through reshapes and other kinks.
-            operands_feed_domain = feeds_domain and (name in RESHAPES or index in kinks)
-
-            is_clip = index in kinks and kinks[index].block.slopes is SubgradientSet.INTERVAL
-            if feeds_jump or (feeds_domain and is_clip):
-                kinks.pop(index, None)
-
-            # Extend the three sets by the variables that the equation reads in the relaxed program.
             operands = self.relaxed_operands(index, kinks)
             needed.update(operands)
             if feeds_jump:
                 jump_inputs.update(operands)
 
-            # Logarithms, roots and powers have a restricted domain. The square root in a relaxed norm is exempt.
-            has_restricted_domain = name in _RESTRICTED_DOMAIN and index not in kinks
-            if operands_feed_domain or has_restricted_domain:
-                domain_inputs.update(operands)
-            if name == "div":
-                _, divisor = eqn.invars
-                domain_inputs.update(_select_variables([divisor]))
+            # A restriction on the result passes back to the operands only through reshapes and kinks.
+            inherits_restriction = is_result_restricted and (eqn.primitive.name in RESHAPES or was_candidate)
+            if inherits_restriction:
+                restricted.update(operands)
+            restricted.update(_list_restricted_operands(eqn, operands, is_relaxed=index in kinks))
         return kinks
 
 
 def _select_variables(atoms: Iterable[Atom]) -> list[jex.Var]:
     return [atom for atom in atoms if not isinstance(atom, jex.Literal)]
+
+
+def _count_real_entries(variable: jex.Var) -> int:
+    """Return the number of entries of a floating-point array, and 0 for a variable of any other type."""
+    variable_type = array_type(variable)
+    is_array = hasattr(variable_type, "shape")
+    if not is_array or not jnp.issubdtype(variable_type.dtype, jnp.floating):
+        return 0
+    return math.prod(variable_type.shape)
+
+
+def _has_result_in(eqn: jex.JaxprEqn, variables: set[jex.Var]) -> bool:
+    """Tell whether any result of an equation is among these variables."""
+    return any(result in variables for result in eqn.outvars)
+
+
+def _is_elementwise_max_or_min(kink: Kink) -> bool:
+    """Tell whether a kink chooses between two branches. Exactly these kinks have an interval of subgradients."""
+    return kink.block.slopes is SubgradientSet.INTERVAL
+
+
+def _list_restricted_operands(eqn: jex.JaxprEqn, operands: list[jex.Var], *, is_relaxed: bool) -> list[jex.Var]:
+    """List the operands that must stay inside a domain: a divisor, or the arguments of a logarithm, root or power.
+
+    A relaxed equation restricts nothing, since the relaxation of a norm takes no square root of its operands.
+    """
+    name = eqn.primitive.name
+    if name == "div":
+        _, divisor = eqn.invars
+        return _select_variables([divisor])
+    if name in _RESTRICTED_DOMAIN and not is_relaxed:
+        return operands
+    return []

@@ -162,130 +162,160 @@ class RelaxedProgram:
     def _evaluate(self, parameters: Parameters, x: Array) -> tuple[Array, list[Array], _Reader]:
         """Run the program at `x` with each kink replaced by its relaxation.
 
-        A kink has the form sign · (b + σ(a − b)), where σ is a support function. The difference a − b is the kink's
-        gap. `parameters` holds the parameters of all relaxations, in the order of the equations.
+        `parameters` holds the function's own data arrays, and the parameters of all relaxations.
 
-        Return the program's output, the gaps of each relaxed equation, and a function that returns the value of any
-        variable in this evaluation.
+        **Returns:**
+        - The program's output.
+        - The arguments z of the kinks σ(z), called gaps, as one array for each relaxed equation.
+        - A function that returns the value of any variable in this evaluation.
         """
-        gaps: list[Array] = []
+        # A hinge is a maximum or minimum that is written with a comparison. Its orientation is +1 or −1 accordingly.
+        hinge_indices = sorted(self.hinges)
+        orientation_by_index = dict(zip(hinge_indices, parameters.orientations, strict=True))
+        gaps_so_far: list[Array] = []
 
-        # A hinge is a kink that is written with a comparison. Its sign is +1 for a maximum and −1 for a minimum.
-        hinge_signs = dict(zip(sorted(self.hinges), parameters.orientations, strict=True))
-
-        def relax(index: int, read: _Reader) -> Array:
-            """Compute the relaxed result of equation number `index`, and append the equation's gaps to `gaps`."""
-            result, new_gaps = self._relax_equation(index, read, parameters, hinge_signs.get(index), earlier_gaps=gaps)
-            gaps.append(new_gaps)
+        def relax(index: int, read_operand: _Reader) -> Array:
+            """Compute the relaxed result of equation number `index`, and collect its gaps."""
+            orientation = orientation_by_index.get(index)
+            result, gaps = self._relax_equation(index, read_operand, parameters, orientation, gaps_so_far)
+            gaps_so_far.append(gaps)
             return result
 
-        read = self.trace.run(parameters.data, x, self.kinks, relax)
-        output = read(self.trace.program.jaxpr.outvars[0])
-        return output, gaps, read
+        # The interpreter calls `relax` for each equation with a kink, and evaluates all other equations as usual.
+        read_variable = self.trace.run(parameters.data, x, kinks=self.kinks, relax=relax)
+        output = read_variable(self.trace.program.jaxpr.outvars[0])
+        return output, gaps_so_far, read_variable
 
     def _relax_equation(
-        self, index: int, read: _Reader, parameters: Parameters, hinge_sign: ArrayLike | None, earlier_gaps: list[Array]
+        self,
+        index: int,
+        read: _Reader,
+        parameters: Parameters,
+        orientation: ArrayLike | None,
+        earlier_gaps: list[Array],
     ) -> tuple[Array, Array]:
-        """Relax the kinks sign · (b + σ(a − b)) of one equation, and return the relaxed result and the gaps a − b.
+        """Compute the relaxed result of one equation with kinks, such as max(a, b), and the differences a − b.
+
+        Each entry of the result is written as ±(b + σ(a − b)), and σ is then replaced by its relaxation. For example,
+        max(a, b) has σ(z) = max(z, 0). The differences z = a − b are called gaps.
 
         **Arguments:**
         - `index`: the position of the equation in the program.
         - `read`: a function that returns the value of a variable.
         - `parameters`: flat vectors with the parameters of all relaxed equations, in the order of the equations.
-        - `hinge_sign`: the sign of a kink that is written with a comparison, and otherwise None.
-        - `earlier_gaps`: the gaps of each earlier equation, with a row for each kink. They locate this equation's
-          part of `parameters`.
+        - `orientation`: +1 or −1 for a maximum or minimum that is written with `where`, and otherwise None.
+        - `earlier_gaps`: the gaps of the earlier equations. Their sizes locate this equation's part of `parameters`.
         """
         block = self.kinks[index].block
-        entries_before = sum(gap.size for gap in earlier_gaps)
-        slopes = _slice_block(parameters.slopes, entries_before, block)
-        penalties = _slice_block(parameters.penalties, entries_before, block)
-        stiffness = _slice_block(parameters.stiffness, entries_before, block)
+        convex_set, num_kinks, _ = block  # σ is the support function of this set.
+        theta, rho, extra_curvature = _slice_parameters(parameters, block, earlier_gaps)
 
-        sign, unclipped_a, unclipped_b = self._split_kink(index, read, hinge_sign)
-        a = _clip_infinite(unclipped_a)
-        b = _clip_infinite(unclipped_b)
-        relaxation = self._relax_support(block.slopes, a, b, slopes, penalties)
+        # Infinite operands, as of masked entries, are replaced by huge finite numbers, since 0 · ∞ is NaN.
+        sign, raw_a, raw_b = self._split_kink(index, read, orientation)
+        a = _clip_infinite(raw_a)
+        b = _clip_infinite(raw_b)
+        relaxation = self._compute_relaxation(convex_set, a, b, theta, rho)
 
-        # The added term has the value 0 and the gradient 0. It only adds curvature along the gaps.
-        result = relaxation + _make_curvature_term(block.slopes, a - b, slopes, stiffness)
+        # The added term has the value 0 and the gradient 0. It changes only the Hessian.
+        result = relaxation + _make_curvature_term(convex_set, a - b, theta, extra_curvature)
 
-        # Each kink gets an additive offset, so that the derivative with respect to the offset is the kink's weight.
+        # Optional offsets are added, so that a caller can differentiate the output with respect to each kink's value.
         if parameters.offsets is not None:
-            kinks_before = sum(map(len, earlier_gaps))
-            result = result + jnp.asarray(parameters.offsets)[kinks_before : kinks_before + block.number]
+            result = result + _slice_offsets(parameters.offsets, num_kinks, earlier_gaps)
 
         gaps = a - b
         return jnp.asarray(sign * result), gaps
 
     def _split_kink(self, index: int, read: _Reader, orientation: ArrayLike | None) -> tuple[ArrayLike, Array, Array]:
-        """Write the kinks of equation number `index` as sign · (b + σ(a − b)), and return (sign, a, b).
+        """Write the result of equation number `index` as sign · (b + σ(a − b)), and return (sign, a, b).
 
-        The sign is −1 for a minimum. a and b have a row for each kink; b is a scalar 0 where σ is the Euclidean norm or
-        the largest entry. For all other kinks σ = max(·, 0), so that b + σ(a − b) = max(a, b).
+        The array a has one row for each entry of the result. There are three cases:
 
-        `read` returns the value of a variable. `orientation` is the sign of a hinge, a kink that is written with a
-        comparison as in `where(z > 0, u, v)`; it is None for other kinks.
+            operation          σ(z)        a    b
+            ‖u‖                ‖z‖         u    0
+            largest entry of u maxᵢ zᵢ     u    0
+            max(u, v)          max(z, 0)   u    v
+
+        A minimum is written as −max(−u, −v), with the sign −1.
+
+        **Arguments:**
+        - `read`: a function that returns the value of a variable.
+        - `orientation`: the sign of a maximum or minimum that is written with `where`, and otherwise None.
         """
-        eqn = self.trace.program.jaxpr.eqns[index]
-        block, pattern = self.kinks[index]  # the pattern is None for a single primitive such as `abs`
-        name = eqn.primitive.name
-        sign = -1 if name in ("min", "reduce_min") else 1
-
-        def to_rows(array: Array, reduced_axes: tuple[int, ...]) -> Array:
-            """Reshape an array to one row for each kink, which holds the entries along the reduced axes."""
-            last_axes = tuple(range(-len(reduced_axes), 0))
-            return jnp.moveaxis(array, reduced_axes, last_axes).reshape(block.number, -1)
+        eqn = self._get_equation(index)
+        (convex_set, num_kinks, _), pattern = self.kinks[index]
 
         if isinstance(pattern, Norm):
-            parts = [to_rows(read(atom), axes) for atom, axes in zip(pattern.arrays, pattern.axes, strict=True)]
+            parts = []
+            for variable, summed_axes in zip(pattern.arrays, pattern.axes, strict=True):
+                parts.append(_reshape_to_rows(read(variable), summed_axes, num_kinks))
             vectors = jnp.concatenate(parts, axis=1)
             return 1, vectors, jnp.zeros((), vectors.dtype)
-        if block.slopes is SubgradientSet.SIMPLEX:  # `reduce_max` or `reduce_min`
-            vectors = sign * to_rows(read(eqn.invars[0]), tuple(eqn.params["axes"]))
-            return sign, vectors, jnp.zeros((), vectors.dtype)
 
-        # All others are the maximum or minimum of two branches.
-        if isinstance(pattern, Hinge):
+        is_max_or_min_over_axes = convex_set is SubgradientSet.SIMPLEX
+        if is_max_or_min_over_axes:
+            sign = -1 if eqn.primitive.name == "reduce_min" else 1
+            vectors = sign * _reshape_to_rows(read(eqn.invars[0]), tuple(eqn.params["axes"]), num_kinks)
+            return sign, vectors, jnp.zeros((), vectors.dtype)
+        return self._split_two_branches(eqn, pattern, read, orientation)
+
+    def _get_equation(self, index: int) -> jex.JaxprEqn:
+        """Return equation number `index` of the traced program."""
+        return self.trace.program.jaxpr.eqns[index]
+
+    def _split_two_branches(
+        self, eqn: jex.JaxprEqn, hinge: Hinge | None, read: _Reader, orientation: ArrayLike | None
+    ) -> tuple[ArrayLike, Array, Array]:
+        """Write an elementwise kink as sign · max(a, b), and return the sign and the column vectors a and b.
+
+        The kink is `abs`, `max`, `min`, or a `hinge` such as `where(z > 0, u, v)`. The sign of a hinge is its
+        `orientation`. `read` returns the value of a variable.
+        """
+        name = eqn.primitive.name
+        if hinge is not None:
             sign = jnp.asarray(orientation)
-            branches = self.trace.evaluate_branches(pattern, read)
+            branches = self.trace.evaluate_branches(hinge, read)
         elif name == "abs":
+            sign = 1
             branches = read(eqn.invars[0]), -read(eqn.invars[0])
         else:
+            sign = -1 if name == "min" else 1
             branches = tuple(map(read, eqn.invars))
 
-        # Each entry of the result is a kink of its own, so the branches become columns.
-        shape = array_type(eqn.outvars[0]).shape
-        a, b = ((sign * jnp.broadcast_to(branch, shape).ravel())[:, None] for branch in branches)
+        def to_signed_column(branch: Array) -> Array:
+            entries = jnp.broadcast_to(branch, array_type(eqn.outvars[0]).shape).ravel()
+            return (sign * entries)[:, None]
+
+        a, b = map(to_signed_column, branches)
         return sign, a, b
 
-    def _relax_support(self, slope_set: SubgradientSet, a: Array, b: Array, slopes: Array, penalties: Array) -> Array:
-        """Compute the relaxation of the kink b + σ(a − b) for each row of `a` and `b`.
+    def _compute_relaxation(self, convex_set: SubgradientSet, a: Array, b: Array, theta: Array, rho: Array) -> Array:
+        """Compute the relaxation of b + σ(a − b) for each row, where σ is the support function of the convex set C.
 
-        Here σ is the support function of the convex set C (`slope_set`). With the `slopes` θ and the `penalties` ρ,
-        the relaxation is
+        With the multipliers θ and the penalties ρ, the relaxation is
 
             b + max {s·(a − b) − ‖s − θ‖² / (2ρ) : s ∈ C}.
 
-        The maximizer s is the projection of θ + ρ (a − b) on C. If `self.is_linear`, then s is fixed at θ instead.
+        The maximizer s is the projection of θ + ρ (a − b) on C. A linearized program (`self.is_linear`) uses s = θ
+        instead. Either b is 0, or each row has only one entry.
         """
         gaps = a - b
-        if slope_set is SubgradientSet.SIMPLEX:
-            # Subtracting the largest gap does not change the projection, and keeps it accurate.
+        if convex_set is SubgradientSet.SIMPLEX:
+            # Subtracting the largest entry does not change the projection, and keeps it accurate.
             gaps = gaps - jax.lax.stop_gradient(jnp.max(gaps, axis=1, keepdims=True))
 
-        # A Euclidean norm has no linear pieces, so it stays exact. For a norm, b is 0.
-        if self.is_linear and slope_set is SubgradientSet.BALL:
+        # A Euclidean norm has no linear pieces, so it is not linearized. For a norm, b is 0.
+        if self.is_linear and convex_set is SubgradientSet.BALL:
             return jnp.linalg.norm(a, axis=1)
 
-        maximizer = slopes if self.is_linear else slope_set.project(slopes + _clip_infinite(penalties * gaps))
+        s = theta if self.is_linear else convex_set.project(theta + _clip_infinite(rho * gaps))
 
         # Where ρ = 0 the quadratic term is dropped. The inner `where` avoids a division by zero.
-        inverse_penalties = jnp.where(penalties > 0, 1 / jnp.where(penalties > 0, penalties, 1), 0)
+        inverse_rho = jnp.where(rho > 0, 1 / jnp.where(rho > 0, rho, 1), 0)
 
-        # This form of b + s·(a − b) avoids cancellation when a huge operand has the weight 0.
-        linear_part = maximizer * a + (1 - maximizer) * b
-        return jnp.sum(linear_part - inverse_penalties / 2 * (maximizer - slopes) ** 2, axis=1)
+        # This equals b + s (a − b), but stays accurate for s = 1 and a huge b.
+        linear_part = s * a + (1 - s) * b
+        return jnp.sum(linear_part - inverse_rho / 2 * (s - theta) ** 2, axis=1)
 
 
 def _concatenate(parts: Iterable[Array], template: Array) -> Array:
@@ -318,3 +348,27 @@ def _clip_infinite(array: Array) -> Array:
     return jnp.where(
         jnp.isfinite(array), array, jnp.clip(jax.lax.stop_gradient(array), -INFINITY_SUBSTITUTE, INFINITY_SUBSTITUTE)
     )
+
+
+def _slice_parameters(parameters: Parameters, block: Block, earlier_gaps: list[Array]) -> tuple[Array, Array, Array]:
+    """Cut one equation's multipliers θ, penalties ρ and added curvature from the flat vectors in `parameters`.
+
+    Each vector has one entry for each gap. So the equation's part begins after the gaps of all earlier equations.
+    """
+    start = sum(gaps.size for gaps in earlier_gaps)
+    theta = _slice_block(parameters.slopes, start, block)
+    rho = _slice_block(parameters.penalties, start, block)
+    extra_curvature = _slice_block(parameters.stiffness, start, block)
+    return theta, rho, extra_curvature
+
+
+def _slice_offsets(offsets: ArrayLike, num_kinks: int, earlier_gaps: list[Array]) -> Array:
+    """Cut one equation's part from a vector with one offset for each kink. Each earlier kink has one row of gaps."""
+    start = sum(len(gaps) for gaps in earlier_gaps)
+    return jnp.asarray(offsets)[start : start + num_kinks]
+
+
+def _reshape_to_rows(array: Array, reduced_axes: tuple[int, ...], num_rows: int) -> Array:
+    """Reshape an array to a matrix in which each row holds the entries along the reduced axes."""
+    last_axes = tuple(range(-len(reduced_axes), 0))
+    return jnp.moveaxis(array, reduced_axes, last_axes).reshape(num_rows, -1)

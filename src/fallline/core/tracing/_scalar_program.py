@@ -185,30 +185,29 @@ class _Translator(Interpreter[Value]):
 
     def _unroll_scan(self, eqn: jex.JaxprEqn, operands: list[Value]) -> list[Value]:
         """Translate the body of a `scan` once for each iteration. Return the last carry and the stacked outputs."""
-        layout = count_scan_operands(eqn)
-        if layout is None or eqn.params["length"] == 0:
+        operand_counts = count_scan_operands(eqn)
+        if operand_counts is None or eqn.params["length"] == 0:
             raise unsupported_operation_error("this form of `scan`")
-        constant_count, carry_count = layout
+        length = eqn.params["length"]
+
+        # The operands are the constants, then the initial carry, and then the arrays that are scanned.
+        constant_count, carry_count = operand_counts
         constants = operands[:constant_count]
         carry = operands[constant_count : constant_count + carry_count]
         scanned = [_move_to_host(operand) for operand in operands[constant_count + carry_count :]]
 
-        # A reverse scan visits the rows backward; the same slice later puts its outputs back in the order of the rows.
-        order = slice(None, None, -1 if eqn.params["reverse"] else 1)
-        outputs_by_iteration: list[list[Value]] = []
-
-        # Inside a loop, `_record` keeps only some of the iterations for the comparison with JAX.
-        self._loop_depth += 1
-        for index in range(eqn.params["length"])[order]:
-            rows = [
-                NodeArray(array.ids[index, ...]) if isinstance(array, NodeArray) else array[index] for array in scanned
-            ]
-            results = self.run(eqn.params["jaxpr"], [*constants, *carry, *rows])
+        indices = reversed(range(length)) if eqn.params["reverse"] else range(length)
+        outputs_by_index: dict[int, list[Value]] = {}
+        self._loop_depth += 1  # Inside loops, the translator records fewer equations for its later self-check.
+        for index in indices:
+            slices = [_take_leading(array, index) for array in scanned]
+            results = self.run(eqn.params["jaxpr"], [*constants, *carry, *slices])
             carry = results[:carry_count]
-            outputs_by_iteration.append(results[carry_count:])
+            outputs_by_index[index] = results[carry_count:]
         self._loop_depth -= 1
 
-        stacked_outputs = [self._stack(rows) for rows in zip(*outputs_by_iteration[order], strict=True)]
+        outputs_in_order = [outputs_by_index[index] for index in range(length)]
+        stacked_outputs = [self._stack(values) for values in zip(*outputs_in_order, strict=True)]
         return [*carry, *stacked_outputs]
 
     def _stack(self, rows: Sequence[Value]) -> Value:
@@ -234,3 +233,8 @@ def _move_to_host(value: Value) -> Value:
     if isinstance(value, NodeArray) or jnp.issubdtype(value.dtype, jax.dtypes.extended):
         return value
     return np.asarray(value)
+
+
+def _take_leading(array: Value, index: int) -> Value:
+    """Return the slice at `index` along the leading axis of a constant array or of an array of nodes."""
+    return NodeArray(array.ids[index, ...]) if isinstance(array, NodeArray) else array[index]

@@ -33,12 +33,12 @@ class _Gradients(NamedTuple):
     """The gradients of the k outputs of n examples.
 
     For each dense layer there are the two factors of its weights' gradient: the gradients for the layer's outputs, and
-    the layer's inputs. For all other arrays of the model, `formed` has the gradients themselves.
+    the layer's inputs. For all other arrays of the model, `other_gradients` has the gradients themselves.
     """
 
-    output_gradients: list[Float[Array, "n k ..."]]
+    z_gradients: list[Float[Array, "n k ..."]]
     layer_inputs: list[Float[Array, "n ..."]]
-    formed: list[Float[Array, "n k ..."]]
+    other_gradients: list[Float[Array, "n k ..."]]
 
 
 def example_gradients(predict: Callable[[PyTree, PyTree], Array], params: PyTree, inputs: PyTree) -> PyTree:
@@ -109,37 +109,38 @@ def _compute_gram_in_blocks(
 def _make_gradient_function(
     predict: Callable[[PyTree, PyTree], Array], params: PyTree, example: PyTree
 ) -> Callable[[PyTree], _Gradients]:
-    """Make a function that maps one example to the gradients of the model's outputs with respect to `params`.
+    """Make a function that maps one example to the gradients of the model's predictions with respect to `params`.
 
-    For a dense layer z = W a, the gradient for W is the outer product of the gradient for z and the input a. Only these
-    two factors are computed. The gradient for z is obtained as the gradient for a zero shift that is added to z. All
-    other leaves of `params` are differentiated as usual.
+    For a dense layer z = W u, the gradient for W is the outer product of the gradient for z and the input u. Only these
+    two factors are computed. To get the gradient for z, the layer is run as z = W u + shift, and differentiated with
+    respect to the shift at 0. All other leaves of `params` are differentiated as usual.
 
     `example` only supplies the shapes for tracing.
     """
     traced_model = jax.make_jaxpr(functools.partial(_predict_one, predict))(params, example)
     leaves = [jnp.asarray(leaf) for leaf in jax.tree.leaves(params)]
 
-    # All dictionaries below are keyed by the index of a leaf. This one has the shape and dtype of each z.
-    dense_layers = _find_dense_layers(traced_model, leaves, jax.tree.leaves(example))
+    # All dictionaries below are keyed by the index of a leaf. This one maps each W to the shape and dtype of its z.
+    z_types = _find_dense_layers(traced_model, leaves, jax.tree.leaves(example))
+    weight_indices = list(z_types)
 
     def predict_with_shifts(
         shifts: dict[int, Array], other_leaves: dict[int, Array], example: PyTree
     ) -> tuple[Array, list[Array]]:
-        """Return the model's outputs, and the input of each dense layer."""
+        """Return the model's predictions, and the input u of each dense layer."""
         model_leaves = [other_leaves.get(index, leaf) for index, leaf in enumerate(leaves)]
-        outputs, layer_inputs = _run_with_shifts(traced_model, model_leaves + jax.tree.leaves(example), shifts)
-        return outputs, [layer_inputs[index] for index in dense_layers]
+        predictions, layer_inputs = _run_with_shifts(traced_model, model_leaves + jax.tree.leaves(example), shifts)
+        return predictions, [layer_inputs[index] for index in weight_indices]
 
     def differentiate(example: PyTree) -> _Gradients:
-        shifts = {index: jnp.zeros(output.shape, output.dtype) for index, output in dense_layers.items()}
-        other_leaves = {index: leaf for index, leaf in enumerate(leaves) if index not in dense_layers}
+        shifts = {index: jnp.zeros(z_type.shape, z_type.dtype) for index, z_type in z_types.items()}
+        other_leaves = {index: leaf for index, leaf in enumerate(leaves) if index not in z_types}
         jacobian = jax.jacrev(predict_with_shifts, argnums=(0, 1), has_aux=True)
-        (shift_gradients, other_gradients), layer_inputs = jacobian(shifts, other_leaves, example)
+        (z_gradients, other_gradients), layer_inputs = jacobian(shifts, other_leaves, example)
         return _Gradients(
-            output_gradients=[shift_gradients[index] for index in dense_layers],
+            z_gradients=[z_gradients[index] for index in weight_indices],
             layer_inputs=layer_inputs,
-            formed=list(other_gradients.values()),
+            other_gradients=list(other_gradients.values()),
         )
 
     return differentiate
@@ -148,66 +149,64 @@ def _make_gradient_function(
 def _run_with_shifts(
     traced_model: jex.ClosedJaxpr, args: list[Array], shifts: dict[int, Array]
 ) -> tuple[Array, dict[int, Array]]:
-    """Run a traced model on `args`, with each dense layer W a replaced by W a + shift.
+    """Run a traced model on `args`, with each dense layer z = W u replaced by z = W u + shift.
 
     `shifts` maps the position of each W in `args` to the layer's shift.
 
-    Return the model's outputs, and a dictionary that maps the position of each W to the layer's input a.
+    Return the model's outputs, and a dictionary that maps the position of each W to the layer's input u.
     """
+    # To find the layers, each W is tagged with a "mark", which is its position. All other arrays have the mark None.
+    marks = [position if position in shifts else None for position in range(len(args))]
     layer_inputs: dict[int, Array] = {}
 
     def shift_product(
         operation: Operation, operands: list[Array], operand_marks: list[int | None]
     ) -> tuple[list[Array] | None, int | None]:
-        """Return the results of an operation on weights (None to compute them as usual), and the results' mark."""
-        if operation.name in _REARRANGEMENTS:  # Transposed or reshaped weights keep their mark.
+        """Handle an operation on a marked array. Return replacements for its results (or None), and their mark."""
+        if operation.name in _REARRANGEMENTS:  # A transpose or reshape runs as usual, and its result is still W.
             return None, operand_marks[0]
 
-        # The operation is the product W a, in which only W has a mark.
+        # The only other operation on W is the product W u.
         (position,) = (mark for mark in operand_marks if mark is not None)
-        layer_inputs[position] = operands[operand_marks.index(None)]
-        product = operation.apply(operands)[0]
+        input_side = operand_marks.index(None)
+        layer_inputs[position] = operands[input_side]
+        (product,) = operation.apply(operands)
         return [product + shifts[position]], None
 
-    # Each W is marked by its position. `follow_marks` calls `shift_product` for every operation on a marked array.
-    marks = [position if position in shifts else None for position in range(len(args))]
     (outputs,), _ = follow_marks(traced_model, args, marks, shift_product)
     return outputs, layer_inputs
 
 
 def _find_dense_layers(
-    closed: jex.ClosedJaxpr, leaves: list[Array], example_leaves: list[Array]
+    traced_model: jex.ClosedJaxpr, leaves: list[Array], example_leaves: list[Array]
 ) -> dict[int, jax.core.ShapedArray]:
     """Find the weights of dense layers: the leaves of the model whose only use is one product with a vector.
 
-    `closed` is the model's program for one example, whose inputs are `leaves` and then `example_leaves`. The result
-    maps the index of each such leaf to the shape and dtype of its product.
+    `traced_model` is the program for one example, whose inputs are `leaves` and then `example_leaves`. The result maps
+    the index of each such leaf to the shape and dtype of its product.
     """
+    # To follow the leaves through the program, each leaf is tagged with a "mark", which is its index. All other arrays
+    # have the mark None.
+    input_marks = [*range(len(leaves)), *[None] * len(example_leaves)]
     use_counts = Counter[int | None]()
     product_types: dict[int, jax.core.ShapedArray] = {}
 
-    def count_use(
-        operation: Operation, operands: list[Array], leaf_indices: list[int | None]
-    ) -> tuple[None, int | None]:
-        """Count an operation as a use of each leaf among its operands, and note a product of a leaf with a vector.
+    def count_use(operation: Operation, operands: list[Array], marks: list[int | None]) -> tuple[None, int | None]:
+        """Observe an operation on a marked array. Return None, which leaves its results unchanged, and their mark."""
+        if operation.name in _REARRANGEMENTS:  # A transposed or reshaped leaf is still the same leaf.
+            return None, marks[0]
 
-        `leaf_indices` has for each operand the index of the leaf that it is, or None. As `follow_marks` requires,
-        return None to have the results computed as usual, and the leaf index that the result carries on.
-        """
-        if operation.name in _REARRANGEMENTS:  # the result still counts as the same leaf
-            return None, leaf_indices[0]
-        use_counts.update(leaf_indices)
-        if operation.name == "dot_general" and None in leaf_indices:
-            (layer,) = (index for index in leaf_indices if index is not None)
-            if _is_real_vector(operation, operands, side=leaf_indices.index(None)):
-                product_types[layer] = operation.result
+        use_counts.update(marks)
+        if operation.name == "dot_general" and None in marks:
+            (leaf_index,) = (mark for mark in marks if mark is not None)
+            unmarked_side = marks.index(None)
+            if _is_real_vector(operation, operands, side=unmarked_side):
+                product_types[leaf_index] = operation.result
         return None, None
 
     def trace_uses(args: list[Array]) -> None:
-        """Run the program with each leaf of the model marked by its index."""
-        marks = [*range(len(leaves)), *[None] * len(example_leaves)]
-        _, output_marks = follow_marks(closed, args, marks, count_use)
-        use_counts.update(output_marks)  # being returned is a use too
+        _, output_marks = follow_marks(traced_model, args, input_marks, count_use)
+        use_counts.update(output_marks)  # Being returned is a use too.
 
     # Tracing fills `use_counts` and `product_types` without computing anything.
     jax.eval_shape(trace_uses, [*leaves, *example_leaves])
@@ -225,23 +224,28 @@ def _is_real_vector(product: Operation, operands: list[Array], side: int) -> boo
 def _multiply_gradients(left: _Gradients, right: _Gradients) -> Float[Array, "outputs outputs"]:
     """Compute the (n·k) × (n·k) inner products between the gradients of two groups of n examples with k outputs each.
 
-    A dense layer's gradient is kept as two factors, the gradient d for its output and its input a. It equals the outer
-    product d aᵀ, and ⟨d aᵀ, d' a'ᵀ⟩ = ⟨d, d'⟩ ⟨a, a'⟩. `formed` has the full gradients of all other arrays.
-    """
-    # Every array in these two lists has the leading axes (n, k), but either list may be empty.
-    n, k = [*left.output_gradients, *left.formed][0].shape[:2]
+    For a dense layer z = W u, the gradient for W is the outer product d uᵀ, where d is the gradient for z. Only d and u
+    are stored, since
 
-    def multiply_rows(a: Array, b: Array, rows: int) -> Array:
-        return a.reshape(rows, -1) @ b.reshape(rows, -1).T
+        ⟨d uᵀ, d' u'ᵀ⟩ = ⟨d, d'⟩ ⟨u, u'⟩.
+
+    The gradients for all other parameters are stored in full.
+    """
+    # Every gradient has the leading axes (n, k), so any of them gives these sizes.
+    all_gradients = [*left.z_gradients, *left.other_gradients]
+    n, k = all_gradients[0].shape[:2]
+
+    def multiply_rows(a: Array, b: Array, num_rows: int) -> Array:
+        return a.reshape(num_rows, -1) @ b.reshape(num_rows, -1).T
 
     gram = jnp.zeros((n * k, n * k), trees.real_dtype(left))
     for layer in range(len(left.layer_inputs)):
-        output_products = multiply_rows(left.output_gradients[layer], right.output_gradients[layer], n * k)
-        input_products = multiply_rows(left.layer_inputs[layer], right.layer_inputs[layer], n)
+        d_products = multiply_rows(left.z_gradients[layer], right.z_gradients[layer], n * k)
+        u_products = multiply_rows(left.layer_inputs[layer], right.layer_inputs[layer], n)
 
-        # The k outputs of an example share the layer's input, so each input product fills a k × k block.
-        gram += output_products * jnp.repeat(jnp.repeat(input_products, k, axis=1), k, axis=0)
+        # The k outputs of an example share the layer's input u, so each ⟨u, u'⟩ fills a k × k block.
+        gram += d_products * jnp.repeat(jnp.repeat(u_products, k, axis=1), k, axis=0)
 
-    for left_gradients, right_gradients in zip(left.formed, right.formed, strict=True):
+    for left_gradients, right_gradients in zip(left.other_gradients, right.other_gradients, strict=True):
         gram += multiply_rows(left_gradients, right_gradients, n * k)
     return gram

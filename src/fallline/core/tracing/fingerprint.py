@@ -203,10 +203,10 @@ def _read_closure(function: types.FunctionType) -> Iterator[object]:
 
 
 def _read_globals(function: types.FunctionType) -> dict[str, object]:
-    """Collect the global variables that a user's function may read, including attributes of the user's other modules.
+    """Collect the global variables that a user's function may read, including those in the user's other modules.
 
-    The keys have the form "module.name", where the function's own module is the empty string. For a function of an
-    installed library the result is empty.
+    For example, a function that reads `rate` and `config.size` gives the keys ".rate", ".config" and "config.size". For
+    a function of an installed library the result is empty.
     """
     if _is_library(function.__code__.co_filename):
         return {}
@@ -214,17 +214,20 @@ def _read_globals(function: types.FunctionType) -> dict[str, object]:
     # The bytecode lists global names and attribute names together, so each name is looked up in every namespace.
     names = _collect_names(function.__code__)
 
-    # Start with the function's own globals, and go on to each module of the user's that turns up among the values.
+    own_prefix = ""  # The function's own globals get no module name in their keys.
+    namespaces = {own_prefix: function.__globals__}
+    pending = [own_prefix]
     values: dict[str, object] = {}
-    namespaces = {"": function.__globals__}
-    pending = [""]
     while pending:
-        module_name = pending.pop()
-        namespace = namespaces[module_name]
-        for name in sorted(names & namespace.keys()):  # a fixed order, or functions that call each other would vary
-            value = namespace[name]
-            values[f"{module_name}.{name}"] = value
+        prefix = pending.pop()
+        namespace = namespaces[prefix]
 
+        # Sorting makes the order, and thus the hash, the same in every process.
+        for name in sorted(names & namespace.keys()):
+            value = namespace[name]
+            values[f"{prefix}.{name}"] = value
+
+            # If the value is another module of the user, search that module too.
             is_new_module = isinstance(value, types.ModuleType) and value.__name__ not in namespaces
             if is_new_module and not _is_library(getattr(value, "__file__", None)):
                 namespaces[value.__name__] = vars(value)

@@ -46,22 +46,25 @@ class Layer(NamedTuple):
     def replaced(self, x: PyTree, matrix: Float[Array, "inputs outputs"]) -> PyTree:
         """Return a copy of the model `x` in which this layer's weights, and its bias if it has one, come from `matrix`.
 
-        The bias is the last row of `matrix`. `self.weights` and `self.bias` are indices into the leaves of the model,
-        and `self.axes` are the axes of the weights that are contracted with the layer's input.
+        The bias is the last row of `matrix`.
         """
         leaves, structure = jax.tree.flatten(x)
         xp = arrays.array_namespace(leaves)
-        if self.bias is not None:
-            old_bias = leaves[self.bias]
-            leaves[self.bias] = arrays.convert_like(matrix[-1].reshape(old_bias.shape), old_bias)
-            matrix = matrix[:-1]
+        weights_index, input_axes, bias_index = self
 
-        # The rows of the matrix run over the input axes. So reshape it like the weights with those axes in front, and
-        # then move the axes back to their own positions.
-        front_axes = tuple(range(len(self.axes)))
-        old_weights = xp.moveaxis(leaves[self.weights], self.axes, front_axes)
-        new_weights = xp.moveaxis(matrix.reshape(old_weights.shape), front_axes, self.axes)
-        leaves[self.weights] = arrays.convert_like(new_weights, old_weights)
+        weight_matrix = matrix
+        if bias_index is not None:
+            old_bias = leaves[bias_index]
+            leaves[bias_index] = arrays.convert_like(matrix[-1].reshape(old_bias.shape), old_bias)
+            weight_matrix = matrix[:-1]
+
+        # The matrix has the input axes first, whereas the model may store them anywhere. For example, a kernel of shape
+        # (outputs, channels, width) is first built as (channels, width, outputs).
+        front_axes = tuple(range(len(input_axes)))
+        old_inputs_first = xp.moveaxis(leaves[weights_index], input_axes, front_axes)
+        new_inputs_first = weight_matrix.reshape(old_inputs_first.shape)
+        new_weights = xp.moveaxis(new_inputs_first, front_axes, input_axes)
+        leaves[weights_index] = arrays.convert_like(new_weights, old_inputs_first)
         return jax.tree.unflatten(structure, leaves)
 
 
@@ -82,15 +85,16 @@ _Mark = _Parameter | _Activation
 
 
 def layer_inputs(
-    loss: Callable[[PyTree, PyTree], Array], x: PyTree, rows: PyTree
-) -> tuple[list[Layer], list[Float[Array, "places inputs"]]]:
-    """Find the dense and convolutional layers of `loss(x, rows)`, and the inputs that each of them receives.
+    loss: Callable[[PyTree, PyTree], Array], x: PyTree, batch: PyTree
+) -> tuple[list[Layer], list[Float[Array, "vectors inputs"]]]:
+    """Find the dense and convolutional layers of `loss(x, batch)` for the model `x`, and the inputs of each layer.
 
-    `x` is the model and `rows` a batch of data. Return the layers in the order of their use, and for each the matrix of
-    inputs that is multiplied with its weights. That matrix has a row for each input vector, or for each patch of a
-    convolution. If the layer has a bias, each row ends with a 1.
+    **Returns:** the layers in the order of their use, and for each layer the matrix of inputs that is multiplied with
+    its weights. That matrix has a row for each input vector, or for each patch of a convolution. If the layer has a
+    bias, each row ends with a 1.
 
-    **Raises:** `InputError` where the loss has no layer, or two with the same weights.
+    **Raises:** `InputError` if the loss has no layer, or two layers with the same weights. The message names `x0`,
+    since the user has passed the model as that argument.
     """
     leaves = jax.tree.leaves(x)
     finder = _LayerFinder(leaves)
@@ -98,13 +102,15 @@ def layer_inputs(
     # Mark each array of the model as a parameter, with its index and the order of its axes, and each array of the data
     # as an activation. The finder then records a layer wherever the two kinds meet in a product.
     marks: list[_Mark] = [_Parameter(index, tuple(range(np.ndim(leaf)))) for index, leaf in enumerate(leaves)]
-    marks += [_Activation() for _ in jax.tree.leaves(rows)]
-    follow_marks(jax.make_jaxpr(loss)(x, rows), jax.tree.leaves((x, rows)), marks, finder.visit)
+    marks += [_Activation() for _ in jax.tree.leaves(batch)]
+    program = jax.make_jaxpr(loss)(x, batch)
+    follow_marks(program, jax.tree.leaves((x, batch)), marks, finder.visit)
 
     expected = "dense or convolutional layers, each with its own array of weights"
     if not finder.layers:
         raise InputError("x0", got="a model without such a layer", expected=expected)
-    if len({layer.weights for layer in finder.layers}) < len(finder.layers):
+    has_shared_weights = len({layer.weights for layer in finder.layers}) < len(finder.layers)
+    if has_shared_weights:
         raise InputError("x0", got="a model that uses an array in two layers", expected=expected)
     return finder.layers, finder.inputs
 
@@ -127,27 +133,29 @@ class _LayerFinder:
     def visit(
         self, operation: Operation, operands: list[Array], marks: list[_Mark | None]
     ) -> tuple[None, _Mark | None]:
-        """Note a layer or a bias where a parameter meets an activation, and return the mark of the result.
+        """Observe one operation of the forward pass, and record it if it belongs to a layer.
 
-        Each operand's mark says whether it is a parameter of the model, an activation that depends on the data, or
-        neither (None). The first result is None, so that the operation is computed as usual.
+        Each array has a tag, called its mark: `_Parameter` for an array of the model, `_Activation` for an array that
+        depends on the data, and None for any other array.
+
+        Return a replacement for the operation's result, which is always None, and the mark of the result.
         """
-        # A copy, reshape or transpose passes its operand's mark on; a parameter's mark follows the order of its axes.
-        if operation.name in _REARRANGEMENTS:
-            mark = marks[0]
-            return None, _track_axes(operation, mark) if isinstance(mark, _Parameter) else mark
-
-        # `_combine` records a product as a new layer, and a sum as the bias of the layer before.
+        result_mark: _Mark | None
         match marks:
+            case [_Parameter() as parameter, *_] if operation.name in _REARRANGEMENTS:
+                result_mark = _track_axes(operation, parameter)  # A transpose changes the order of the axes.
+            case [mark, *_] if operation.name in _REARRANGEMENTS:
+                result_mark = mark
             case [_Parameter() as parameter, _Activation() as activation]:
-                return None, self._combine(operation, operands, parameter, activation, parameter_side=0)
+                result_mark = self._record_layer_or_bias(operation, operands, parameter, activation, parameter_side=0)
             case [_Activation() as activation, _Parameter() as parameter]:
-                return None, self._combine(operation, operands, parameter, activation, parameter_side=1)
+                result_mark = self._record_layer_or_bias(operation, operands, parameter, activation, parameter_side=1)
             case _:
                 depends_on_data = any(isinstance(mark, _Activation) for mark in marks)
-                return None, _Activation() if depends_on_data else None
+                result_mark = _Activation() if depends_on_data else None
+        return None, result_mark
 
-    def _combine(
+    def _record_layer_or_bias(
         self,
         operation: Operation,
         operands: list[Array],
@@ -160,20 +168,24 @@ class _LayerFinder:
         A matrix product or a convolution is recorded as a new layer. An addition to the output of a layer is recorded
         as that layer's bias. `parameter_side` is the position of the parameter among the two `operands`.
 
-        Return the mark of the result, which holds the index of the new layer if there is one.
+        Return an `_Activation` that describes the result. If the result is a new layer's output, it names that layer.
         """
-        if parameter.axes is not None:
+        # A layer refers to its arrays by their indices among the leaves of the model.
+        leaf_index, axis_order = parameter
+
+        # The order of the axes is unknown (None) after a reshape. Such an array is not accepted as weights.
+        if axis_order is not None:
             product = _match_product(operation, operands, parameter_side)
             if product is not None:
                 # The weights may have been transposed, so map the contracted axes back to those of the stored array.
                 contracted_axes, input_rows = product
-                stored_axes = tuple(parameter.axes[axis] for axis in contracted_axes)
-                self.layers.append(Layer(weights=parameter.leaf, axes=stored_axes))
+                stored_axes = tuple(axis_order[axis] for axis in contracted_axes)
+                self.layers.append(Layer(weights=leaf_index, axes=stored_axes))
                 self.inputs.append(input_rows)
                 return _Activation(layer=len(self.layers) - 1)
 
         if operation.name == "add" and activation.layer is not None:
-            self._add_bias(activation.layer, parameter.leaf)
+            self._add_bias(activation.layer, leaf_index)
         return _Activation()
 
     def _add_bias(self, index: int, leaf: int) -> None:

@@ -28,28 +28,43 @@ def evaluate_jaxpr(jaxpr: jex.Jaxpr, inputs: Sequence[ArrayLike]) -> list[Array]
 
 def trace_custom_vjp(eqn: jex.JaxprEqn) -> jex.ClosedJaxpr:
     """Trace the value and the vector–Jacobian product of a `custom_vjp_call`, so that its custom rule can be read."""
-    # Build a program that consists of this one equation. The called function's jaxpr only serves as a template.
-    operands = [jex.Var(atom.aval) for atom in eqn.invars]
-    template = eqn.params["call_jaxpr"].jaxpr
-    call = template.replace(constvars=[], invars=operands, outvars=eqn.outvars, eqns=[eqn.replace(invars=[*operands])])
+    program = _isolate_call(eqn)
 
     # The first operands are captured constants, which the rule does not differentiate.
-    dtypes = [getattr(operand.aval, "dtype", int) for operand in operands]  # a token has none
-    argument_indices = range(eqn.params["num_consts"], len(operands))
-    differentiable_indices = [index for index in argument_indices if jnp.issubdtype(dtypes[index], jnp.inexact)]
+    nonconstant_indices = range(eqn.params["num_consts"], len(program.invars))
+    differentiable_indices = [index for index in nonconstant_indices if _is_inexact(program.invars[index])]
 
-    def value_and_vjp(*inputs: Array) -> tuple[list[Array], tuple[Array, ...]]:
-        def call_with(*differentiable_inputs: Array) -> list[Array]:
-            replacements = dict(zip(differentiable_indices, differentiable_inputs, strict=True))
-            outputs = evaluate_jaxpr(call, [replacements.get(index, value) for index, value in enumerate(inputs)])
+    def value_and_vjp(*operands: Array) -> tuple[list[Array], tuple[Array, ...]]:
+        def evaluate(*differentiable_operands: Array) -> list[Array]:
+            all_operands = list(operands)
+            for index, operand in zip(differentiable_indices, differentiable_operands, strict=True):
+                all_operands[index] = operand
+            outputs = evaluate_jaxpr(program, all_operands)
             return [output for output in outputs if jnp.issubdtype(output.dtype, jnp.inexact)]
 
-        outputs, pullback = jax.vjp(call_with, *(inputs[index] for index in differentiable_indices))
+        outputs, pullback = jax.vjp(evaluate, *(operands[index] for index in differentiable_indices))
 
-        # Only the traced program matters, so the outputs can stand in for cotangents, which have the same shapes.
-        return outputs, pullback(outputs)
+        # Only the traced program matters, so any arrays of the right shapes can serve as cotangents.
+        cotangents = outputs
+        return outputs, pullback(cotangents)
 
-    return jax.make_jaxpr(value_and_vjp)(*(operand.aval for operand in operands))
+    return jax.make_jaxpr(value_and_vjp)(*(variable.aval for variable in program.invars))
+
+
+def _isolate_call(eqn: jex.JaxprEqn) -> jex.Jaxpr:
+    """Build a program that consists only of the call `eqn`, with one input for each operand."""
+    inputs = [jex.Var(operand.aval) for operand in eqn.invars]
+    call = eqn.replace(invars=[*inputs])
+
+    # The layout of a jaxpr differs between versions of JAX, so an existing jaxpr is copied and its contents replaced.
+    template = eqn.params["call_jaxpr"].jaxpr
+    return template.replace(constvars=[], invars=inputs, outvars=eqn.outvars, eqns=[call])
+
+
+def _is_inexact(variable: jex.Var) -> bool:
+    """Tell whether a variable holds real or complex numbers. A token, which only orders effects, has no dtype."""
+    dtype = getattr(variable.aval, "dtype", None)
+    return dtype is not None and jnp.issubdtype(dtype, jnp.inexact)
 
 
 def count_scan_operands(eqn: jex.JaxprEqn) -> tuple[int, int] | None:

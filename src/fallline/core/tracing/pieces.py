@@ -76,54 +76,61 @@ class Pieces(Interpreter[Array]):
         return outputs
 
     def equation(self, eqn: jex.JaxprEqn, operands: list[Array]) -> list[Array]:
-        """Record the gaps of an equation, and compute its results.
+        """Evaluate one equation of the program, and record its gaps, such as a − b for max(a, b).
 
-        If sides (signs of the gaps) were given to this interpreter, an operation with a kink takes the branches that
-        they select, instead of those that its operands select.
+        If the interpreter was given a sign for each gap, these signs choose the branches. For example, a positive sign
+        makes max(a, b) return a, even if b is larger.
         """
-        # A site describes the kinks of an equation. An equation without one does not depend on the point.
-        site = self._kink_maps[-1].sites.get(eqn)
-        if site is None:
+        analysis = self._get_analysis(eqn)
+        if analysis is None:  # The equation does not depend on the point.
             return apply_equation(eqn, operands)
 
-        # `site.inner_kink_maps` describes the inner programs. A call has one, and is inlined.
-        if site.inner_kink_maps and eqn.primitive.name in CALL_PRIMITIVES:
-            return self._run_program(site.inner_kink_maps[0], operands)
+        # A call has one inner program, which is inlined. Loops and branches may also have kinks in inner programs.
+        inner_programs = analysis.inner_kink_maps
+        if inner_programs and eqn.primitive.name in CALL_PRIMITIVES:
+            return self._run_program(inner_programs[0], operands)
+        self._collect_inner_gaps(eqn, inner_programs, operands)
 
-        # Loops and branches may have kinks inside. The kink of a `where` is recorded at its comparison (the "switch"),
-        # which knows the compared numbers.
-        self._collect_inner_gaps(eqn, site.inner_kink_maps, operands)
-        has_own_kink = bool(site.kink_name) and not _follows_comparison(site)
-        if site.compares_reals or has_own_kink:
-            result_on_sides = self._collect_own_gaps(eqn, site, operands)
-            if result_on_sides is not None:
-                return [result_on_sides]
+        # In `where(a > b, u, v)`, the gap a − b is recorded at the comparison, not at the `where`.
+        has_gaps = analysis.compares_reals or (bool(analysis.kink_name) and not _is_switched_by_comparison(analysis))
+        if has_gaps:
+            forced_result = self._record_gaps_and_force_branch(eqn, analysis, operands)
+            if forced_result is not None:
+                return [forced_result]
         return apply_equation(eqn, operands)
 
-    def _collect_own_gaps(self, eqn: jex.JaxprEqn, site: KinkSite, operands: list[Array]) -> Array | None:
-        """Record the gaps of a comparison (`site.compares_reals`) or of an operation with a kink, such as `abs`.
+    def _get_analysis(self, eqn: jex.JaxprEqn) -> KinkSite | None:
+        """Return what is known about the kinks of an equation, or None if the equation does not depend on the point."""
+        innermost_kink_map = self._kink_maps[-1]  # The list is a stack of the programs that are being run.
+        return innermost_kink_map.sites.get(eqn)
 
-        Return the equation's result on the branches that `_sides` selects. Return None, so that the caller evaluates
-        the equation as usual, if no sides were given or the operation has no rule for them. An operation whose gaps
-        cannot be computed is added to `unlocated_kinks`.
+    def _record_gaps_and_force_branch(
+        self, eqn: jex.JaxprEqn, analysis: KinkSite, operands: list[Array]
+    ) -> Array | None:
+        """Record the gaps of a comparison or of an operation with a kink, such as a − b for a > b or max(a, b).
+
+        If the interpreter was given a sign for each gap, return the result on the branch that these signs choose.
+        Return None if no branch is forced, so that the caller evaluates the equation as usual.
         """
-        name = "comparison" if site.compares_reals else site.kink_name
-        gaps = operands[0] - operands[1] if site.compares_reals else _compute_gaps(eqn, operands)
-        if gaps is None:
+        if analysis.compares_reals:
+            name, gaps = "comparison", operands[0] - operands[1]
+        else:
+            name, gaps = analysis.kink_name, _compute_gaps(eqn, operands)
+        if gaps is None:  # No formula is known for the gaps of this operation.
             self.unlocated_kinks.append(name)
             return None
 
+        # Only some real operations, such as `abs` and `max`, can be forced onto a branch.
         is_complex = any(map(jnp.iscomplexobj, operands))
-        evaluate_on_sides = None if is_complex else _RESULT_ON_SIDES.get(eqn.primitive.name)
+        evaluate_branch = None if is_complex else _RESULT_ON_SIDES.get(eqn.primitive.name)
+        num_earlier_gaps = sum(earlier.size for earlier in self.collected_gaps)
+        self._record(name, gaps, has_sides=evaluate_branch is not None)
 
-        # `_sides` is one flat vector for all gaps, in the order in which they are recorded in `collected_gaps`.
-        offset = sum(earlier.size for earlier in self.collected_gaps)
-        self._record(name, gaps, has_sides=evaluate_on_sides is not None)
-
-        if self._sides is None or evaluate_on_sides is None:
+        all_signs = self._sides  # one boolean for each gap of the program, in order; True means positive
+        if all_signs is None or evaluate_branch is None:
             return None
-        sides = self._sides[offset : offset + gaps.size].reshape(gaps.shape)
-        return evaluate_on_sides(sides, *operands)
+        signs = all_signs[num_earlier_gaps : num_earlier_gaps + gaps.size].reshape(gaps.shape)
+        return evaluate_branch(signs, *operands)
 
     def _collect_inner_gaps(self, eqn: jex.JaxprEqn, bodies: list[KinkMap], operands: list[Array]) -> None:
         """Record the gaps of the kinks inside the bodies of a `cond` or a `scan`.
@@ -192,7 +199,7 @@ class Pieces(Interpreter[Array]):
         self.has_sides.append(has_sides)
 
 
-def _follows_comparison(site: KinkSite) -> bool:
+def _is_switched_by_comparison(site: KinkSite) -> bool:
     """Tell whether the kink of an equation is that of the comparison before it, which has the gaps."""
     return site.kink_name in ("where", "comparison") or (site.kink_name == "cond" and bool(site.inner_kink_maps))
 

@@ -132,14 +132,17 @@ class JaxprKeyBuilder:
         name = eqn.primitive.name
         if name == "custom_jvp_call":
             return self._custom_jvp_key(eqn)
-        # JAX caches the jaxpr of a jitted function, so its rules stay the same objects, and need not be traced.
-        if name == "custom_vjp_call" and self._jit_depth == 0:
+
+        # Outside of `jit`, each trace wraps a custom VJP rule in new objects, so the rule is traced to compare it.
+        # Inside `jit`, JAX's cache keeps these objects the same, so the general key below is enough.
+        is_inside_jit = self._jit_depth > 0
+        if name == "custom_vjp_call" and not is_inside_jit:
             return self._custom_vjp_key(eqn)
 
         # An unknown primitive is compared by identity, since another library could use the same name for another one.
         primitive_key = None if name in KNOWN_PRIMITIVES else IdentityKey(eqn.primitive)
 
-        # Track the nesting of `jit` calls for the test above, while the inner program is read.
+        # The parameters of a `jit` call include its inner program, whose equations are one `jit` level deeper.
         outer_depth = self._jit_depth
         if name == "jit":
             self._jit_depth += 1

@@ -75,23 +75,33 @@ def _is_only_used_smoothly(absolute: jex.Var, jaxpr: jex.Jaxpr) -> bool:
 
 
 def _removes_kink_of_abs(eqn: jex.JaxprEqn, positions: list[int]) -> bool:
-    """Tell whether an equation that takes |z| as an operand is nevertheless smooth in z.
+    """Tell whether an equation that takes |z| as an operand is nevertheless smooth in z, wherever it is defined.
 
-    This holds for even powers of |z|, for |z|·|z|, and for log|z|. `positions` are the indices of the operands that
-    are |z|.
+    This holds for even powers of |z| and for |z|·|z|. It also holds for log|z|, whose domain excludes the kink at 0.
+    `positions` are the indices of the operands that are |z|.
     """
     name = eqn.primitive.name
     if name == "jit":  # Functions such as `jnp.square` are jitted, so the called program is inspected.
-        called_programs = list_inner_programs(eqn, [True] * len(eqn.invars))
-        if not called_programs:
+        body = _find_called_program(eqn)
+        if body is None:
             return False
-        closed_body, _ = called_programs[0]
-        body = closed_body.jaxpr
         return all(_is_only_used_smoothly(body.invars[position], body) for position in positions)
 
-    is_even_power = name == "integer_pow" and eqn.params.get("y", 1) % 2 == 0
+    if name == "integer_pow":
+        exponent = eqn.params.get("y", 1)
+        return exponent % 2 == 0
     is_product_with_itself = name == "mul" and len(positions) == 2
-    return name in ("square", "log") or is_even_power or is_product_with_itself
+    return name in ("square", "log") or is_product_with_itself
+
+
+def _find_called_program(eqn: jex.JaxprEqn) -> jex.Jaxpr | None:
+    """Return the program that a `jit` equation calls, or None if its inputs cannot be matched to the operands."""
+    # Each inner program comes with flags for its varying inputs. These flags do not matter here.
+    programs_with_flags = list_inner_programs(eqn, operand_varies=[True] * len(eqn.invars))
+    if not programs_with_flags:
+        return None
+    program, _flags = programs_with_flags[0]
+    return program.jaxpr
 
 
 class KinkSite(NamedTuple):
@@ -132,38 +142,39 @@ class KinkMap(Interpreter[bool]):
         return False
 
     def equation(self, eqn: jex.JaxprEqn, operands: list[bool]) -> list[bool]:
-        """Record the kinks of an equation in `sites` and `kink_names`, and return which results vary with the point.
+        """Record the kinks of one equation of the program, and return which of its results vary with the point.
 
         This interpreter runs on flags instead of arrays: `operands` says for each operand whether it varies.
         """
         result_count = len(eqn.outvars)
-
-        # `kink` is the name of the equation's own kink, or "" if it has none. Values can pass through a mutable array
-        # unseen, so it always counts as a kink.
-        if uses_mutable_array(eqn):
-            kink, varies = "a mutable array", True
-        elif any(operands):
-            kink, varies = classify_equation(eqn, operands, self.differentiated, self._jaxpr)
-        else:
-            kink, varies = "", False
+        kink_name, varies = self._classify(eqn, operands)
         if not varies:
             return [False] * result_count
+        has_kink = kink_name != ""
 
         # Analyze the bodies of a call, a branch or a loop recursively.
-        inner_maps = [KinkMap(body, active) for body, active in list_inner_programs(eqn, operands)]
+        bodies = [KinkMap(body, input_varies) for body, input_varies in list_inner_programs(eqn, operands)]
         self.sites[eqn] = KinkSite(
-            kink, compares_reals=_compares_reals(eqn), may_be_norm=is_square_root(eqn), inner_kink_maps=inner_maps
+            kink_name, compares_reals=_compares_reals(eqn), may_be_norm=is_square_root(eqn), inner_kink_maps=bodies
         )
-        if kink:
-            self.kink_names.add(kink)
-        for inner in inner_maps:
-            self.kink_names.update(inner.kink_names)
+        if has_kink:
+            self.kink_names.add(kink_name)
+        for body in bodies:
+            self.kink_names.update(body.kink_names)
 
-        # A result of a smooth call or branch varies only if it does in one of the bodies.
-        flags_by_body = [inner._output_varies for inner in inner_maps]
-        if flags_by_body and not kink and all(len(flags) == result_count for flags in flags_by_body):
-            return [any(flags) for flags in zip(*flags_by_body, strict=True)]
-        return [True] * result_count
+        # Assume that all results vary, unless the bodies of a smooth equation tell more.
+        if has_kink or not bodies:
+            return [True] * result_count
+        return _merge_output_flags([body._output_varies for body in bodies], result_count)
+
+    def _classify(self, eqn: jex.JaxprEqn, operand_varies: list[bool]) -> tuple[str, bool]:
+        """Return the name of an equation's kink, or "" if it has none, and whether its results vary with the point."""
+        # The analysis cannot follow values through a mutable array, so it assumes the worst.
+        if uses_mutable_array(eqn):
+            return "a mutable array", True
+        if not any(operand_varies):
+            return "", False
+        return classify_equation(eqn, operand_varies, self.differentiated, self._jaxpr)
 
     @property
     def has_real_comparison(self) -> bool:
@@ -299,6 +310,16 @@ def _pair_bodies_with_inputs(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> l
     if any(len(body.jaxpr.invars) != len(input_varies) for body in programs):
         return []
     return [(body, input_varies) for body in programs]
+
+
+def _merge_output_flags(flags_by_body: list[list[bool]], result_count: int) -> list[bool]:
+    """Tell which results of a call or a branch vary, given such flags for the outputs of each of its bodies.
+
+    If the outputs of a body do not correspond one to one to the results, all results are assumed to vary.
+    """
+    if any(len(flags) != result_count for flags in flags_by_body):
+        return [True] * result_count
+    return [any(flags) for flags in zip(*flags_by_body, strict=True)]
 
 
 serve_old_names(__name__)

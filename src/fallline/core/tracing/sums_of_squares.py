@@ -52,7 +52,7 @@ class _SquareMatcher:
     def __init__(self, jaxpr: jex.Jaxpr, constant_count: int, up_to_constant: bool):
         """Index the variables of a program whose first `constant_count` inputs are captured arrays."""
         self._eqns = jaxpr.eqns
-        self._up_to_constant = up_to_constant
+        self._allows_constant = up_to_constant
         self.terms: list[Term] = []
 
         # For each variable but the captured arrays: the index of its equation, and its position among the results.
@@ -64,36 +64,40 @@ class _SquareMatcher:
             self._origins[jaxpr.invars[position]] = _INPUT, position
 
     def match(self, atom: Atom, weight: float) -> bool:
-        """Tell whether `weight` times the sum of the entries of `atom` is a sum of squares, and add these to `terms`.
+        """Tell whether `weight` · sum(`atom`) is a sum of squares, and append each square found to `self.terms`.
 
-        The search walks backward through sums and positive constant factors, until it meets even powers. With
-        `_up_to_constant`, any literal may be added to the sum; otherwise only 0.
+        The search walks backward through sums and positive constant factors, until it meets even powers.
         """
+        # A constant term must be 0, unless the matcher was told to allow any constant.
         if isinstance(atom, jex.Literal):
-            return self._up_to_constant or not np.any(atom.val)
+            return self._allows_constant or not np.any(atom.val)
 
-        # `_origins` has the index of the equation that computes a variable. Inputs and captured arrays have no
-        # equation, and so are not known to be squares.
-        eqn_index, _ = self._origins.get(atom, (_INPUT, 0))
-        if eqn_index == _INPUT:
+        eqn = self._find_producer(atom)
+        if eqn is None:  # An input or a captured array is not known to be a square.
             return False
 
-        eqn = self._eqns[eqn_index]
         name = eqn.primitive.name
         if name in ("reduce_sum", "squeeze", "reshape", "copy"):
             return self.match(eqn.invars[0], weight)
-        if name == "add":  # each operand is as large as the sum, unless it is a constant
+        if name == "add":  # sum(a + b) = sum(a) + sum(b)
             return all(self.match(operand, weight) for operand in eqn.invars)
 
-        # `power` is the p in v^(2p).
-        power = _match_even_power(eqn)
-        if power is not None:
-            return self._add_term(eqn.invars[0], power, weight)
+        half_exponent = _match_even_power(eqn)
+        if half_exponent is not None:
+            return self._add_term(eqn.invars[0], half_exponent, weight)
+
         scaling = _match_positive_factor(eqn)
         if scaling is not None:
             factor, operand = scaling
             return self.match(operand, weight * factor)
         return False
+
+    def _find_producer(self, variable: jex.Var) -> jex.JaxprEqn | None:
+        """Return the equation that computes a variable, or None for an input or a captured array."""
+        if variable not in self._origins:
+            return None
+        eqn_index, _ = self._origins[variable]
+        return None if eqn_index == _INPUT else self._eqns[eqn_index]
 
     def _add_term(self, base: Atom, power: int, weight: float) -> bool:
         """Collect a term, unless its base is a constant array. Tell whether it was collected."""

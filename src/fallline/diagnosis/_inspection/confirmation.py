@@ -18,6 +18,8 @@ from .signs import FaultSign, Remedy
 
 CONFIRMED = "confirmed"
 
+_MIN_GAIN_FOR_UNCERTAIN_FAULT = 3 * MIN_CLEAR_GAIN  # as a fraction of the loss
+
 
 class RemedyTestResult(NamedTuple):
     """The `sign` with the outcome in its finding, and the trials without and with its remedy, by name."""
@@ -42,31 +44,44 @@ def run_remedy_trials(
     if remedy is None or repaired_training is None:
         return None
 
-    if remedy.changes_loss_unit:  # the remedy rescales the data, so the current weights no longer fit
-        new_weight_choices = [True]
-    elif sign.frozen:  # new weights would overwrite frozen weights, which may be pretrained
-        new_weight_choices = [False]
-    else:
-        new_weight_choices = [False, True]
-
-    # Sorted data have labels that occur only in the last batches. So a trial of shuffling trains on all batches.
-    is_shuffling = remedy.transform_batches is not None and not remedy.changes_loss_unit
-
-    first_outcome = None
-    for uses_new_weights in new_weight_choices:
+    def compare_trials(*, from_new_weights: bool) -> RemedyTestResult:
+        """Train once without the remedy and once with the remedy, and judge the two results."""
         losses: list[np.ndarray] = []
         for training in (passes.training, repaired_training):
-            start = training.begun(layers.reinitialize_parameters(training)) if uses_new_weights else training.run
-            batch_indices = range(len(training.batches)) if is_shuffling else training_batches
-            x = trials.run_trial(training, start, steps, batch_indices)
+            x = _run_remedy_trial(training, remedy, steps, training_batches, from_new_weights=from_new_weights)
             losses.append(_compute_held_out_losses(passes, training, repaired_training, remedy, x, held_out_batches))
         usual_losses, repaired_losses = losses
+        return _judge_remedy(sign, remedy, usual_losses, repaired_losses, steps, from_new_weights=from_new_weights)
 
-        outcome = _judge_remedy(sign, remedy, usual_losses, repaired_losses, steps, from_new_weights=uses_new_weights)
-        if outcome.does_remedy_help:
-            return outcome
-        first_outcome = first_outcome or outcome
-    return first_outcome
+    # The current weights do not fit rescaled targets.
+    rescales_targets = remedy.changes_loss_unit
+    if rescales_targets:
+        return compare_trials(from_new_weights=True)
+
+    # Frozen weights may be pretrained, so they must not be replaced by new weights.
+    has_frozen_weights = bool(sign.frozen)
+    first_comparison = compare_trials(from_new_weights=False)
+    if first_comparison.does_remedy_help or has_frozen_weights:
+        return first_comparison
+
+    second_comparison = compare_trials(from_new_weights=True)
+    return second_comparison if second_comparison.does_remedy_help else first_comparison
+
+
+def _run_remedy_trial(
+    training: Training, remedy: Remedy, steps: int, training_batches: range, *, from_new_weights: bool
+) -> PyTree:
+    """Train for `steps` steps, from the current weights or from new weights, and return the final parameters."""
+    start_new_run = training.begun
+    start = start_new_run(layers.reinitialize_parameters(training)) if from_new_weights else training.run
+
+    # A remedy that transforms the batches either rescales the targets or shuffles the examples.
+    rescales_targets = remedy.changes_loss_unit
+    shuffles_examples = remedy.transform_batches is not None and not rescales_targets
+
+    # In sorted data, some labels occur only in the held-out batches. So a test of shuffling trains on all batches.
+    batch_indices = range(len(training.batches)) if shuffles_examples else training_batches
+    return trials.run_trial(training, start, steps, batch_indices)
 
 
 def _compute_held_out_losses(
@@ -99,26 +114,36 @@ def _judge_remedy(
 ) -> RemedyTestResult:
     """Decide whether a remedy helps, from the held-out losses after training without it and with it.
 
-    The remedy helps if its gain exceeds both two standard errors and a minimal fraction of the loss.
-
-    Return the verdict, both trials, and `sign` with a sentence on the outcome added to its finding.
+    Return the verdict, both trials, and the fault report `sign` with an added sentence on the outcome.
     """
-    zero_gain = measurements.estimate_loss_gain(usual_losses, baseline_losses=usual_losses)
-    gain = measurements.estimate_loss_gain(repaired_losses, baseline_losses=usual_losses)
-    usual = Trial(steps, loss=measurements.estimate_mean(usual_losses), gain=zero_gain)
-    repaired = Trial(steps, loss=measurements.estimate_mean(repaired_losses), gain=gain)
-
-    # An uncertain sign also occurs in healthy trainings, so it needs a larger gain, unless it concerns frozen layers.
-    min_fraction = MIN_RELEVANT_GAIN if sign.is_certain or sign.frozen else 3 * MIN_CLEAR_GAIN
-    is_large = gain.value >= min_fraction * abs(usual.loss.value) or np.isinf(gain.value)
-    helps = gain.value > 2 * gain.error and is_large
+    usual = _summarize_trial(steps, usual_losses, baseline_losses=usual_losses)
+    repaired = _summarize_trial(steps, repaired_losses, baseline_losses=usual_losses)
+    helps = _is_gain_convincing(sign, repaired.gain, usual.loss.value)
 
     verdict = CONFIRMED if helps else "a trial does not show a gain yet"
     start = " from new weights" if from_new_weights else ""
-    measure = "the unexplained fraction of the variance" if remedy.changes_loss_unit else "the loss"
+    rescales_targets = remedy.changes_loss_unit
+    measure = "the unexplained fraction of the variance" if rescales_targets else "the loss"
+    with_remedy = remedy.name  # a phrase such as "with shuffled examples"
     sentence = (
-        f"{verdict}: after {steps} steps{start} {measure} is {repaired.loss} {remedy.name}, and otherwise {usual.loss}"
+        f"{verdict}: after {steps} steps{start} {measure} is {repaired.loss} {with_remedy}, and otherwise {usual.loss}"
     )
     finding = dataclasses.replace(sign.finding, trial=sentence)
-    named_trials = {f"{sign.finding.name}, as it is": usual, remedy.name: repaired}
-    return RemedyTestResult(sign._replace(finding=finding), does_remedy_help=helps, trials=named_trials)
+    trials_by_name = {f"{sign.finding.name}, as it is": usual, with_remedy: repaired}
+    return RemedyTestResult(sign._replace(finding=finding), does_remedy_help=helps, trials=trials_by_name)
+
+
+def _summarize_trial(steps: int, losses: np.ndarray, *, baseline_losses: np.ndarray) -> Trial:
+    """Return the record of a trial: its mean loss, and how far that loss is below the mean of `baseline_losses`."""
+    gain = measurements.estimate_loss_gain(losses, baseline_losses=baseline_losses)
+    return Trial(steps, loss=measurements.estimate_mean(losses), gain=gain)
+
+
+def _is_gain_convincing(fault: FaultSign, gain: measurements.Estimate, usual_loss: float) -> bool:
+    """Return whether the `gain` from a remedy exceeds two standard errors, and is a large enough part of the loss."""
+    # The evidence for an uncertain fault also occurs in healthy trainings, so such a fault needs a larger gain.
+    leaves_weights_untrained = bool(fault.frozen)
+    is_small_gain_enough = fault.is_certain or leaves_weights_untrained
+    min_fraction = MIN_RELEVANT_GAIN if is_small_gain_enough else _MIN_GAIN_FOR_UNCERTAIN_FAULT
+    is_large = gain.value >= min_fraction * abs(usual_loss) or np.isinf(gain.value)
+    return gain.value > 2 * gain.error and is_large

@@ -87,36 +87,53 @@ def find_nonfinite_operation(trace: Trace, batch_name: str) -> Sequence[FaultSig
 def _explain_nonfinite_value(node: Node, batch_name: str) -> FaultSign:
     """Follow the NaN or inf in a node's result back to its origin, and blame the data, the weights or an operation.
 
-    A node's `flaw` is "NaN" or "inf". `batch_name` names the batch in the message.
+    `batch_name` names the batch in the message.
     """
-    # The chain leads backward, from `node` to the first value that was not finite.
-    chain = _trace_nonfinite_to_origin(node)
-    origin = chain[-1]
-    consumer = chain[-2] if len(chain) > 1 else origin
+    backward_chain = _trace_nonfinite_to_origin(node)
+    origin = backward_chain[-1]  # the first value that was not finite
+    nan_or_inf = origin.flaw
+    has_consumer = len(backward_chain) > 1
+    consumer = backward_chain[-2] if has_consumer else origin  # the operation that reads that value
+
     if origin.op == "data":
-        sentence = f"the data are not finite: {batch_name}{origin.name} has {origin.flaw}"
+        sentence = f"the data are not finite: {batch_name}{origin.name} has {nan_or_inf}"
         return make_fault_sign("data not finite", sentence, "drop or fill in missing values", consumer.location)
-    if origin.op in ("parameter", "unregistered"):
-        return make_nonfinite_weights_sign({origin.name or "outside the model": origin.flaw})
 
-    # An inf that comes neither from a singular operation (log, division, …) nor from an overflow in float16 is probably
-    # an intended mask. Then blame the earliest operation that turned it into NaN.
-    nan_operations = [link for link in chain if link.flaw == "NaN" and link.inputs]
-    is_origin_to_blame = origin.op in SINGULAR_OPS or origin.dtype == "float16" or not nan_operations
-    culprit = origin if is_origin_to_blame else nan_operations[-1]
+    is_trainable_array = origin.op in ("parameter", "unregistered")
+    if is_trainable_array:
+        array_name = origin.name or "outside the model"
+        return make_nonfinite_weights_sign({array_name: nan_or_inf})
 
-    # A culprit without inputs is a constant array, such as a buffer.
-    if not culprit.inputs and len(chain) > 1:
-        sentence = f"an array that enters {consumer} has {origin.flaw}, on {batch_name}"
-        return make_fault_sign(
-            "data not finite", sentence, "check the targets, masks and buffers there", consumer.location
-        )
+    culprit = _choose_culprit(backward_chain)
+    is_constant_array = not culprit.inputs
+    if is_constant_array and has_consumer:
+        sentence = f"an array that enters {consumer} has {nan_or_inf}, on {batch_name}"
+        advice = "check the targets, masks and buffers there"
+        return make_fault_sign("data not finite", sentence, advice, consumer.location)
+    return _blame_nonfinite_operation(culprit, origin, batch_name)
 
+
+def _choose_culprit(backward_chain: Sequence[Node]) -> Node:
+    """Choose the node to blame in a chain of nonfinite results, which is ordered from the latest to the earliest."""
+    earliest = backward_chain[-1]
+
+    # A singular operation, such as a logarithm, or an overflow in float16 is a fault by itself.
+    if earliest.op in SINGULAR_OPS or earliest.dtype == "float16":
+        return earliest
+
+    # Any other inf is probably an intended mask. So blame the first operation whose result is NaN, if there is one.
+    nan_operations = (node for node in reversed(backward_chain) if node.flaw == "NaN" and node.inputs)
+    return next(nan_operations, earliest)
+
+
+def _blame_nonfinite_operation(culprit: Node, origin: Node, batch_name: str) -> FaultSign:
+    """Report that the operation `culprit` returns NaN or inf. `origin` is the first node that was not finite."""
+    nan_or_inf = culprit.flaw
     operands = "finite operands" if culprit is origin else f"the {origin.flaw} of {origin}"
-    sentence = f"{culprit} makes {culprit.flaw} from {operands}, on {batch_name}"
-    advice = _ADVICE_BY_OP.get(
-        culprit.op, "look at the size of its operands: the weights or the inputs may be too large"
-    )
-    if culprit.dtype == "float16" and culprit.flaw == "inf":
+    sentence = f"{culprit} makes {nan_or_inf} from {operands}, on {batch_name}"
+    if culprit.dtype == "float16" and nan_or_inf == "inf":
         advice = "float16 ends at 65504: compute this in float32 or bfloat16"
+    else:
+        default_advice = "look at the size of its operands: the weights or the inputs may be too large"
+        advice = _ADVICE_BY_OP.get(culprit.op, default_advice)
     return make_fault_sign("operation not finite", sentence, advice, culprit.location)

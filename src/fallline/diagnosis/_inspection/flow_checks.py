@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
@@ -53,20 +52,23 @@ class ModelRerunner(NamedTuple):
     batch: PyTree
     batch_size: int | None
 
+    def run_on(self, batch: PyTree, *, keep_samples: bool) -> tuple[Trace, np.ndarray | None]:
+        """Return the trace and the predictions. With `keep_samples`, the trace has some entries of each result."""
+        return self.run(batch, keep_samples)
+
 
 def find_gradient_cuts(
     trace: Trace, names_without_gradient: Collection[str], affects_all_parameters: bool
 ) -> Iterator[FaultSign]:
-    """Yield a sign if the loss depends on parameters only through a cut, such as `detach`, which passes no gradient.
+    """Report parameters that the loss depends on only through a cut: an operation, such as `detach`, without gradient.
 
     **Arguments:**
     - `trace`: the recorded graph of a pass.
     - `names_without_gradient`: the parameters that should learn but have no gradient.
-    - `affects_all_parameters`: whether no parameter at all has a gradient.
+    - `affects_all_parameters`: whether the gradient is missing for every parameter of the model.
     """
     if trace.loss_node is None or not names_without_gradient:
         return
-
     reached_by_gradient = set(walk_ancestors([trace.loss_node], should_descend=lambda node: node.passes_gradient))
 
     def list_parameters_behind(nodes: list[Node]) -> list[str]:
@@ -76,13 +78,13 @@ def find_gradient_cuts(
         }
         return [name for name in names_without_gradient if name in cut_off]
 
-    # A `stop_gradient` may freeze a part of a model on purpose, so it is judged separately, after the other cuts.
-    cuts = _list_cuts(trace, includes_escapes=affects_all_parameters)
-    stop_gradients = [] if affects_all_parameters else [cut for cut in cuts if cut.op == "stop_gradient"]
+    # If some parameters still get a gradient, a `stop_gradient` may freeze the other parameters on purpose.
+    cuts = _list_cuts(trace, includes_python_conversions=affects_all_parameters)
+    may_be_partly_frozen = not affects_all_parameters
+    stop_gradients = [cut for cut in cuts if cut.op == "stop_gradient" and may_be_partly_frozen]
     other_cuts = [cut for cut in cuts if cut not in stop_gradients]
 
-    # Blame only one cut. Prefer cuts that the loss depends on, and among them the last cut of the pass.
-    for cut in sorted(other_cuts, key=lambda node: (node not in trace.loss_ancestors, -node.index)):
+    for cut in _sort_by_suspicion(other_cuts, trace):
         names = list_parameters_behind([cut])
         if names:
             yield _blame_gradient_cut(trace, cut, names, affects_all_parameters)
@@ -90,8 +92,8 @@ def find_gradient_cuts(
 
     stopped_names = list_parameters_behind(stop_gradients)
     if stopped_names:
-        effective_stops = [stop for stop in stop_gradients if list_parameters_behind([stop])]
-        yield _blame_stop_gradient(trace, effective_stops, stopped_names)
+        effective_stop_gradients = [node for node in stop_gradients if list_parameters_behind([node])]
+        yield _blame_stop_gradient(trace, effective_stop_gradients, stopped_names)
 
     if affects_all_parameters and not any(node.op == "parameter" for node in trace.loss_ancestors):
         sentence = "the loss is not connected with any parameter of the model, so none gets a gradient"
@@ -99,12 +101,20 @@ def find_gradient_cuts(
         yield make_fault_sign("no gradient", sentence, advice, trace.loss_node.location)
 
 
-def _list_cuts(trace: Trace, *, includes_escapes: bool) -> list[Node]:
+def _sort_by_suspicion(cuts: list[Node], trace: Trace) -> list[Node]:
+    """Sort gradient cuts: the ancestors of the loss come first, and within each group the latest cut is first."""
+    latest_first = sorted(cuts, key=lambda cut: cut.index, reverse=True)
+    loss_ancestors = [cut for cut in latest_first if cut in trace.loss_ancestors]
+    other_cuts = [cut for cut in latest_first if cut not in trace.loss_ancestors]
+    return loss_ancestors + other_cuts
+
+
+def _list_cuts(trace: Trace, *, includes_python_conversions: bool) -> list[Node]:
     """Return the ancestors of the loss that pass no gradient, although one of their operands passes a gradient.
 
-    With `includes_escapes`, operations that take a value out of the framework, such as `item`, are considered too.
+    With `includes_python_conversions`, operations that return a Python or NumPy value, such as `item`, count too.
     """
-    candidates = [*trace.loss_ancestors, *trace.escaping_nodes] if includes_escapes else trace.loss_ancestors
+    candidates = [*trace.loss_ancestors, *trace.escaping_nodes] if includes_python_conversions else trace.loss_ancestors
     return [
         node
         for node in candidates
@@ -113,52 +123,65 @@ def _list_cuts(trace: Trace, *, includes_escapes: bool) -> list[Node]:
 
 
 def _blame_gradient_cut(trace: Trace, cutting_node: Node, names: list[str], affects_all_parameters: bool) -> FaultSign:
-    """Return the sign for an operation that keeps the gradient from the named parameters, or from all."""
-    runs_under_no_grad = has_parameter_operand(cutting_node) and cutting_node.op not in _DETACHING_OPS
-    reason = f"{cutting_node} runs with gradients turned off" if runs_under_no_grad else f"{cutting_node} passes none"
-    sentence = f"the loss depends on {format_name_list(names)}, but no gradient reaches them: {reason}"
+    """Report that no gradient flows back through `cutting_node`, so that the parameters in `names` cannot learn."""
+    # An ordinary layer with parameters is differentiable. If it has no gradient, it must have run under `no_grad`.
+    is_explicit_detach = cutting_node.op in _DETACHING_OPS
+    runs_under_no_grad = has_parameter_operand(cutting_node) and not is_explicit_detach
+
+    behavior = "runs with gradients turned off" if runs_under_no_grad else "passes none"
+    sentence = f"the loss depends on {format_name_list(names)}, but no gradient reaches them: {cutting_node} {behavior}"
     advice = "compute the loss from the model's output by differentiable operations; freeze them if this is intended"
 
-    is_removable = cutting_node.op in (*_DETACHING_OPS, "round")
-    remedy = (
-        Remedy(f"without the {cutting_node}", make_operation_edit(trace.nodes, cutting_node, "skip"))
-        if is_removable
-        else None
-    )
-    is_certain = affects_all_parameters or not runs_under_no_grad  # `no_grad` is a usual way to freeze a part
+    remedy = None
+    if is_explicit_detach or cutting_node.op == "round":
+        skip_operation = make_operation_edit(trace.nodes, cutting_node, change="skip")
+        remedy = Remedy(f"without the {cutting_node}", edit=skip_operation)
+
+    # `no_grad` is a usual way to freeze a part of a model on purpose.
+    is_certain = affects_all_parameters or not runs_under_no_grad
     return make_fault_sign("no gradient", sentence, advice, cutting_node.location, is_certain=is_certain, remedy=remedy)
 
 
 def _blame_stop_gradient(trace: Trace, stop_gradient_nodes: list[Node], names: list[str]) -> FaultSign:
-    """Return an uncertain sign for the named parameters, whose gradient the `stop_gradient_nodes` cut off.
+    """Report as a possible fault that `stop_gradient` calls leave the parameters in `names` without a gradient.
 
-    The remedy of the sign removes the stops, so that a trial can test whether they do harm. Only stops that feed a
-    trainable layer are removed. The other stops produce targets, and training the targets would be cheating.
+    The calls may be intended. So the report also lists these parameters as frozen, in case the calls prove harmless.
     """
-
-    def is_trainable_layer(node: Node) -> bool:
-        """Return whether a node applies weights to data from the batch, and passes a gradient."""
-        has_stopped_weights = any(
-            find_producer(operand) in stop_gradient_nodes and not operand.batch_input_paths for operand in node.inputs
-        )
-        depends_on_batch = bool(node.batch_input_paths)
-        return node.passes_gradient and depends_on_batch and (has_parameter_operand(node) or has_stopped_weights)
-
-    before_layers = set(walk_ancestors(filter(is_trainable_layer, trace.loss_ancestors)))
-    edits = [make_operation_edit(trace.nodes, stop, "skip") for stop in stop_gradient_nodes if stop in before_layers]
-
-    # A remedy holds a single edit, so merge the other edits into the first.
-    remedy = None
-    if edits:
-        first_edit, *other_edits = edits
-        merged_edit = first_edit._replace(further=tuple(edit.occurrence_index for edit in other_edits))
-        remedy = Remedy("without the stop_gradient", merged_edit)
-
     sentence = f"the loss depends on {format_name_list(names)}, but no gradient reaches them: stop_gradient passes none"
     advice = "remove it; if they are to stay frozen, say so to the optimizer, as by optax.set_to_zero"
+    remedy = _make_stop_gradient_remedy(trace, stop_gradient_nodes)
     location = stop_gradient_nodes[0].location
-    sign = make_fault_sign("no gradient", sentence, advice, location, is_certain=False, remedy=remedy)
-    return sign._replace(frozen=tuple(names))
+    report = make_fault_sign("no gradient", sentence, advice, location, is_certain=False, remedy=remedy)
+    return report._replace(frozen=tuple(names))
+
+
+def _make_stop_gradient_remedy(trace: Trace, stop_gradient_nodes: list[Node]) -> Remedy | None:
+    """Return the remedy that removes the `stop_gradient` calls which feed a layer, or None if there are no such calls.
+
+    A call that feeds no layer produces a target of the loss. That call must stay, since targets must not be trained.
+    """
+    layer_nodes = [node for node in trace.loss_ancestors if _is_differentiable_layer(node, stop_gradient_nodes)]
+    layer_ancestors = set(walk_ancestors(layer_nodes))
+    removable_nodes = [node for node in stop_gradient_nodes if node in layer_ancestors]
+    if not removable_nodes:
+        return None
+
+    # A remedy holds a single edit. So the first edit also lists the further calls that it applies to.
+    first_edit, *other_edits = [make_operation_edit(trace.nodes, node, change="skip") for node in removable_nodes]
+    further_calls = tuple(edit.occurrence_index for edit in other_edits)
+    return Remedy("without the stop_gradient", edit=first_edit._replace(further=further_calls))
+
+
+def _is_differentiable_layer(node: Node, stop_gradient_nodes: list[Node]) -> bool:
+    """Return whether a node applies weights to data from the batch, and passes a gradient."""
+    depends_on_batch = bool(node.batch_input_paths)
+    if not node.passes_gradient or not depends_on_batch:
+        return False
+
+    # The weights enter either directly, or through a `stop_gradient` of something that is independent of the batch.
+    batch_independent_operands = [operand for operand in node.inputs if not operand.batch_input_paths]
+    has_frozen_weights = any(find_producer(operand) in stop_gradient_nodes for operand in batch_independent_operands)
+    return has_parameter_operand(node) or has_frozen_weights
 
 
 def _find_changed_entries(before: np.ndarray, after: np.ndarray, tolerance: float) -> np.ndarray:
@@ -169,18 +192,21 @@ def _find_changed_entries(before: np.ndarray, after: np.ndarray, tolerance: floa
 
 
 class _InputPerturbationTest(NamedTuple):
-    """A probe with its `predictions` on the unchanged batch, and the relative change that rounding can cause."""
+    """A model's `predictions` on the unchanged batch, and the relative change that rounding can cause."""
 
-    probe: ModelRerunner
+    rerunner: ModelRerunner
     predictions: np.ndarray
     tolerance: float
 
     def replace_input(self, path: str, values: np.ndarray) -> PyTree:
         """Return the batch with other values in the array at this path."""
-        return map_arrays(lambda at, array: convert_to_match(values, array) if at == path else array, self.probe.batch)
+        return map_arrays(
+            lambda at, array: convert_to_match(values, array) if at == path else array, self.rerunner.batch
+        )
 
     def predict(self, batch: PyTree) -> np.ndarray | None:
-        return self.probe.run(batch, False)[1]
+        _, predictions = self.rerunner.run_on(batch, keep_samples=False)
+        return predictions
 
     def mark_changed_predictions(self, path: str, values: np.ndarray) -> np.ndarray | None:
         """Mark the predictions that change with other values of one input; None if the model fails on them."""
@@ -191,41 +217,41 @@ class _InputPerturbationTest(NamedTuple):
 
 
 def check_prediction_dependence(trace: Trace, probe: ModelRerunner) -> Iterator[FaultSign]:
-    """Rerun the model on altered inputs, and yield signs of predictions that depend on what they must not.
+    """Rerun the model on altered inputs, and report any improper dependence of its predictions.
 
     A prediction must not depend on dropout in evaluation mode, on later tokens in a causal model, on padding, or on the
-    other examples of the batch. `trace` is a recorded training pass, whose `loss_function_calls` are its loss
-    functions; `probe` reruns the model in evaluation mode.
+    other examples of the batch. `trace` is a recorded training pass, and `probe` reruns the model in evaluation mode.
     """
-    if not trace.loss_function_calls:
+    input_path = _find_first_input_path(trace, probe.batch)
+    if input_path is None:
         return
 
-    # The inputs are the batch's dense arrays, other than vectors, from which the predictions are computed.
-    input_paths = [
-        path
-        for path, array in arrays_by_path(probe.batch).items()
-        if array.ndim > 1
-        and not getattr(array, "is_sparse", False)
-        and path in trace.loss_function_calls[0].prediction_node.batch_input_paths
-    ]
-    if not input_paths:
-        return
-
-    # Get the reference predictions on the unchanged batch.
-    evaluation_trace, predictions = probe.run(probe.batch, False)
-    if predictions is None or not np.isfinite(predictions).any():
+    evaluation_trace, reference_predictions = probe.run_on(probe.batch, keep_samples=False)
+    if reference_predictions is None or not np.isfinite(reference_predictions).any():
         return
 
     # Changes within the rounding error of the least precise dtype in the pass do not count.
     tolerance = max(_TOLERANCE_BY_DTYPE.get(node.dtype, _DEFAULT_TOLERANCE) for node in trace.nodes)
-    experiment = _InputPerturbationTest(probe, predictions, tolerance)
+    perturbation_test = _InputPerturbationTest(probe, reference_predictions, tolerance)
     yield from _find_active_dropout(trace, evaluation_trace)
-    yield from _check_next_token_labels(trace, experiment, input_paths[0])
-    yield from check_padding_invariance(probe.batch, predictions, experiment.predict, tolerance)
+    yield from _check_next_token_labels(trace, perturbation_test, input_path)
+    yield from check_padding_invariance(probe.batch, reference_predictions, perturbation_test.predict, tolerance)
 
-    sign = _check_independent_examples(experiment, input_paths[0])
-    if sign is not None:
-        yield sign
+    fault = _check_independent_examples(perturbation_test, input_path)
+    if fault is not None:
+        yield fault
+
+
+def _find_first_input_path(trace: Trace, batch: PyTree) -> str | None:
+    """Return the path of the first dense array in `batch` that has several axes and affects the predictions, if any."""
+    if not trace.loss_function_calls:
+        return None
+    predictions = trace.loss_function_calls[0].prediction_node
+    for path, array in arrays_by_path(batch).items():
+        is_sparse = getattr(array, "is_sparse", False)
+        if array.ndim > 1 and not is_sparse and path in predictions.batch_input_paths:
+            return path
+    return None
 
 
 def _find_active_dropout(training_trace: Trace, evaluation_trace: Trace) -> Iterator[FaultSign]:
@@ -241,91 +267,110 @@ def _find_active_dropout(training_trace: Trace, evaluation_trace: Trace) -> Iter
 def _check_next_token_labels(trace: Trace, experiment: _InputPerturbationTest, input_path: str) -> Iterator[FaultSign]:
     """Check that a language model's labels are the next input tokens, and that the model cannot see those tokens.
 
-    Nothing is checked unless the labels repeat the input tokens at some offset. `input_path` locates the batch's first
-    input array, which serves as the tokens if no better array is found.
+    Nothing is checked unless the labels are a possibly shifted copy of the tokens that some embedding layer reads.
+    `input_path` is the default location of those tokens in the batch.
     """
-    embedding_by_offset = find_label_offsets(trace, trace.loss_function_calls[0])
-    if not embedding_by_offset:
+    embeddings_of_label_tokens = list(find_label_offsets(trace, trace.loss_function_calls[0]).values())
+    if not embeddings_of_label_tokens:
         return
 
-    # Find the array whose tokens the labels repeat. Other inputs, such as that of an encoder, need not be causal.
-    arrays = arrays_by_path(experiment.probe.batch)
-    embedding = next(iter(embedding_by_offset.values()))
-    token_paths = (path for path in arrays if path in embedding.batch_input_paths and arrays[path].ndim == 2)
-    token_path = next(token_paths, input_path)
+    # Find the batch's array that this embedding layer reads. Other inputs, such as an encoder's, need not be causal.
+    embedding = embeddings_of_label_tokens[0]
+    arrays = arrays_by_path(experiment.rerunner.batch)
+    token_paths = [path for path in arrays if path in embedding.batch_input_paths and arrays[path].ndim == 2]
+    token_path = token_paths[0] if token_paths else input_path
     tokens = batch_array_to_numpy(arrays[token_path])
 
-    is_causal = None  # unknown
+    def find_changes(other_tokens: np.ndarray) -> np.ndarray | None:
+        """Rerun the model on other tokens, and mark the predictions that change."""
+        return experiment.mark_changed_predictions(token_path, other_tokens)
+
+    # Causality can be tested only with integer tokens. None stands for unknown.
     has_integer_tokens = tokens.dtype.kind in "iu"
-    if has_integer_tokens:
-        is_causal = _is_causal(tokens, functools.partial(experiment.mark_changed_predictions, token_path))
+    is_causal = _is_causal(tokens, find_changes) if has_integer_tokens else None
     yield from check_label_shift(trace, is_causal)
 
 
 def _is_causal(tokens: np.ndarray, find_changes: Callable[[np.ndarray], np.ndarray | None]) -> bool | None:
-    """Test whether the model is causal: its predictions before the middle of a row must ignore the tokens after it.
+    """Test whether a model is causal: the last prediction of a sequence's first half must ignore the second half.
 
-    `find_changes(other_tokens)` reruns the model, and marks the entries of its predictions that differ from those for
-    `tokens`; its last axis is that of the classes. Return None if the test is inconclusive.
+    `tokens` has one sequence in each row. `find_changes(other_tokens)` reruns the model, and marks the predicted scores
+    that change, with the classes on the last axis. Return None if the test is inconclusive.
     """
-    row_count = len(tokens)
+    sequence_count = len(tokens)
     middle = tokens.shape[1] // 2
     if tokens.ndim != 2 or middle < 2:
         return None
 
-    # Overwrite the second half of each row with the beginning of another row.
-    other_tokens = tokens.copy()
-    other_tokens[:, middle:] = tokens[::-1, : tokens.shape[1] - middle]
-    changes = find_changes(other_tokens)
-    if changes is None or not changes.any():
+    # Overwrite the second half of each sequence with the beginning of another sequence.
+    second_half_length = tokens.shape[1] - middle
+    other_sequences = tokens[::-1]
+    altered_tokens = tokens.copy()
+    altered_tokens[:, middle:] = other_sequences[:, :second_half_length]
+    is_score_changed = find_changes(altered_tokens)
+    if is_score_changed is None or not is_score_changed.any():
         return None
 
-    # The predictions must split into one row for each example, with a position for each token up to the middle.
-    changed_positions = changes.any(axis=-1)
-    if changed_positions.size % row_count or changed_positions.size // row_count < middle:
+    # The test needs a prediction for each token in the first half of each sequence.
+    is_prediction_changed = is_score_changed.any(axis=-1)
+    predictions_per_sequence, remainder = divmod(is_prediction_changed.size, sequence_count)
+    if remainder != 0 or predictions_per_sequence < middle:
         return None
 
-    # Some rows may change even in a causal model, since positions of padding can attend to everything.
-    changed_before_middle = changed_positions.reshape(row_count, -1)[:, middle - 1]
-    return bool(changed_before_middle.mean() < _MAX_NONCAUSAL_FRACTION)
+    # Some sequences may change even in a causal model, since positions of padding can attend to everything.
+    is_changed_before_middle = is_prediction_changed.reshape(sequence_count, -1)[:, middle - 1]
+    return bool(is_changed_before_middle.mean() < _MAX_NONCAUSAL_FRACTION)
 
 
 def _check_independent_examples(experiment: _InputPerturbationTest, input_path: str) -> FaultSign | None:
-    """Replace the batch's first example by another example, and return a sign if the predictions respond wrongly.
+    """Replace the batch's first example by another example, and report a fault if the predictions respond wrongly.
 
     Two faults can show: the predictions of other examples change too, or all examples get the same prediction.
     `input_path` locates the input array in the batch.
     """
-    probe, predictions, tolerance = experiment
-    inputs = batch_array_to_numpy(arrays_by_path(probe.batch)[input_path])
+    rerunner = experiment.rerunner
+    inputs = batch_array_to_numpy(arrays_by_path(rerunner.batch)[input_path])
     example_count = len(inputs)
     other_example = next((row for row in inputs[::-1] if not np.array_equal(row, inputs[0])), None)
     if other_example is None or example_count < _MIN_EXAMPLES:
         return None
 
-    new_inputs = np.concatenate([other_example[None], inputs[1:]])
-    changes = experiment.mark_changed_predictions(input_path, new_inputs)
-    if changes is None:
+    altered_inputs = np.concatenate([other_example[None], inputs[1:]])
+    is_score_changed = experiment.mark_changed_predictions(input_path, altered_inputs)
+    if is_score_changed is None:
+        return None
+    is_prediction_changed = np.asarray(is_score_changed.any(axis=-1))
+    are_examples_mixed = _has_change_spread(is_prediction_changed, example_count)
+    if not are_examples_mixed and _do_predictions_vary(experiment.predictions):
         return None
 
-    # One example owns 1 / example_count of the predictions. If clearly more have changed, examples are mixed.
-    changed_rows = np.asarray(changes.any(axis=-1))
-    is_mixed = changed_rows.mean() > _MIXING_THRESHOLD / example_count and changed_rows.size % example_count == 0
-    prediction_rows = predictions.reshape(-1, predictions.shape[-1])
-    is_healthy = not is_mixed and np.ptp(prediction_rows, axis=0).any()
-    if is_healthy:
-        return None
-
-    # To find the operation that is to blame, rerun both passes with samples of every intermediate result.
-    keeps_samples = True
-    original_trace, _ = probe.run(probe.batch, keeps_samples)
-    altered_trace, _ = probe.run(experiment.replace_input(input_path, new_inputs), keeps_samples)
-    changed_fractions = _compare_intermediate_results(original_trace, altered_trace, tolerance)
+    # To find the operation that is to blame, rerun both passes and compare their intermediate results.
+    original_trace, _ = rerunner.run_on(rerunner.batch, keep_samples=True)
+    altered_trace, _ = rerunner.run_on(experiment.replace_input(input_path, altered_inputs), keep_samples=True)
+    changed_fractions = _compare_intermediate_results(original_trace, altered_trace, experiment.tolerance)
     if changed_fractions is None:
         return None
-    if is_mixed:
-        return _blame_example_mixing(original_trace, changed_fractions, changed_rows, example_count, probe.batch_size)
-    return _blame_constant_result(original_trace, changed_fractions)
+    if not are_examples_mixed:
+        return _blame_constant_result(original_trace, changed_fractions)
+    return _blame_example_mixing(
+        original_trace, changed_fractions, is_prediction_changed, example_count, loader_batch_size=rerunner.batch_size
+    )
+
+
+def _has_change_spread(is_prediction_changed: np.ndarray, example_count: int) -> bool:
+    """Return whether the change of one example has altered clearly more than that example's share of predictions.
+
+    The share is 1 / example_count. It is known only if all examples can have equally many predictions.
+    """
+    exceeds_share = is_prediction_changed.mean() > _MIXING_THRESHOLD / example_count
+    is_share_known = is_prediction_changed.size % example_count == 0
+    return bool(exceeds_share and is_share_known)
+
+
+def _do_predictions_vary(predictions: np.ndarray) -> bool:
+    """Return whether any two predictions differ. Each prediction is a vector of scores along the last axis."""
+    prediction_rows = predictions.reshape(-1, predictions.shape[-1])
+    return bool(np.ptp(prediction_rows, axis=0).any())
 
 
 def _compare_intermediate_results(
@@ -357,7 +402,7 @@ def _blame_example_mixing(
     num_examples: int,
     loader_batch_size: int | None,
 ) -> FaultSign | None:
-    """Return a sign for the first operation that spreads a change of one example over the whole batch.
+    """Report the first operation that spreads a change of one example over the whole batch.
 
     One example of the batch has been replaced. `changed_fractions` has the fraction of each node's entries that have
     changed, and `changed_rows` marks the predictions that have changed.
@@ -368,28 +413,36 @@ def _blame_example_mixing(
     if node is None or node.op in DATA_MOVEMENT_OPS:
         return None
 
-    # The first axis might count positions, which may rightly be mixed. Collect evidence that it counts examples.
+    # Mixing along the first axis is correct if that axis is time. These two facts suggest that it is the batch axis.
     is_batch_axis_known = loader_batch_size == num_examples
     has_one_row_per_example = changed_rows.size == num_examples
 
-    # A reshape of the data just before the node may be to blame instead of the node.
-    rearrangements = walk_ancestors(node.inputs, should_descend=lambda ancestor: ancestor.op in DATA_MOVEMENT_OPS)
-    reshapes = [ancestor for ancestor in rearrangements if ancestor.op in RESHAPE_OPS and ancestor.batch_input_paths]
-    moves_batch_axis = any(_moves_examples_to_second_axis(reshape, num_examples) for reshape in reshapes)
-    data_shapes = {operand.shape for operand in node.inputs if operand.batch_input_paths}
+    reshapes = _list_data_reshapes_before(node)
+    reshape_moves_batch_axis = any(_moves_examples_to_second_axis(reshape, num_examples) for reshape in reshapes)
+    data_operands = [operand for operand in node.inputs if len(operand.batch_input_paths) > 0]
+    data_shapes = {operand.shape for operand in data_operands}
+    has_two_data_shapes = len(data_shapes) == 2
 
-    if node.op in _SEQUENCE_OPS and not moves_batch_axis:
-        sign = _blame_sequence_layer(node, is_batch_axis_known, has_one_row_per_example)
-    elif node.op in _ELEMENTWISE_OPS and len(data_shapes) == 2:
-        sign = _blame_broadcast(node, data_shapes, num_examples)
+    fault = None
+    if node.op in _SEQUENCE_OPS and not reshape_moves_batch_axis:
+        fault = _blame_sequence_layer(node, is_batch_axis_known, has_one_row_per_example)
+    elif node.op in _ELEMENTWISE_OPS and has_two_data_shapes:
+        fault = _blame_broadcast(node, data_shapes, num_examples)
     elif node.op in ("softmax", "log_softmax"):
-        sign = _blame_softmax(trace, node, is_certain=is_batch_axis_known or has_one_row_per_example)
-    else:
-        sign = _blame_reshape(reshapes) if has_parameter_operand(node) else None
-    if sign is None:
+        fault = _blame_softmax(trace, node, is_certain=is_batch_axis_known or has_one_row_per_example)
+    elif has_parameter_operand(node):
+        # An ordinary layer treats each row separately, so a reshape must have put several examples into one row.
+        fault = _blame_reshape(reshapes)
+    if fault is None:
         return None
     evidence = f"changing one of {num_examples} examples changes {changed_rows.mean():.0%} of the predictions"
-    return sign.with_sentence(f"{evidence}: {sign.finding.sentence}")
+    return fault.with_sentence(f"{evidence}: {fault.finding.sentence}")
+
+
+def _list_data_reshapes_before(node: Node) -> list[Node]:
+    """Return the reshapes of data from the batch that come directly before `node`, without computations between."""
+    ancestors = walk_ancestors(node.inputs, should_descend=lambda ancestor: ancestor.op in DATA_MOVEMENT_OPS)
+    return [ancestor for ancestor in ancestors if ancestor.op in RESHAPE_OPS and ancestor.batch_input_paths]
 
 
 def _find_first_mixing_node(

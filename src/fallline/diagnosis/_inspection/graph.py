@@ -179,16 +179,26 @@ class Trace:
         if self.loss_node is None:
             return []
 
-        # A difference counts as a loss function only if its square or its absolute value is taken.
-        even_functions = [node for node in self.loss_formula_nodes if node.inputs and _is_even_function(node)]
-        even_function_arguments = {find_producer(node.inputs[0]) for node in even_functions}
+        # Loss functions come after the last layer, so the walk back from the loss stops at operations with parameters.
+        candidates = walk_ancestors([self.loss_node], should_descend=lambda node: not has_parameter_operand(node))
+        loss_functions = [node for node in candidates if self._is_loss_function(node)]
 
-        # Loss functions come after the last layer, so the search stops at operations with parameters.
-        after_layers = walk_ancestors([self.loss_node], should_descend=lambda node: not has_parameter_operand(node))
-        candidates = [node for node in after_layers if node.operands and node.op in PREDICTION_KIND_BY_LOSS]
-        loss_nodes = [node for node in candidates if node.op != "sub" or node in even_function_arguments]
-        loss_nodes.sort(key=lambda node: (node.op == "log_softmax", -node.index))
-        return [_read_loss_function_call(node) for node in loss_nodes]
+        latest_first = sorted(loss_functions, key=lambda node: node.index, reverse=True)
+        log_softmaxes = [node for node in latest_first if node.op == "log_softmax"]
+        other_functions = [node for node in latest_first if node.op != "log_softmax"]
+        return [_read_loss_function_call(node) for node in other_functions + log_softmaxes]
+
+    def _is_loss_function(self, node: Node) -> bool:
+        """Return whether a node is a known loss function, and the values of its operands were recorded."""
+        has_recorded_values = bool(node.operands)
+        if not has_recorded_values or node.op not in PREDICTION_KIND_BY_LOSS:
+            return False
+        if node.op != "sub":
+            return True
+
+        # A difference is a loss function only if the loss takes its square, its absolute value or its norm.
+        magnitudes = [other for other in self.loss_formula_nodes if other.inputs and _is_even_function(other)]
+        return any(find_producer(magnitude.inputs[0]) is node for magnitude in magnitudes)
 
 
 def _is_even_function(node: Node) -> bool:

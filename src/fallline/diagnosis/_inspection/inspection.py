@@ -53,6 +53,9 @@ _MAX_NORM_BATCHES = 6  # whose gradients are compared with those that the loop h
 _LOSS_CHECK_NAME = "what enters the loss"
 _DEPENDENCE_CHECK_NAME = "what each prediction depends on"
 
+_UNLISTED_CHECK = ""  # the name of a check that is not listed in `completed_checks`
+_LOSS_SCALES = (_INITIAL_LOSS_SCALE, _INITIAL_LOSS_SCALE**0.5)  # the second is tried since the first may overflow
+
 
 def _classify_nonfinite(array: PyTree) -> str:
     """Return "NaN" if an array of any library has such an entry, else "inf" if it has one, else ""."""
@@ -61,6 +64,11 @@ def _classify_nonfinite(array: PyTree) -> str:
     if not trees.is_floating(array) or np.isfinite(array).all():
         return ""
     return "NaN" if np.isnan(array).any() else "inf"
+
+
+def _blames_data(fault: FaultSign) -> bool:
+    """Return whether a fault report says that the data contain NaN or inf."""
+    return fault.finding.name == "data not finite"
 
 
 def check_weights_finite(model: PyTree) -> list[FaultSign]:
@@ -143,58 +151,67 @@ class Inspection:
                 self._run_check(name, check)
 
     def check_hidden_causes(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
-        """Check for two bugs that look like a wrong hyperparameter: faulty updates, and a drowned term of the loss.
+        """Check for two bugs that look like a wrong hyperparameter: faulty updates, and unbalanced terms of the loss.
 
-        `trial_steps` is the length of a trial, and changes of the loss are judged relative to `loss_magnitude`. The
-        second check runs only if the batches have labels that can be shuffled.
+        **Arguments:**
+        - `trial_steps`: the length of the short trial trainings that test a suspicion.
+        - `loss_magnitude`: the scale against which changes of the loss are judged.
+        - `has_labels`: whether the batches have labels that can be shuffled, which the second check needs.
         """
         is_torch = isinstance(self.training.model, TorchModel)
         self._run_check(
             properties.UPDATE_CHECK,
             lambda: find_bad_updates(self.training, trial_steps, loss_magnitude, is_torch=is_torch),
         )
-        if has_labels:
-            # An earlier stage has already tested the dependence on the inputs by shuffling the labels.
-            self.completed_checks.append(properties.INPUT_DEPENDENCE_CHECK)
-            self._run_check(
-                properties.TERM_BALANCE_CHECK,
-                lambda: find_dominated_terms(self.pass_recorder, self._first_batch_trace, trial_steps, has_labels=True),
-            )
+        if not has_labels:
+            return
 
-    def check_health_properties(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
-        """Check the general properties of a healthy training, for a trained model in which the trials found no fault.
+        # With labels, the caller has already tested that the model uses its inputs. Only the bookkeeping is left.
+        self.completed_checks.append(properties.INPUT_DEPENDENCE_CHECK)
+        self._check_term_balance(trial_steps, has_labels=True)
 
-        `trial_steps` is the length of a trial, and changes of the loss are judged relative to `loss_magnitude`.
-        `has_labels` says that the batches have labels that can be shuffled. In that case, two of the properties have
-        been checked earlier, and are skipped here.
-        """
-        passes = self.pass_recorder
-
-        # The predictions correlate with their targets.
-        if not has_labels and self._first_batch_trace.loss_function_calls:
-            self._run_check(
-                properties.INPUT_DEPENDENCE_CHECK, lambda: properties.find_collapsed_predictions(passes, trial_steps)
-            )
-
-        # The model can fit a single batch.
+    def _check_term_balance(self, trial_steps: int, *, has_labels: bool) -> None:
+        """Check that no term of the loss is so dominated by the other terms that the model does not learn it."""
         self._run_check(
-            properties.SINGLE_BATCH_FIT_CHECK,
-            lambda: properties.find_bounded_logits(passes, trial_steps, loss_magnitude),
+            properties.TERM_BALANCE_CHECK,
+            lambda: find_dominated_terms(
+                self.pass_recorder, self._first_batch_trace, trial_steps, has_labels=has_labels
+            ),
         )
 
-        # No term of the loss is drowned by the others.
-        if not has_labels and not self.has_certain_sign:
+    def check_health_properties(self, trial_steps: int, loss_magnitude: float, *, has_labels: bool) -> None:
+        """Look for subtler faults in a trained model in which no fault has been found so far.
+
+        **Arguments:**
+        - `trial_steps`: the length of the short trial trainings that test a suspicion.
+        - `loss_magnitude`: the scale against which changes of the loss are judged.
+        - `has_labels`: whether the batches have labels that can be shuffled. If so, earlier stages have already checked
+          the dependence on the inputs and the balance of the loss's terms, and these two checks are skipped.
+        """
+        recorder = self.pass_recorder
+
+        # Look for predictions that are unrelated to their targets.
+        if not has_labels and self._first_batch_trace.loss_function_calls:
             self._run_check(
-                properties.TERM_BALANCE_CHECK,
-                lambda: find_dominated_terms(passes, self._first_batch_trace, trial_steps, has_labels=False),
+                properties.INPUT_DEPENDENCE_CHECK, lambda: properties.find_collapsed_predictions(recorder, trial_steps)
             )
 
-        # No label or position stays unlearned.
-        if isinstance(self.training.model, TorchModel):
-            self._run_check("", self._check_learned_targets)
+        # Look for bounded logits, which keep the model from fitting even a single batch.
+        self._run_check(
+            properties.SINGLE_BATCH_FIT_CHECK,
+            lambda: properties.find_bounded_logits(recorder, trial_steps, loss_magnitude),
+        )
 
-        # The loss in evaluation mode is not much higher than in training mode.
-        losses_by_mode = compute_train_and_eval_losses(passes)
+        has_certain_fault = self.has_certain_sign
+        if not has_labels and not has_certain_fault:
+            self._check_term_balance(trial_steps, has_labels=False)
+
+        # Look for labels and sequence positions that stay unlearned.
+        if isinstance(self.training.model, TorchModel):
+            self._run_check(_UNLISTED_CHECK, self._check_learned_targets)
+
+        # Look for a loss that is much higher in evaluation mode than in training mode.
+        losses_by_mode = compute_train_and_eval_losses(recorder)
         if losses_by_mode is not None:
             self._run_check(
                 properties.EVALUATION_MODE_CHECK,
@@ -233,27 +250,27 @@ class Inspection:
     def explain_nonfinite_batch(self, batch_index: int) -> list[FaultSign]:
         """Find out whether the data or an operation makes the loss or the gradient of a batch NaN or inf.
 
-        Return a list with one sign. This also clears `is_finite`, which ends the inspection.
+        Return a list with one fault report. This also sets `self.is_finite` to False, which ends the inspection.
         """
         batch = self.training.batches[batch_index]
         batch_name = f"batches[{batch_index}]"
         self.is_finite = False
 
+        # With `checks`, the recorded graph marks every result and gradient that is not finite.
         trace = self.pass_recorder.record_trace(batch, seed=batch_index, checks=True)
-        traced_signs = finite_checks.find_nonfinite_operation(trace, batch_name)
+        traced_fault = next(iter(finite_checks.find_nonfinite_operation(trace, batch_name)), None)
 
-        # NaN in the data is always to blame. An inf may be a mask, so it counts only if the trace blames the data.
-        arrays = arrays_by_path(batch)
-        bad_paths = [path for path, array in arrays.items() if _classify_nonfinite(array) == "NaN"]
-        if not bad_paths and traced_signs and traced_signs[0].finding.name == "data not finite":
-            bad_paths = [path for path, array in arrays.items() if _classify_nonfinite(array)]
-        if bad_paths:
-            bad_path = bad_paths[0]
-            bad_values = batching.batch_array_to_numpy(arrays[bad_path])
-            return [finite_checks.make_nonfinite_data_sign(f"{batch_name}{bad_path}", bad_values)]
+        # NaN in the data is always a fault. An inf may be an intended mask, unless the graph leads back to the data.
+        leads_to_data = traced_fault is not None and _blames_data(traced_fault)
+        faulty_kinds = ["NaN", "inf"] if leads_to_data else ["NaN"]
+        for kind in faulty_kinds:
+            for path, array in arrays_by_path(batch).items():
+                if _classify_nonfinite(array) == kind:
+                    values = batching.batch_array_to_numpy(array)
+                    return [finite_checks.make_nonfinite_data_sign(f"{batch_name}{path}", values)]
 
-        if traced_signs:
-            return list(traced_signs)
+        if traced_fault is not None:
+            return [traced_fault]
         advice = "look for logarithms, roots, norms and quotients at 0"
         return [make_fault_sign("gradient not finite", f"the gradient is not finite on {batch_name}", advice)]
 
@@ -265,29 +282,29 @@ class Inspection:
         return bool(np.isfinite(float(loss)) and self.training.is_finite(gradient))
 
     def _check_finite(self) -> Iterator[FaultSign]:
-        """Check that the loss and the gradient are finite, and yield the causes for the first batch that fails.
-
-        At most three batches are tested: batch 0, the first batch with NaN in its data, and the first batch with inf.
-        """
-        # The kind of an array is "NaN", "inf", or "" if the array is finite.
-        first_batch_by_kind = {"": 0}
-        for i, batch in enumerate(self.training.batches):
-            for array in arrays_by_path(batch).values():
-                first_batch_by_kind.setdefault(_classify_nonfinite(array), i)
-
-        for i in sorted(set(first_batch_by_kind.values())):
-            if self._has_finite_gradient(i):  # NaN or inf in the data is harmless if the loss masks it
+        """Test a few batches for NaN or inf in the loss or the gradient, and report the causes of the first failure."""
+        for i in self._choose_batches_for_finiteness_test():
+            if self._has_finite_gradient(i):
                 continue
-            causes = self.explain_nonfinite_batch(i)
+            (direct_cause,) = self.explain_nonfinite_batch(i)
             trace = self.pass_recorder.record_trace(self.training.batches[i], seed=i)
 
-            # If an operation fails, a fault in the labels or in the loss may be the deeper cause.
-            is_data_to_blame = causes[0].finding.name == "data not finite"
-            if not is_data_to_blame:
+            # If the data are not to blame, a fault in the labels or in the loss may be the deeper cause.
+            if not _blames_data(direct_cause):
                 deeper_causes = (*check_ignored_labels(trace), *check_loss_formula(trace))
-                yield from (sign for sign in deeper_causes if sign.is_certain)
-            yield from causes
+                yield from (cause for cause in deeper_causes if cause.is_certain)
+            yield direct_cause
             return
+
+    def _choose_batches_for_finiteness_test(self) -> list[int]:
+        """Return the sorted indices of batch 0, of the first batch that contains NaN, and of the first with inf."""
+        first_index_by_kind: dict[str, int] = {}
+        for i, batch in enumerate(self.training.batches):
+            for array in arrays_by_path(batch).values():
+                kind = _classify_nonfinite(array)
+                if kind in ("NaN", "inf"):
+                    first_index_by_kind.setdefault(kind, i)
+        return sorted({0, *first_index_by_kind.values()})
 
     def _check_loss(self) -> Iterator[FaultSign]:
         """Record a pass on the first batch, and check its loss functions, labels, inputs and targets."""
@@ -350,7 +367,7 @@ class Inspection:
             yield from (sign for sign in signs if sign.is_certain)  # a trial decides on the others
 
     def _choose_loss_scale(self, model: TorchModel) -> None:
-        """Scale the loss up, as `GradScaler` would, if over a tenth of the gradient's entries underflow in float16.
+        """Scale the loss up, as `GradScaler` would, if many entries of the gradient underflow to 0 in float16.
 
         If a scale is needed, it is stored in `model.loss_scale`, `_first_batch_gradient` is recomputed, and a note is
         recorded. Otherwise the scale is 1.
@@ -359,14 +376,16 @@ class Inspection:
         unscaled_gradient = self._first_batch_gradient
         unscaled_nonzero_count = int((unscaled_gradient != 0).sum())
 
-        for scale in (_INITIAL_LOSS_SCALE, _INITIAL_LOSS_SCALE**0.5):  # the larger scale may overflow
+        for scale in _LOSS_SCALES:
+            # Recompute `_first_batch_gradient` with this scale, and skip the scale if the gradient overflows.
             model.loss_scale = scale
-
-            # This call also stores the new gradient in `_first_batch_gradient`.
-            if not self._has_finite_gradient(0):
+            is_finite = self._has_finite_gradient(batch_index=0)
+            if not is_finite:
                 continue
+
             scaled_nonzero_count = int((self._first_batch_gradient != 0).sum())
-            if _MIN_NONZERO_FRACTION * scaled_nonzero_count > unscaled_nonzero_count:
+            underflows_without_scale = unscaled_nonzero_count < _MIN_NONZERO_FRACTION * scaled_nonzero_count
+            if underflows_without_scale:
                 sentence = "gradients underflow in float16 without a loss scale, so all measurements use one"
                 advice = "use torch.amp.GradScaler, or bfloat16"
                 self.record_signs([make_fault_sign("underflow", sentence, advice, is_certain=False)])
@@ -391,7 +410,7 @@ class Inspection:
         return [path for path in batching.find_label_paths(self.training.batches[0]) if path in read_paths]
 
     def _check_label_order(self) -> Iterator[FaultSign]:
-        """Check that the labels vary, and that the examples are not sorted by their labels.
+        """Report labels that are constant, or examples that are sorted by their labels.
 
         The check applies only to batches with exactly one array of labels.
         """
@@ -401,25 +420,34 @@ class Inspection:
         (path,) = paths
         labels = [batching.batch_array_to_numpy(arrays_by_path(batch)[path]) for batch in self.training.batches]
         shuffling = Remedy("with shuffled examples", transform_batches=batching.reshuffle_examples)
-        sign = check_label_order(labels, f"batch{path}", shuffling)
-        if sign is None:
+        fault = check_label_order(labels, f"batch{path}", shuffling)
+        if fault is None:
             return
 
-        # Some losses need constant labels. The residual of an equation is compared with zeros, and a contrastive loss
-        # puts the right class first. An unknown loss function may be of either kind.
-        loss_calls = self._first_batch_trace.loss_function_calls
-        may_be_intended = (
-            not loss_calls
-            or is_equation_residual_loss(self._first_batch_trace)
-            or has_concatenated_logits(loss_calls[0])
-        )
+        if fault.finding.name == "constant labels" and self._may_constant_labels_be_correct():
+            yield fault._replace(is_certain=False)
+        else:
+            yield fault
+
+    def _may_constant_labels_be_correct(self) -> bool:
+        """Return whether labels that are all equal can have a harmless explanation in this training."""
+        trace = self._first_batch_trace
+        is_loss_unknown = not trace.loss_function_calls
+        if is_loss_unknown:
+            return True
+        loss_call = trace.loss_function_calls[0]
+
+        # The residual of an equation is compared with targets that are all 0.
+        if is_equation_residual_loss(trace):
+            return True
+
+        # A contrastive loss concatenates its logits so that the correct class always comes first.
+        if has_concatenated_logits(loss_call):
+            return True
 
         # Shuffled data for classification may lack a rare class by chance.
-        is_classification = bool(loss_calls) and loss_calls[0].prediction_kind != "values"
-        may_lack_rare_class = is_classification and self.training.is_shuffled
-        if sign.finding.name == "constant labels" and (may_be_intended or may_lack_rare_class):
-            sign = sign._replace(is_certain=False)
-        yield sign
+        is_regression = loss_call.prediction_kind == "values"
+        return self.training.is_shuffled and not is_regression
 
     def _check_prediction_dependence(self) -> Iterator[FaultSign]:
         probe = ModelRerunner(
@@ -502,48 +530,59 @@ class Inspection:
     def _check_one_step(self) -> Iterator[FaultSign]:
         """Check that one optimizer step with the first batch's finite gradient gives finite weights.
 
-        This consumes the stored `_first_batch_gradient`, and is skipped once another fault is certain.
+        The user's model does not change. The check is skipped if another fault is already certain.
         """
         training = self.training
         gradient = self._first_batch_gradient
         self._first_batch_gradient = None  # the step may overwrite it, and no later check needs it
-        if training.optimizer is None or gradient is None or self.has_certain_sign:
+        has_certain_fault = self.has_certain_sign
+        if training.optimizer is None or gradient is None or has_certain_fault:
             return
 
-        # `follow` makes one step from the present state, `training.run`, without changing the user's model.
+        take_step, flatten = training.follow, training.vector
+        current_state = training.run
         with np.errstate(all="ignore"):
-            stepped_parameters = training.follow(training.run, gradient).x
-        if not training.is_finite(training.vector(stepped_parameters)):
-            self.is_finite = False
-            sentence = "weights and gradient are finite, but one step of the optimizer makes the weights NaN or inf"
-            advice = "look for an eps of 0, a rate that is not finite, or NaN in a state that was loaded"
-            yield make_fault_sign("optimizer step not finite", sentence, advice)
+            new_weights = take_step(current_state, gradient).x
+        if training.is_finite(flatten(new_weights)):
+            return
+
+        self.is_finite = False  # this flag ends the inspection
+        sentence = "weights and gradient are finite, but one step of the optimizer makes the weights NaN or inf"
+        advice = "look for an eps of 0, a rate that is not finite, or NaN in a state that was loaded"
+        yield make_fault_sign("optimizer step not finite", sentence, advice)
 
     def explain_nonfinite_trial(self, trial_steps: int, batches: range) -> list[FaultSign]:
-        """Repeat a trial training that ended in NaN or inf, and return a sign for the operation that caused it.
+        """Repeat a trial training that ended in NaN or inf, and report the operation that caused the failure.
 
-        The trial makes `trial_steps` steps, cycling through the indices `batches`. The list is empty if the failure
-        does not recur, or if the loss or the weights exploded before it, since the learning rate is then to blame.
+        The trial makes `trial_steps` steps, and cycles through the batch indices in `batches`. The result is empty if
+        the failure does not recur, or if the training diverged first, since the learning rate is then to blame.
         """
         training = self.training
-        run = training.run
+        take_step = training.follow
+        state = training.run
         losses: list[float] = []
         for step in range(trial_steps):
             batch_index = batches[step % len(batches)]
-            loss, gradient = training.gradient(run.x, batch_index)
-            if np.isfinite(float(loss)) and training.is_finite(gradient):
-                losses.append(float(loss))
-                with np.errstate(all="ignore"):
-                    run = training.follow(run, gradient)
-                continue
+            loss, gradient = training.gradient(state.x, batch_index)
+            is_finite = np.isfinite(float(loss)) and training.is_finite(gradient)
+            if not is_finite:
+                # A failure before the first step is not caused by the trial.
+                if step == 0 or self._has_exploded(losses, state.x):
+                    return []
+                return self._find_failing_operation(state.x, batch_index, step)
 
-            # This step has failed. Unless the run had exploded, record the pass to locate the operation.
-            if not losses or self._has_exploded(losses, run.x):
-                return []
-            trace = self.pass_recorder.record_trace(training.batches[batch_index], run.x, seed=batch_index, checks=True)
-            signs = finite_checks.find_nonfinite_operation(trace, f"batches[{batch_index}] after {step} more steps")
-            return [sign for sign in signs if sign.is_certain and sign.finding.name != "weights not finite"]
+            losses.append(float(loss))
+            with np.errstate(all="ignore"):
+                state = take_step(state, gradient)
         return []
+
+    def _find_failing_operation(self, x: PyTree, batch_index: int, step: int) -> list[FaultSign]:
+        """Record the pass of a trial's `step` at the parameters `x`, and report the operation that gives NaN or inf."""
+        trace = self.pass_recorder.record_trace(self.training.batches[batch_index], x, seed=batch_index, checks=True)
+        faults = finite_checks.find_nonfinite_operation(trace, f"batches[{batch_index}] after {step} more steps")
+
+        # The weights were finite before the trial, so nonfinite weights are an effect and not the cause.
+        return [fault for fault in faults if fault.is_certain and fault.finding.name != "weights not finite"]
 
     def _has_exploded(self, losses: list[float], x: PyTree) -> bool:
         """Return whether the losses of a trial, or its largest weight at the point x, have grown a hundredfold."""

@@ -6,7 +6,7 @@ become one node, which their tracebacks show. Loops and branches stay single nod
 
 from __future__ import annotations
 
-import dataclasses
+import copy
 import itertools
 import os
 from collections.abc import Callable, Sequence
@@ -59,10 +59,10 @@ class LossJaxpr:
         self._constants = program.constants
         self._variable_types = program.types
         self._argument_variables = program.arguments
-        (self._result,) = program.results
+        (self._loss_variable,) = program.results
 
         # Consecutive primitives from the same call of a known function, such as a softmax, form one group.
-        self._primitive_groups = [
+        self._primitives_by_operation = [
             list(group) for _, group in itertools.groupby(program.steps, key=lambda step: step.origin.call_id)
         ]
 
@@ -99,28 +99,29 @@ class LossJaxpr:
         )
 
     def _build_graph(self) -> tuple[Trace, dict[int, Node]]:
-        """Build the graph of the loss, with one node for each group of primitives, but without values.
+        """Build the graph of the loss without any values, with one node for each operation.
 
-        Return it as a new `Trace`, with a dictionary from each variable's number to its node.
+        An operation, such as a softmax, consists of one or more JAX primitives. The jaxpr's variables are identified by
+        integers. Return the graph as a new `Trace`, and a dictionary from each variable to the node that produces it.
         """
-        # The leaves are copied, since each trace stores its own readings in its nodes.
+        # The argument nodes are copied, since the caller will store the values of one pass in them.
         arguments = zip(self._argument_variables, self._leaf_nodes, strict=True)
-        nodes = {variable: dataclasses.replace(leaf) for variable, leaf in arguments}
-        nodes |= {variable: Node("constant") for variable in self._constants}
+        node_by_variable = {variable: copy.copy(node) for variable, node in arguments}
+        node_by_variable |= {variable: Node("constant") for variable in self._constants}
 
         trace = Trace()
-        for group in self._primitive_groups:
-            inputs = tuple(nodes[variable] for variable in self._list_operands(group))
-            node = self._make_node(group, inputs, index=len(trace.nodes))
-            nodes |= {variable: node for step in group for variable in step.outputs}
+        for primitives in self._primitives_by_operation:
+            inputs = tuple(node_by_variable[variable] for variable in self._list_operands(primitives))
+            node = self._make_node(primitives, inputs, index=len(trace.nodes))
+            node_by_variable |= {variable: node for primitive in primitives for variable in primitive.outputs}
             trace.nodes.append(node)
 
-        # All outputs of a group share one node, which ends up with the shape and dtype of the last.
-        for variable, node in nodes.items():
+        # If a node produces several variables, the last variable determines its shape and dtype.
+        for variable, node in node_by_variable.items():
             node.shape = tuple(self._variable_types[variable].shape)
             node.dtype = str(self._variable_types[variable].dtype)
-        trace.loss_node = nodes[self._result]
-        return trace, nodes
+        trace.loss_node = node_by_variable[self._loss_variable]
+        return trace, node_by_variable
 
     def _make_node(self, group: list[_Step], inputs: tuple[Node, ...], index: int) -> Node:
         """Return the graph node for a group of primitives, given the nodes of its operands. The shape is set later.
@@ -154,77 +155,89 @@ class LossJaxpr:
     ) -> dict[int, Array]:
         """Interpret the jaxpr on the parameters `x` and a batch, and return the value of each variable by its number.
 
+        An operation, such as a softmax, consists of one or more JAX primitives.
+
         **Arguments:**
-        - `edit`: a change to some operations. The change "only" makes the result of an operation the whole loss. Then
-          the returned dictionary holds only the loss.
+        - `edit`: a change to some operations. If `edit.change` is `"only"`, the evaluation ends at the edited
+          operation, and its result is returned as the loss.
         - `shifts`: arrays to add to some variables. They let a caller differentiate with respect to those variables.
         """
         arguments = [*jax.tree.leaves(x), *_list_arrays(batch)]
         values: dict[int, PyTree] = dict(self._constants)
         values.update(zip(self._argument_variables, arguments, strict=True))
-        edited_groups = [] if edit is None else self._find_edited_groups(edit)
+        edited_operations = [] if edit is None else self._find_edited_groups(edit)
+        edited_operation_ids = set(map(id, edited_operations))
 
-        # Each group of primitives is one operation, whose results are the outputs of its last primitive.
-        for group in self._primitive_groups:
-            for step in group:
-                step_values = step.operation([values[variable] for variable in step.inputs])
-                values.update(zip(step.outputs, step_values, strict=True))
-
-            result_variables = group[-1].outputs
+        for primitives in self._primitives_by_operation:
+            _evaluate_primitives(primitives, values)
+            result_variables = primitives[-1].outputs
             for variable in result_variables:
                 if shifts and variable in shifts:
                     values[variable] = values[variable] + shifts[variable]
 
-            if edit is not None and any(group is edited for edited in edited_groups):
+            if edit is not None and id(primitives) in edited_operation_ids:
                 edited_variable = result_variables[0]
                 if edit.change == "only":
-                    return {self._result: values[edited_variable]}
-                first_operand = values[self._list_operands(group)[0]]
+                    return {self._loss_variable: values[edited_variable]}
+                first_operand = values[self._list_operands(primitives)[0]]
                 values[edited_variable] = _apply_edit(edit, first_operand, values[edited_variable])
         return values
 
     def _find_edited_groups(self, edit: OperationEdit) -> list[list[_Step]]:
         """Return the groups of primitives that make up the operations which `edit` changes."""
-        groups_of_op = [group for group in self._primitive_groups if group[-1].origin.op == edit.op]
+        groups_of_op = [group for group in self._primitives_by_operation if group[-1].origin.op == edit.op]
         return [groups_of_op[occurrence] for occurrence in (edit.occurrence_index, *edit.further)]
 
     def evaluate_edited_loss(self, x: PyTree, batch: PyTree, edit: OperationEdit) -> Array:
         """Return the loss with one operation changed."""
-        return self._evaluate(x, batch, edit)[self._result]
+        return self._evaluate(x, batch, edit)[self._loss_variable]
 
     def trace(self, x: PyTree, batch: PyTree, *, checks: bool = False, samples: bool = False) -> Trace:
-        """Run the loss on parameters `x` and a batch, and return its graph with the values that the checks need.
+        """Run the loss on parameters `x` and a batch, and return its graph with some of the computed values.
 
-        With `checks`, results and gradients that are not finite are marked. With `samples`, some entries of each result
-        are kept.
+        **Arguments:**
+        - `checks`: whether to mark the results and the gradients that are not finite.
+        - `samples`: whether to keep some entries of each result.
         """
-        trace, nodes = self._build_graph()
+        trace, node_by_variable = self._build_graph()
         arrays = _list_arrays(batch)
 
-        def read_pass(x: PyTree, arrays: list[Array]) -> tuple[Array, dict[int, _NodeFieldValues]]:
-            """Return the loss, and what the checks need of each argument and of each group's result."""
+        def run_pass(x: PyTree, arrays: list[Array]) -> tuple[Array, dict[int, _NodeFieldValues]]:
+            """Return the loss, and for each variable the values to store in the fields of its node."""
             values = self._evaluate(x, arrays)
-            readings: dict[int, _NodeFieldValues] = {variable: {} for variable in self._argument_variables}
-            for node, group in zip(trace.nodes, self._primitive_groups, strict=True):
-                operands = [jnp.asarray(values[variable]) for variable in self._list_operands(group)]
-                readings[group[-1].outputs[-1]] = _read_operands(node, operands)
-            for variable, fields in readings.items():
-                if _is_floating(self._variable_types[variable]):
-                    fields.update(_read_result(jnp.asarray(values[variable]), checks=checks, samples=samples))
-            return values[self._result], readings
+            fields_by_variable = self._collect_node_fields(trace, values, checks=checks, samples=samples)
+            return values[self._loss_variable], fields_by_variable
 
-        # Reuse the compiled pass for these options. Each reading is stored in the node's field of the same name; "flaw"
-        # arrives as an integer code, since a compiled function cannot return text.
-        compiled = self._compiled_passes.setdefault((checks, samples), jax.jit(read_pass))
-        loss, readings = jax.device_get(compiled(x, arrays))
-        for variable, fields in readings.items():
-            for name, value in fields.items():
-                setattr(nodes[variable], name, _NONFINITE_KINDS[value] if name == "flaw" else value)
+        # The pass is compiled once for each combination of the options.
+        compiled_pass = self._compiled_passes.setdefault((checks, samples), jax.jit(run_pass))
+        loss, fields_by_variable = jax.device_get(compiled_pass(x, arrays))
+        for variable, fields in fields_by_variable.items():
+            _store_node_fields(node_by_variable[variable], fields)
 
         trace.loss_value = float(loss)
         if checks and np.isfinite(trace.loss_value):
-            trace.nonfinite_gradient_node = self._find_nonfinite_gradient_node(x, arrays, trace, nodes)
+            trace.nonfinite_gradient_node = self._find_nonfinite_gradient_node(x, arrays, trace, node_by_variable)
         return trace
+
+    def _collect_node_fields(
+        self, trace: Trace, values: dict[int, Array], *, checks: bool, samples: bool
+    ) -> dict[int, _NodeFieldValues]:
+        """Select from the `values` of all variables the small excerpts that the nodes of `trace` will store.
+
+        The result has an entry for each argument of the loss, and for the result of each operation. `checks` adds
+        whether the variable is finite, and `samples` adds some of its entries.
+        """
+        fields_by_variable: dict[int, _NodeFieldValues] = {variable: {} for variable in self._argument_variables}
+        for node, primitives in zip(trace.nodes, self._primitives_by_operation, strict=True):
+            operands = [jnp.asarray(values[variable]) for variable in self._list_operands(primitives)]
+            last_primitive = primitives[-1]
+            result_variable = last_primitive.outputs[-1]
+            fields_by_variable[result_variable] = _read_operands(node, operands)
+
+        for variable, fields in fields_by_variable.items():
+            if _is_floating(self._variable_types[variable]):
+                fields.update(_read_result(jnp.asarray(values[variable]), checks=checks, samples=samples))
+        return fields_by_variable
 
     def _find_nonfinite_gradient_node(
         self, x: PyTree, arrays: list[Array], trace: Trace, nodes: dict[int, Node]
@@ -248,7 +261,7 @@ class LossJaxpr:
 
         The keys of the result and of `nodes` are the numbers of the variables. `arrays` are the arrays of the batch.
         """
-        result_variables = [variable for group in self._primitive_groups for variable in group[-1].outputs]
+        result_variables = [variable for group in self._primitives_by_operation for variable in group[-1].outputs]
         differentiable_types = {
             variable: self._variable_types[variable]
             for variable in result_variables
@@ -256,7 +269,7 @@ class LossJaxpr:
         }
 
         def shifted_loss(x: PyTree, shifts: dict[int, Array]) -> Array:
-            return self._evaluate(x, arrays, shifts=shifts)[self._result]
+            return self._evaluate(x, arrays, shifts=shifts)[self._loss_variable]
 
         @jax.jit
         def check_gradients(x: PyTree) -> PyTree:
@@ -273,26 +286,48 @@ class LossJaxpr:
 
 
 def _find_operation_origin(operation: Operation, outer: _OperationOrigin) -> _OperationOrigin:
-    """Return the origin of an operation: the known function that it belongs to, and the user's source line.
+    """Return the origin of an operation: the known function (such as a softmax) it belongs to, and the user's line.
 
     `outer` is the origin of the call that encloses the operation. If `outer` has a function or a line, they take
     precedence over those in the operation's own traceback.
     """
-    op, call_id, line = _read_traceback(operation)
-    if outer.op:
-        op, call_id = outer.op, outer.call_id
+    own = _read_traceback(operation)
+    function_origin = outer if outer.op else own
+    function_name, call_id = function_origin.op, function_origin.call_id
+    source_line = outer.source_line or own.source_line
 
-    # A primitive outside any known function keeps its own name, and gets a unique call id.
-    is_primitive = operation.body is None
-    if is_primitive:
-        name = _OP_ALIASES.get(operation.name, operation.name)
-        return _OperationOrigin(op=op or name, call_id=call_id or object(), source_line=outer.source_line or line)
+    is_nested_call = operation.body is not None
+    if is_nested_call:
+        # JAX caches the jaxpr of a library function with the traceback of its first call, so its operations must
+        # inherit the line of the current call. The operations in a function of the user's have correct lines.
+        is_user_function = bool(operation.body_file and graph.is_user_file(operation.body_file))
+        inherited_line = outer.source_line if is_user_function else source_line
+        return _OperationOrigin(op=function_name, call_id=call_id, source_line=inherited_line)
 
-    # JAX caches the jaxpr of a library function with the traceback of its first call. So the operations inside a
-    # library function must inherit the line of the current call.
-    is_library_function = not graph.is_user_file(operation.body_file or "<frozen")
-    inherited_line = line if is_library_function else ""
-    return _OperationOrigin(op=op, call_id=call_id, source_line=outer.source_line or inherited_line)
+    if function_name:
+        return _OperationOrigin(op=function_name, call_id=call_id, source_line=source_line)
+
+    # A primitive outside any known function counts as a call of its own.
+    primitive_name = _OP_ALIASES.get(operation.name, operation.name)
+    unique_call_id = object()
+    return _OperationOrigin(op=primitive_name, call_id=unique_call_id, source_line=source_line)
+
+
+def _evaluate_primitives(primitives: list[_Step], values: dict[int, PyTree]) -> None:
+    """Evaluate JAX primitives in order. `values` maps variables to their values, and receives the new results."""
+    for primitive in primitives:
+        results = primitive.operation([values[variable] for variable in primitive.inputs])
+        values.update(zip(primitive.outputs, results, strict=True))
+
+
+def _store_node_fields(node: Node, fields: _NodeFieldValues) -> None:
+    """Set the named fields of a graph node to the values that a compiled pass has returned."""
+    for name, value in fields.items():
+        if name == "flaw":
+            # This field holds "NaN", "inf" or "". It arrives as an index, since compiled code cannot return text.
+            node.flaw = _NONFINITE_KINDS[value]
+        else:
+            setattr(node, name, value)
 
 
 def _trace_inlined_loss(
@@ -319,11 +354,11 @@ def _trace_inlined_loss(
 
 
 def _read_traceback(operation: Operation) -> _OperationOrigin:
-    """Read from an operation's traceback which known function it belongs to, and which line of the user's led to it.
+    """Read from an operation's traceback the known function that it belongs to, and the calling line of user code.
 
     The known functions are the losses and activations of JAX and Optax. If they are nested, the outermost counts.
 
-    In the result, `op` is the function's name, or is empty. All operations of one call have the same `call_id`.
+    In the result, `op` is the function's name, or is empty. `call_id` tells different calls of the function apart.
     """
     # The frames are ordered from the innermost outward.
     frames = [] if operation.traceback is None else operation.traceback.frames
@@ -333,17 +368,26 @@ def _read_traceback(operation: Operation) -> _OperationOrigin:
         user_frame = frames[len(library_frames)]
         source_line = graph.format_source_line(user_frame.file_name, user_frame.line_num)
 
+    # A plain function is spread over several operations. Its name and the user's line identify the call.
     for frame in reversed(library_frames):
         name = frame.function_name
         if name in _LOSSES_AND_ACTIVATIONS and any(package in frame.file_name for package in _KNOWN_PACKAGES):
             return _OperationOrigin(name, call_id=(name, source_line), source_line=source_line)
 
-    # A function under `jit` or with a custom derivative has its name in the parameters of the operation.
-    debug_info = getattr(operation.parameters.get("call_jaxpr"), "debug_info", None)
-    called_name = operation.parameters.get("name") or getattr(debug_info, "func_name", "")
+    # A function under `jit` or with a custom derivative is a single operation, so any new object identifies the call.
+    called_name = _get_called_function_name(operation)
     if called_name in _LOSSES_AND_ACTIVATIONS:
         return _OperationOrigin(called_name, call_id=object(), source_line=source_line)
     return _OperationOrigin(source_line=source_line)
+
+
+def _get_called_function_name(operation: Operation) -> str:
+    """Return the name of the function that a `jit` or custom-derivative operation calls, or "" if there is none."""
+    jit_name = operation.parameters.get("name")
+    if jit_name:
+        return jit_name
+    debug_info = getattr(operation.parameters.get("call_jaxpr"), "debug_info", None)
+    return getattr(debug_info, "func_name", "")
 
 
 def _is_array(leaf: object) -> bool:
@@ -366,23 +410,27 @@ def _widen_to_float32(array: Array | None) -> Array | None:
 
 
 def _read_operands(node: Node, operands: list[Array]) -> _NodeFieldValues:
-    """Return the samples of a node's operands that the checks need, under the names of the node's fields.
+    """Return small excerpts of the operands of an embedding or a loss function, keyed by the field of `Node` for each.
 
-    An embedding keeps the first rows of its tokens. A loss function keeps the first rows of its predictions and
-    targets as "operands", and a few classes of every prediction as "outline".
+    The field "operands" gets the first rows of the tokens, or of the predictions and the targets. The field "outline"
+    gets the scores of a few classes for all predictions. For other operations the result is empty.
     """
     if node.op == "embedding":
-        tokens = operands[1][..., 0]  # `gather` has an extra axis of length 1
+        _table, indices = operands
+        tokens = indices[..., 0]  # `gather` has an extra axis of length 1
         return {"operands": (graph.take_first_rows(tokens),)}
-    if not graph.needs_operand_values(node):
+
+    may_be_loss_function = graph.needs_operand_values(node)
+    if not may_be_loss_function:
         return {}
 
     predictions = next(
         operand for operand, parent in zip(operands, node.inputs, strict=True) if parent.depends_on_parameters
     )
-    first_rows = tuple(_widen_to_float32(graph.take_first_rows(operand)) for operand in operands[:2])
-    sampled_classes = _widen_to_float32(graph.sample_class_columns(predictions, node.class_axis))
-    return {"operands": first_rows, "outline": sampled_classes}
+    predictions_and_targets = operands[:2]
+    first_rows = tuple(_widen_to_float32(graph.take_first_rows(operand)) for operand in predictions_and_targets)
+    sampled_class_scores = _widen_to_float32(graph.sample_class_columns(predictions, node.class_axis))
+    return {"operands": first_rows, "outline": sampled_class_scores}
 
 
 def _read_result(result: Array, *, checks: bool, samples: bool) -> _NodeFieldValues:

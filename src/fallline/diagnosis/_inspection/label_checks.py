@@ -21,28 +21,34 @@ _MAX_SIZE_RATIO = 30.0  # between the size of data and 1, as `batches.UNEVEN`
 _MIN_UNEXPLAINED_VARIANCE = 0.25  # of the targets' variance: a model that leaves less copes with their scale
 _MIN_EXAMPLES = 4  # from which a mean and a spread say something
 
+_MIN_SEQUENCE_LENGTH = 4  # shorter rows of labels are not compared with the tokens
+_MAX_LABEL_SHIFTS = 2  # the intended shift, and one more by mistake
+
 
 def _pair_tokens_with_labels(
     trace: Trace, loss_call: LossFunctionCall
 ) -> Iterator[tuple[Node, np.ndarray, np.ndarray]]:
     """Yield (embedding node, its input tokens, labels) for each embedding whose tokens line up with the labels.
 
-    `loss_call` is a loss function of the recorded pass, and must have integer class labels. These are reshaped to
+    `loss_call` is a loss function of the recorded pass, and must have integer class labels. The labels are reshaped to
     (examples, positions), like the tokens.
     """
-    targets = loss_call.target_values
-    if targets is None or targets.dtype.kind not in "iu" or not loss_call.has_class_axis:
+    labels = loss_call.target_values
+    if labels is None or labels.dtype.kind not in "iu" or not loss_call.has_class_axis:
         return
-    for node in trace.nodes:
-        tokens = node.operands[0] if node.op == "embedding" and node.operands else None
-        if tokens is None or tokens.ndim != 2 or targets.size % len(tokens):
-            continue
-        labels = targets.reshape(len(tokens), -1)
 
-        # Each shift of the labels shortens their rows by one, so allow for up to two shifts.
-        length = labels.shape[1]
-        if length > 3 and abs(length - tokens.shape[1]) <= 2:
-            yield node, tokens, labels
+    embeddings = [node for node in trace.nodes if node.op == "embedding" and node.operands]
+    for embedding in embeddings:
+        (tokens,) = embedding.operands  # the recorded values of its input
+        if tokens is None or tokens.ndim != 2:
+            continue
+        example_count, tokens_per_example = tokens.shape
+        labels_per_example, remainder = divmod(labels.size, example_count)
+
+        # Each shift of the labels against the tokens changes the length of a row by one.
+        have_similar_lengths = abs(labels_per_example - tokens_per_example) <= _MAX_LABEL_SHIFTS
+        if remainder == 0 and labels_per_example >= _MIN_SEQUENCE_LENGTH and have_similar_lengths:
+            yield embedding, tokens, labels.reshape(example_count, -1)
 
 
 def find_label_offsets(trace: Trace, loss_call: LossFunctionCall) -> dict[int, Node]:
@@ -128,28 +134,38 @@ def check_ignored_labels(trace: Trace) -> Iterator[FaultSign]:
 
 
 def _find_counted_padding(trace: Trace, loss_call: LossFunctionCall) -> Iterator[FaultSign]:
-    """Yield a sign if most labels that a loss function counts are padding at the ends of the rows."""
-    node = loss_call.node
+    """Report a loss function that does not ignore the padding, if padding makes up most of the labels in the loss."""
+    loss_function = loss_call.node
     for _, tokens, labels in _pair_tokens_with_labels(trace, loss_call):
         are_segment_ids = len(np.unique(tokens)) <= 2  # unlike words, segment ids take at most two values
         if are_segment_ids:
             continue
 
-        # Take the most frequent last label for the padding, and mark its run at the end of each row.
-        padding_label = np.bincount(np.maximum(labels[:, -1], 0)).argmax()
-        is_padding_from_end = np.cumprod(labels[:, ::-1] == padding_label, axis=1).astype(bool)
-        is_padding = is_padding_from_end[:, ::-1]
-        fraction = is_padding.sum() / max(np.sum(labels != node.ignore_index), 1)
+        padding_label, is_padding = _guess_trailing_padding(labels)
+        if padding_label == loss_function.ignore_index:
+            continue
 
-        has_padded_inputs = _are_tokens_padded_at(tokens, is_padding)
-        if padding_label != node.ignore_index and fraction >= _MIN_PADDING_FRACTION and has_padded_inputs:
+        used_label_count = np.sum(labels != loss_function.ignore_index)
+        padding_fraction = is_padding.sum() / max(used_label_count, 1)
+        if padding_fraction >= _MIN_PADDING_FRACTION and _are_tokens_padded_at(tokens, is_padding):
             sentence = (
-                f"{fraction:.0%} of the labels that {node} counts are the padding {padding_label} "
+                f"{padding_fraction:.0%} of the labels that {loss_function} counts are the padding {padding_label} "
                 "at the ends of the rows"
             )
             advice = f"pass ignore_index={padding_label}, or set these labels to -100"
-            yield make_fault_sign("padding in the loss", sentence, advice, node.location)
+            yield make_fault_sign("padding in the loss", sentence, advice, loss_function.location)
             return
+
+
+def _guess_trailing_padding(labels: np.ndarray) -> tuple[int, np.ndarray]:
+    """Return the label that ends the most rows, and a mask of the unbroken run of that label at the end of each row."""
+    last_labels = np.maximum(labels[:, -1], 0)  # `bincount` rejects negative numbers
+    padding_label = int(np.bincount(last_labels).argmax())
+
+    # A position is padding if it and all later positions of its row have the padding label.
+    reversed_rows = labels[:, ::-1]
+    is_padding_reversed = np.logical_and.accumulate(reversed_rows == padding_label, axis=1)
+    return padding_label, is_padding_reversed[:, ::-1]
 
 
 def _are_tokens_padded_at(tokens: np.ndarray, mask: np.ndarray) -> bool:

@@ -33,6 +33,8 @@ _LINEAR_OPS = _SELECTING_OPS | DATA_MOVEMENT_OPS | {"mean", "sum", "reduce_sum",
 _MIN_ALIGNED_COSINE = 0.3  # of a gradient with the way to the targets; that with a mere mask is near 0
 _LOG_SUM_TOLERANCE = 0.05  # of the logarithm of a sum of probabilities, in bfloat16
 
+_FORMULA_PART_OPS = ("sub", "log_softmax")  # these count as loss functions, but may be parts of a hand-written formula
+
 
 def check_loss_formula(trace: Trace) -> Iterator[FaultSign]:
     """Yield the signs of faults in the formula of a pass's loss, and in the operands of each of its loss functions."""
@@ -50,51 +52,65 @@ def check_loss_formula(trace: Trace) -> Iterator[FaultSign]:
 
 
 def _find_broadcast(trace: Trace) -> Iterator[FaultSign]:
-    """Yield a sign if predictions and targets of equal size are broadcast to a table of all their pairs.
+    """Report predictions and targets of equal size that are broadcast to a table of all their pairs.
 
     For example, the difference of the shapes (n, 1) and (n,) has the shape (n, n).
     """
     for node in trace.loss_formula_nodes:
-        if node.op not in _BINARY_OPS or len(node.inputs) < 2:
+        if not _may_compare_predictions_with_targets(node):
             continue
         first, second = node.inputs[:2]
-        compares_with_data = first.depends_on_parameters != second.depends_on_parameters
-        compares_two_outputs = first.depends_on_parameters and node.op.endswith("_loss")
-        if not (compares_with_data or compares_two_outputs):
-            continue
         try:
-            shape = np.broadcast_shapes(first.shape, second.shape)
+            result_shape = np.broadcast_shapes(first.shape, second.shape)
         except ValueError:
             continue
 
-        if first.size == second.size < math.prod(shape):
-            # JAX inserts its own `broadcast_in_dim`. Report the shapes before that operation, which the user knows.
-            first_shape, second_shape = (
-                operand.inputs[0].shape if operand.op == "broadcast_in_dim" else operand.shape
-                for operand in (first, second)
-            )
+        have_equal_sizes = first.size == second.size
+        is_result_larger = math.prod(result_shape) > first.size
+        if have_equal_sizes and is_result_larger:
             sentence = (
-                f"{node} broadcasts the shapes {first_shape} and {second_shape} to {shape}, "
-                "so each prediction meets the targets of all examples, and the model learns their mean"
+                f"{node} broadcasts the shapes {_get_user_shape(first)} and {_get_user_shape(second)} "
+                f"to {result_shape}, so each prediction meets the targets of all examples, "
+                "and the model learns their mean"
             )
             advice = "give both the same shape, as by squeeze(-1)"
-            remedy = Remedy("with equal shapes", make_operation_edit(trace.nodes, node, "align"))
+            align_shapes = make_operation_edit(trace.nodes, node, change="align")
+            remedy = Remedy("with equal shapes", edit=align_shapes)
             yield make_fault_sign("shapes broadcast", sentence, advice, node.location, remedy=remedy)
             return
 
 
-def _find_negated_loss(trace: Trace) -> Iterator[FaultSign]:
-    """Yield a sign if the loss is just the negative of a standard loss function, so that training maximizes that.
+def _may_compare_predictions_with_targets(node: Node) -> bool:
+    """Return whether a node is an entrywise operation that combines an output of the model with a possible target."""
+    if node.op not in _BINARY_OPS or len(node.inputs) < 2:
+        return False
+    first, second = node.inputs[:2]
+    if first.depends_on_parameters and second.depends_on_parameters:
+        # One output of a model serves as the target of another output only in a loss function such as `mse_loss`.
+        return node.op.endswith("_loss")
+    return first.depends_on_parameters or second.depends_on_parameters
 
-    `trace.loss_function_calls` are the recognized loss functions of the pass, and `trace.loss_value` is the loss.
+
+def _get_user_shape(operand: Node) -> tuple[int, ...]:
+    """Return an operand's shape as the user knows it, which is before any `broadcast_in_dim` that JAX has inserted."""
+    return operand.inputs[0].shape if operand.op == "broadcast_in_dim" else operand.shape
+
+
+def _find_negated_loss(trace: Trace) -> Iterator[FaultSign]:
+    """Report a training objective that is the negative of a standard loss function, such as −cross_entropy(...).
+
+    Minimizing such an objective makes the predictions worse.
     """
-    if len(trace.loss_function_calls) != 1 or not trace.loss_value < 0:
+    is_objective_negative = trace.loss_value < 0
+    if len(trace.loss_function_calls) != 1 or not is_objective_negative:
         return
     loss_function = trace.loss_function_calls[0].node
-    if loss_function.op in ("sub", "log_softmax"):  # parts of a user's own formula, which may need a minus
+
+    # In a hand-written formula a minus can be correct, as in −log_softmax(...).
+    if loss_function.op in _FORMULA_PART_OPS:
         return
 
-    # Between the loss function and the loss there must be exactly one negation, and otherwise only averaging.
+    # After the loss function there must be exactly one negation, and otherwise only averaging.
     later_operations = [
         node for node in trace.loss_formula_nodes if node.index > loss_function.index and node.depends_on_parameters
     ]
@@ -161,19 +177,15 @@ def _has_gradient_path(node: Node) -> bool:
 
 
 def _find_term_without_gradient(trace: Trace) -> Iterator[FaultSign]:
-    """Yield a sign if one loss function within the loss passes no gradient, while the rest of the loss does.
+    """Report a term of the loss, such as a cross entropy, that has no gradient although the total loss has one.
 
-    The sign blames the operation that cuts the gradient, such as `detach` or `argmax`.
+    The report blames the operation that cuts the gradient, such as `detach` or `argmax`.
     """
     if trace.loss_node is None or not _has_gradient_path(trace.loss_node):
         return
     for term in trace.loss_formula_nodes:
-        # "sub" and "log_softmax" may be mere parts of a hand-written formula.
-        is_loss_function = term.op in PREDICTION_KIND_BY_LOSS and term.op not in ("sub", "log_softmax")
-        if not is_loss_function or _has_gradient_path(term):
-            continue
-        trains_unrecorded_part = any(node.op == "constant" and node.passes_gradient for node in walk_ancestors([term]))
-        if trains_unrecorded_part:
+        is_loss_function = term.op in PREDICTION_KIND_BY_LOSS and term.op not in _FORMULA_PART_OPS
+        if not is_loss_function or _has_gradient_path(term) or _depends_on_unrecorded_model(term):
             continue
 
         cut = _find_cut_before(term, trace)
@@ -182,6 +194,14 @@ def _find_term_without_gradient(trace: Trace) -> Iterator[FaultSign]:
             advice = "compute it from the output by differentiable operations"
             yield make_fault_sign("no gradient", sentence, advice, cut.location)
             return
+
+
+def _depends_on_unrecorded_model(term: Node) -> bool:
+    """Return whether a term depends on the output of trainable code that was not recorded, such as a compiled model.
+
+    The graph shows any tensor from outside the recording as a "constant" leaf, even if the tensor requires a gradient.
+    """
+    return any(node.op == "constant" and node.passes_gradient for node in walk_ancestors([term]))
 
 
 def _find_cut_before(term: Node, trace: Trace) -> Node | None:
@@ -198,18 +218,25 @@ def _find_cut_before(term: Node, trace: Trace) -> Node | None:
 
 
 def _find_hidden_softmax(trace: Trace) -> Iterator[FaultSign]:
-    """Yield a note if a softmax is the activation before a linear layer, which it leaves hardly any signal."""
+    """Report as a possible fault a softmax that serves as the activation of a hidden layer.
+
+    The outputs of a softmax are small and sum to 1, so the next linear layer receives little signal.
+    """
     for node in trace.loss_ancestors:
-        # Attention multiplies a softmax with values, and not with parameters.
-        if node.op not in ("linear", "dot_general") or not has_parameter_operand(node):
+        # Requiring a parameter excludes attention, which multiplies a softmax with other activations.
+        is_linear_layer = node.op in ("linear", "dot_general") and has_parameter_operand(node)
+        if not is_linear_layer:
             continue
-        source = find_producer(node.inputs[0])
-        if source.op == "softmax" and source.depends_on_parameters:
+        activation = find_producer(node.inputs[0])
+        if activation.op == "softmax" and activation.depends_on_parameters:
             sentence = f"the inputs of {node} come from a softmax, so they are small and sum to 1"
             advice = "use an activation such as ReLU there"
-            remedy = Remedy("without the softmax", make_operation_edit(trace.nodes, source, "skip"), is_internal=True)
+
+            # `is_internal` says that the remedy changes the model itself, and not its loss function.
+            skip_softmax = make_operation_edit(trace.nodes, activation, change="skip")
+            remedy = Remedy("without the softmax", edit=skip_softmax, is_internal=True)
             yield make_fault_sign(
-                "softmax in a hidden layer", sentence, advice, source.location, is_certain=False, remedy=remedy
+                "softmax in a hidden layer", sentence, advice, activation.location, is_certain=False, remedy=remedy
             )
             return
 

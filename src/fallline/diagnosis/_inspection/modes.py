@@ -30,20 +30,17 @@ def compute_train_and_eval_losses(passes: PassRecorder) -> tuple[np.ndarray, np.
     Return None if the model has no such modes, if the loss fails in one of them, or if a loss is not finite.
     """
     training = passes.training
-    batches = range(min(_NUM_BATCHES, len(training.batches)))
+    batch_indices = range(min(_NUM_BATCHES, len(training.batches)))
 
     if isinstance(training.model, TorchModel):
-        # `record_predictions` runs the model in evaluation mode, and returns its trace first, whose `loss_value` is the
-        # loss.
-        evaluation_traces = (passes.record_predictions(training.batches[i], samples=False)[0] for i in batches)
-        evaluation_losses = np.array([trace.loss_value for trace in evaluation_traces])
-        training_losses = measurements.compute_batch_losses(training, training.x, batches)
+        evaluation_losses = np.array([_compute_torch_evaluation_loss(passes, i) for i in batch_indices])
+        training_losses = measurements.compute_batch_losses(training, training.x, batch_indices)
     elif _has_evaluation_mode(training.user_model):
         try:
             in_training = training.with_loss(_make_loss_in_mode(training.user_loss, in_evaluation_mode=False))
             in_evaluation = training.with_loss(_make_loss_in_mode(training.user_loss, in_evaluation_mode=True))
-            training_losses = measurements.compute_batch_losses(in_training, training.x, batches)
-            evaluation_losses = measurements.compute_batch_losses(in_evaluation, training.x, batches)
+            training_losses = measurements.compute_batch_losses(in_training, training.x, batch_indices)
+            evaluation_losses = measurements.compute_batch_losses(in_evaluation, training.x, batch_indices)
         except DiagnosisInterrupted:
             raise
         except Exception:  # the loss may work in only one mode, as when it passes no key for dropout
@@ -53,6 +50,12 @@ def compute_train_and_eval_losses(passes: PassRecorder) -> tuple[np.ndarray, np.
 
     losses = training_losses, evaluation_losses
     return losses if np.isfinite(losses).all() else None
+
+
+def _compute_torch_evaluation_loss(recorder: PassRecorder, batch_index: int) -> float:
+    """Return the loss of a PyTorch model in evaluation mode on one batch, or NaN if the loss fails in that mode."""
+    evaluation_trace, _ = recorder.record_predictions(recorder.training.batches[batch_index], samples=False)
+    return evaluation_trace.loss_value
 
 
 def count_trained_steps(training: Training) -> int:

@@ -31,6 +31,8 @@ _MIN_MULTI_LABEL_FRACTION = 0.1
 _NORMALIZING_OPS = ("normalize", "cosine_similarity")
 _EXTRA_ACTIVATION_FINDING = "activation before the loss"
 
+_ROUNDING_TOLERANCE = PROBABILITY_SUM_TOLERANCE  # by which rounding may take a value or a sum out of its valid range
+
 
 def check_loss_operands(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
     """Return the sign of the first fault in the predictions or the targets of one loss function, if there is any."""
@@ -134,56 +136,68 @@ def _blame_probabilities(loss_function: Node, source: Node) -> FaultSign:
 
 
 def _blame_activation(trace: Trace, loss_call: LossFunctionCall, activation: Node) -> FaultSign:
-    """Return the sign for an activation whose output is passed as logits to the loss function `loss_call`."""
-    # `ACTIVATION_RANGES` has the interval of each activation's values. An upper end above 1 marks a ReLU or a relative.
-    _, upper_bound = ACTIVATION_RANGES[activation.op]
-    effect = "classes at 0 get no gradient" if upper_bound > 1 else "the loss cannot approach 0"
+    """Report an activation whose output is wrongly passed as logits to the loss function `loss_call`."""
+    # A sigmoid or a tanh squashes the logits to at most 1. A ReLU allows large logits, but cuts negative ones to 0.
+    _, largest_output = ACTIVATION_RANGES[activation.op]
+    is_squashing = largest_output <= 1
+    effect = "the loss cannot approach 0" if is_squashing else "classes at 0 get no gradient"
     sentence = (
         f"{loss_call.node} expects logits, but gets the output of "
         f"{activation}{_describe_range(loss_call.predicted_values)}, so {effect}"
     )
 
-    # If a clamp follows, removing only the activation would leave another fault, so no remedy is offered for a trial.
-    is_clamped = activation is not find_producer(loss_call.prediction_node)
-    if is_clamped:
+    last_operation = find_producer(loss_call.prediction_node)
+    if last_operation is activation:
+        advice = f"remove this {activation}"
+        remedy = _make_skip_remedy(trace, activation)
+    else:
+        # A clamp lies between the activation and the loss. An automatic remedy could remove only one of the two.
         advice = f"remove this {activation} and the clamp after it"
-        return make_fault_sign(_EXTRA_ACTIVATION_FINDING, sentence, advice, activation.location)
-    advice = f"remove this {activation}"
-    return make_fault_sign(
-        _EXTRA_ACTIVATION_FINDING, sentence, advice, activation.location, remedy=_make_skip_remedy(trace, activation)
-    )
+        remedy = None
+    return make_fault_sign(_EXTRA_ACTIVATION_FINDING, sentence, advice, activation.location, remedy=remedy)
 
 
 def _check_clipped_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
-    """Return a sign if many logits equal their minimum or their maximum, as after a ReLU or a clamp.
-
-    This test looks at the values, so it works whichever operation has cut them off. Large bounds are ignored, since
-    they are masks or harmless guards.
-    """
+    """Report logits that were clipped, as by a ReLU or a clamp, so that many of them equal their minimum or maximum."""
     source = find_producer(loss_call.prediction_node)
     logits = loss_call.predicted_values
     if loss_call.prediction_kind not in ("logits", "binary logits") or logits is None or logits.size < 2:
         return None
-    if has_parameter_operand(source) or not source.inputs:
-        return None  # a layer can also give equal logits: for inputs of 0 it repeats its bias
 
-    for bound in (logits.min(), logits.max()):
-        is_at_bound = logits == bound
-        count = int(is_at_bound.sum())
-        are_many_at_bound = count >= max(_MIN_CLIPPED_FRACTION * logits.size, _MIN_CLIPPED_LOGITS)
-        differs_between_examples = np.any(is_at_bound != is_at_bound[0])  # false for a zero-initialized layer
-        if abs(bound) < _SATURATED_LOGIT and are_many_at_bound and differs_between_examples:
+    # A layer can give equal logits without clipping, since it returns its bias for every input of 0.
+    comes_from_layer = has_parameter_operand(source)
+    if comes_from_layer or not source.inputs:
+        return None
+
+    for extreme in (logits.min(), logits.max()):
+        if _are_logits_clipped_at(logits, extreme):
+            clipped_fraction = int((logits == extreme).sum()) / logits.size
             sentence = (
-                f"{loss_call.node} expects logits, but {source} cuts {count / logits.size:.0%} of them off at "
-                f"{bound:.3g}, where they get no gradient"
+                f"{loss_call.node} expects logits, but {source} cuts {clipped_fraction:.0%} of them off at "
+                f"{extreme:.3g}, where they get no gradient"
             )
+
+            # The remedy replaces the clamp by its first operand, which must therefore hold the unclipped logits.
             operand = source.inputs[0]
-            is_removable = source.op in CLAMP_OPS and operand.depends_on_parameters and operand.shape == source.shape
-            remedy = _make_skip_remedy(trace, source) if is_removable else None
-            return make_fault_sign(
-                _EXTRA_ACTIVATION_FINDING, sentence, f"remove this {source}", source.location, remedy=remedy
-            )
+            is_operand_logits = operand.depends_on_parameters and operand.shape == source.shape
+            remedy = _make_skip_remedy(trace, source) if source.op in CLAMP_OPS and is_operand_logits else None
+            advice = f"remove this {source}"
+            return make_fault_sign(_EXTRA_ACTIVATION_FINDING, sentence, advice, source.location, remedy=remedy)
     return None
+
+
+def _are_logits_clipped_at(logits: np.ndarray, extreme: float) -> bool:
+    """Return whether many of the `logits` equal their `extreme` value, in a way that indicates harmful clipping."""
+    is_at_extreme = logits == extreme
+    are_many = int(is_at_extreme.sum()) >= max(_MIN_CLIPPED_FRACTION * logits.size, _MIN_CLIPPED_LOGITS)
+
+    # Equal logits of a large magnitude come from a mask, or from a harmless guard against overflow.
+    is_moderate = abs(extreme) < _SATURATED_LOGIT
+
+    # Clipping affects different entries in different examples. A zero-initialized layer treats all examples alike.
+    first_example_pattern = is_at_extreme[0]
+    do_examples_differ = np.any(is_at_extreme != first_example_pattern)
+    return bool(are_many and is_moderate and do_examples_differ)
 
 
 def _check_softmax_axis(trace: Trace, loss_call: LossFunctionCall, softmax: Node) -> FaultSign | None:
@@ -211,7 +225,7 @@ def _check_softmax_axis(trace: Trace, loss_call: LossFunctionCall, softmax: Node
 
 
 def _check_log_probabilities(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
-    """Return a sign if a loss function that expects log probabilities, such as `nll_loss`, gets positive numbers."""
+    """Report a loss function that expects log probabilities, such as `nll_loss`, but gets positive numbers."""
     loss_function = loss_call.node
     source = find_producer(loss_call.prediction_node)
     values = loss_call.predicted_values
@@ -224,20 +238,20 @@ def _check_log_probabilities(trace: Trace, loss_call: LossFunctionCall) -> Fault
     if source.op == "log_softmax":
         return _check_softmax_axis(trace, loss_call, source)
 
-    # Only positive values are evidence. Weighted log probabilities, as in the focal loss, need not be normalized.
-    if not values.max() > PROBABILITY_SUM_TOLERANCE:
+    # A log probability is never positive. The normalization is not tested, since the focal loss rescales the values.
+    has_positive_values = values.max() > _ROUNDING_TOLERANCE
+    if not has_positive_values:
         return None
 
     kind = "probabilities" if _are_probabilities(values) else "positive values"
     sentence = f"{loss_function} expects log probabilities, but gets {kind} from {source}{_describe_range(values)}"
     advice = "end the model with log_softmax, or pass logits to cross_entropy"
 
-    # A trial inserts a log_softmax, unless the values come from an activation, which would have to go first.
-    remedy = (
-        None
-        if source.op in ACTIVATION_RANGES
-        else Remedy("with log_softmax", make_operation_edit(trace.nodes, loss_function, "log_softmax"))
-    )
+    # Inserting a log_softmax repairs raw scores, but not the output of an activation such as a softmax.
+    comes_from_activation = source.op in ACTIVATION_RANGES
+    remedy = None
+    if not comes_from_activation:
+        remedy = Remedy("with log_softmax", edit=make_operation_edit(trace.nodes, loss_function, change="log_softmax"))
     return make_fault_sign("no log probabilities", sentence, advice, loss_function.location, remedy=remedy)
 
 
@@ -321,34 +335,34 @@ def _check_class_indices(loss_call: LossFunctionCall, labels: np.ndarray) -> Fau
 
 
 def _check_target_probabilities(loss_call: LossFunctionCall, targets: np.ndarray) -> FaultSign | None:
-    """Return a sign if targets that must be probabilities leave [0, 1], or sum to more than 1 over the classes.
-
-    `loss_call.has_class_axis` is true for a softmax loss, whose targets have the classes on their last axis, and false
-    for a binary one.
-    """
+    """Report targets that must be probabilities, but lie outside [0, 1] or sum to more than 1 over the classes."""
     loss_function = loss_call.node
-    if targets.min() < -PROBABILITY_SUM_TOLERANCE or targets.max() > 1 + PROBABILITY_SUM_TOLERANCE:
+    location = loss_function.location
+    is_softmax_loss = loss_call.has_class_axis  # otherwise the loss is binary
+    if targets.min() < -_ROUNDING_TOLERANCE or targets.max() > 1 + _ROUNDING_TOLERANCE:
         sentence = f"the targets of {loss_function} must be probabilities, but are not{_describe_range(targets)}"
         advice = "scale them to [0, 1]"
-        if loss_call.has_class_axis:
+        if is_softmax_loss:
             advice += "; pass class numbers as integers, without a class axis"
-        return make_fault_sign("targets out of range", sentence, advice, loss_function.location)
-    if not loss_call.has_class_axis:
+        return make_fault_sign("targets out of range", sentence, advice, location)
+    if not is_softmax_loss:
         return None
 
-    # A single vector of targets with a sum above 1 holds the labels of a batch, not one distribution.
-    if targets.ndim == 1 and targets.sum() > 1 + PROBABILITY_SUM_TOLERANCE:
+    # A softmax loss reads a vector of targets as one distribution over classes. If the vector sums to more than 1, it
+    # really holds one binary label for each example.
+    if targets.ndim == 1 and targets.sum() > 1 + _ROUNDING_TOLERANCE:
         sentence = (
             f"{loss_function} gets one vector of {len(targets)} predictions, so it takes the examples for the classes"
         )
-        return make_fault_sign(
-            "softmax over the wrong axis", sentence, "use a sigmoid loss for a single output", loss_function.location
-        )
+        advice = "use a sigmoid loss for a single output"
+        return make_fault_sign("softmax over the wrong axis", sentence, advice, location)
 
     # Many examples with several labels suggest a multi-label task, which a softmax cannot fit.
-    sums = targets.sum(axis=-1)
-    if np.mean(sums > _MULTI_LABEL_SUM_THRESHOLD) > _MIN_MULTI_LABEL_FRACTION:
-        sentence = f"{loss_function} picks one class, but the targets of an example sum to up to {sums.max():.3g}"
+    sums_over_classes = targets.sum(axis=-1)
+    has_several_labels = sums_over_classes > _MULTI_LABEL_SUM_THRESHOLD
+    if np.mean(has_several_labels) > _MIN_MULTI_LABEL_FRACTION:
+        largest_sum = sums_over_classes.max()
+        sentence = f"{loss_function} picks one class, but the targets of an example sum to up to {largest_sum:.3g}"
         advice = "use a sigmoid loss for several labels"
-        return make_fault_sign("targets out of range", sentence, advice, loss_function.location, is_certain=False)
+        return make_fault_sign("targets out of range", sentence, advice, location, is_certain=False)
     return None

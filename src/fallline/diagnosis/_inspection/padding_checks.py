@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 import numpy as np
 from jaxtyping import PyTree
@@ -18,66 +20,103 @@ _NUM_EXAMPLE_COPIES = 2  # of the example: a batch of one loses its axis in `squ
 _MIN_PADDING_LENGTH = 3  # equal tokens at the end of a row, from which they count as padding where no mask says so
 
 
+class _PaddedText(NamedTuple):
+    """One example in a batch of padded texts."""
+
+    token_shape: tuple[int, ...]  # (examples, tokens), of the whole batch
+    row: int  # the index of the example
+    text_positions: np.ndarray
+    padding_positions: np.ndarray
+
+
 def check_padding_invariance(
     batch: PyTree, predictions: np.ndarray, predict: Callable[[PyTree], np.ndarray | None], tolerance: float
 ) -> Iterator[FaultSign]:
-    """Yield a sign if the prediction for the shortest text of a batch changes when its padding is removed.
+    """Report a fault if the prediction for the shortest text of a batch changes when its padding is removed.
 
     **Arguments:**
     - `predictions`: the predictions for the whole `batch`, with the classes on the last axis.
     - `predict`: computes the predictions for another batch.
     - `tolerance`: the relative change that rounding can cause.
     """
-    # `is_text` has the shape (examples, tokens), and is False at padding. The predictions must split evenly by example.
-    is_text = _find_text_mask(batch)
-    if is_text is None or predictions[..., 0].size % len(is_text) != 0:
+    text = _find_shortest_padded_text(batch, predictions)
+    if text is None:
         return
+    example_count, _ = text.token_shape
+    class_count = predictions.shape[-1]
+    padding_length = len(text.padding_positions)
+    text_start = text.text_positions[0]
+
+    unpadded = _predict_single_text(predict, batch, text, text.text_positions, class_count)
+    padded = predictions.reshape(example_count, -1, class_count)[text.row].astype(float)
+    standard_deviation, max_harmless_change = _measure_spread_and_threshold(predictions, tolerance)
+    change = _measure_padding_effect(padded, unpadded, text_start, padding_length)
+    does_padding_matter = max_harmless_change > 0 and change > max_harmless_change
+    if not does_padding_matter:
+        return
+
+    # Repeat the test with the padding moved to the other side of the text.
+    if text_start > 0:
+        side, other_side = "left", "right"
+        swapped_positions = np.concatenate([text.text_positions, text.padding_positions])
+        swapped_text_start = 0
+    else:
+        side, other_side = "right", "left"
+        swapped_positions = np.concatenate([text.padding_positions, text.text_positions])
+        swapped_text_start = padding_length
+    swapped = _predict_single_text(predict, batch, text, swapped_positions, class_count)
+    change_on_other_side = _measure_padding_effect(swapped, unpadded, swapped_text_start, padding_length)
+
+    sentence = (
+        f"without its {padding_length} tokens of padding on the {side}, "
+        f"an example's prediction changes by {change:.2g}, where predictions differ by {standard_deviation:.2g}"
+    )
+    advice = "pass the attention mask on and pool with it; check the pad_token_id of the model's configuration"
+    if change_on_other_side <= max_harmless_change:
+        sentence += f"; with the padding on the {other_side} it does not"
+        advice = f"pad on the {other_side}, or compute the position_ids and the pooled token from the attention mask"
+    yield make_fault_sign("predictions depend on the padding", sentence, advice)
+
+
+def _find_shortest_padded_text(batch: PyTree, predictions: np.ndarray) -> _PaddedText | None:
+    """Locate the shortest text of a batch. Return None unless that text has padding and can be tested.
+
+    The test needs a text without gaps, and equally many `predictions` for each example.
+    """
+    is_text = _find_text_mask(batch)  # of shape (examples, tokens), and False at padding
+    if is_text is None:
+        return None
+    prediction_count = math.prod(predictions.shape[:-1])
+    if prediction_count % len(is_text) != 0:
+        return None
 
     row = int(np.argmin(is_text.sum(axis=1)))
     text_positions = np.flatnonzero(is_text[row])
     padding_positions = np.flatnonzero(~is_text[row])
-    padding_length = len(padding_positions)
     is_contiguous = len(text_positions) > 1 and np.ptp(text_positions) < len(text_positions)
-    if not padding_length or not is_contiguous:
-        return
+    if len(padding_positions) == 0 or not is_contiguous:
+        return None
+    return _PaddedText(is_text.shape, row, text_positions, padding_positions)
 
-    class_count = predictions.shape[-1]
 
-    def predict_row(positions: np.ndarray) -> np.ndarray | None:
-        """Return the predictions for the shortest text, when it consists of only the tokens at `positions`."""
-        result = predict(_make_single_example_batch(batch, is_text.shape, row, positions, text_positions))
-        if result is None or result.shape[-1] != class_count:
-            return None
-        return result.reshape(_NUM_EXAMPLE_COPIES, -1, class_count)[0].astype(float)
+def _predict_single_text(
+    predict: Callable[[PyTree], np.ndarray | None],
+    batch: PyTree,
+    text: _PaddedText,
+    kept_positions: np.ndarray,
+    class_count: int,
+) -> np.ndarray | None:
+    """Run the model on one text of `batch`, reduced to the tokens at `kept_positions`, and return its predictions.
 
-    unpadded = predict_row(text_positions)
-    padded = predictions.reshape(len(is_text), -1, class_count)[row].astype(float)
-    prediction_spread, threshold = _measure_spread_and_threshold(predictions, tolerance)
-    change = _measure_padding_effect(padded, unpadded, text_positions[0], padding_length)
-    does_padding_matter = change > threshold > 0
-    if not does_padding_matter:
-        return
+    The result has one row for each prediction. It is None if the model fails, or predicts another number of classes.
+    """
+    predictions = predict(_make_single_example_batch(batch, text, kept_positions))
+    if predictions is None or predictions.shape[-1] != class_count:
+        return None
 
-    if text_positions[0] > 0:
-        side, other_side = "left", "right"
-        swapped_positions = np.concatenate([text_positions, padding_positions])
-        swapped_text_start = 0
-    else:
-        side, other_side = "right", "left"
-        swapped_positions = np.concatenate([padding_positions, text_positions])
-        swapped_text_start = padding_length
-    sentence = (
-        f"without its {padding_length} tokens of padding on the {side}, "
-        f"an example's prediction changes by {change:.2g}, where predictions differ by {prediction_spread:.2g}"
-    )
-    advice = "pass the attention mask on and pool with it; check the pad_token_id of the model's configuration"
-
-    # If padding on the other side is harmless, only the side is to blame.
-    swapped = predict_row(swapped_positions)
-    if _measure_padding_effect(swapped, unpadded, swapped_text_start, padding_length) <= threshold:
-        sentence += f"; with the padding on the {other_side} it does not"
-        advice = f"pad on the {other_side}, or compute the position_ids and the pooled token from the attention mask"
-    yield make_fault_sign("predictions depend on the padding", sentence, advice)
+    # The new batch repeats the text, since a model may fail on a batch of one. The first copy suffices.
+    predictions_by_copy = predictions.reshape(_NUM_EXAMPLE_COPIES, -1, class_count)
+    return predictions_by_copy[0].astype(float)
 
 
 def _measure_spread_and_threshold(predictions: np.ndarray, tolerance: float) -> tuple[float, float]:
@@ -149,33 +188,37 @@ def _infer_text_mask(tokens: np.ndarray) -> np.ndarray | None:
     return ~is_trailing
 
 
-def _make_single_example_batch(
-    batch: PyTree, shape: tuple[int, ...], row: int, positions: np.ndarray, text_mask: np.ndarray
-) -> PyTree:
-    """Return a batch of `_NUM_EXAMPLE_COPIES` copies of one example, with only some of its tokens.
+def _make_single_example_batch(batch: PyTree, text: _PaddedText, kept_positions: np.ndarray) -> PyTree:
+    """Return a batch that consists of a few copies of one example, with only the input tokens at `kept_positions`.
 
-    **Arguments:**
-    - `shape`: the shape (examples, tokens) of the input tokens in `batch`.
-    - `row`: the index of the example.
-    - `positions`: the positions of the tokens to keep, in their new order. The arrays of a decoder keep all positions.
-    - `text_mask`: the indices of the example's positions that are not padding.
+    `text` locates the example in `batch`. The arrays that belong to a decoder keep all their tokens.
     """
+    example_count, token_count = text.token_shape
 
     def select(path: str, array: PyTree) -> PyTree:
         """Return the new version of one array of the batch, in its original array type."""
-        has_row_per_example = array.ndim and len(array) == shape[0]
+        has_row_per_example = array.ndim > 0 and len(array) == example_count
         if not has_row_per_example:
             return array
-        values = batch_array_to_numpy(array)[[row] * _NUM_EXAMPLE_COPIES]
+        repeated_row = np.full(_NUM_EXAMPLE_COPIES, text.row)
+        copies = batch_array_to_numpy(array)[repeated_row]
 
-        has_column_per_token = values.shape[1:2] == shape[1:]
-        if not has_column_per_token or "decoder" in path:
-            return convert_to_match(values, array)
-
-        # Positive labels outside the text belong to a decoder whose sequences happen to be as long as the input.
-        are_integer_labels = "label" in path and values.dtype.kind == "i"
-        if are_integer_labels and np.any(np.delete(values, text_mask, axis=1) > 0):
-            return convert_to_match(values, array)
-        return convert_to_match(values[:, positions], array)
+        has_column_per_token = copies.ndim > 1 and copies.shape[1] == token_count
+        if has_column_per_token and not _belongs_to_decoder(path, copies, text.text_positions):
+            return convert_to_match(copies[:, kept_positions], array)
+        return convert_to_match(copies, array)
 
     return map_arrays(select, batch)
+
+
+def _belongs_to_decoder(path: str, values: np.ndarray, text_positions: np.ndarray) -> bool:
+    """Return whether an array of shape (examples, tokens) describes a decoder's sequence, and not the input text."""
+    if "decoder" in path:
+        return True
+    are_integer_labels = "label" in path and values.dtype.kind == "i"
+    if not are_integer_labels:
+        return False
+
+    # Labels of the input text would be 0 or negative wherever the input is padding.
+    labels_at_padding = np.delete(values, text_positions, axis=1)
+    return bool(np.any(labels_at_padding > 0))

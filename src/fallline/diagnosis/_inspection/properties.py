@@ -37,6 +37,8 @@ _STEPS_TO_SETTLE_STATISTICS = (
     100  # after which a running average with the usual momentum of 0.1 has long forgotten its start
 )
 
+_MIN_LOGIT_SCALING_GAIN = _FITTED_LOSS_FRACTION  # as a fraction of the loss of guessing
+
 
 def find_collapsed_predictions(passes: PassRecorder, steps: int) -> Iterator[FaultSign]:
     """Yield a sign if the predictions do not correlate with their targets, neither now nor after `steps` more steps.
@@ -117,38 +119,41 @@ def find_mode_gap(
 
 
 def find_bounded_logits(passes: PassRecorder, steps: int, loss_magnitude: float) -> Iterator[FaultSign]:
-    """Yield a sign if the model cannot fit even a single batch because its logits are bounded.
+    """Report a model that cannot fit even a single batch because its logits are bounded.
 
-    Each attempt to fit the batch takes `steps` steps. The fit succeeds if the loss falls to a small fraction of
-    `loss_magnitude`, which is the loss of guessing.
+    The model is trained on the first batch at several learning rates, for `steps` steps each. The fit succeeds if the
+    loss falls to a small fraction of `loss_magnitude`, which is the loss of random guessing.
     """
     training = passes.training
     target_loss = _FITTED_LOSS_FRACTION * loss_magnitude
-    x, loss = _fit_first_batch(training, steps, target_loss)
-    if loss < target_loss:
+    fitted_x, fitted_loss = _fit_first_batch(training, steps, target_loss)
+    if fitted_loss < target_loss:
         return
 
     # Noisy data and regularizers also prevent a fit. So blame the logits only if scaling them up would lower the loss.
-    loss_calls = passes.record_trace(training.batches[0], x).loss_function_calls
+    loss_calls = passes.record_trace(training.batches[0], fitted_x).loss_function_calls
     if not loss_calls:
         return
     loss_call = loss_calls[0]
-    does_scaling_help = _measure_logit_scaling_gain(loss_call) > _FITTED_LOSS_FRACTION
+    does_scaling_help = _measure_logit_scaling_gain(loss_call) > _MIN_LOGIT_SCALING_GAIN
     if not does_scaling_help:
         return
 
-    # The sign is certain if larger logits also help the current model on held-out batches.
-    _, held_out_batches = trials.split_train_and_held_out(len(training.batches))
-    traces = (passes.record_trace(training.batches[i], seed=i) for i in held_out_batches[:_NUM_BATCHES])
-    gain = np.mean([_measure_logit_scaling_gain(trace.loss_function_calls[0]) for trace in traces])
+    # The fault is certain if larger logits also help the current model on held-out batches.
+    _, held_out_indices = trials.split_train_and_held_out(len(training.batches))
+    traces = (passes.record_trace(training.batches[i], seed=i) for i in held_out_indices[:_NUM_BATCHES])
+    relative_gain = np.mean([_measure_logit_scaling_gain(trace.loss_function_calls[0]) for trace in traces])
+    is_certain = bool(relative_gain > MIN_CLEAR_GAIN)
 
+    largest_rate_factor = max(_RATE_FACTORS)
     sentence = (
-        f"trained on one batch alone, at up to {_RATE_FACTORS[-1]:.0f} times the rate, the loss stays at {loss:.3g}; "
-        f"on other batches, logits {_LOGIT_FACTOR:.0f} times as large would lower it by {gain:.0%} of that of guessing"
+        f"trained on one batch alone, at up to {largest_rate_factor:.0f} times the rate, "
+        f"the loss stays at {fitted_loss:.3g}; on other batches, logits {_LOGIT_FACTOR:.0f} times as large "
+        f"would lower it by {relative_gain:.0%} of that of guessing"
     )
     advice = "look for what bounds the logits, such as a normalization; divide cosines by a temperature, such as 0.05"
     location = find_producer(loss_call.prediction_node).location or loss_call.node.location
-    yield make_fault_sign("bounded logits", sentence, advice, location, is_certain=bool(gain > MIN_CLEAR_GAIN))
+    yield make_fault_sign("bounded logits", sentence, advice, location, is_certain=is_certain)
 
 
 def _fit_first_batch(training: Training, steps: int, target_loss: float) -> tuple[PyTree, float]:

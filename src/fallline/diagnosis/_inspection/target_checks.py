@@ -28,6 +28,9 @@ _NUM_LEADING_POSITIONS = 4  # of the labeled part of a sequence, which are judge
 _MAX_CLASSES = 100  # of a classifier whose classes should all occur; with more, rare ones are usual
 _TARGETS_PER_CLASS = 20  # on average: a class with a quarter of the mean frequency is then missed in under 1% of cases
 
+_LAST_POSITION = -1  # the code for the last labeled token of a sequence, in `PerTargetResults.positions`
+_MIN_OCCURRENCES_PER_LABEL = 4  # on average, from which the frequencies of the labels count as reliable
+
 
 class PerTargetResults(NamedTuple):
     """The targets that a cross entropy counts, with one entry for each in every array.
@@ -45,49 +48,65 @@ class PerTargetResults(NamedTuple):
 
 
 def read_per_target_results(loss: Tensor, num_examples: int) -> PerTargetResults | None:
-    """Return the label, the loss and the correctness of each target that a PyTorch cross entropy counts.
+    """Return the label, the loss and the correctness of each target that a PyTorch cross entropy does not ignore.
 
-    They are read from the tensors that its `NllLoss` node has saved for the backward pass. Return None if there is no
-    such node just behind `loss`. `num_examples` is the batch size, by which the targets are split into sequences.
+    They are read from the tensors that the cross entropy has saved for the backward pass. Return None if these tensors
+    are unavailable. `num_examples` is the batch size, by which the targets are split into sequences.
     """
-    torch = import_torch()
-    nearest_nodes = itertools.islice(walk_autograd_graph(loss), _MAX_SEARCHED_AUTOGRAD_NODES)
-    function = next((function for function in nearest_nodes if type(function).__name__.startswith("NllLoss")), None)
-
-    # Under gradient checkpointing a saved tensor has an unpack hook, and reading it would compute it again.
-    if function is None or getattr(function._raw_saved_self, "unpack_hook", True) is not None:
+    saved = _read_saved_cross_entropy_inputs(loss)
+    if saved is None:
         return None
-    log_probabilities = function._saved_self.detach()
-    labels = function._saved_target
-    if type(log_probabilities) is not torch.Tensor or log_probabilities.is_meta or log_probabilities.ndim < 2:
-        return None
+    log_probabilities, labels, ignore_index = saved
 
     class_count = log_probabilities.shape[1]
-    is_counted = (labels >= 0) & (labels < class_count)
-    if 0 <= function._saved_ignore_index < class_count:
-        is_counted &= labels != function._saved_ignore_index
+    is_valid_label = (labels >= 0) & (labels < class_count)
+    if 0 <= ignore_index < class_count:
+        is_valid_label &= labels != ignore_index
     label_log_probabilities = log_probabilities.gather(1, labels.clamp(0, class_count - 1).unsqueeze(1)).squeeze(1)
-    is_right = log_probabilities.argmax(1) == labels
+    is_correct = log_probabilities.argmax(1) == labels
 
-    # Stack the four results, so that a single copy brings them to the host.
-    columns = torch.stack(
-        [column.float().flatten() for column in (labels, -label_log_probabilities, is_right, is_counted)]
-    )
-    labels, losses, is_right, is_counted = as_array(columns)
+    # Stack the four results as floats, so that a single copy brings them from the device to the host.
+    results = (labels, -label_log_probabilities, is_correct, is_valid_label)
+    stacked_results = import_torch().stack([result.float().flatten() for result in results])
+    host_labels, host_losses, host_is_correct, host_is_valid = as_array(stacked_results)
+    is_kept = host_is_valid.astype(bool)
 
-    is_counted = is_counted.astype(bool)
-    has_sequences = 0 < num_examples < len(labels) and len(labels) % num_examples == 0
-    positions = _number_positions(is_counted.reshape(num_examples, -1)) if has_sequences else None
+    target_count = len(host_labels)
+    has_sequences = 0 < num_examples < target_count and target_count % num_examples == 0
+    positions = _compute_sequence_positions(is_kept.reshape(num_examples, -1)) if has_sequences else None
     return PerTargetResults(
-        labels=labels[is_counted].astype(int),
-        losses=losses[is_counted],
-        is_predicted_correctly=is_right[is_counted].astype(bool),
+        labels=host_labels[is_kept].astype(int),
+        losses=host_losses[is_kept],
+        is_predicted_correctly=host_is_correct[is_kept].astype(bool),
         positions=positions,
         num_classes=class_count,
     )
 
 
-def _number_positions(is_counted: np.ndarray) -> np.ndarray:
+def _read_saved_cross_entropy_inputs(loss: Tensor) -> tuple[Tensor, Tensor, int] | None:
+    """Return the log probabilities, the labels and the `ignore_index` that a cross entropy has saved for autograd.
+
+    Return None if no cross entropy is among the last operations of `loss`, or if its tensors cannot be read cheaply.
+    """
+    nearest_nodes = itertools.islice(walk_autograd_graph(loss), _MAX_SEARCHED_AUTOGRAD_NODES)
+    nll_node = next((node for node in nearest_nodes if type(node).__name__.startswith("NllLoss")), None)
+    if nll_node is None:
+        return None
+
+    # Under gradient checkpointing a saved tensor has an unpack hook, and reading the tensor would compute it again.
+    saved_input = nll_node._raw_saved_self
+    is_known_to_have_no_hook = hasattr(saved_input, "unpack_hook") and saved_input.unpack_hook is None
+    if not is_known_to_have_no_hook:
+        return None
+
+    log_probabilities = nll_node._saved_self.detach()
+    labels = nll_node._saved_target
+    if type(log_probabilities) is not import_torch().Tensor or log_probabilities.is_meta or log_probabilities.ndim < 2:
+        return None
+    return log_probabilities, labels, nll_node._saved_ignore_index
+
+
+def _compute_sequence_positions(is_counted: np.ndarray) -> np.ndarray:
     """Return the `PerTargetResults.positions` of the true entries of a mask that has one row for each sequence."""
     positions = np.cumsum(is_counted, axis=1) - 1
     is_last = positions == positions[:, -1:]
@@ -147,24 +166,30 @@ def _find_single_class(targets: PerTargetResults, location: str) -> Iterator[Fau
 
 
 def _find_absent_classes(targets: PerTargetResults, location: str) -> Iterator[FaultSign]:
-    """Yield an uncertain sign if some outputs of a classifier never occur as a label; rare classes can cause that too.
+    """Report as a possible fault that a classifier has outputs for classes which no label belongs to.
 
-    Targets with `positions` belong to sequences, and are not judged. `location` names the loss function in the message.
+    The fault is uncertain, since those classes may just be rare. `location` names the loss function in the message.
     """
-    is_classifier = targets.positions is None and targets.num_classes <= _MAX_CLASSES
-    if not is_classifier or len(targets.labels) < _TARGETS_PER_CLASS * targets.num_classes:
+    label_count = len(targets.labels)
+    class_count = targets.num_classes
+    has_one_label_per_example = targets.positions is None
+    is_classifier = has_one_label_per_example and class_count <= _MAX_CLASSES
+    if not is_classifier or label_count < _TARGETS_PER_CLASS * class_count:
         return
 
-    absent_classes = np.setdiff1d(np.arange(targets.num_classes), targets.labels)
-    if absent_classes.size:
-        sentence = (
-            f"{absent_classes.size} of {targets.num_classes} classes are none of {len(targets.labels)} labels, "
-            f"the first of them class {absent_classes[0]}"
-        )
-        advice = "number the classes from 0, and give the model one output for each"
-        yield make_fault_sign("class never a label", sentence, advice, location, is_certain=False)._replace(
-            can_explain_stall=False
-        )
+    absent_classes = np.setdiff1d(np.arange(class_count), targets.labels)
+    if absent_classes.size == 0:
+        return
+
+    sentence = (
+        f"{absent_classes.size} of {class_count} classes are none of {label_count} labels, "
+        f"the first of them class {absent_classes[0]}"
+    )
+    advice = "number the classes from 0, and give the model one output for each"
+    report = make_fault_sign("class never a label", sentence, advice, location, is_certain=False)
+
+    # Unused outputs do not prevent learning, so they must not be blamed if the training stalls.
+    yield report._replace(can_explain_stall=False)
 
 
 def _are_other_targets_learned(targets: PerTargetResults, is_suspect: np.ndarray) -> bool:
@@ -209,28 +234,23 @@ def _find_unlearned_label(
 
 
 def _find_unlearned_position(targets: PerTargetResults, location: str) -> Iterator[FaultSign]:
-    """Yield a sign for a sequence position at which the model is never right, although it has learned other positions.
+    """Report a sequence position at which the model is never right, although it has learned the other positions.
 
-    The first few labeled positions are tested, and the last position, which has the number −1. The loss at the
-    position must clearly exceed the loss of guessing.
+    The first few labeled positions and the last position are tested. The loss at the position must clearly exceed the
+    loss of guessing.
     """
     if targets.positions is None:
         return
-    for position in (*range(_NUM_LEADING_POSITIONS), -1):
+    for position in (*range(_NUM_LEADING_POSITIONS), _LAST_POSITION):
         is_at_position = targets.positions == position
         count = int(is_at_position.sum())
         if count < _MIN_TARGETS or targets.is_predicted_correctly[is_at_position].any():
             continue
+
         mean_loss = targets.losses[is_at_position].mean()
-        labels = targets.labels[is_at_position]
-
-        # Guess the labels by their frequencies if each label occurs several times. Otherwise guess uniformly.
-        are_frequencies_reliable = count >= _NUM_LEADING_POSITIONS * len(np.unique(labels))
-        frequency_loss = _compute_frequency_baseline(labels).mean()
-        guessing_loss = frequency_loss if are_frequencies_reliable else math.log(targets.num_classes)
-
+        guessing_loss = _estimate_guessing_loss(targets.labels[is_at_position], targets.num_classes)
         if mean_loss > guessing_loss + _MIN_EXCESS_LOSS and _are_other_targets_learned(targets, is_at_position):
-            label_name = "the last label" if position == -1 else f"label number {position + 1}"
+            label_name = "the last label" if position == _LAST_POSITION else f"label number {position + 1}"
             sentence = (
                 f"{label_name} of a sequence is never predicted in {count} examples: its loss is {mean_loss:.3g}, "
                 f"and that of the other positions {targets.losses[~is_at_position].mean():.3g}"
@@ -238,3 +258,11 @@ def _find_unlearned_position(targets: PerTargetResults, location: str) -> Iterat
             advice = "check the mask and the shift of the labels there, and that the input before it is no padding"
             yield make_warning_sign("position stays unlearned", sentence, advice, location)
             return
+
+
+def _estimate_guessing_loss(labels: np.ndarray, class_count: int) -> float:
+    """Return the cross entropy of guessing `labels` by their frequencies, or uniformly if there are too few labels."""
+    are_frequencies_reliable = len(labels) >= _MIN_OCCURRENCES_PER_LABEL * len(np.unique(labels))
+    if are_frequencies_reliable:
+        return _compute_frequency_baseline(labels).mean()
+    return math.log(class_count)

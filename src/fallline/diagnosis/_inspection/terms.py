@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -28,24 +29,29 @@ _NUM_BATCHES = 6  # enough for a standard error
 
 
 def split_loss_terms(trace: Trace) -> list[Node]:
-    """Return the graph nodes of the loss's summands that depend on parameters, each including its own weight.
+    """Return the graph nodes of the loss's summands that depend on parameters.
 
-    For (a + 0.1 b) / n these are a and 0.1 b.
+    For the loss (a + 0.1 b) / n, these are the nodes of a and of 0.1 b.
     """
+    return [] if trace.loss_node is None else _list_summands(trace.loss_node)
 
-    def split(node: Node) -> list[Node]:
-        """Return the summands of one node. Anything but a sum or a scaling of scalars is a single term."""
-        operands = node.parameter_dependent_inputs
-        if node.size != 1 or any(operand.size != 1 for operand in operands):
-            return [node]
-        if node.op == "add":
-            return [term for operand in operands for term in split(operand)]
 
-        # A factor of a whole sum is passed over, while that of a single term stays with it.
-        inner_terms = split(operands[0]) if node.op in _SCALING_OPS and len(operands) == 1 else []
-        return inner_terms if len(inner_terms) > 1 else [node]
+def _list_summands(node: Node) -> list[Node]:
+    """Split a scalar sum recursively into the summands that depend on parameters. Any other node is one summand."""
+    operands = node.parameter_dependent_inputs
+    is_scalar_operation = node.size == 1 and all(operand.size == 1 for operand in operands)
+    if not is_scalar_operation:
+        return [node]
+    if node.op == "add":
+        return [summand for operand in operands for summand in _list_summands(operand)]
 
-    return [] if trace.loss_node is None else split(trace.loss_node)
+    # A scaled sum such as (a + b) / n is split into a and b. A scaled single term such as 0.1 b stays whole.
+    if node.op in _SCALING_OPS and len(operands) == 1:
+        inner_summands = _list_summands(operands[0])
+        is_scaled_sum = len(inner_summands) > 1
+        if is_scaled_sum:
+            return inner_summands
+    return [node]
 
 
 def _is_linear_in_scalars(node: Node) -> bool:
@@ -55,65 +61,77 @@ def _is_linear_in_scalars(node: Node) -> bool:
 
 
 def list_gradient_free_terms(trace: Trace) -> list[Node]:
-    """Return the additions that add a term to the loss which comes from the model but has no gradient.
+    """Find the terms of the loss that were computed by the model but have lost their gradient.
 
-    An example is the addition in `loss + penalty.item()`.
+    An example is `loss + penalty.item()`. For each such term, the result has the node that adds the term to the loss.
     """
     if trace.loss_node is None:
         return []
 
     # Consider only the scalar sums and scalings at the end of the loss.
-    linear_part = list(walk_ancestors([trace.loss_node], should_descend=_is_linear_in_scalars))
-    with_gradient = {node for node in linear_part if node.passes_gradient}
+    final_nodes = list(walk_ancestors([trace.loss_node], should_descend=_is_linear_in_scalars))
+    differentiable_nodes = {node for node in final_nodes if node.passes_gradient}
 
     additions: list[Node] = []
-    for addition in linear_part:
-        # `summand_values` is set only for a sum of two scalars of which exactly one has a gradient.
-        if addition.summand_values is None:
+    for node in final_nodes:
+        adds_term_without_gradient = node.summand_values is not None  # these values are recorded only for such sums
+        if not adds_term_without_gradient:
             continue
-        term_ancestors = list(walk_ancestors(operand for operand in addition.inputs if not operand.passes_gradient))
+        term_ancestors = list(walk_ancestors(operand for operand in node.inputs if not operand.passes_gradient))
 
-        # A term that is computed from the rest of the loss is intended. It gives a surrogate loss another value.
-        if with_gradient.intersection(term_ancestors):
+        # A formula such as `loss + (value - loss).detach()` is deliberate, so nothing is reported for such a loss.
+        is_computed_from_loss = not differentiable_nodes.isdisjoint(term_ancestors)
+        if is_computed_from_loss:
             return []
-
-        # The term was either detached, or is a plain number that may come from an earlier call such as `item`.
-        is_detached = any(ancestor.passes_gradient for ancestor in term_ancestors)
-        is_number = not any(ancestor.depends_on_parameters or ancestor.batch_input_paths for ancestor in term_ancestors)
-        follows_item_call = any(
-            escape.depends_on_parameters and escape.index <= addition.index for escape in trace.escaping_nodes
-        )
-        if is_detached or (is_number and follows_item_call):
-            additions.append(addition)
+        if _has_lost_gradient(term_ancestors, node, trace):
+            additions.append(node)
     return additions
 
 
-def find_gradient_free_terms(traces: Sequence[Trace]) -> Iterator[FaultSign]:
-    """Yield a sign for each term of the loss that has no gradient, although its value changes between the `traces`.
+def _has_lost_gradient(term_ancestors: list[Node], addition: Node, trace: Trace) -> bool:
+    """Return whether a term without a gradient seems to come from the model, through a call like `detach` or `item`.
 
-    A constant term is harmless. The sign is certain if the term is a sizable part of the loss.
+    `term_ancestors` are the nodes that the term is computed from, and `addition` adds the term to the loss.
     """
-    for additions in zip(*map(list_gradient_free_terms, traces), strict=False):  # the same addition in each pass
-        # `summand_values` is the pair (value of the term without a gradient, value of the other operand).
-        inert, others = np.array([addition.summand_values for addition in additions]).T
-        loss_size = np.mean(np.abs(inert) + np.abs(others))
-        is_same_line = len({addition.location for addition in additions}) == 1
-        if is_same_line and np.ptp(inert) > _RELATIVE_ROUNDING_ERROR * loss_size:
+    had_gradient_earlier = any(node.passes_gradient for node in term_ancestors)
+    if had_gradient_earlier:
+        return True
+
+    # The graph does not show where a plain number comes from. It may be the result of any earlier call like `item`.
+    is_plain_number = not any(node.depends_on_parameters or node.batch_input_paths for node in term_ancestors)
+    item_calls = trace.escaping_nodes
+    follows_item_call = any(call.depends_on_parameters and call.index <= addition.index for call in item_calls)
+    return is_plain_number and follows_item_call
+
+
+def find_gradient_free_terms(traces: Sequence[Trace]) -> Iterator[FaultSign]:
+    """Report each term of the loss that has no gradient, although its value changes between the recorded passes.
+
+    A constant term is harmless. A varying term is a certain fault if it is a sizable part of the loss.
+    """
+    # Each term is represented by the node that adds it to the rest of the loss.
+    additions_by_pass = [list_gradient_free_terms(trace) for trace in traces]
+    for additions in zip(*additions_by_pass, strict=False):
+        term_values, rest_values = np.array([addition.summand_values for addition in additions]).T
+        loss_size = np.mean(np.abs(term_values) + np.abs(rest_values))
+
+        # The nodes of the different passes belong to the same term only if they come from the same source line.
+        is_same_term = len({addition.location for addition in additions}) == 1
+        if is_same_term and np.ptp(term_values) > _RELATIVE_ROUNDING_ERROR * loss_size:
             sentence = (
-                f"a term of the loss, of {inert.mean():.3g} beside {others.mean():.3g}, changes from batch to batch "
-                "but has no gradient, so it moves no parameter"
+                f"a term of the loss, of {term_values.mean():.3g} beside {rest_values.mean():.3g}, "
+                "changes from batch to batch but has no gradient, so it moves no parameter"
             )
             advice = "compute it from the model's output by differentiable operations, without item, numpy or detach"
-            has_harm = bool(np.abs(inert).mean() > _MIN_HARMFUL_FRACTION * loss_size)
-            yield make_fault_sign("no gradient", sentence, advice, additions[0].location, is_certain=has_harm)
+            is_sizable = bool(np.abs(term_values).mean() > _MIN_HARMFUL_FRACTION * loss_size)
+            yield make_fault_sign("no gradient", sentence, advice, additions[0].location, is_certain=is_sizable)
 
 
 def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_labels: bool) -> Iterator[FaultSign]:
-    """Yield a sign for a term of the loss that is drowned by the other terms.
+    """Report a term of the loss that the model learns when trained on that term alone, but not on the total loss.
 
-    A term is drowned if training on the whole loss does not learn it, but training on the term alone does. With
-    `has_labels`, a term counts as learned if shuffled labels raise it. Otherwise it counts as learned if its
-    predictions correlate with their targets. The trials last a multiple of `steps`.
+    Such a term is dominated by the other terms. The trial trainings last a multiple of `steps`. `has_labels` says
+    whether the batches have labels that can be shuffled.
     """
     training = passes.training
     terms = split_loss_terms(trace)
@@ -121,42 +139,50 @@ def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_
         return
     training_batches, held_out = trials.split_train_and_held_out(len(training.batches))
     trial_steps = _TRIAL_LENGTH_FACTOR * steps
-    x_whole_loss = None  # the parameters after a trial on the whole loss, which is run only when first needed
+
+    @functools.cache
+    def train_on_total_loss() -> PyTree:
+        return trials.run_trial(training, training.run, trial_steps, training_batches)
 
     def is_learned(term: Node, term_training: Training, x: PyTree, min_rise: float) -> bool:
+        """Test at `x` whether shuffled labels raise the term, or else whether its predictions follow their targets."""
         if has_labels:
             return _is_input_dependent(term_training, x, held_out, min_rise)
         return _is_correlated_with_targets(passes, trace, term, x, held_out)
 
-    # Only scalar terms that depend on the batch are tested, which leaves out regularizers.
-    data_terms = [term for term in terms if term.batch_input_paths and not term.shape]
-    for term in data_terms[:_MAX_TERMS]:
+    for term in _select_data_terms(terms):
         term_training = _isolate_term(passes, trace, term, has_labels=has_labels)
         if term_training is None:
             continue
 
-        # Skip the term if it is learned now, or after a trial on the whole loss.
+        # Changes of the term are judged relative to its value for a network whose weights are all 0.
         term_scale = abs(measurements.compute_uninformed_loss(term_training, held_out))
-        if is_learned(term, term_training, training.x, MIN_RELEVANT_GAIN * term_scale):
+        relevant_change = MIN_RELEVANT_GAIN * term_scale
+        clear_change = MIN_CLEAR_GAIN * term_scale
+        if is_learned(term, term_training, training.x, relevant_change):
             continue
-        if x_whole_loss is None:
-            x_whole_loss = trials.run_trial(training, training.run, trial_steps, training_batches)
-        if is_learned(term, term_training, x_whole_loss, MIN_RELEVANT_GAIN * term_scale):
+        if is_learned(term, term_training, train_on_total_loss(), relevant_change):
             continue
 
         # Test whether training on the term alone clearly lowers the term, and learns it.
-        x_alone = trials.run_trial(term_training, term_training.begun(training.x), trial_steps, training_batches)
-        usual_losses = measurements.compute_batch_losses(term_training, x_whole_loss, held_out)
+        start_new_run = term_training.begun
+        x_alone = trials.run_trial(term_training, start_new_run(training.x), trial_steps, training_batches)
+        usual_losses = measurements.compute_batch_losses(term_training, train_on_total_loss(), held_out)
         losses_alone = measurements.compute_batch_losses(term_training, x_alone, held_out)
         gain = measurements.estimate_loss_gain(losses_alone, usual_losses)
-        clear_change = MIN_CLEAR_GAIN * term_scale
         if gain.value > max(2 * gain.error, clear_change) and is_learned(term, term_training, x_alone, clear_change):
             outcome = (
                 f"after {trial_steps} steps it is {measurements.estimate_mean(usual_losses)}, "
                 f"but {measurements.estimate_mean(losses_alone)} if it is trained alone"
             )
-            yield _blame_drowned_term(term, terms, outcome, has_labels=has_labels)
+            yield _blame_dominated_term(term, terms, outcome, has_labels=has_labels)
             return
+
+
+def _select_data_terms(terms: Sequence[Node]) -> list[Node]:
+    """Return the first few scalar terms that depend on the batch. This leaves out regularizers of the weights."""
+    data_terms = [term for term in terms if term.batch_input_paths and term.shape == ()]
+    return data_terms[:_MAX_TERMS]
 
 
 def _isolate_term(passes: PassRecorder, trace: Trace, term: Node, *, has_labels: bool) -> Training | None:
@@ -172,7 +198,7 @@ def _isolate_term(passes: PassRecorder, trace: Trace, term: Node, *, has_labels:
     return term_training
 
 
-def _blame_drowned_term(term: Node, terms: Sequence[Node], outcome: str, *, has_labels: bool) -> FaultSign:
+def _blame_dominated_term(term: Node, terms: Sequence[Node], outcome: str, *, has_labels: bool) -> FaultSign:
     """Return the sign for a `term` that the other `terms` of the loss drown. `outcome` describes the trials."""
     symptom = "is the same with shuffled labels" if has_labels else "has predictions unrelated to their targets"
     sentence = f"one of the {len(terms)} terms of the loss {symptom}; {outcome}"

@@ -15,7 +15,7 @@ from .signs import FaultSign, make_fault_sign, make_warning_sign
 if TYPE_CHECKING:
     from torch import nn  # pyright: ignore[reportMissingImports]
 
-_MIN_EXAMPLES = 4  # for facts of the tokenizer, which hold in every example
+_MIN_CHECKED_EXAMPLES = 4  # for facts of the tokenizer, which hold in every example
 _MIN_PROMPT_LENGTH = 4  # tokens: a shorter prompt may be a start token and a key
 _TEMPLATE_FRACTION = 0.9  # of the examples: a token that stands at one place in so many belongs to their template
 _MIN_UNKNOWN_FRACTION = 0.3  # of the tokens: with the right vocabulary, even a foreign text has far fewer unknown ones
@@ -24,6 +24,8 @@ _EQUAL_ROW_TOLERANCE = (
     0.01  # of the typical distance between rows; those of rare trained tokens lie ten times as far apart
 )
 _MAX_COMPARED_TOKENS = 256  # tokens whose rows are compared with all others
+
+_MIN_ENDED_FRACTION = 0.25  # of the examples, which should have the end-of-sequence token as a label
 
 
 class _LabeledSequence(NamedTuple):
@@ -37,7 +39,7 @@ def check_tokens_and_labels(
     examples: Sequence[TokenizedExample], model: nn.Module, tokenizer: Tokenizer | None
 ) -> Iterator[FaultSign]:
     """Find what these examples can never teach the model. With a tokenizer, each sign shows the first example."""
-    if len(examples) < _MIN_EXAMPLES:
+    if len(examples) < _MIN_CHECKED_EXAMPLES:
         return
     for found in _check_examples(examples, model, tokenizer):
         if tokenizer is None:
@@ -146,7 +148,7 @@ def _check_decoder_labels(
     targets: Sequence[np.ndarray], model: nn.Module, tokenizer: Tokenizer | None
 ) -> Iterator[FaultSign]:
     """Check the counted labels of an encoder-decoder, one array for each example."""
-    if len(targets) < _MIN_EXAMPLES:
+    if len(targets) < _MIN_CHECKED_EXAMPLES:
         return
     starts = _read_special_tokens(model, "decoder_start_token_id")
     if all(labels[0] in starts for labels in targets):
@@ -162,111 +164,147 @@ def _check_decoder_labels(
 def _check_causal_labels(
     texts: Sequence[_LabeledSequence], model: nn.Module, tokenizer: Tokenizer | None
 ) -> Iterator[FaultSign]:
-    """Yield signs of faults in the labels of a language model whose labels repeat the input tokens.
+    """Report faults in the labels of a language model whose labels repeat the input tokens.
 
-    The loss counts only nonnegative labels. The tokens of a prompt, for example, have negative labels.
+    The loss ignores negative labels, such as those of a prompt.
     """
     labeled_texts = [text for text in texts if np.any(text.labels >= 0)]
-    unlabeled_count = len(texts) - len(labeled_texts)
-    is_half_unlabeled = 2 * unlabeled_count >= len(texts)
-    if labeled_texts and len(texts) >= MIN_EXAMPLES_FOR_PATTERN and is_half_unlabeled:
-        sentence = f"{unlabeled_count} of {len(texts)} examples have no label that the loss counts"
-        advice = "check that truncation leaves the answer, and that the template of the response is found"
-        yield make_fault_sign("all labels ignored", sentence, advice)
-    if len(labeled_texts) < _MIN_EXAMPLES:
+    yield from _find_unlabeled_examples(example_count=len(texts), labeled_count=len(labeled_texts))
+    if len(labeled_texts) < _MIN_CHECKED_EXAMPLES:
         return
 
-    # A model that predicts tokens but cannot generate is a masked language model, whose inputs must hide the labels.
-    can_generate = getattr(model, "can_generate", lambda: True)()
-    if not can_generate and _find_output_layer(model) is not None:
+    # A masked language model must not see the tokens that it predicts, but here its labels equal its inputs.
+    if _is_masked_language_model(model):
         sentence = "no token is masked: each label is the input token at its position, so the model learns to copy"
         advice = "replace the tokens to be predicted, as mlm=True does"
         yield make_fault_sign("labels shifted wrongly", sentence, advice)
         return
 
-    counted_labels = [text.labels[text.labels >= 0] for text in labeled_texts]
+    # The end-of-sequence token may be present but ignored by the loss, or it may be absent from the texts.
+    used_labels = [text.labels[text.labels >= 0] for text in labeled_texts]
     yield from _find_ignored_eos_token(labeled_texts, model, tokenizer)
+    if _are_separate_documents(labeled_texts):
+        yield from _find_missing_eos_token(used_labels, model)
 
-    # Blocks that are cut from one long text need no end token. Such blocks have no prompts and equal lengths.
-    prompt_lengths = (np.argmax(text.labels >= 0) for text in labeled_texts)
-    has_prompts = any(length >= _MIN_PROMPT_LENGTH for length in prompt_lengths)
-    do_lengths_vary = len({len(text.tokens) for text in labeled_texts}) > 1
-    if has_prompts or do_lengths_vary:
-        yield from _find_missing_eos_token(counted_labels, model)
     yield from _find_ignored_first_word(labeled_texts, tokenizer)
-    yield from _find_equal_output_rows(np.unique(np.concatenate(counted_labels)), model, tokenizer)
+    yield from _find_equal_output_rows(np.unique(np.concatenate(used_labels)), model, tokenizer)
+
+
+def _find_unlabeled_examples(*, example_count: int, labeled_count: int) -> Iterator[FaultSign]:
+    """Report a fault if some examples have labels, but the loss ignores all labels of at least half of the examples."""
+    unlabeled_count = example_count - labeled_count
+    has_enough_examples = example_count >= MIN_EXAMPLES_FOR_PATTERN
+    if has_enough_examples and 0 < labeled_count <= unlabeled_count:
+        sentence = f"{unlabeled_count} of {example_count} examples have no label that the loss counts"
+        advice = "check that truncation leaves the answer, and that the template of the response is found"
+        yield make_fault_sign("all labels ignored", sentence, advice)
+
+
+def _is_masked_language_model(model: nn.Module) -> bool:
+    """Return whether a Hugging Face model has an output layer for tokens, but cannot generate text."""
+    can_generate = getattr(model, "can_generate", lambda: True)()
+    return not can_generate and _find_output_layer(model) is not None
+
+
+def _are_separate_documents(texts: Sequence[_LabeledSequence]) -> bool:
+    """Return whether the texts have prompts or varying lengths, unlike blocks that are cut from one long text."""
+    prompt_lengths = (np.argmax(text.labels >= 0) for text in texts)  # a prompt ends at the first nonnegative label
+    has_prompts = any(length >= _MIN_PROMPT_LENGTH for length in prompt_lengths)
+    do_lengths_vary = len({len(text.tokens) for text in texts}) > 1
+    return has_prompts or do_lengths_vary
 
 
 def _find_ignored_eos_token(
     texts: Sequence[_LabeledSequence], model: nn.Module, tokenizer: Tokenizer | None
 ) -> Iterator[FaultSign]:
-    """Yield a sign if the end-of-sequence token follows the labeled tokens in several texts, but is never a label.
+    """Report an end-of-sequence token that ends several texts, but is never a label.
 
-    That happens if it doubles as the padding token and is masked by value. Negative labels are ignored by the loss.
+    That happens if the same token also serves as padding, and the labels of all padding tokens are set to −100. The
+    loss ignores negative labels.
     """
     end_tokens = list(_read_special_tokens(model, "eos_token_id"))
-    if any(np.isin(text.labels, end_tokens).any() for text in texts):
+    is_ever_a_label = any(np.isin(text.labels, end_tokens).any() for text in texts)
+    if is_ever_a_label:
         return
 
-    tokens_after_a_label = np.concatenate([text.tokens[1:][text.labels[:-1] >= 0] for text in texts])
-    ignored_ends = tokens_after_a_label[np.isin(tokens_after_a_label, end_tokens)]
-    if len(ignored_ends) >= _MIN_EXAMPLES:
-        sentence = (
-            f"the end token {describe_token(ignored_ends[0], tokenizer)} ends {len(ignored_ends)} texts, "
-            "but is never a label, so the model cannot stop"
-        )
-        advice = (
-            "give the tokenizer a padding token of its own, or ignore labels by the attention mask and not by value"
-        )
-        yield make_fault_sign("end token never a label", sentence, advice)
+    # An end token that directly follows a labeled token really ends a text, and is not mere padding.
+    ignored_ends: list[int] = []
+    for text in texts:
+        is_previous_token_labeled = text.labels[:-1] >= 0
+        next_tokens = text.tokens[1:]
+        is_end_token = np.isin(next_tokens, end_tokens)
+        ignored_ends.extend(next_tokens[is_previous_token_labeled & is_end_token])
+    if len(ignored_ends) < _MIN_CHECKED_EXAMPLES:
+        return
+
+    sentence = (
+        f"the end token {describe_token(ignored_ends[0], tokenizer)} ends {len(ignored_ends)} texts, "
+        "but is never a label, so the model cannot stop"
+    )
+    advice = "give the tokenizer a padding token of its own, or ignore labels by the attention mask and not by value"
+    yield make_fault_sign("end token never a label", sentence, advice)
 
 
 def _find_missing_eos_token(targets: Sequence[np.ndarray], model: nn.Module) -> Iterator[FaultSign]:
-    """Yield an uncertain sign if fewer than a quarter of the examples have the end-of-sequence token as a label.
+    """Warn if only few examples have the end-of-sequence token as a label.
 
-    `targets` has the counted labels of each example. The sign is only a doubt, since the model may never generate text.
+    `targets` has the labels of each example, without those that the loss ignores. This is only a warning, since the
+    model may never be used to generate text.
     """
     end_tokens = list(_read_special_tokens(model, "eos_token_id"))
     if not end_tokens or len(targets) < MIN_EXAMPLES_FOR_PATTERN:
         return
-
     ended_count = sum(bool(np.isin(labels, end_tokens).any()) for labels in targets)
-    # A token that ends nearly all targets may serve as the end token.
-    has_other_end = _most_common_token_fraction([int(labels[-1]) for labels in targets]) >= _TEMPLATE_FRACTION
-    if 4 * ended_count < len(targets) and not has_other_end:
-        sentence = (
-            f"{ended_count or 'none'} of {len(targets)} examples have the end token as a label, "
-            "so the model does not learn to stop"
-        )
-        advice = "if the model is to generate, append the eos_token to each text, and see that truncation leaves it"
-        yield make_warning_sign("end token never a label", sentence, advice)._replace(can_explain_stall=False)
+    is_end_token_rare = ended_count < _MIN_ENDED_FRACTION * len(targets)
+
+    # Another token that ends nearly all examples may serve as the end token.
+    last_labels = [int(labels[-1]) for labels in targets]
+    if not is_end_token_rare or _are_nearly_all_equal(last_labels):
+        return
+
+    sentence = (
+        f"{ended_count or 'none'} of {len(targets)} examples have the end token as a label, "
+        "so the model does not learn to stop"
+    )
+    advice = "if the model is to generate, append the eos_token to each text, and see that truncation leaves it"
+    warning = make_warning_sign("end token never a label", sentence, advice)
+
+    # A missing end token does not prevent learning, so it must not be blamed if the training stalls.
+    yield warning._replace(can_explain_stall=False)
+
+
+def _are_nearly_all_equal(tokens: Sequence[int]) -> bool:
+    """Return whether nearly all `tokens` are the same token, as at a fixed place of a prompt template."""
+    return _most_common_token_fraction(tokens) >= _TEMPLATE_FRACTION
 
 
 def _find_ignored_first_word(texts: Sequence[_LabeledSequence], tokenizer: Tokenizer | None) -> Iterator[FaultSign]:
-    """Yield a sign if the mask over the prompts reaches one token too far, and hides the first word of each answer.
+    """Report a mask over the prompts that reaches one token too far, and so hides the first word of each answer.
 
-    A prompt is what precedes the first counted (nonnegative) label, and normally ends with a fixed token of its
-    template. Here that fixed token is second to last, and the last one varies.
+    A prompt consists of the tokens before the first nonnegative label. Correct prompts all end with the same token, as
+    in "Answer:". With this fault, one varying token follows, as in "Answer: Yes" and "Answer: No".
     """
     prompts = [text.tokens[: np.argmax(text.labels >= 0)] for text in texts]
     if len(prompts) < MIN_EXAMPLES_FOR_PATTERN or min(map(len, prompts)) < _MIN_PROMPT_LENGTH:
         return
-    last_tokens = [int(prompt[-1]) for prompt in prompts]
+
     second_last_tokens = {int(prompt[-2]) for prompt in prompts}
-    if len(second_last_tokens) > 1 or _most_common_token_fraction(last_tokens) >= _TEMPLATE_FRACTION:
+    if len(second_last_tokens) > 1:
+        return
+    (template_end,) = second_last_tokens
+    last_tokens = [int(prompt[-1]) for prompt in prompts]
+    if _are_nearly_all_equal(last_tokens):
         return
 
     sentence = (
-        f"in {len(prompts)} examples the token {describe_token(second_last_tokens.pop(), tokenizer)} "
-        "ends the template, "
+        f"in {len(prompts)} examples the token {describe_token(template_end, tokenizer)} ends the template, "
         "but the varying token after it is ignored too, so the first word of an answer is never a label"
     )
     advice = "mask one token less: tokenize the prompt without the end token or the space that follows it"
 
-    # If all prompts have one length, their last token may really be the word that is asked about, so the sign is
-    # uncertain.
-    lengths_vary = len(set(map(len, prompts))) > 1
-    yield make_fault_sign("labels masked wrongly", sentence, advice, is_certain=lengths_vary)
+    # Prompts of equal length may rightly end with a varying word, as in "Translate: cat" and "Translate: dog".
+    do_lengths_vary = len(set(map(len, prompts))) > 1
+    yield make_fault_sign("labels masked wrongly", sentence, advice, is_certain=do_lengths_vary)
 
 
 # ---- frozen rows of the vocabulary -----------------------------------------------------------------

@@ -27,11 +27,17 @@ _NUM_SAMPLED_WEIGHTS = 4096  # of each array, which give that fraction to about 
 
 # Gradients that are left in the parameters have piled up if they are so many times the largest one of a batch.
 _ACCUMULATED_NORM_FACTOR = 4.0
-_CERTAIN_ACCUMULATION_FACTOR = 50.0  # beyond the usual number of accumulated batches
+_EXTREME_ACCUMULATION_FACTOR = 50.0  # beyond the usual number of accumulated batches
 _MIN_MOMENTUM_COSINE = 0.75  # with the momentum; independent gradients have √(1 − β²), which is 0.44 at β = 0.9
 
 _MAX_SCHEDULE_CYCLES = 4  # lengths of a cosine schedule: so many are no rounding of the number of steps
 _WARM_UP_START_FRACTION = 0.05  # of its peak: a smaller rate is the start of a warm-up
+
+_SETTLED_MOMENTUM_RATIO = 2  # of the norm of SGD's momentum to that of the gradient, which takes several steps to reach
+_MIN_STEPS_TO_JUDGE_SCHEDULE = _STEPS_TO_SETTLE_AVERAGES
+_PLANNED_LENGTH_TOLERANCE = 2  # the factor by which a schedule's planned length may differ from the optimizer's steps
+_LAG_FACTOR = 10  # a scheduler lags if it should have made over so many times its steps
+_DECAYING_SCHEDULERS = ("StepLR", "ExponentialLR", "MultiStepLR")
 
 
 def _find_attribute_tensors(module: nn.Module) -> dict[int, str]:
@@ -242,53 +248,59 @@ def _estimate_rounded_fraction(weights: Tensor, step: float) -> float:
 def find_uncleared_gradients(
     parameters: Mapping[str, Tensor], optimizer: Optimizer, largest_norm: float
 ) -> Iterator[FaultSign]:
-    """Yield a sign if gradients have piled up in the parameters, because the user's loop never calls `zero_grad`.
+    """Report gradients that have piled up in the parameters, because the user's loop never calls `zero_grad`.
 
-    `largest_norm` is the largest gradient norm of a single batch. The sign is certain if the leftover gradients also
-    point along the optimizer's momentum, as a sum over many steps does.
+    `largest_norm` is the largest gradient norm of a single batch. Gradients that are never cleared hardly change from
+    step to step, and so they are parallel to the optimizer's momentum. In that case the fault is certain.
     """
+    leftovers = _list_leftover_gradients(parameters, optimizer)
+    leftover_norm = _compute_joint_norm([gradient for _, gradient in leftovers])
+    have_piled_up = largest_norm > 0 and leftover_norm > _ACCUMULATED_NORM_FACTOR * largest_norm
+    if not have_piled_up:
+        return
+
+    norm_ratio = leftover_norm / largest_norm
+    sentence = f"the gradients that your loop left in the parameters are {norm_ratio:.3g} times those of a batch"
+    is_parallel_to_momentum = _is_aligned_with_momentum(leftovers, leftover_norm, optimizer)
+    if is_parallel_to_momentum:
+        sentence += ", and hardly changed over the last steps"
+
+    # Otherwise the loop may accumulate gradients on purpose. Then report them only if they are extremely large, or if
+    # the optimizer has no momentum to compare with.
+    is_extreme = leftover_norm > _EXTREME_ACCUMULATION_FACTOR * largest_norm
+    if is_parallel_to_momentum or is_extreme or not optimizer.state:
+        advice = "call optimizer.zero_grad() before each backward pass"
+        yield make_fault_sign("gradients accumulate", sentence, advice, is_certain=is_parallel_to_momentum)
+
+
+def _list_leftover_gradients(parameters: Mapping[str, Tensor], optimizer: Optimizer) -> list[tuple[Tensor, Tensor]]:
+    """Return (parameter, gradient) for each parameter that `optimizer` trains and that has a dense gradient."""
     # The keys of the state are the parameters that the optimizer has updated. Without a state, take all its parameters.
-    optimized_ids = {id(p) for p in optimizer.state or list_optimized_parameters(optimizer)}
-    leftovers = [
+    optimized = list(optimizer.state) if optimizer.state else list_optimized_parameters(optimizer)
+    optimized_ids = {id(p) for p in optimized}
+    return [
         (p, p.grad)
         for p in parameters.values()
         if p.grad is not None and not p.grad.is_sparse and id(p) in optimized_ids
     ]
-    norm = _compute_joint_norm([gradient for _, gradient in leftovers])
-    have_piled_up = norm > _ACCUMULATED_NORM_FACTOR * largest_norm > 0
-    if not have_piled_up:
-        return
-
-    sentence = (
-        f"the gradients that your loop left in the parameters are {norm / largest_norm:.3g} times those of a batch"
-    )
-    is_aligned = _is_aligned_with_momentum(leftovers, norm, optimizer)
-    if is_aligned:
-        sentence += ", and hardly changed over the last steps"
-
-    # Deliberate accumulation may explain gradients that are not aligned. So report them only if they are extreme, or
-    # if the optimizer has no state to compare with.
-    is_extreme = norm > _CERTAIN_ACCUMULATION_FACTOR * largest_norm
-    if is_aligned or is_extreme or not optimizer.state:
-        advice = "call optimizer.zero_grad() before each backward pass"
-        yield make_fault_sign("gradients accumulate", sentence, advice, is_certain=is_aligned)
 
 
 def _compute_joint_norm(tensors: Sequence[Tensor]) -> float:
     return sum(float(tensor.float().norm()) ** 2 for tensor in tensors) ** 0.5
 
 
-def _is_aligned_with_momentum(gradients: Sequence[tuple[Tensor, Tensor]], norm: float, optimizer: Optimizer) -> bool:
-    """Return whether gradients point along the optimizer's momentum, as a sum over many steps does.
+def _is_aligned_with_momentum(
+    parameter_gradient_pairs: Sequence[tuple[Tensor, Tensor]], gradient_norm: float, optimizer: Optimizer
+) -> bool:
+    """Return whether the gradients are nearly parallel to the optimizer's momentum.
 
-    `gradients` has pairs of a parameter and its gradient, and `norm` is the norm of all these gradients together. The
-    result is False without a momentum, or if too few steps have gone into it.
+    `gradient_norm` is the norm of all gradients together. The result is False if the optimizer has no momentum, or has
+    made too few steps for its momentum to be an average.
     """
     momenta: list[Tensor] = []
     inner_product = 0.0
-    for parameter, gradient in gradients:
+    for parameter, gradient in parameter_gradient_pairs:
         state = optimizer.state.get(parameter, {})
-
         # Adam and SGD store their momentum under different keys.
         momentum = state.get("exp_avg", state.get("momentum_buffer"))
         if momentum is None:
@@ -297,10 +309,13 @@ def _is_aligned_with_momentum(gradients: Sequence[tuple[Tensor, Tensor]], norm: 
         inner_product += float((momentum.float() * gradient.float()).sum())
     momentum_norm = _compute_joint_norm(momenta)
 
-    # SGD does not count its steps (None). But its momentum is a sum, which after several steps outgrows the gradient.
-    steps = count_optimizer_steps(optimizer)
-    is_settled = momentum_norm > 2 * norm if steps is None else steps >= _STEPS_TO_SETTLE_AVERAGES
-    return is_settled and inner_product > _MIN_MOMENTUM_COSINE * momentum_norm * norm
+    step_count = count_optimizer_steps(optimizer)
+    if step_count is None:
+        # SGD stores no step count. But its momentum is a sum of gradients, which grows with the number of steps.
+        has_enough_steps = momentum_norm > _SETTLED_MOMENTUM_RATIO * gradient_norm
+    else:
+        has_enough_steps = step_count >= _STEPS_TO_SETTLE_AVERAGES
+    return has_enough_steps and inner_product > _MIN_MOMENTUM_COSINE * momentum_norm * gradient_norm
 
 
 class SchedulerState(NamedTuple):
@@ -326,38 +341,53 @@ class SchedulerState(NamedTuple):
 
 
 def check_scheduler_step_counts(schedules: Sequence[SchedulerState], optimizer_steps: int) -> Iterator[FaultSign]:
-    """Yield a sign for each learning rate scheduler that is stepped too rarely or too often.
+    """Report each learning rate scheduler that is stepped too rarely or too often.
 
     `optimizer_steps` is the number of steps that the optimizer has made.
     """
-    if optimizer_steps < _STEPS_TO_SETTLE_AVERAGES:
+    if optimizer_steps < _MIN_STEPS_TO_JUDGE_SCHEDULE:
         return
-    for class_name, scheduler_steps, rate, peak_rate, planned_steps in schedules:
+    for schedule in schedules:
+        rate, peak_rate = schedule.learning_rate, schedule.peak_rate
         sentence = (
-            f"after {optimizer_steps} steps of the optimizer {class_name or 'the scheduler'} "
-            f"has made {scheduler_steps}, and the rate is {rate:.3g}, with a peak of {peak_rate:.3g}"
+            f"after {optimizer_steps} steps of the optimizer {schedule.class_name or 'the scheduler'} "
+            f"has made {schedule.num_steps}, and the rate is {rate:.3g}, with a peak of {peak_rate:.3g}"
         )
+        is_lagging = _is_scheduler_lagging(schedule, optimizer_steps)
+        is_stepped_after_most_batches = schedule.num_steps > optimizer_steps / 2
 
-        # A schedule that is planned for about as many steps as the optimizer has made is meant to step with each batch.
-        is_behind = False
-        if planned_steps is not None:
-            should_step_each_batch = planned_steps / 2 < optimizer_steps <= 2 * planned_steps
-            is_behind = should_step_each_batch and 10 * scheduler_steps < min(optimizer_steps, planned_steps)
-        is_stepped_each_batch = 2 * scheduler_steps > optimizer_steps
-
-        if scheduler_steps <= 0 or is_behind:
+        if schedule.num_steps <= 0 or is_lagging:
             advice = "call scheduler.step() after each optimizer.step(), or after each epoch if it counts epochs"
-            is_certain = is_behind or rate <= _WARM_UP_START_FRACTION * peak_rate
+            is_stuck_at_warm_up_start = rate <= _WARM_UP_START_FRACTION * peak_rate
+            is_certain = is_lagging or is_stuck_at_warm_up_start
             yield make_fault_sign("scheduler not stepped", sentence, advice, is_certain=is_certain)
-        elif is_stepped_each_batch:
-            # If the schedule was meant to count epochs, it has run far past its end, or its rate has decayed to 0.
-            advice = "call scheduler.step() once an epoch, if its settings count epochs"
-            if planned_steps is not None and scheduler_steps > _MAX_SCHEDULE_CYCLES * planned_steps:
-                sentence += f"; it has cycled since step {planned_steps}"
-                yield make_fault_sign("schedule ended early", sentence, advice)
-            elif rate <= NEGLIGIBLE_RATE_FRACTION * peak_rate and class_name in (
-                "StepLR",
-                "ExponentialLR",
-                "MultiStepLR",
-            ):
-                yield make_fault_sign("schedule ended early", sentence, advice, is_certain=False)
+        elif is_stepped_after_most_batches:
+            yield from _find_overrun_schedule(schedule, sentence)
+
+
+def _is_scheduler_lagging(schedule: SchedulerState, optimizer_steps: int) -> bool:
+    """Return whether a scheduler should step after each batch, but has made far fewer steps than the optimizer."""
+    planned_steps = schedule.planned_steps
+    if planned_steps is None:
+        return False
+
+    # If the planned length is near the number of optimizer steps, that length is in batches and not in epochs.
+    is_planned_in_batches = (
+        planned_steps / _PLANNED_LENGTH_TOLERANCE < optimizer_steps <= _PLANNED_LENGTH_TOLERANCE * planned_steps
+    )
+    expected_steps = min(optimizer_steps, planned_steps)
+    return is_planned_in_batches and _LAG_FACTOR * schedule.num_steps < expected_steps
+
+
+def _find_overrun_schedule(schedule: SchedulerState, sentence: str) -> Iterator[FaultSign]:
+    """Report a scheduler that steps after each batch, but seems to be configured in epochs.
+
+    Such a schedule has run far past its end, or its rate has decayed to 0. `sentence` describes its state.
+    """
+    advice = "call scheduler.step() once an epoch, if its settings count epochs"
+    planned_steps = schedule.planned_steps
+    has_rate_vanished = schedule.learning_rate <= NEGLIGIBLE_RATE_FRACTION * schedule.peak_rate
+    if planned_steps is not None and schedule.num_steps > _MAX_SCHEDULE_CYCLES * planned_steps:
+        yield make_fault_sign("schedule ended early", f"{sentence}; it has cycled since step {planned_steps}", advice)
+    elif has_rate_vanished and schedule.class_name in _DECAYING_SCHEDULERS:
+        yield make_fault_sign("schedule ended early", sentence, advice, is_certain=False)

@@ -223,28 +223,28 @@ class TraceRecorder:
     def _record_operation(self, op: str, args: _Args, kwargs: _Kwargs, result: object) -> None:
         """Add a node to the trace for a finished PyTorch call of the operation `op`.
 
-        A call that takes a value out of PyTorch, such as `item`, is added to `trace.escaping_nodes` instead. Other
-        calls that return no tensor are ignored.
+        A call that converts a tensor to a Python or NumPy value, such as `item`, is listed in `trace.escaping_nodes`
+        instead. Other calls that return no tensor are ignored.
         """
+        # Both `tensor.grad` and `torch.autograd.grad` are named "grad", but only the function gets keyword arguments.
+        reads_grad_attribute = op == "grad" and not kwargs
+        if reads_grad_attribute:
+            return
+
         # Item assignment returns nothing, but changes its first argument.
         outputs = list(iterate_tensors([args[0] if op == "setitem" else result]))
-        reads_grad_attribute = op == "grad" and not kwargs
-        if reads_grad_attribute or (not outputs and op not in _TENSOR_TO_PYTHON_OPS):
+        if not outputs:
+            if op in _TENSOR_TO_PYTHON_OPS:
+                self.trace.escaping_nodes.append(self._make_node(op, _list_operands(op, args, kwargs)))
             return
 
         operands = _list_operands(op, args, kwargs)
         node = self._make_node(op, operands)
-        if not outputs:
-            self.trace.escaping_nodes.append(node)
-            return
-
         first_output = outputs[0]
         node.shape = _shape(first_output)
         node.dtype = _dtype(first_output)
         node.passes_gradient = op not in _PIECEWISE_CONSTANT_OPS and any(output.requires_grad for output in outputs)
-
-        # Dropout with training=False, its third argument, is recorded as a mere copy.
-        if op == "dropout" and not kwargs.get("training", args[2] if len(args) > 2 else True):
+        if op == "dropout" and not _is_dropout_active(args, kwargs):
             node.op = "clone"
         self.trace.nodes.append(node)
         self.is_recording = len(self.trace.nodes) < _MAX_NODES
@@ -292,22 +292,21 @@ class TraceRecorder:
     def _register_outputs(self, node: Node, outputs: Sequence[Tensor]) -> None:
         """Register `node` as the producer of these tensors, so that later operations can link to it.
 
-        An output of another shape than the node's, such as an LSTM's last state, gets a "getitem" node of its own.
+        An output of another shape than the node's, such as an LSTM's last state, gets a node of its own.
         """
         for output in outputs:
-            if isinstance(output, import_torch().nn.Parameter):  # returned by an in-place initializer; it stays a leaf
+            # An in-place initializer returns the parameter that it fills. That parameter must stay a leaf of the graph.
+            if isinstance(output, import_torch().nn.Parameter):
                 continue
             shape = _shape(output)
-            if shape == node.shape:
-                self._register_producer(output, node)
-            else:
-                part = dataclasses.replace(node, op="getitem", inputs=(node,), shape=shape, operands=(), outline=None)
-                self._register_producer(output, part)
+            producer = node if shape == node.shape else _make_output_node(node, shape)
+            self._register_producer(output, producer)
 
-        # Keep autograd's number for this operation, by which `checking_gradients` finds the node again.
+        # Autograd numbers its backward functions. The number lets a hook in the backward pass look up this node.
         backward_function = outputs[0].grad_fn
         if self.checks_finiteness and backward_function is not None:
-            self._autograd_order.append((_get_autograd_sequence_number(backward_function), node.index))
+            sequence_number = _get_autograd_sequence_number(backward_function)
+            self._autograd_order.append((sequence_number, node.index))
 
     def _store_result_summary(self, node: Node, result: Tensor) -> None:
         """Note in a node whether its result is finite, and a sample of its entries, as far as these were asked for."""
@@ -353,39 +352,37 @@ class TraceRecorder:
         `trace.nonfinite_gradient_node` becomes the operation that made the gradient of a parameter NaN or inf.
         `trace.underflow_node` becomes the first operation whose gradient underflows.
         """
-        numbered_nodes = sorted(self._autograd_order)
-        suspects: list[Node] = []  # the operations that turned a finite gradient into NaN or inf
+        sequence_number_table = sorted(self._autograd_order)  # pairs of autograd's number and an index into the trace
+        latest_suspect: Node | None = None  # the last operation that turned a finite gradient into NaN or inf
 
-        def check_gradients(
+        def check_backward_function(
             sequence_number: int,
-            parameter_positions: set[int],
+            parameter_indices: set[int],
             computed: Sequence[Tensor | None],
             received: Sequence[Tensor | None],
         ) -> None:
-            """Check the gradients that one autograd function has `received` and `computed`."""
-            if self.trace.nonfinite_gradient_node is not None or not numbered_nodes:
+            """Check the gradients of one backward function. `computed[i]` goes to a parameter for the given indices."""
+            nonlocal latest_suspect
+            if self.trace.nonfinite_gradient_node is not None or not sequence_number_table:
                 return
-            node = self._find_node_by_sequence_number(numbered_nodes, sequence_number)
-
+            node = self._find_node_by_sequence_number(sequence_number_table, sequence_number)
             with contextlib.suppress(RuntimeError):  # some kinds of tensor cannot be tested for NaN and inf
-                nonfinite_positions = [
-                    i for i, grad in enumerate(computed) if grad is not None and classify_nonfinite_tensor(grad)
-                ]
-                if nonfinite_positions and not any(map(classify_nonfinite_tensor, iterate_tensors(received))):
-                    suspects.append(node)
+                nonfinite_indices = [i for i, gradient in enumerate(computed) if _has_nan_or_inf(gradient)]
+                if nonfinite_indices and not any(map(_has_nan_or_inf, iterate_tensors(received))):
+                    latest_suspect = node
 
                 # NaN or inf counts only once it reaches a parameter, since a ReLU on the way may set it to 0.
-                if suspects and parameter_positions.intersection(nonfinite_positions):
-                    self.trace.nonfinite_gradient_node = suspects[-1]
+                if parameter_indices.intersection(nonfinite_indices):
+                    self.trace.nonfinite_gradient_node = latest_suspect
                 if self.trace.underflow_node is None and _is_float16_underflow(computed, received):
                     self.trace.underflow_node = node
 
         with contextlib.ExitStack() as hooks:
             for function in walk_autograd_graph(loss):
-                # A successor that has a `variable` accumulates the gradient of a parameter.
-                successors = [successor for successor, _ in function.next_functions]
-                parameter_positions = {i for i, successor in enumerate(successors) if hasattr(successor, "variable")}
-                hook = functools.partial(check_gradients, _get_autograd_sequence_number(function), parameter_positions)
+                # PyTorch calls the hook with the two remaining arguments, `computed` and `received`.
+                sequence_number = _get_autograd_sequence_number(function)
+                parameter_indices = _find_parameter_gradient_indices(function.next_functions)
+                hook = functools.partial(check_backward_function, sequence_number, parameter_indices)
                 hooks.enter_context(function.register_hook(hook))
             yield
 
@@ -440,27 +437,60 @@ def _copy_operands(node: Node, operands: Sequence[Tensor]) -> None:
 
 
 def _read_summands(node: Node, args: tuple[object, ...], result: Tensor) -> tuple[float, float] | None:
-    """Return the values of the two operands of a scalar sum or difference: (the one without a gradient, the other).
+    """Return the operands of a scalar sum or difference as (value without a gradient, value with a gradient).
 
-    Return None unless exactly one of them has a gradient. `args` and `result` are those of the PyTorch call.
+    Return None unless exactly one operand has a gradient. `args` and `result` are those of the PyTorch call.
     """
     if len(args) != 2 or sum(parent.passes_gradient for parent in node.inputs) != 1:
         return None
 
-    # The second operand is a tensor or a plain number.
-    second_tensor = next(iterate_tensors([args[1]]), None)
-    if second_tensor is not None:
-        second = float(second_tensor.detach())
-    elif isinstance(args[1], float | int):
-        second = float(args[1])
+    _, second_operand = args
+    second_tensors = list(iterate_tensors([second_operand]))  # empty for a plain number
+    if second_tensors:
+        second = float(second_tensors[0].detach())
+        second_has_gradient = node.inputs[1].passes_gradient
+    elif isinstance(second_operand, float | int):
+        second = float(second_operand)
+        second_has_gradient = False
     else:
         return None
 
-    # An operation in place has overwritten the first operand, so that is recovered from the result.
-    total = float(result.detach())
-    first = {"add": total - second, "sub": total + second, "rsub": second - total}[node.op]
-    second_has_gradient = second_tensor is not None and node.inputs[1].passes_gradient
-    return (first, second) if second_has_gradient else (second, first)
+    # An in-place operation such as `+=` overwrites its first operand. So solve for that operand from the result.
+    result_value = float(result.detach())
+    if node.op == "add":  # result = first + second
+        first = result_value - second
+    elif node.op == "sub":  # result = first − second
+        first = result_value + second
+    else:  # "rsub": result = second − first
+        first = second - result_value
+
+    with_gradient = second if second_has_gradient else first
+    without_gradient = first if second_has_gradient else second
+    return without_gradient, with_gradient
+
+
+def _is_dropout_active(args: _Args, kwargs: _Kwargs) -> bool:
+    """Return the `training` argument of a call `dropout(input, p, training=True)`."""
+    positional_value = args[2] if len(args) > 2 else True
+    return bool(kwargs.get("training", positional_value))
+
+
+def _make_output_node(node: Node, shape: tuple[int, ...]) -> Node:
+    """Return a graph node that selects one output, of the given shape, from an operation with several outputs.
+
+    The new node inherits the properties of `node`, except for the recorded values in `operands` and `outline`.
+    """
+    return dataclasses.replace(node, op="getitem", inputs=(node,), shape=shape, operands=(), outline=None)
+
+
+def _has_nan_or_inf(tensor: Tensor | None) -> bool:
+    return tensor is not None and classify_nonfinite_tensor(tensor) in ("NaN", "inf")
+
+
+def _find_parameter_gradient_indices(next_functions: Sequence[tuple[object, int]]) -> set[int]:
+    """Given a backward function's `next_functions`, return the indices of its gradients that go to parameters."""
+    # Only autograd's functions that accumulate the gradient of a parameter have the attribute `variable`.
+    return {i for i, (successor, _) in enumerate(next_functions) if hasattr(successor, "variable")}
 
 
 def _is_float16_underflow(computed: Sequence[Tensor | None], received: Sequence[Tensor | None]) -> bool:

@@ -8,6 +8,7 @@ import numpy as np
 from jaxtyping import PyTree
 
 from ...core.models import Layer
+from ...core.models.model import Vector
 from .. import measurements, trials
 from ..evidence import MIN_RELEVANT_GAIN
 from ..result import format_name_list
@@ -19,49 +20,53 @@ OVERSIZED_RELATIVE_UPDATE = (
     0.3  # of a weight's size in each step: after ten such steps nothing is left of what it had learned
 )
 ASCENT_ADVICE = "subtract the gradient, and do not add it: check the sign of the step and of the learning rate"
-_MASK_ADVICE = "check the sign of the step; optax.masked passes other gradients on as they are: use optax.partition"
+_OPTAX_ASCENT_ADVICE = (
+    "check the sign of the step; optax.masked passes other gradients on as they are: use optax.partition"
+)
 _NUM_MEASURED_STEPS = 6  # enough for a mean that one noisy batch does not decide
 _OUTLIER_FACTOR = 30.0  # times the median step of the weights: where all steps are large, trials of the rate decide
 
 
 def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, is_torch: bool) -> Iterator[FaultSign]:
-    """Yield a sign for layers whose updates point uphill, or are far larger than the updates of the other layers.
+    """Report layers whose updates point uphill, or are far larger than the updates of the other layers.
 
-    Two trials of `steps` steps test the suspicion: a usual trial, and a trial in which the suspect layers stay fixed.
-    The updates are harmful if fixing the layers lowers the loss by a relevant fraction of `loss_magnitude`.
+    Two trial trainings of `steps` steps test the suspicion: a usual one, and one in which the suspect layers are
+    frozen. The updates are harmful if freezing lowers the loss by a relevant fraction of `loss_magnitude`.
     """
     training_batches, held_out_batches = trials.split_train_and_held_out(len(training.batches))
 
-    # Each layer has a cosine between its update and its gradient, and a ratio of its update to its weights.
+    # Suspect the layers that move uphill. Only if there are none, suspect the layers with oversized updates.
     cosines, relative_changes = _measure_updates(training, training_batches)
-    is_uphill = cosines > MIN_ASCENT_COSINE
-    is_suspect = is_uphill if is_uphill.any() else _mark_oversized_updates(training.layers, relative_changes)
-    if not is_suspect.any():
+    suspect_indices = np.flatnonzero(cosines > MIN_ASCENT_COSINE)
+    do_updates_go_uphill = suspect_indices.size > 0
+    if not do_updates_go_uphill:
+        suspect_indices = np.flatnonzero(_mark_oversized_updates(training.layers, relative_changes))
+    if suspect_indices.size == 0:
         return
-    suspect_indices = np.flatnonzero(is_suspect)
     suspects = [training.layers[i] for i in suspect_indices]
 
     def evaluate(x: PyTree) -> np.ndarray:
         return measurements.compute_batch_losses(training, x, held_out_batches)
 
     usual_losses = evaluate(trials.run_trial(training, training.run, steps, training_batches))
-    fixed_losses = evaluate(_train_with_fixed_layers(training, suspects, steps, training_batches))
-    gain = measurements.estimate_loss_gain(fixed_losses, usual_losses)
+    frozen_losses = evaluate(_train_with_frozen_layers(training, suspects, steps, training_batches))
+    gain = measurements.estimate_loss_gain(frozen_losses, usual_losses)
     is_harmful = gain.value > max(2 * gain.error, MIN_RELEVANT_GAIN * loss_magnitude)
 
     names = format_name_list([layer.name for layer in suspects])
     first_suspect = suspect_indices[0]
     outcome = (
         f"after {steps} steps the loss is {measurements.estimate_mean(usual_losses)}, "
-        f"and {measurements.estimate_mean(fixed_losses)} if they stay as they are"
+        f"and {measurements.estimate_mean(frozen_losses)} if they stay as they are"
     )
-    if is_uphill.any():
+    if do_updates_go_uphill:
         sentence = f"the updates of {names} point along their gradient (cosine {cosines[first_suspect]:.2f}); {outcome}"
-        advice = ASCENT_ADVICE if is_torch else _MASK_ADVICE
-        sign = make_fault_sign("update goes uphill", sentence, advice, location=names, is_certain=is_harmful)
+        advice = ASCENT_ADVICE if is_torch else _OPTAX_ASCENT_ADVICE
+        report = make_fault_sign("update goes uphill", sentence, advice, location=names, is_certain=is_harmful)
 
-        # The cosine is meaningless for a gradient that is only rounding error. So without any gain, show no note.
-        yield sign._replace(is_note=gain.value > gain.error)
+        # The cosine is meaningless if the gradient is only rounding error. So an unconfirmed report is shown to the
+        # user as a note only if freezing has helped at least a little.
+        yield report._replace(is_note=gain.value > gain.error)
     elif is_harmful:
         sentence = f"a step changes {names} by {relative_changes[first_suspect]:.0%} of their size; {outcome}"
         advice = "lower the learning rate of these weights"
@@ -78,38 +83,50 @@ def _mark_oversized_updates(layers: Sequence[Layer], relative_changes: np.ndarra
 def _measure_updates(training: Training, batches: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
     """Make a few optimizer steps, and return two arrays by layer: the mean cosine of d and g, and the median ‖d‖ / ‖x‖.
 
-    Here x is a layer's weights, g their gradient, and d their update. `layer.place` is the layer's slice of a flat
-    vector.
+    Here x is a layer's weights, g their gradient, and d their update. `batches` holds batch indices.
     """
-    run = training.run
+    take_step, flatten, to_device = training.follow, training.vector, training.own
+    layer_slices = [layer.place for layer in training.layers]
 
-    # ⟨d, g⟩, ⟨d, d⟩, ⟨g, g⟩ and ⟨x, x⟩, for each step and layer.
-    inner_products = np.zeros((4, _NUM_MEASURED_STEPS, len(training.layers)))
+    # These arrays hold the inner products ⟨d, g⟩, ⟨d, d⟩, ⟨g, g⟩ and ⟨x, x⟩ for each step and layer.
+    shape = (_NUM_MEASURED_STEPS, len(layer_slices))
+    dg, dd, gg, xx = np.zeros(shape), np.zeros(shape), np.zeros(shape), np.zeros(shape)
+
+    state = training.run
     with np.errstate(all="ignore"):
         for step in range(_NUM_MEASURED_STEPS):
-            _, gradient = training.gradient(run.x, batches[step % len(batches)])
+            _, gradient = training.gradient(state.x, batches[step % len(batches)])
 
-            # The step may overwrite the gradient and the parameters. Adding 0 copies a NumPy array or a tensor alike.
-            gradient_copy = training.own(gradient) + 0
-            before = training.vector(run.x) + 0
-            run = training.follow(run, gradient)
-            after = training.vector(run.x)
+            # The step may overwrite the gradient and the weights, so both are copied first.
+            gradient_copy = _copy_vector(to_device(gradient))
+            weights_before = _copy_vector(flatten(state.x))
+            state = take_step(state, gradient)
+            weights_after = flatten(state.x)
 
-            for i, layer in enumerate(training.layers):
-                x = before[layer.place]
-                g = gradient_copy[layer.place]
-                d = after[layer.place] - x
-                inner_products[:, step, i] = float(d @ g), float(d @ d), float(g @ g), float(x @ x)
+            for i, layer_slice in enumerate(layer_slices):
+                x = weights_before[layer_slice]
+                g = gradient_copy[layer_slice]
+                d = weights_after[layer_slice] - x
+                dg[step, i] = float(d @ g)
+                dd[step, i] = float(d @ d)
+                gg[step, i] = float(g @ g)
+                xx[step, i] = float(x @ x)
 
         # A step that has diverged adds nothing to the cosines, and is not counted in their mean.
-        dg, dd, gg, xx = inner_products
-        cosines = np.nan_to_num(dg / np.sqrt(dd * gg), posinf=0, neginf=0)
-        finite_steps = np.isfinite(dd * gg).sum(axis=0)
+        norm_products = np.sqrt(dd * gg)
+        cosines = np.nan_to_num(dg / norm_products, posinf=0, neginf=0)
+        finite_step_counts = np.isfinite(norm_products).sum(axis=0)
         relative_changes = np.nan_to_num(np.sqrt(dd / xx), posinf=0)
-    return cosines.sum(axis=0) / np.maximum(finite_steps, 1), np.median(relative_changes, axis=0)
+    mean_cosines = cosines.sum(axis=0) / np.maximum(finite_step_counts, 1)
+    return mean_cosines, np.median(relative_changes, axis=0)
 
 
-def _train_with_fixed_layers(
+def _copy_vector(vector: Vector) -> Vector:
+    """Copy a NumPy array or a PyTorch tensor. They have no common method for that, but adding 0 works for both."""
+    return vector + 0
+
+
+def _train_with_frozen_layers(
     training: Training, fixed_layers: Sequence[Layer], steps: int, batches: Sequence[int]
 ) -> PyTree:
     """Return the parameters after a trial in which some layers are reset to their present values after each step."""

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 from ...core.models.tensors import import_torch
 from ..result import format_name_list
-from .graph import Trace, find_producer, has_parameter_operand, walk_ancestors
+from .graph import Node, Trace, find_producer, has_parameter_operand, walk_ancestors
 from .signs import FaultSign, make_fault_sign, make_warning_sign
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
 CHECKPOINT_NOT_LOADED = "checkpoint not loaded"
-_MIN_NO_GRADIENT_FRACTION = (
+_MAX_FRACTION_WITHOUT_GRADIENT = (
     0.6  # of the trainable matrices; before LoRA's first step, half of its matrices have no gradient
 )
 _INITIAL_STD_TOLERANCE = (
@@ -39,7 +39,7 @@ def check_state_dict_keys(module: nn.Module, given_keys: Collection[str], locati
 
 
 def check_pretrained_weights(model: nn.Module) -> Iterator[FaultSign]:
-    """Yield a sign if a Hugging Face Transformers model has no pretrained weights.
+    """Report a Hugging Face Transformers model that has no pretrained weights.
 
     Such a model still has the initial weights in all its normalization layers. The fault is certain if the model names
     a checkpoint whose keys do not match. Otherwise the model may be meant to learn from scratch.
@@ -49,23 +49,27 @@ def check_pretrained_weights(model: nn.Module) -> Iterator[FaultSign]:
         return
     name = type(transformer).__name__
     sentence = f"the normalization layers of {name} have their initial weights, so it is not a pretrained model"
-    folder = str(getattr(transformer, "name_or_path", ""))
 
-    stored_keys = _read_checkpoint_keys(Path(folder)) if folder else []
+    checkpoint_folder = str(getattr(transformer, "name_or_path", ""))
+    stored_keys = _read_checkpoint_keys(Path(checkpoint_folder)) if checkpoint_folder else []
     if _are_all_keys_foreign(stored_keys, transformer):
-        sentence += (
-            f": none of the {len(stored_keys)} keys of its checkpoint, such as {stored_keys[0]!r}, is one of its"
+        key_mismatch = (
+            f"none of the {len(stored_keys)} keys of its checkpoint, such as {stored_keys[0]!r}, is one of its"
         )
         advice = "load the checkpoint with the class that saved it, or remove the prefix of its keys"
-        yield make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, location=name)
+        yield make_fault_sign(CHECKPOINT_NOT_LOADED, f"{sentence}: {key_mismatch}", advice, location=name)
         return
 
-    # The missing weights are suspicious only in fine-tuning, which a named checkpoint or frozen parameters suggest.
+    # A named checkpoint or frozen parameters suggest fine-tuning, where initial weights deserve a warning.
     is_partly_frozen = any(not parameter.requires_grad for parameter in transformer.parameters())
-    seems_fine_tuned = bool(folder) or is_partly_frozen
     advice = "to fine-tune, use from_pretrained and not the configuration, and load checkpoints with strict=True"
-    sign = make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, location=name, is_certain=False)
-    yield sign._replace(is_doubt=seems_fine_tuned, can_explain_stall=seems_fine_tuned)
+    if checkpoint_folder or is_partly_frozen:
+        yield make_warning_sign(CHECKPOINT_NOT_LOADED, sentence, advice, location=name)
+        return
+
+    # In a training from scratch, initial weights are normal. They get a note, and are never blamed for a stall.
+    note = make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, location=name, is_certain=False)
+    yield note._replace(can_explain_stall=False)
 
 
 def _are_all_keys_foreign(stored_keys: Collection[str], transformer: nn.Module) -> bool:
@@ -102,38 +106,48 @@ def _read_checkpoint_keys(folder: Path) -> list[str]:
 
 
 def find_frozen_random_head(trace: Trace, model: nn.Module) -> Iterator[FaultSign]:
-    """Yield a sign if the last layer of a Hugging Face classifier is frozen at its random initial weights.
+    """Report a Hugging Face classifier whose last layer, the head, is frozen at its random initial weights.
 
-    Adapters can still learn through such a head, but they are saved without it, and the next load draws another one.
-    Language models, which have output embeddings, are not checked.
+    Adapters can still learn through such a head. But the head is not saved with them, so a reloaded model gets a
+    different random head. Language models, which have output embeddings, are not checked.
     """
-    has_vocabulary = getattr(model, "get_output_embeddings", lambda: None)() is not None
+    get_output_embeddings = getattr(model, "get_output_embeddings", None)
+    is_language_model = get_output_embeddings is not None and get_output_embeddings() is not None
     initial_deviation = getattr(getattr(model, "config", None), "initializer_range", None)
-    if has_vocabulary or not isinstance(initial_deviation, float) or not trace.loss_function_calls:
+    if is_language_model or not isinstance(initial_deviation, float):
+        return
+    head = _find_linear_head(trace)
+    if head is None:
         return
 
-    # Walk back from the predictions to the last operation with parameters. It must be a single linear layer.
-    after_head = walk_ancestors(
-        [trace.loss_function_calls[0].prediction_node], lambda node: not has_parameter_operand(node)
-    )
-    heads = [node for node in after_head if has_parameter_operand(node)]
-    if len(heads) != 1 or heads[0].op != "linear":
+    head_parameters = [node for node in map(find_producer, head.inputs) if node.op == "parameter"]
+    is_trainable = any(node.passes_gradient for node in head_parameters)
+    if not head_parameters or is_trainable:
         return
 
-    # The head is frozen if none of its parameters takes a gradient.
-    head_parameters = [leaf for leaf in map(find_producer, heads[0].inputs) if leaf.op == "parameter"]
-    if not head_parameters or any(leaf.passes_gradient for leaf in head_parameters):
-        return
+    tensors = dict(model.named_parameters())
+    names = [node.name for node in head_parameters]
+    if all(name in tensors and _is_freshly_initialized(tensors[name], initial_deviation) for name in names):
+        # For the parameter "model.score.weight", the layer's path is "model.score", and its name is "score".
+        layer_path, _, _ = names[0].rpartition(".")
+        _, _, layer_name = layer_path.rpartition(".")
+        sentence = f"the last layer {layer_path} is frozen, and has the random weights of a new layer"
+        advice = f"train it; in PEFT, set task_type or pass modules_to_save=[{layer_name!r}]"
+        yield make_fault_sign("untrained head frozen", sentence, advice, head.location)
 
-    parameters = dict(model.named_parameters())
-    if all(
-        leaf.name in parameters and _is_freshly_initialized(parameters[leaf.name], initial_deviation)
-        for leaf in head_parameters
-    ):
-        layer = head_parameters[0].name.rpartition(".")[0]
-        sentence = f"the last layer {layer} is frozen, and has the random weights of a new layer"
-        advice = f"train it; in PEFT, set task_type or pass modules_to_save=[{layer.rpartition('.')[2]!r}]"
-        yield make_fault_sign("untrained head frozen", sentence, advice, heads[0].location)
+
+def _find_linear_head(trace: Trace) -> Node | None:
+    """Return the last layer before the predictions if it is a single linear layer, and otherwise None."""
+    if not trace.loss_function_calls:
+        return None
+
+    # Walk back from the predictions, and stop at each operation with parameters.
+    predictions = trace.loss_function_calls[0].prediction_node
+    visited_nodes = walk_ancestors([predictions], should_descend=lambda node: not has_parameter_operand(node))
+    last_layers = [node for node in visited_nodes if has_parameter_operand(node)]
+    if len(last_layers) == 1 and last_layers[0].op == "linear":
+        return last_layers[0]
+    return None
 
 
 def _is_freshly_initialized(parameter: Tensor, deviation: float) -> bool:
@@ -146,23 +160,25 @@ def _is_freshly_initialized(parameter: Tensor, deviation: float) -> bool:
 def find_matrices_without_gradient(
     parameters: Mapping[str, Tensor], names_without_gradient: Collection[str], *, are_gradients_zero: bool = False
 ) -> Iterator[FaultSign]:
-    """Yield a sign if most trainable weight matrices get no gradient, while some other parameters get a gradient.
+    """Report a model in which most trainable weight matrices get no gradient, while other parameters do get one.
 
-    `are_gradients_zero` says that the gradients of `names_without_gradient` exist, but are exactly 0.
+    **Arguments:**
+    - `names_without_gradient`: the parameters whose gradient is either missing or exactly 0.
+    - `are_gradients_zero`: whether all those gradients exist and are 0.
     """
     trainable = [name for name, parameter in parameters.items() if parameter.requires_grad]
     matrices = [name for name in trainable if parameters[name].ndim > 1]
     affected = [name for name in matrices if name in names_without_gradient]
-    if len(affected) <= _MIN_NO_GRADIENT_FRACTION * len(matrices):
-        return
-    if all(name in names_without_gradient for name in trainable):
+    are_most_matrices_affected = len(affected) > _MAX_FRACTION_WITHOUT_GRADIENT * len(matrices)
+    has_any_gradient = any(name not in names_without_gradient for name in trainable)
+    if not are_most_matrices_affected or not has_any_gradient:
         return
 
-    # A model may carry parts that it does not use. But unused parts have no gradient at all, rather than zeros. And in
-    # a partly frozen model, the trainable parts were chosen on purpose.
+    # Parts of a model that are simply unused are harmless. But a gradient of 0 shows that a part is used, and in a
+    # partly frozen model the user has chosen each trainable part.
     is_partly_frozen = len(trainable) < len(parameters)
-    is_suspicious = are_gradients_zero or is_partly_frozen
-    if not is_suspicious:
+    may_be_unused_parts = not are_gradients_zero and not is_partly_frozen
+    if may_be_unused_parts:
         return
 
     sentence = f"{len(affected)} of the {len(matrices)} trainable matrices, {format_name_list(affected)}, "
@@ -171,5 +187,5 @@ def find_matrices_without_gradient(
         "look for adapters that are disabled, merged or initialized to 0; "
         "with gradient checkpointing, pass use_reentrant=False or call enable_input_require_grads()"
     )
-    sign = make_warning_sign("no gradient", sentence, advice, location=affected[0])
-    yield sign._replace(is_certain=is_partly_frozen)
+    warning = make_warning_sign("no gradient", sentence, advice, location=affected[0])
+    yield warning._replace(is_certain=is_partly_frozen)

@@ -12,6 +12,8 @@ from .._inspection.graph import DATA_MOVEMENT_OPS, LossFunctionCall, Trace
 
 _EntryLoss = Callable[[np.ndarray, np.ndarray], np.ndarray]  # from predictions and targets to the loss of each entry
 
+_MIN_BATCH_SIZE_TO_DETECT_SUM = 3  # for smaller batches, the factor 1 of a mean is already half of the batch size
+
 
 def _huber(error: np.ndarray) -> np.ndarray:
     return np.where(abs(error) < 1, error * error / 2, abs(error) - 0.5)
@@ -45,89 +47,87 @@ class RecognizedLoss(NamedTuple):
 
     @classmethod
     def from_trace(cls, trace: Trace) -> RecognizedLoss | None:
-        """Identify the loss function of a recorded pass, or return None if the loss is not a plain multiple of one.
+        """Recognize a training objective that is proportional to one standard loss function. Otherwise return None.
 
-        The loss must be positive, and must come from a single loss function without weights. In the result, `op` names
-        the one nonlinear operation of the loss, such as "cross_entropy" or "square".
+        The objective must be positive, and the loss function must have no class or example weights. In the result, `op`
+        names the formula, such as "cross_entropy", or "square" for a hand-written squared error.
         """
-        if len(trace.loss_function_calls) != 1 or not trace.loss_value > 0:
+        is_objective_positive = trace.loss_value > 0
+        if len(trace.loss_function_calls) != 1 or not is_objective_positive:
             return None
         (loss_call,) = trace.loss_function_calls
+        has_only_predictions_and_targets = len(loss_call.node.inputs) == 2
+        later_ops = _list_nonlinear_ops_after(loss_call, trace)
+        if later_ops is None or not has_only_predictions_and_targets:
+            return None
 
-        # Walk back from the loss to the loss function. Reshapes, means and constant factors keep the loss proportional.
-        nonlinear_ops: list[str] = []
-        node = trace.loss_node
-        while node is not loss_call.node:
-            if node is None or len(node.parameter_dependent_inputs) != 1:
-                return None
-            if node.op not in _PROPORTIONAL_OPS:
-                nonlinear_ops.append(node.op)
-            node = node.parameter_dependent_inputs[0]
-        if loss_call.node.op != "sub":  # a difference becomes a loss only by a later square or absolute value
-            nonlinear_ops.append(loss_call.node.op)
+        # A hand-written regression loss is a difference, followed by one operation such as a square.
+        if loss_call.node.op == "sub":
+            return cls(loss_call, op=later_ops[0], loss_value=trace.loss_value) if len(later_ops) == 1 else None
 
-        # Weights would be a third operand, after predictions and targets.
-        is_unweighted = len(loss_call.node.inputs) == 2
-        if len(nonlinear_ops) == 1 and is_unweighted:
-            return cls(loss_call, op=nonlinear_ops[0], loss_value=trace.loss_value)
-        return None
+        # Any other loss function is complete by itself, so no nonlinear operation may follow.
+        return None if later_ops else cls(loss_call, op=loss_call.node.op, loss_value=trace.loss_value)
 
     def estimate_best_constant_loss(self, labels: Sequence[np.ndarray]) -> ConstantPredictionLoss:
         """Estimate the loss of the best constant prediction, in the unit of the user's loss.
 
-        `labels` has the targets of many batches. If it is empty, the targets of the recorded batch are used.
+        `labels` has one array of targets for each batch so far. If it is empty, the recorded batch is used.
         """
-        mean_loss, constant_loss = self._compute_mean_losses(labels)
-        are_losses_usable = 0 < mean_loss < math.inf and 0 < constant_loss.upper_bound < math.inf
+        model_loss_per_entry, constant_loss_per_entry = self._compute_mean_losses(labels)
+        are_losses_usable = 0 < model_loss_per_entry < math.inf and 0 < constant_loss_per_entry.upper_bound < math.inf
         if not are_losses_usable:
             return ConstantPredictionLoss()  # unknown
 
-        # Convert from a mean per entry to the user's loss, which may be a sum or have a weight.
-        factor = self.loss_value / mean_loss
+        # The user's loss is a multiple of the mean per entry, since it may be a sum or have a weight.
+        users_loss = self.loss_value
+        factor = users_loss / model_loss_per_entry
 
-        # A factor above half the batch size indicates a sum. A sum depends on the batch size, so use the mean size.
-        is_sum = bool(labels) and 2 * factor > len(labels[0]) > 2
-        if is_sum:
-            factor *= float(np.mean([batch.size for batch in labels])) / labels[0].size
+        # A sum grows with the number of entries. So convert from the recorded first batch to an average batch.
+        if labels and _indicates_sum(factor, batch_size=len(labels[0])):
+            entry_counts = [batch.size for batch in labels]
+            factor *= float(np.mean(entry_counts)) / entry_counts[0]
         return ConstantPredictionLoss(
-            estimate=factor * constant_loss.estimate,
-            lower_bound=factor * constant_loss.lower_bound,
-            upper_bound=factor * constant_loss.upper_bound,
+            estimate=factor * constant_loss_per_entry.estimate,
+            lower_bound=factor * constant_loss_per_entry.lower_bound,
+            upper_bound=factor * constant_loss_per_entry.upper_bound,
         )
 
-    def _compute_mean_losses(self, labels: Sequence[np.ndarray]) -> tuple[float, ConstantPredictionLoss]:
+    def _compute_mean_losses(self, target_batches: Sequence[np.ndarray]) -> tuple[float, ConstantPredictionLoss]:
         """Return the mean loss per entry of the recorded predictions, and that of the best constant prediction.
 
-        `labels` has the targets of many batches, from which the constant is estimated; if it is empty, the recorded
-        batch is used. Where the formula or the operands are unknown, the result is NaN and an empty
-        `ConstantPredictionLoss`.
+        The constant is fitted to `target_batches`, or to the recorded batch if there are none. Both results are NaN if
+        the loss function is not supported, or if its operands were not recorded.
         """
+        unknown = math.nan, ConstantPredictionLoss()
         loss_call = self.loss_call
-        predictions = loss_call.predicted_values
-        if predictions is None or loss_call.target_values is None or not predictions.ndim:
-            return math.nan, ConstantPredictionLoss()
+        if loss_call.predicted_values is None or loss_call.target_values is None or not loss_call.predicted_values.ndim:
+            return unknown
 
         # The recording keeps only the first rows of each operand, and not always equally many.
-        targets = np.atleast_1d(loss_call.target_values)
-        row_count = min(len(predictions), len(targets))
-        predictions = predictions[:row_count].astype(float)
-        targets = targets[:row_count]
+        recorded_targets = np.atleast_1d(loss_call.target_values)
+        row_count = min(len(loss_call.predicted_values), len(recorded_targets))
+        predictions = loss_call.predicted_values[:row_count].astype(float)
+        targets = recorded_targets[:row_count]
 
         # With integer class labels, the best constant loss is their entropy.
-        has_class_numbers = loss_call.has_class_axis and targets.shape == predictions.shape[:-1]
-        if has_class_numbers:
-            return _compute_entropies(predictions, targets, labels or [targets], loss_call.node.ignore_index)
+        is_softmax_loss = loss_call.has_class_axis
+        has_integer_labels = is_softmax_loss and targets.shape == predictions.shape[:-1]
+        if has_integer_labels:
+            return _compute_entropies(predictions, targets, target_batches or [targets], loss_call.node.ignore_index)
 
         # Otherwise there is a target for each prediction, and the loss is a mean over entries.
         entry_loss = self._choose_entry_loss(targets) if targets.shape == predictions.shape else None
         if entry_loss is None:
-            return math.nan, ConstantPredictionLoss()
-        mean_loss = float(entry_loss(_logits_to_probabilities(loss_call, predictions), targets).mean())
-        matching_batches = [
-            batch for batch in labels if batch.shape[1:] == targets.shape[1:] and not loss_call.has_class_axis
-        ]
-        all_targets = np.concatenate(matching_batches or [targets]).astype(float)
-        return mean_loss, _estimate_constant_loss(entry_loss, all_targets, loss_call.has_class_axis)
+            return unknown
+        mean_loss = float(entry_loss(_convert_to_target_scale(loss_call, predictions), targets).mean())
+
+        # Pool the batches whose rows have the recorded shape. Soft class labels are not pooled, since only the recorded
+        # batch has its class axis moved to the end.
+        poolable = (
+            [] if is_softmax_loss else [batch for batch in target_batches if batch.shape[1:] == targets.shape[1:]]
+        )
+        pooled_targets = np.concatenate(poolable or [targets]).astype(float)
+        return mean_loss, _estimate_constant_loss(entry_loss, pooled_targets, are_distributions=is_softmax_loss)
 
     def _choose_entry_loss(self, targets: np.ndarray) -> _EntryLoss | None:
         """Return the loss of each entry as a function of predictions p and targets y; None for an unknown formula."""
@@ -152,7 +152,7 @@ def _log_softmax(scores: np.ndarray) -> np.ndarray:
     return scores - np.logaddexp.reduce(scores, axis=-1, keepdims=True)
 
 
-def _logits_to_probabilities(loss_call: LossFunctionCall, predictions: np.ndarray) -> np.ndarray:
+def _convert_to_target_scale(loss_call: LossFunctionCall, predictions: np.ndarray) -> np.ndarray:
     """Turn logits into probabilities, by a softmax or a sigmoid. Other predictions stay as they are."""
     if loss_call.has_class_axis:
         return np.exp(_log_softmax(predictions))
@@ -186,24 +186,53 @@ def _compute_entropies(
     return float(cross_entropy), ConstantPredictionLoss(estimate=high, lower_bound=entropy, upper_bound=high)
 
 
-def _estimate_constant_loss(entry_loss: _EntryLoss, targets: np.ndarray, has_classes: bool) -> ConstantPredictionLoss:
+def _estimate_constant_loss(
+    entry_loss: _EntryLoss, targets: np.ndarray, *, are_distributions: bool
+) -> ConstantPredictionLoss:
     """Estimate the loss of the best constant prediction of `targets`, with bounds of two standard errors.
 
-    The constant is each column's mean or median, whichever has the lower `entry_loss(prediction, target)`. With
-    `has_classes` the rows are probability distributions, and only the mean is tried.
+    The constant is each column's mean or median, whichever has the lower `entry_loss(prediction, target)`. If the rows
+    are probability distributions, only the mean is tried.
     """
-    constants = [targets.mean(axis=0)]
-    if not has_classes:
-        constants.append(np.median(targets, axis=0))
-    candidates = (entry_loss(constant, targets).reshape(len(targets), -1).mean(axis=1) for constant in constants)
-    row_losses = min(candidates, key=np.sum)
 
-    estimate = float(row_losses.mean())
+    def compute_row_losses(constant: np.ndarray) -> np.ndarray:
+        return entry_loss(constant, targets).reshape(len(targets), -1).mean(axis=1)
+
+    row_losses = compute_row_losses(targets.mean(axis=0))
+    if not are_distributions:
+        median_row_losses = compute_row_losses(np.median(targets, axis=0))
+        if median_row_losses.sum() < row_losses.sum():
+            row_losses = median_row_losses
+
+    fitted_loss = float(row_losses.mean())
     margin = 2 * float(row_losses.std()) / len(row_losses) ** 0.5
+    lower_bound = fitted_loss - margin
     if len(row_losses) >= _MIN_ROWS:
-        return ConstantPredictionLoss(estimate, lower_bound=estimate - margin, upper_bound=estimate + margin)
+        return ConstantPredictionLoss(estimate=fitted_loss, lower_bound=lower_bound, upper_bound=fitted_loss + margin)
 
-    # The column means of a few rows overfit them. So take the upper bound from one constant for all columns.
-    pooled_constant = np.array(1 / targets.shape[-1] if has_classes else targets.mean())
-    high = float(entry_loss(pooled_constant, targets).mean()) + margin
-    return ConstantPredictionLoss(estimate=high, lower_bound=estimate - margin, upper_bound=high)
+    # With few rows, `fitted_loss` is too optimistic and serves only for the lower bound. One shared constant for all
+    # columns hardly overfits, so its loss gives the upper bound, which is also taken as a cautious estimate.
+    shared_constant = np.array(1 / targets.shape[-1] if are_distributions else targets.mean())
+    upper_bound = float(entry_loss(shared_constant, targets).mean()) + margin
+    return ConstantPredictionLoss(estimate=upper_bound, lower_bound=lower_bound, upper_bound=upper_bound)
+
+
+def _list_nonlinear_ops_after(loss_call: LossFunctionCall, trace: Trace) -> list[str] | None:
+    """Return the names of the nonlinear operations between a loss function and the final training objective.
+
+    Reshapes, means and constant factors are left out. Return None if the path between the two is not a simple chain.
+    """
+    nonlinear_ops: list[str] = []
+    node = trace.loss_node
+    while node is not loss_call.node:
+        if node is None or len(node.parameter_dependent_inputs) != 1:
+            return None
+        if node.op not in _PROPORTIONAL_OPS:
+            nonlinear_ops.append(node.op)
+        (node,) = node.parameter_dependent_inputs
+    return nonlinear_ops
+
+
+def _indicates_sum(factor: float, batch_size: int) -> bool:
+    """Return whether a loss that is `factor` times the mean per entry is probably a sum over the batch."""
+    return batch_size >= _MIN_BATCH_SIZE_TO_DETECT_SUM and factor > batch_size / 2

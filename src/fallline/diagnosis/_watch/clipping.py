@@ -17,12 +17,33 @@ if TYPE_CHECKING:
 _NORM_TOLERANCE = 1e-4  # relative, of two norms at one limit: rounding in float32, and the 1e-6 that is added to a norm
 _MIN_FAULTY_STEPS = 3  # in a row with a misplaced clip: a skipped step leaves its calls to the next one
 
+_MIN_NORM_DIFFERENCE = 10 * _NORM_TOLERANCE  # relative, from which two norms count as different
+
 
 class _GradientNorms(NamedTuple):
     """The two norms of all gradients together that a clip may limit."""
 
     euclidean: float
     maximum: float
+
+
+class _NormChange(NamedTuple):
+    """The norms of the gradients before and after the user's code has changed the gradients."""
+
+    before: _GradientNorms
+    after: _GradientNorms
+
+
+def _have_common_limit(first: _NormChange, second: _NormChange) -> bool:
+    """Return whether two changes lead from different norms to the same norm, in the Euclidean or the maximum norm."""
+    for kind in ("euclidean", "maximum"):
+        ends_alike = math.isclose(getattr(first.after, kind), getattr(second.after, kind), rel_tol=_NORM_TOLERANCE)
+        starts_alike = math.isclose(
+            getattr(first.before, kind), getattr(second.before, kind), rel_tol=_MIN_NORM_DIFFERENCE
+        )
+        if ends_alike and not starts_alike:
+            return True
+    return False
 
 
 def _compute_gradient_norms(models: Iterable[nn.Module]) -> _GradientNorms:
@@ -52,7 +73,7 @@ class ManualClippingDetector:
 
     def __init__(self) -> None:
         self._norms_after_backward: _GradientNorms | None = None
-        self._last_shrinkage: list[tuple[float, float]] = []  # each norm before and after gradients last shrank
+        self._last_norm_change: _NormChange | None = None  # from the last time that the gradients shrank
 
     def record_gradient_norms(self, models: Iterable[nn.Module]) -> None:
         """Measure the gradients as a backward pass has left them."""
@@ -63,30 +84,26 @@ class ManualClippingDetector:
         self._norms_after_backward = None
 
     def detect_clipping(self, models: Iterable[nn.Module]) -> bool:
-        """Return whether the user's own code seems to have clipped the gradients since `record_gradient_norms`.
+        """Return whether the user's own code seems to have clipped the gradients since the last backward pass.
 
-        Clipping shrinks gradients of different norms to the same norm. So each shrinkage is stored and compared with
-        the previous shrinkage, in both the Euclidean and the maximum norm. The call consumes the recorded norms.
+        Clipping shrinks gradients of different norms to the same norm. So whenever the gradients shrink, the change is
+        compared with the previous such change. Each backward pass is examined only once.
         """
-        norms_before = self._norms_after_backward
+        recorded_norms = self._norms_after_backward
         self._norms_after_backward = None
-        if norms_before is None:
-            return False
-        norms_after = _compute_gradient_norms(models)
-        has_shrunk = 0 < norms_after.euclidean < (1 - _NORM_TOLERANCE) * norms_before.euclidean < math.inf
-        if not has_shrunk:
+        if recorded_norms is None:
             return False
 
-        # A shrinkage has a pair (before, after) for each of the two norms. At first, the previous shrinkage is empty.
-        shrinkage = list(zip(norms_before, norms_after, strict=True))
-        previous_shrinkage = self._last_shrinkage
-        self._last_shrinkage = shrinkage
-        for (before, after), (previous_before, previous_after) in zip(shrinkage, previous_shrinkage, strict=False):
-            ends_alike = math.isclose(after, previous_after, rel_tol=_NORM_TOLERANCE)
-            starts_alike = math.isclose(before, previous_before, rel_tol=10 * _NORM_TOLERANCE)
-            if ends_alike and not starts_alike:
-                return True
-        return False
+        current_norms = _compute_gradient_norms(models)
+        are_norms_usable = current_norms.euclidean > 0 and math.isfinite(recorded_norms.euclidean)
+        has_shrunk = current_norms.euclidean < (1 - _NORM_TOLERANCE) * recorded_norms.euclidean
+        if not are_norms_usable or not has_shrunk:
+            return False
+
+        change = _NormChange(before=recorded_norms, after=current_norms)
+        previous_change = self._last_norm_change
+        self._last_norm_change = change
+        return previous_change is not None and _have_common_limit(change, previous_change)
 
 
 class ClipOrderCheck:
@@ -114,34 +131,40 @@ class ClipOrderCheck:
     def check_step(
         self, events: Sequence[str], event_counts: Mapping[str, int], *, can_accumulate: bool
     ) -> Iterator[FaultSign]:
-        """At an optimizer step, yield a sign if gradient clipping has been misplaced for several steps in a row.
+        """At an optimizer step, report gradient clipping that has been misplaced for several steps in a row.
 
-        `events` lists, in order, what happened since the last step ("backward", "clip", …), and `event_counts` has the
-        number of each event in the whole loop. `can_accumulate` says that several backward passes in a step mean
-        gradient accumulation, and not a closure or several optimizers.
+        **Arguments:**
+        - `events`: what happened since the last step, in order, such as "backward" and "clip".
+        - `event_counts`: the number of each event in the whole loop.
+        - `can_accumulate`: whether several backward passes in one step mean gradient accumulation.
         """
-        # First fault: clipping after each accumulated batch. A step that the scaler skipped also leaves two clips.
-        clips_each_batch = events.count("clip") > 1 and events.count("backward") > 1
-        follows_skipped_step = events.count("scaler step") >= 2
-        is_early = can_accumulate and clips_each_batch and not follows_skipped_step
-        self._num_early_clip_steps = self._num_early_clip_steps + 1 if is_early else 0
+        clips_during_accumulation = can_accumulate and _clips_after_each_batch(events)
+        self._num_early_clip_steps = self._num_early_clip_steps + 1 if clips_during_accumulation else 0
         if self._num_early_clip_steps == _MIN_FAULTY_STEPS:
             sentence = "the gradients are clipped after each accumulated batch, which weights the earlier ones less"
             advice = "clip once, just before the step"
             yield make_fault_sign("clipping during accumulation", sentence, advice, self.clip_source_line)
 
-        # Second fault: the last clip precedes the last backward pass, and so does nothing. Clipping by hand is exempt,
-        # since it is detected only by its effect.
-        is_misplaced = _is_clip_before_last_backward(events) and not event_counts["clip by hand"]
-        is_ineffective = is_misplaced and not self._may_gradient_have_changed(event_counts)
+        is_ineffective = self._is_clip_ineffective(events, event_counts)
         self._num_ineffective_clip_steps = self._num_ineffective_clip_steps + 1 if is_ineffective else 0
         if self._num_ineffective_clip_steps == _MIN_FAULTY_STEPS:
             sentence = (
                 "the gradients are clipped before the backward pass or after the step, where that changes nothing"
             )
-            yield make_fault_sign(
-                "clipping without effect", sentence, "clip between backward() and step()", self.clip_source_line
-            )
+            advice = "clip between backward() and step()"
+            yield make_fault_sign("clipping without effect", sentence, advice, self.clip_source_line)
+
+    def _is_clip_ineffective(self, events: Sequence[str], event_counts: Mapping[str, int]) -> bool:
+        """Return whether the gradients of this step stay unclipped, since the clip precedes the last backward pass."""
+        if not _is_clip_before_last_backward(events):
+            return False
+
+        # Hand-written clipping is noticed only when it changes the gradients, so it does have an effect.
+        if event_counts["clip by hand"] > 0:
+            return False
+
+        # If the gradients have changed since the backward pass, some unseen code may have clipped them in time.
+        return not self._may_gradient_have_changed(event_counts)
 
     def _may_gradient_have_changed(self, event_counts: Mapping[str, int]) -> bool:
         """Return whether anything but a scaler, such as manual clipping, may have changed the remembered gradient."""
@@ -153,6 +176,13 @@ class ClipOrderCheck:
         if parameter is None or parameter.grad is None:
             return False
         return abs(checksum(parameter.grad) - self._gradient_checksum) > 0  # false for the NaN of a sharded gradient
+
+
+def _clips_after_each_batch(events: Sequence[str]) -> bool:
+    """Return whether the `events` of one optimizer step include several backward passes and several clips."""
+    # If a `GradScaler` has skipped a step, the list also contains the events of that step, and so shows nothing.
+    includes_skipped_step = events.count("scaler step") > 1
+    return events.count("clip") > 1 and events.count("backward") > 1 and not includes_skipped_step
 
 
 def _is_clip_before_last_backward(events: Sequence[str]) -> bool:

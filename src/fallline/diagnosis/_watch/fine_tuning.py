@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from ...core.models.tensors import arrays_by_path, import_torch
+from ...core.models.tensors import import_torch
 from .._inspection.examples import MIN_EXAMPLES_FOR_PATTERN, TokenizedExample, Tokenizer, read_tokenized_examples
 from .._inspection.graph import Trace
 from .._inspection.signs import FaultSign
@@ -23,7 +23,7 @@ from .._inspection.weight_checks import (
     find_frozen_random_head,
     find_matrices_without_gradient,
 )
-from .first_passes import ModelCall, convert_args_to_keywords, unwrap_module
+from .first_passes import ModelCall, convert_args_to_keywords, guess_batch_size, unwrap_module
 
 if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
@@ -35,6 +35,8 @@ _NUM_FULLY_READ_PASSES = (
 _MIN_STEPS_WITHOUT_GRADIENT = (
     8  # in which a matrix has had no gradient: by then LoRA's second factor has left 0, also in a warm-up
 )
+
+_MAX_PASSES_FOR_EXAMPLES = MIN_EXAMPLES_FOR_PATTERN  # enough to collect those examples even with batches of one
 
 
 class FineTuningChecks:
@@ -58,7 +60,7 @@ class FineTuningChecks:
         self._names_without_gradient: set[str] | None = None  # the trainable parameters that have had no gradient yet
 
     def check_pass(self, loss: Tensor, call: ModelCall, trace: Trace | None) -> Iterator[FaultSign]:
-        """Just before a backward pass, collect its examples and per-target losses, and yield any signs of faults.
+        """Just before a backward pass, collect its text examples and the loss of each label, and report any faults.
 
         `call` is the model's last call, and `trace` the recorded graph of this pass, if there is one.
         """
@@ -72,20 +74,22 @@ class FineTuningChecks:
             if trace is not None:
                 yield from find_frozen_random_head(trace, model)
 
-        # Collect text examples until there are enough. Give up after as many passes, since the model may take no text.
-        if not self._are_examples_checked and self._num_passes <= MIN_EXAMPLES_FOR_PATTERN:
+        # Collect text examples until there are enough. Give up after some passes, since the model may take no text.
+        if not self._are_examples_checked and self._num_passes <= _MAX_PASSES_FOR_EXAMPLES:
             self._examples += read_tokenized_examples(convert_args_to_keywords(call).kwargs)
             if len(self._examples) >= MIN_EXAMPLES_FOR_PATTERN:
                 yield from self._check_examples()
 
-        # Read the targets in every pass at first, and then at growing intervals.
-        reading_interval = 1 + self._num_passes // _NUM_FULLY_READ_PASSES
-        if self._num_passes % reading_interval == 0:
-            inputs = arrays_by_path((call.args, call.kwargs)).values()
-            example_count = next((len(array) for array in inputs if array.ndim), 0)
-            targets = read_per_target_results(loss, example_count)
-            if targets is not None:
-                self._recent_target_results.append((self._num_passes, targets))
+        self._sample_losses_by_label(loss, call)
+
+    def _sample_losses_by_label(self, loss: Tensor, call: ModelCall) -> None:
+        """Store the loss of each label: in every pass at first, later in every second pass, then every third, etc."""
+        sampling_interval = 1 + self._num_passes // _NUM_FULLY_READ_PASSES
+        if self._num_passes % sampling_interval != 0:
+            return
+        results = read_per_target_results(loss, num_examples=guess_batch_size(call))
+        if results is not None:
+            self._recent_target_results.append((self._num_passes, results))
 
     def check_step_gradients(self) -> Iterator[FaultSign]:
         """At each of the first optimizer steps, note which parameters have a gradient; then report those that had none.

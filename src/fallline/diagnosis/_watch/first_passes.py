@@ -127,28 +127,51 @@ def replay_model_call(
 ) -> tuple[Trace, Tensor] | None:
     """Run a model's call again without side effects, and return the recorded graph and the predictions.
 
-    Return None if the call fails or the model is sharded. `evaluation` selects evaluation mode. With `checks` the graph
-    marks results that are not finite, and with `samples` it keeps some entries of each.
+    Return None if the call fails or the model is sharded.
+
+    **Arguments:**
+    - `evaluation`: whether to run the model in evaluation mode.
+    - `checks`: whether the graph marks the intermediate results that contain NaN or inf.
+    - `samples`: whether the graph keeps some entries of each intermediate result.
     """
     if is_sharded(call.module):
         return None
     module = unwrap_module(call.module)
     recorder = TraceRecorder(checks=checks, samples=samples)
     recorder.register_module(module)
+
+    # Operations outside any submodule are attributed to the model itself.
     recorder.outermost_layer = type(module).__name__
 
-    with contextlib.suppress(Exception), isolate_call(call, evaluation=evaluation) as (args, kwargs):
-        for path, tensor in arrays_by_path((args, kwargs)).items():
-            if is_tensor(tensor):
-                recorder.register_batch_tensor(path, tensor)
-        with intercept_calls(recorder):
-            output = module.forward(*args, **kwargs)  # calling `forward` directly bypasses the hooks on the model
+    try:
+        with isolate_call(call, evaluation=evaluation) as (args, kwargs):
+            for path, tensor in arrays_by_path((args, kwargs)).items():
+                if is_tensor(tensor):
+                    recorder.register_batch_tensor(path, tensor)
+            with intercept_calls(recorder):
+                output = module.forward(*args, **kwargs)  # calling `forward` directly bypasses the hooks on the model
+            predictions = _extract_predictions(output)
+            return recorder.finish(predictions), predictions
+    except Exception:
+        return None
 
-        # Take the first output that is not a scalar, since a model may return its loss before its predictions.
-        tensors = [array for array in arrays_by_path(getattr(output, "logits", output)).values() if is_tensor(array)]
-        predictions = next((tensor for tensor in tensors if tensor.ndim), tensors[0])
-        return recorder.finish(predictions), predictions
-    return None
+
+def _extract_predictions(output: object) -> Tensor:
+    """Return the tensor of predictions in a model's output. Hugging Face models provide it as `output.logits`."""
+    container = getattr(output, "logits", output)
+    tensors = [array for array in arrays_by_path(container).values() if is_tensor(array)]
+
+    # Prefer a tensor that is not a scalar, since a model may return its loss before its predictions.
+    nonscalar_tensors = [tensor for tensor in tensors if tensor.ndim > 0]
+    return nonscalar_tensors[0] if nonscalar_tensors else tensors[0]
+
+
+def guess_batch_size(call: ModelCall) -> int:
+    """Return the length of the first nonscalar array among the arguments of a model's call, or 0 if there is none."""
+    for array in arrays_by_path((call.args, call.kwargs)).values():
+        if array.ndim > 0:
+            return len(array)
+    return 0
 
 
 class FirstPassInspector:
@@ -158,21 +181,26 @@ class FirstPassInspector:
     """
 
     def __init__(self) -> None:
-        """Start without a recording, and with full budgets of passes, model calls and further models to record."""
+        """Start with no recording under way."""
         self.last_trace: Trace | None = None
-        self._passes_left = _NUM_INSPECTED_PASSES
-        self._calls_left = _MAX_RECORDED_CALLS
-        self._models_left = _MAX_LATER_MODELS
-        self._recorded_models: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # those that have been recorded
-        self._unregistered_tensors: dict[Node, Tensor] = {}  # tensors that get gradients but are no parameters
-        self._gradient_free_term_traces: list[Trace] = []  # whose loss has a summand without a gradient
 
-        # The recording that is under way.
+        # Recording is costly, so it is limited. The first two limits are renewed when the loop trains another model,
+        # and the third limits how often that happens.
+        self._backward_passes_left = _NUM_INSPECTED_PASSES
+        self._model_calls_left = _MAX_RECORDED_CALLS
+        self._models_left = _MAX_LATER_MODELS
+
+        # These results of finished recordings are kept for later checks.
+        self._recorded_models: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._unregistered_tensors: dict[Node, Tensor] = {}  # tensors that get gradients but are no parameters
+        self._traces_with_detached_terms: list[Trace] = []  # passes in which a term of the loss has no gradient
+
+        # The remaining attributes describe the recording that is under way.
         self._recorder: TraceRecorder | None = None
-        self._function_mode: object = None
+        self._function_mode: object = None  # the `TorchFunctionMode` that passes PyTorch's calls to the recorder
         self._model_calls: list[ModelCall] = []
         self._gradient_hooks = contextlib.ExitStack()
-        self._pausing_module: nn.Module | None = None
+        self._paused_inside: nn.Module | None = None  # the recording resumes when this module returns
 
     @property
     def is_recording(self) -> bool:
@@ -186,52 +214,57 @@ class FirstPassInspector:
 
     def restart_for_new_model(self, model: nn.Module) -> bool:
         """Renew the spent recording budgets if a new trainable model runs, and return whether they were renewed."""
-        has_budget_left = self._passes_left > 0 and self._calls_left > 0
+        has_budget_left = self._backward_passes_left > 0 and self._model_calls_left > 0
         if has_budget_left or not self._models_left or unwrap_module(model) in self._recorded_models:
             return False
         is_being_trained = import_torch().is_grad_enabled() and any(p.requires_grad for p in model.parameters())
         if not is_being_trained:
             return False
 
-        self._passes_left = _NUM_INSPECTED_PASSES
-        self._calls_left = _MAX_RECORDED_CALLS
+        self._backward_passes_left = _NUM_INSPECTED_PASSES
+        self._model_calls_left = _MAX_RECORDED_CALLS
         self._models_left -= 1
         return True
 
     def begin_recording(self, call: ModelCall, model: nn.Module) -> None:
-        """Begin or continue to record a pass, at an outermost `call` of `model` or of one of its parts.
+        """Begin or continue to record a pass, when the user's loop calls `model` or one of its submodules.
 
-        Recording is given up once its budgets are spent, or if the model has uninitialized lazy parameters. It pauses
-        during a call without gradients, and inside a compiled module.
+        Recording works by intercepting all calls of PyTorch. It is given up once its limits are reached, or if the
+        model has uninitialized lazy parameters.
         """
         torch = import_torch()
-        is_finished = self._passes_left <= 0 or self._calls_left <= 0
-        if is_finished or any(map(torch.nn.parameter.is_lazy, model.parameters())):
+        called_module = call.module
+        is_limit_reached = self._backward_passes_left <= 0 or self._model_calls_left <= 0
+        if is_limit_reached or any(map(torch.nn.parameter.is_lazy, model.parameters())):
             self.discard_recording()
             return
         if not torch.is_grad_enabled():
-            self.pause_inside_module(call.module)
+            self.pause_inside_module(called_module)
             return
 
-        # Stop intercepting while the recorder is set up, so that its own PyTorch calls are not recorded.
-        self._calls_left -= 1
+        # Stop intercepting for a moment, so that the recorder's own PyTorch calls are not recorded.
+        self._model_calls_left -= 1
         self._stop_intercepting()
+        self._register_model_call(convert_args_to_keywords(call), unwrap_module(model))
+
+        # Intercepting would force a compiled module to recompile, so it stays off until that module returns.
+        if _is_compiled(called_module):
+            self._paused_inside = called_module
+        else:
+            self._start_intercepting()
+
+    def _register_model_call(self, call: ModelCall, model: nn.Module) -> None:
+        """Tell the recorder about a model and the arguments of its call. Create the recorder if there is none yet."""
         if self._recorder is None:
             self._recorder = TraceRecorder(checks=True)
-        self._recorder.register_module(unwrap_module(model))
-        self._recorded_models.add(unwrap_module(model))
+        self._recorder.register_module(model)
+        self._recorded_models.add(model)
+        self._model_calls.append(call)
 
         # Mark the arguments as data, unless they depend on parameters, as the output of another model does.
-        call = convert_args_to_keywords(call)
-        self._model_calls.append(call)
         for path, tensor in arrays_by_path((call.args, call.kwargs)).items():
             if is_tensor(tensor) and not self._recorder.get_producer_node(tensor).depends_on_parameters:
                 self._recorder.register_batch_tensor(path, tensor)
-
-        if _is_compiled(call.module):
-            self._pausing_module = call.module  # a function mode would make it compile again
-        else:
-            self._start_intercepting()
 
     def on_module_enter(self, module: nn.Module) -> None:
         """Pause inside attention in evaluation mode, which takes its fused kernel only without a function mode."""
@@ -242,14 +275,14 @@ class FirstPassInspector:
 
     def pause_inside_module(self, module: nn.Module) -> None:
         """Record nothing until this module is left."""
-        if self._pausing_module is None:
-            self._pausing_module = module
+        if self._paused_inside is None:
+            self._paused_inside = module
             self._stop_intercepting()
 
     def on_module_exit(self, module: nn.Module) -> None:
         """Continue to record if this module had paused the recording."""
-        if module is self._pausing_module:
-            self._pausing_module = None
+        if module is self._paused_inside:
+            self._paused_inside = None
             if self._recorder is not None:
                 self._start_intercepting()
 
@@ -272,13 +305,13 @@ class FirstPassInspector:
             self._recorder.is_recording = False
         self._recorder = None
         self._model_calls = []
-        self._pausing_module = None
+        self._paused_inside = None
         self._gradient_hooks.close()
         self._stop_intercepting()
 
     def stop_recording(self, *, permanently: bool) -> None:
         """End the recording of the present models; with `permanently` that of later ones too."""
-        self._passes_left = 0
+        self._backward_passes_left = 0
         if permanently:
             self._models_left = 0
         self._unregistered_tensors = {}
@@ -289,7 +322,7 @@ class FirstPassInspector:
         recorder = self._recorder
         if recorder is None:
             return
-        self._passes_left -= 1
+        self._backward_passes_left -= 1
         if recorder.error is not None:
             raise recorder.error
         self.last_trace = recorder.finish(loss)
@@ -297,7 +330,7 @@ class FirstPassInspector:
             self._gradient_hooks.enter_context(recorder.checking_gradients(loss))
 
     def after_backward(self, batch_sizes: Collection[int], pass_name: str) -> Iterator[FaultSign]:
-        """End the recording of a pass, and yield the signs of faults in it.
+        """End the recording of a pass, and report the faults in it.
 
         `batch_sizes` are those of the loop's data loaders, and `pass_name` names the pass in messages.
         """
@@ -308,23 +341,30 @@ class FirstPassInspector:
         if recorder is None or trace is None:
             return
 
-        is_first_pass = self._passes_left == _NUM_INSPECTED_PASSES - 1
+        finished_passes = _NUM_INSPECTED_PASSES - self._backward_passes_left  # including this pass
+        is_first_pass = finished_passes == 1
         yield from _check_trace(trace, pass_name, is_first_pass=is_first_pass)
-
-        # A term of the loss without a gradient is a fault only if it changes between passes. So keep
-        # such traces until the last inspected pass.
-        if list_gradient_free_terms(trace):
-            self._gradient_free_term_traces.append(trace)
-        if self._passes_left <= 0:
-            traces = self._gradient_free_term_traces
-            self._gradient_free_term_traces = []
-            yield from find_gradient_free_terms(traces)
-
+        yield from self._check_detached_terms(trace)
         self._unregistered_tensors = recorder.unregistered_tensors
 
         # Rerunning the model on altered inputs is costly, so it is done only for a first pass with a single call.
         if len(calls) == 1 and np.isfinite(trace.loss_value) and is_first_pass:
             yield from _check_dependence(trace, calls[0], batch_sizes)
+
+    def _check_detached_terms(self, trace: Trace) -> Iterator[FaultSign]:
+        """Collect the passes whose loss has a term without a gradient, and report such terms after the last pass.
+
+        Several passes must be compared, since a term that stays constant is harmless.
+        """
+        has_detached_term = bool(list_gradient_free_terms(trace))
+        if has_detached_term:
+            self._traces_with_detached_terms.append(trace)
+
+        is_last_pass = self._backward_passes_left <= 0
+        if is_last_pass:
+            collected_traces = self._traces_with_detached_terms
+            self._traces_with_detached_terms = []
+            yield from find_gradient_free_terms(collected_traces)
 
     def find_unregistered_tensors(self, ids_in_optimizers: Collection[int]) -> Iterator[FaultSign]:
         """Yield a sign if the last recorded pass used trainable tensors that no module or optimizer holds."""
@@ -362,26 +402,33 @@ def _check_trace(trace: Trace, pass_name: str, *, is_first_pass: bool) -> Iterat
 
 
 def _check_dependence(trace: Trace, call: ModelCall, batch_sizes: Collection[int]) -> Iterator[FaultSign]:
-    """Rerun a model's `call` on altered inputs, and yield signs of predictions that depend on the wrong inputs.
+    """Rerun a model's `call` on altered inputs, and report predictions that depend on the wrong inputs.
 
     `trace` is the recorded training pass, and `batch_sizes` are those of the loop's data loaders.
     """
 
-    def predict(arguments: PyTree, samples: bool) -> tuple[Trace, np.ndarray | None]:
-        """Rerun the call on other (args, kwargs), and return its trace and a few classes of each prediction."""
-        replayed = replay_model_call(ModelCall(call.module, *arguments), evaluation=True, samples=samples)
+    def rerun(altered_arguments: PyTree, keep_samples: bool) -> tuple[Trace, np.ndarray | None]:
+        """Return the graph and the predictions for other arguments, or an empty graph and None if the model fails.
+
+        With `keep_samples`, the graph keeps some entries of each intermediate result.
+        """
+        args, kwargs = altered_arguments
+        replayed = replay_model_call(ModelCall(call.module, args, kwargs), evaluation=True, samples=keep_samples)
         if replayed is None:
             return Trace(), None
         new_trace, predictions = replayed
 
-        # The loss function's class axis applies only if the model's output enters it without a reshape.
+        # The class axis is known if the predictions have the shape that the loss function received.
         loss_call = trace.loss_function_calls[0]
-        enters_loss_as_is = tuple(predictions.shape) == loss_call.prediction_node.shape
-        class_axis = loss_call.node.class_axis if enters_loss_as_is else -1
-        return new_trace, np.array(as_array(graph.sample_class_columns(predictions, class_axis)))
+        has_same_shape = tuple(predictions.shape) == loss_call.prediction_node.shape
+        class_axis = loss_call.node.class_axis if has_same_shape else -1
 
-    # The first axis is known to count examples only if its length is the batch size of a loader.
-    arguments = call.args, call.kwargs
-    row_count = next((len(array) for array in arrays_by_path(arguments).values() if array.ndim), 0)
-    batch_size = row_count if row_count in batch_sizes else None
-    return check_prediction_dependence(trace, ModelRerunner(predict, arguments, batch_size))
+        # To save memory, only the scores of a few classes are copied to the host.
+        sampled_scores = graph.sample_class_columns(predictions, class_axis)
+        return new_trace, np.array(as_array(sampled_scores))
+
+    # The guessed batch size is trusted only if some loader has that batch size.
+    guessed_size = guess_batch_size(call)
+    batch_size = guessed_size if guessed_size in batch_sizes else None
+    rerunner = ModelRerunner(run=rerun, batch=(call.args, call.kwargs), batch_size=batch_size)
+    return check_prediction_dependence(trace, rerunner)

@@ -6,7 +6,7 @@ import collections
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import FrameType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from ...core.models.tensors import import_torch, is_tensor
 from .._inspection import properties, torch_checks
@@ -35,7 +35,7 @@ _MAX_EVENTS_PER_STEP = 64  # that are remembered of one step, so that a loop wit
 _NUM_RECENT_STEPS = 8  # in which optimizers that take turns have all made a step
 
 # A step counts as missing after so many passes: few if the loop has ended, and else more than any accumulation.
-_UNSTEPPED_PASSES_AT_END = 8
+_MIN_PASSES_TO_EXPECT_STEP = 8
 _UNSTEPPED_PASSES_IN_LOOP = 1024
 
 # All gradients are read to detect manual clipping, which is costly, so that is done only at the start.
@@ -45,6 +45,19 @@ _MANUAL_CLIP_PASSES = 256
 _MAX_SKIPPED_STEPS = 40  # in a row: `GradScaler` has then halved its scale from 2¹⁶ to far below 1
 _MAX_ONE_STEP_OPTIMIZERS = 10  # of the same parameters in a row: a few may be stages of a training
 _SCALER_EVENTS = {"scale": "scale", "unscale_": "unscale", "step": "scaler step"}  # by the method of `GradScaler`
+
+_SCHEDULE_CHECK_INTERVAL = NUM_GRADIENT_CHECK_STEPS  # in steps
+
+
+def _select_parameters(named_parameters: Mapping[str, Tensor], *, among: Iterable[Tensor]) -> dict[str, Tensor]:
+    """Return the named parameters that also occur in `among`. Tensors are compared by identity."""
+    ids = set(map(id, among))
+    return {name: p for name, p in named_parameters.items() if id(p) in ids}
+
+
+def _has_input_with_gradient(call: ModelCall) -> bool:
+    """Return whether a model's input requires a gradient. Such a pass is no training, but for example an attack."""
+    return any(argument.requires_grad and argument.is_leaf for argument in iterate_tensors(call.args))
 
 
 class LoopWatcher:
@@ -66,8 +79,8 @@ class LoopWatcher:
     ):
         """Set up the checks, and the records of events, models, optimizers, loaders and the gradient scaler.
 
-        `report` receives each sign of a fault, and `warn` the exception of a check that fails. Empty `models` or
-        `optimizers` mean that all are followed.
+        `report` receives each fault, and `warn` the exception of a check that fails. If `models` or `optimizers` is
+        empty, every model or optimizer that runs is watched.
         """
         self._report_sign = report
         self._warn_of_check_error = warn
@@ -77,27 +90,27 @@ class LoopWatcher:
         self.loss_history = LossHistory()
         self.fine_tuning_checks = FineTuningChecks(tokenizer)
         self._mode_checks = TrainEvalModeChecks()
-        self._replay_probes = ReplayProbes()
+        self._pass_replayer = ReplayProbes()
         self._update_checks = UpdateChecks()
         self._clipping_detector = ManualClippingDetector()
         self._clip_order_check = ClipOrderCheck()
         self._weight_change_detector = WeightChangeDetector()
 
-        # The events.
+        # The events, such as "forward", "backward" and "step".
         self.event_counts: collections.Counter[str] = collections.Counter()
-        self.step_event_order: list[str] = []
-        self._step_events: list[str] = []  # since the last step
-        self._backward_line = ""  # the user's line that starts the backward pass
+        self.step_event_order: list[str] = []  # the events of one typical step, for display
+        self._events_since_step: list[str] = []
+        self._backward_source_line = ""
 
         # The models.
         self._model_by_submodule_id = {id(part): model for model in models for part in model.modules()}
         self._called_models: weakref.WeakSet[nn.Module] = weakref.WeakSet()
-        self._trained_models: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # called last before a backward pass
+        self._trained_models: weakref.WeakSet[nn.Module] = weakref.WeakSet()  # those whose output has entered a loss
         self._has_new_model = False  # whether a new trainable model has run since the last loss
         self._running_model: nn.Module | None = None  # the outermost module whose forward pass is under way
         self._last_call: ModelCall | None = None  # the last call of a model with gradients enabled
 
-        # The optimizers.
+        # The optimizers. The ids from the last few steps show whether several optimizers take turns.
         self._given_optimizers = list(optimizers)
         self.optimizer_trackers = [OptimizerTracker(optimizer, search_for_schedulers=True) for optimizer in optimizers]
         self._tracker_by_optimizer = weakref.WeakKeyDictionary(zip(optimizers, self.optimizer_trackers, strict=True))
@@ -105,9 +118,9 @@ class LoopWatcher:
         self._first_parameter_id = 0  # identifies the parameters of the newest optimizer
         self._num_one_step_optimizers = 0  # how many in a row were replaced after a single step
 
-        # The signs of passes by `autograd.grad` are withheld until updates show that these passes train the model.
-        self._withheld_signs: list[FaultSign] = []
-        self._awaits_gradients = False
+        # A call of `autograd.grad` need not train the model. Its faults are reported only once the weights change.
+        self._pending_faults: list[FaultSign] = []
+        self._is_autograd_grad_running = False
 
         # The loaders.
         self._epochs_by_loader: weakref.WeakKeyDictionary[DataLoader[object], int] = weakref.WeakKeyDictionary()
@@ -127,9 +140,9 @@ class LoopWatcher:
     def _record_event(self, event: str) -> None:
         """Count an event, and append it to those of the present step unless it repeats the last one."""
         self.event_counts[event] += 1
-        is_repeated = self._step_events[-1:] == [event]
-        if not is_repeated and len(self._step_events) < _MAX_EVENTS_PER_STEP:
-            self._step_events.append(event)
+        is_repeated = self._events_since_step[-1:] == [event]
+        if not is_repeated and len(self._events_since_step) < _MAX_EVENTS_PER_STEP:
+            self._events_since_step.append(event)
 
     @property
     def has_one_optimizer(self) -> bool:
@@ -144,14 +157,14 @@ class LoopWatcher:
     @property
     def measured_properties(self) -> set[str]:
         """The properties of a sound training that have been measured."""
-        return self._replay_probes.measured_properties | (
+        return self._pass_replayer.measured_properties | (
             {properties.UPDATE_CHECK} if self._update_checks.has_enough_updates else set()
         )
 
     @property
     def pending_properties(self) -> set[str]:
         """The properties that this loop allows to measure, but for which it was too short."""
-        return self._replay_probes.pending_properties | (
+        return self._pass_replayer.pending_properties | (
             {properties.UPDATE_CHECK} if self._update_checks.is_awaiting_updates else set()
         )
 
@@ -161,36 +174,39 @@ class LoopWatcher:
         return bool(self.event_counts["backward"]) or self._update_checks.has_enough_updates
 
     def find_failed_properties(self) -> Iterator[FaultSign]:
-        """After the loop, yield a sign for each property of a healthy training that does not hold.
+        """After the loop, report the faults that show in the weight updates, in the losses, and in replayed passes.
 
-        Whether a failure does harm is read from the loss curve, which is meaningful only with a single optimizer.
+        These checks rely on the loss curve, which is meaningful only if a single optimizer has trained the model.
         """
         if not self.loss_history.values or not self.has_one_optimizer or not self.is_training:
             return
-
         first_loss, last_loss = self.loss_history.compute_start_and_end_losses()
-        has_targets = self.pass_inspector.has_varying_targets()
-        has_not_fallen = not last_loss < first_loss
-        backward_line = self._backward_line
+        has_varying_targets = self.pass_inspector.has_varying_targets()
+        location = self._backward_source_line
 
+        # Uphill updates are certainly harmful if the loss of a supervised task has not fallen.
+        has_loss_fallen = last_loss < first_loss
+        is_ascent_harmful = has_varying_targets and not has_loss_fallen
         yield from self._update_checks.find_uphill_updates(
-            first_loss, last_loss, backward_line, is_harmful=has_targets and has_not_fallen
+            first_loss, last_loss, location, is_harmful=is_ascent_harmful
         )
-        yield from self._update_checks.find_oversized_updates(backward_line)
-        yield from self.loss_history.find_constant_loss(backward_line)
-        yield from self._replay_probes.find_mode_gap(first_loss)
-        yield from self.fine_tuning_checks.find_unlearned_targets(backward_line)
+        yield from self._update_checks.find_oversized_updates(location)
+        yield from self.loss_history.find_constant_loss(location)
 
-        # These checks apply only to a loss that compares predictions with targets that vary.
-        if has_targets:
-            yield from self._replay_probes.find_ignored_inputs(has_loss_plateaued=self.loss_history.has_plateaued())
-            yield from self._replay_probes.find_unbounded_term(first_loss)
-            yield from self._replay_probes.find_input_independent_terms()
+        # Look for a much higher loss in evaluation mode, and for labels that the model never predicts.
+        yield from self._pass_replayer.find_mode_gap(first_loss)
+        yield from self.fine_tuning_checks.find_unlearned_targets(location)
+
+        # In a supervised task, look for a loss that ignores the inputs, or that has a term without a lower bound.
+        if has_varying_targets:
+            yield from self._pass_replayer.find_ignored_inputs(has_loss_plateaued=self.loss_history.has_plateaued())
+            yield from self._pass_replayer.find_unbounded_term(first_loss)
+            yield from self._pass_replayer.find_input_independent_terms()
 
     def on_check_error(self, error: Exception) -> None:
         """End all recordings after a check has raised an exception, and warn the user."""
         self.pass_inspector.stop_recording(permanently=True)
-        self._replay_probes.discard_recording()
+        self._pass_replayer.discard_recording()
         self._warn_of_check_error(error)
 
     # ---- forward -----------------------------------------------------------------------------------
@@ -204,36 +220,45 @@ class LoopWatcher:
     def on_module_enter(self, module: nn.Module, args: tuple[object, ...], frame: FrameType) -> None:
         """Handle the start of any module's forward pass. Only an outermost call counts as a call of a model.
 
-        `frame` is the stack frame in which PyTorch calls the module. `pass_inspector` records the first passes as
-        graphs, and `_replay_probes` the operations between a model's output and the loss, which is why it pauses inside
-        the model.
+        `frame` is the stack frame in which PyTorch calls the module.
         """
         if self.pass_inspector.is_recording:
             self.pass_inspector.on_module_enter(module)
-        if self._running_model is not None or not self._is_watched(module):
+        is_nested_call = self._running_model is not None
+        if is_nested_call or not self._is_watched(module):
             return
-
         self._running_model = module
-        self._replay_probes.pause()
+        self._pass_replayer.pause()  # it records only the operations outside of models
         self._called_models.add(module)
 
         # Global hooks are not given the keyword arguments, so read them from PyTorch's frame.
         kwargs = frame.f_locals.get("kwargs") or {}
         call = ModelCall(module, args, kwargs)
-        whole_model = self._model_by_submodule_id.get(id(unwrap_module(module)), module)
-        self._has_new_model |= self.pass_inspector.restart_for_new_model(whole_model)
+
+        # The called module may be only a part of a model, such as its encoder.
+        whole_model = self._find_whole_model(module)
+        has_inspection_restarted = self.pass_inspector.restart_for_new_model(whole_model)
+        if has_inspection_restarted:
+            self._has_new_model = True
         self.pass_inspector.begin_recording(call, whole_model)
 
         if import_torch().is_grad_enabled():
             self._last_call = call
             self._record_event("forward")
-
-            # A loop without `backward` may update the weights by hand. Reading all weights to see that is costly, so it
-            # is done only in passes 2, 4, 8, and so on.
-            is_power_of_two = self.event_counts["forward"] > 1 and self.event_counts["forward"].bit_count() == 1
-            if is_power_of_two and not self.event_counts["backward"]:
-                self._weight_change_detector.compare_all_weights(self._called_models)
+            self._look_for_manual_updates()
         self._report_signs(self._mode_checks.check_call(module, self.event_counts["step"], self.has_one_optimizer))
+
+    def _find_whole_model(self, module: nn.Module) -> nn.Module:
+        """Return the watched model that contains `module`, or `module` itself if no such model was given."""
+        return self._model_by_submodule_id.get(id(unwrap_module(module)), module)
+
+    def _look_for_manual_updates(self) -> None:
+        """In a loop that has never called `backward`, check now and then whether the weights are changed by hand."""
+        # Reading all weights is costly, so it is done only in the forward passes 2, 4, 8, and so on.
+        forward_count = self.event_counts["forward"]
+        is_power_of_two = forward_count.bit_count() == 1
+        if forward_count > 1 and is_power_of_two and self.event_counts["backward"] == 0:
+            self._weight_change_detector.compare_all_weights(self._called_models)
 
     def on_module_exit(self, module: nn.Module, output: object) -> None:
         """Handle the end of any module's forward pass."""
@@ -242,7 +267,7 @@ class LoopWatcher:
             self._running_model = None
             call = self._last_call
             has_gradients = call is not None and call.module is module and import_torch().is_grad_enabled()
-            self._replay_probes.on_model_return(call if has_gradients else None, output)
+            self._pass_replayer.on_model_return(call if has_gradients else None, output)
 
     def on_epoch_start(self, loader: DataLoader[object]) -> None:
         """Handle the start of an iteration over a loader: count it, and read the batch size and the tokenizer."""
@@ -264,40 +289,42 @@ class LoopWatcher:
     # ---- backward ----------------------------------------------------------------------------------
 
     def before_backward(self, loss: Tensor) -> None:
-        """Handle the start of a backward pass: read the last update of the weights, and record the loss.
-
-        This closes the forward pass, so the last call of a model is consumed.
-        """
-        call = self._last_call
+        """Handle the start of a backward pass: end the forward pass, notify the checks, and record the loss."""
+        model_call = self._last_call
         self._last_call = None
         self._running_model = None
 
-        # With a gradient scaler, record the loss from before it was scaled.
-        if self._unscaled_loss is not None:
-            loss = self._unscaled_loss
+        # With a gradient scaler, use the loss from before it was scaled.
+        unscaled_loss = loss if self._unscaled_loss is None else self._unscaled_loss
         self._unscaled_loss = None
         self._detect_manual_clipping()
 
-        # The first `backward` shows that the earlier calls of `autograd.grad` did not train the model. Start afresh.
-        if self.event_counts["grad"] and not self.event_counts["backward"]:
-            self._begin_training(check_previous_training=False)
-            self.pass_inspector.discard_recording()
-            self.pass_inspector = FirstPassInspector()
+        is_first_backward = self.event_counts["backward"] == 0
+        if is_first_backward and self.event_counts["grad"] > 0:
+            self._forget_autograd_grad_passes()
         self._record_event("backward")
 
-        # An input that requires a gradient marks a pass that is not for training, such as an adversarial attack.
-        is_for_training = call is not None and not any(
-            argument.requires_grad and argument.is_leaf for argument in iterate_tensors(call.args)
-        )
+        is_for_training = model_call is not None and not _has_input_with_gradient(model_call)
         for tracker in self._tracker_by_optimizer.values():
             tracker.before_backward(is_for_training)
         self._update_checks.record_weight_changes()
-        self._replay_probes.before_backward(loss)
+        self._pass_replayer.before_backward(unscaled_loss)
+        if not is_tensor(unscaled_loss):
+            return
 
-        if is_tensor(loss) and not self._called_models and self.event_counts["backward"] == 1:
-            self._weight_change_detector.track_first_autograd_leaf(loss)  # the parameters belong to no module
-        if is_tensor(loss) and call is not None:  # without a call, the loss is that of another model
-            self._add_loss(loss, call)
+        # If the loop uses no module at all, a parameter to watch can be found only in the autograd graph of the loss.
+        if is_first_backward and not self._called_models:
+            self._weight_change_detector.track_first_autograd_leaf(unscaled_loss)
+
+        # The loss is recorded only if a watched model has run since the previous backward pass.
+        if model_call is not None:
+            self._add_loss(unscaled_loss, model_call)
+
+    def _forget_autograd_grad_passes(self) -> None:
+        """Reset the checks, since a call of `backward` shows that earlier calls of `autograd.grad` were no training."""
+        self._begin_training(check_previous_training=False)
+        self.pass_inspector.discard_recording()
+        self.pass_inspector = FirstPassInspector()
 
     def before_gradient(self, loss: Tensor) -> None:
         """Handle the start of `autograd.grad`, which counts as the backward pass in a loop without `backward`."""
@@ -309,77 +336,96 @@ class LoopWatcher:
         self._record_event("grad")
 
         self._update_checks.record_weight_changes()
-        self._replay_probes.before_backward(loss)
+        self._pass_replayer.before_backward(loss)
         self._add_loss(loss, call)
-        self._awaits_gradients = True
+        self._is_autograd_grad_running = True
 
     def after_gradient(self, gradients: Mapping[int, Tensor | None]) -> None:
-        """Handle the result of `autograd.grad`. `gradients` has each gradient under the `id` of its parameter."""
-        if not self._awaits_gradients:
-            return
-        self._awaits_gradients = False
-        self._replay_probes.after_backward()
-        self._update_checks.sample_weights_and_gradients(self._called_models, gradients)
+        """Handle the end of an `autograd.grad` call, which serves as the backward pass in a loop without `backward`.
 
-        # The signs are reported only once the weights are seen to change with these gradients.
+        `gradients` maps the `id` of each parameter to its gradient.
+        """
+        if not self._is_autograd_grad_running:  # the start of this call was ignored
+            return
+        self._is_autograd_grad_running = False
+
+        self._pass_replayer.after_backward()
+        self._update_checks.sample_weights_and_gradients(self._called_models, gradients)
         if self.pass_inspector.is_recording:
-            self._withheld_signs += self.pass_inspector.after_backward(
-                self._batch_sizes, f"pass {self.event_counts['grad']}"
-            )
-        while self._withheld_signs and self.is_training:
-            self._report_sign(self._withheld_signs.pop(0))
+            pass_name = f"pass {self.event_counts['grad']}"
+            self._pending_faults.extend(self.pass_inspector.after_backward(self._batch_sizes, pass_name))
+
+        # These gradients may have another purpose. So their faults are reported only once the loop is known to train.
+        while self._pending_faults and self.is_training:
+            self._report_sign(self._pending_faults.pop(0))
 
     def _begin_training(self, *, check_previous_training: bool) -> None:
         """Reset the checks for another model. With `check_previous_training`, first check for a stall."""
         self.loss_history.begin_training(check_previous_training)
-        self._replay_probes.reset()
+        self._pass_replayer.reset()
         self._update_checks = UpdateChecks()
         self.fine_tuning_checks.reset()
 
     def _add_loss(self, loss: Tensor, call: ModelCall) -> None:
-        """Hand a loss to the checks that read it, and report their signs. `call` is the last model call before it."""
-        self._backward_line = self._backward_line or find_user_line()
+        """Pass a loss to the checks that read it, and report their faults. `call` is the last model call before it."""
+        self._backward_source_line = self._backward_source_line or find_user_line()
+        self._note_trained_model(call.module)
 
-        # The first loss of a new model begins a new training. Finish the checks of the previous one first.
-        if self._has_new_model and call.module not in self._trained_models:
-            if self.has_one_optimizer:
-                self._report_signs(self.loss_history.check_collected_label_order(has_ended=True))
+        # Only the first few passes are recorded as graphs. If this pass is one of them, its graph is completed now.
+        is_this_pass_recorded = self.pass_inspector.is_recording
+        self.pass_inspector.before_backward(loss, self._are_gradients_scaled)
+        latest_trace = self.pass_inspector.last_trace
+        trace_of_this_pass = latest_trace if is_this_pass_recorded else None
+
+        self._report_signs(self.loss_history.record_loss(loss, call, latest_trace, is_this_pass_recorded))
+        if trace_of_this_pass is not None:
+            self.loss_history.read_loss_function(trace_of_this_pass)
+        self._report_signs(self.fine_tuning_checks.check_pass(loss, call, trace_of_this_pass))
+
+    def _note_trained_model(self, model: nn.Module) -> None:
+        """Record that `model` has produced a loss. If the model is new, end the previous training and begin another."""
+        starts_new_training = self._has_new_model and model not in self._trained_models
+        if starts_new_training:
+            self._check_label_order(has_ended=True)
             self._begin_training(check_previous_training=self.has_one_optimizer and self.is_training)
         self._has_new_model = False
-        self._trained_models.add(call.module)
+        self._trained_models.add(model)
 
-        # `pass_inspector.last_trace` is the graph of the last recorded pass, which is this one only if `is_recorded`.
-        is_recorded = self.pass_inspector.is_recording
-        self.pass_inspector.before_backward(loss, self._are_gradients_scaled)
-        trace = self.pass_inspector.last_trace
-        self._report_signs(self.loss_history.record_loss(loss, call, trace, is_recorded))
-        if is_recorded and trace is not None:
-            self.loss_history.read_loss_function(trace)
-        self._report_signs(self.fine_tuning_checks.check_pass(loss, call, trace if is_recorded else None))
+    def _check_label_order(self, *, has_ended: bool) -> None:
+        """Report sorted or constant labels. Several optimizers mix the labels of several losses, and are not judged."""
+        if self.has_one_optimizer:
+            self._report_signs(self.loss_history.check_collected_label_order(has_ended=has_ended))
 
     def after_backward(self) -> None:
         """Let the checks read the gradients of a finished backward pass, and inspect the pass if it was recorded."""
         step_count = self.event_counts["step"]
         pass_count = self.event_counts["backward"]
-
         for tracker in self._tracker_by_optimizer.values():
             tracker.after_backward()
-        self._replay_probes.after_backward()
+        self._pass_replayer.after_backward()
         self._update_checks.sample_weights_and_gradients(self._called_models)
-
-        # Reading gradients is costly, so the clipping checks read them only in the first steps.
-        if step_count < _MANUAL_CLIP_STEPS and pass_count <= _MANUAL_CLIP_PASSES:
-            self._clipping_detector.record_gradient_norms(self._called_models)
-        if self.event_counts["clip"] and step_count <= NUM_GRADIENT_CHECK_STEPS:
-            self._clip_order_check.remember_gradient(self._trained_models)
+        self._record_gradients_for_clipping_checks(step_count, pass_count)
 
         if self.pass_inspector.is_recording:
             self._report_signs(self.pass_inspector.after_backward(self._batch_sizes, f"pass {pass_count}"))
-        if self.has_one_optimizer:
-            self._report_signs(self.loss_history.check_collected_label_order(has_ended=False))
-        self._track_weights_without_steps(step_count, pass_count)
+        self._check_label_order(has_ended=False)
+        self._look_for_missing_step(step_count, pass_count)
 
-    def _track_weights_without_steps(self, step_count: int, pass_count: int) -> None:
+    def _record_gradients_for_clipping_checks(self, step_count: int, pass_count: int) -> None:
+        """Record the gradients after a backward pass, so that later checks can see whether clipping changes them.
+
+        Reading gradients is costly, so this is done only while the counts of steps and of backward passes are small.
+        """
+        # Detecting hand-written clipping needs the norm of all gradients.
+        if step_count < _MANUAL_CLIP_STEPS and pass_count <= _MANUAL_CLIP_PASSES:
+            self._clipping_detector.record_gradient_norms(self._called_models)
+
+        # Checking when the loop clips needs only one parameter's gradient, so it can continue for longer.
+        does_loop_clip = self.event_counts["clip"] > 0
+        if does_loop_clip and step_count <= NUM_GRADIENT_CHECK_STEPS:
+            self._clip_order_check.remember_gradient(self._trained_models)
+
+    def _look_for_missing_step(self, step_count: int, pass_count: int) -> None:
         """Follow one parameter, to tell a forgotten `optimizer.step()` from weights that are updated by hand.
 
         `step_count` and `pass_count` are the numbers of optimizer steps and of backward passes so far.
@@ -387,7 +433,7 @@ class LoopWatcher:
         detector = self._weight_change_detector
         if not detector.has_tracked_parameter and pass_count <= NUM_GRADIENT_CHECK_STEPS:
             detector.track_parameter_with_gradient(self._called_models)
-        if not step_count and pass_count in (_UNSTEPPED_PASSES_AT_END, _UNSTEPPED_PASSES_IN_LOOP):
+        if not step_count and pass_count in (_MIN_PASSES_TO_EXPECT_STEP, _UNSTEPPED_PASSES_IN_LOOP):
             detector.compare_tracked_parameter()
             if pass_count == _UNSTEPPED_PASSES_IN_LOOP:
                 self._check_missing_step()
@@ -401,7 +447,7 @@ class LoopWatcher:
         ):
             sentence = f"after {self.event_counts['backward']} backward passes the optimizer has made no step"
             advice = "call optimizer.step(), with its parentheses, after backward()"
-            self._report_sign(make_fault_sign("missing step", sentence, advice, self._backward_line))
+            self._report_sign(make_fault_sign("missing step", sentence, advice, self._backward_source_line))
 
     # ---- between backward and step -----------------------------------------------------------------
 
@@ -416,7 +462,7 @@ class LoopWatcher:
         self._clipping_detector.forget_gradient_norms()
         self._record_event("clip")
 
-        if self._are_gradients_scaled and self.event_counts["backward"] and "backward" in self._step_events:
+        if self._are_gradients_scaled and self.event_counts["backward"] and "backward" in self._events_since_step:
             sentence = (
                 "the gradients are clipped while they are still multiplied by the loss scale, so the steps are tiny"
             )
@@ -426,23 +472,29 @@ class LoopWatcher:
             self._clip_order_check.clip_source_line = find_user_line()
 
     def on_scaler_call(self, method: str, argument: object) -> None:
-        """Handle a call of the `method` "scale", "unscale_" or "step" of a `GradScaler`, given its first argument.
-
-        Track whether the gradients are scaled, keep the loss from before scaling, and report a long run of skipped
-        steps.
-        """
+        """Handle a call of the `method` "scale", "unscale_" or "step" of a `GradScaler`, given its first argument."""
+        # The scaler may change the gradients now, which would hide any clipping that the user's code has done.
         self._detect_manual_clipping()
+
         self._record_event(_SCALER_EVENTS[method])
         self._are_gradients_scaled = method == "scale"
         if method == "scale" and is_tensor(argument):
-            self._unscaled_loss = next(iterate_tensors([argument]))
-        if method != "step":
-            return
+            self._unscaled_loss = cast("Tensor", argument)
+        elif method == "step":
+            self._on_scaler_step()
 
-        # Count the step as skipped for now; `after_step` resets the count if the optimizer really makes it.
+    def _on_scaler_step(self) -> None:
+        """Handle `scaler.step`, which skips the optimizer's step if the gradients are not finite.
+
+        Report a fault if many steps in a row are skipped.
+        """
+        # This counts the calls since the last real step, since each real step resets the count to 0.
         self._num_skipped_steps += 1
+
+        # If the step is skipped, its gradients go unused. The trackers must not report that as a fault.
         for tracker in self._tracker_by_optimizer.values():
             tracker.allow_skipped_step()
+
         if self._num_skipped_steps == _MAX_SKIPPED_STEPS:
             sentence = (
                 f"the scaler has skipped {_MAX_SKIPPED_STEPS} steps in a row, "
@@ -483,17 +535,20 @@ class LoopWatcher:
         tracker = OptimizerTracker(optimizer, search_for_schedulers=should_search)
         self._tracker_by_optimizer[optimizer] = tracker
         self.optimizer_trackers.append(tracker)
-        if "backward" in self._step_events:  # the backward pass came before this optimizer was known
+        if "backward" in self._events_since_step:  # the backward pass came before this optimizer was known
             tracker.after_backward()
 
     def _check_step(self, optimizer: Optimizer, *, has_closure: bool) -> None:
-        """End the recordings of the current pass, and check the gradients that an optimizer step uses.
+        """End the recordings of the last forward and backward pass, and check the gradients that a step uses.
 
-        This runs before the step, or after the step if it `has_closure`. The first two steps also check the setup.
+        This normally runs before the step. A step with a closure computes its gradients itself, possibly several times,
+        so for such a step this runs afterward.
         """
         self.pass_inspector.discard_recording()
-        self._replay_probes.discard_recording()
+        self._pass_replayer.discard_recording()
         self._running_model = None
+
+        # After a step with a closure, a change of the gradients may be the optimizer's own work, and not clipping.
         if not has_closure:
             self._detect_manual_clipping()
         self._clipping_detector.forget_gradient_norms()
@@ -501,18 +556,21 @@ class LoopWatcher:
         tracker = self._tracker_by_optimizer.get(optimizer)
         if tracker is None:  # the user has not asked to watch this optimizer
             return
+
         if self._are_gradients_scaled:
             sentence = "the optimizer steps with gradients that are still multiplied by the loss scale"
             advice = "call scaler.step(optimizer) and scaler.update()"
             self._report_sign(make_fault_sign("step on scaled gradients", sentence, advice, find_user_line()))
 
         self._check_setup_in_first_steps(optimizer, tracker)
-        self._report_signs(tracker.check_gradients(self.has_one_optimizer, has_closure))
+        self._report_signs(tracker.check_gradients(has_one_optimizer=self.has_one_optimizer, has_closure=has_closure))
         if self.has_one_optimizer:
             self._report_signs(self.fine_tuning_checks.check_step_gradients())
+
+        # Several backward passes in one step mean accumulation, unless a closure or other optimizers explain them.
         can_accumulate = self.has_one_optimizer and not has_closure
         self._report_signs(
-            self._clip_order_check.check_step(self._step_events, self.event_counts, can_accumulate=can_accumulate)
+            self._clip_order_check.check_step(self._events_since_step, self.event_counts, can_accumulate=can_accumulate)
         )
 
     def _check_setup_in_first_steps(self, optimizer: Optimizer, tracker: OptimizerTracker) -> None:
@@ -525,30 +583,29 @@ class LoopWatcher:
             self._report_signs(self._find_untrained_parameters(optimizer))
 
     def _find_untrained_parameters(self, optimizer: Optimizer) -> Iterator[FaultSign]:
-        """Yield signs of parameters that `optimizer` cannot train properly.
+        """Report parameters that `optimizer` cannot train properly.
 
         They may be unregistered in their module, cut off from the gradient, missing from all optimizers, or part of a
         batch normalization that is stuck in evaluation mode.
         """
-        ids_in_any_optimizer = {id(p) for steps in self._tracker_by_optimizer.values() for p in steps.parameters}
-        ids_in_this_optimizer = {id(p) for p in self._tracker_by_optimizer[optimizer].parameters}
+        trackers = self._tracker_by_optimizer
+        ids_in_any_optimizer = {id(p) for tracker in trackers.values() for p in tracker.parameters}
         yield from self.pass_inspector.find_unregistered_tensors(ids_in_any_optimizer)
 
-        # A called module may be a part of a watched model, or a wrapper around one. Check the whole, unwrapped models.
-        whole_models = (
-            self._model_by_submodule_id.get(id(unwrap_module(model)), model) for model in self._called_models
-        )
-        models = set(map(unwrap_module, whole_models))
+        # A called module may be a part of a model, or a wrapper such as `DataParallel`. Check the whole, plain models.
+        models = {unwrap_module(self._find_whole_model(module)) for module in self._called_models}
         ids_in_models = {id(p) for model in models for _, p in model.named_parameters()}
 
         for model in models:
             trainable = {name: p for name, p in model.named_parameters() if p.requires_grad}
-            optimized = {name: p for name, p in trainable.items() if id(p) in ids_in_this_optimizer}
+            optimized = _select_parameters(trainable, among=trackers[optimizer].parameters)
+
+            # With several optimizers, each loss rightly gives gradients to only some parameters.
             if self.has_one_optimizer:
                 yield from self._find_cut_gradients(optimized)
-                with_gradient = [name for name, p in trainable.items() if p.grad is not None]
+                names_with_gradient = [name for name, p in trainable.items() if p.grad is not None]
                 yield from torch_checks.find_unoptimized_parameters(
-                    trainable, optimizer, with_gradient, ids_in_any_optimizer, ids_in_models
+                    trainable, optimizer, names_with_gradient, ids_in_any_optimizer, ids_in_models
                 )
             yield from torch_checks.find_batch_norm_in_eval_mode(model, has_stepped=bool(optimized))
 
@@ -561,11 +618,11 @@ class LoopWatcher:
 
         # Gradients that existed after the backward pass were erased by `zero_grad`, which is another fault.
         were_erased = are_all_zero and self._weight_change_detector.has_tracked_parameter
-        if "backward" in self._step_events and not were_erased:
+        if "backward" in self._events_since_step and not were_erased:
             yield from find_gradient_cuts(self.pass_inspector.last_trace, without_gradient, are_all_zero)
 
     def after_step(self, optimizer: Optimizer, has_closure: bool) -> None:
-        """Count a finished optimizer step, and check the modes, the schedule and the optimizer's lifetime.
+        """Count a finished optimizer step, and run the checks that are due after it.
 
         A step with a closure computes its gradients itself, so they are checked only now.
         """
@@ -576,18 +633,22 @@ class LoopWatcher:
             return
 
         self._count_step()
-        self._report_signs(tracker.after_step(has_scaler=self.event_counts["scale"] > 0))
-        self._report_signs(self._mode_checks.check_step())
+        uses_grad_scaler = self.event_counts["scale"] > 0
+        self._report_signs(tracker.after_step(has_scaler=uses_grad_scaler))
+        self._report_signs(self._mode_checks.check_step())  # looks for training in evaluation mode
 
-        # The schedule is checked periodically. The gradients and batch statistics are checked once.
-        if tracker.num_steps % NUM_GRADIENT_CHECK_STEPS == 0:
+        if tracker.num_steps % _SCHEDULE_CHECK_INTERVAL == 0:
             self._report_signs(tracker.check_schedule(self._epoch, has_ended=False, is_loss_flat=False))
+
+        # Gradients are read only in the first steps. After the last of those steps, report what has never changed.
         if tracker.num_steps == NUM_GRADIENT_CHECK_STEPS:
-            self._report_signs(tracker.find_zero_gradients(self._backward_line))
+            self._report_signs(tracker.find_zero_gradients(self._backward_source_line))
             for model in self._trained_models:
                 self._report_signs(torch_checks.find_frozen_running_statistics(unwrap_module(model)))
 
-        if self._num_one_step_optimizers == _MAX_ONE_STEP_OPTIMIZERS and optimizer.state:
+        # Recreating the optimizer in each step is harmful only if the optimizer has a state that gets lost.
+        is_recreated_each_step = self._num_one_step_optimizers == _MAX_ONE_STEP_OPTIMIZERS
+        if is_recreated_each_step and optimizer.state:
             sentence = "a new optimizer is made for each step, so its momentum and averages are lost"
             advice = "make it once, before the loop"
             self._report_sign(make_fault_sign("optimizer made anew", sentence, advice, find_user_line()))
@@ -598,8 +659,8 @@ class LoopWatcher:
 
         # Keep the events of the second step as the typical order, since the first step includes the setup.
         if self.event_counts["step"] <= 2:
-            self.step_event_order = self._step_events
-        self._step_events = []
+            self.step_event_order = self._events_since_step
+        self._events_since_step = []
         self._num_skipped_steps = 0
 
         # The epoch is the number of iterations that have begun over the loader that was used last.
@@ -608,42 +669,47 @@ class LoopWatcher:
             self._epoch = max(self._epoch, self._epochs_by_loader[loader])
 
     def finish(self) -> None:
-        """After the loop, end all recordings and report the faults that only the whole run shows.
+        """After the loop, stop recording and report the faults that only the whole run shows.
 
         These are a missing step or backward pass, gradients that were always 0, a faulty schedule, and sorted labels.
         """
+        # The stop is not permanent, since the user may resume watching later.
         self.pass_inspector.stop_recording(permanently=False)
-        self._replay_probes.discard_recording()
+        self._pass_replayer.discard_recording()
+
+        # A weight update is normally measured at the next backward pass, but none follows the last update.
         self._update_checks.record_weight_changes()
+
+        # Release the tensors of the last pass.
         self._last_call = None
         self._unscaled_loss = None
-        self._report_signs(self.fine_tuning_checks.finish())
 
-        if not self.event_counts["step"] and self.event_counts["backward"] >= _UNSTEPPED_PASSES_AT_END:
+        self._report_signs(self.fine_tuning_checks.finish())
+        if self.event_counts["step"] == 0 and self.event_counts["backward"] >= _MIN_PASSES_TO_EXPECT_STEP:
             self._check_missing_step()
-        self._check_forward_only()
+        self._check_missing_backward()
 
         for tracker in self.optimizer_trackers:
-            self._report_signs(tracker.find_zero_gradients(self._backward_line))
-            has_loss_leveled_off = not self.loss_history.is_still_falling()
-            self._report_signs(tracker.check_schedule(self._epoch, has_ended=True, is_loss_flat=has_loss_leveled_off))
-        if self.has_one_optimizer and self.is_training:
-            self._report_signs(self.loss_history.check_collected_label_order(has_ended=True))
+            self._report_signs(tracker.find_zero_gradients(self._backward_source_line))
+            is_loss_flat = not self.loss_history.is_still_falling()
+            self._report_signs(tracker.check_schedule(self._epoch, has_ended=True, is_loss_flat=is_loss_flat))
+        if self.is_training:
+            self._check_label_order(has_ended=True)
 
-    def _check_forward_only(self) -> None:
+    def _check_missing_backward(self) -> None:
         """Report a loop that made many forward passes with gradients, but never changed the weights.
 
         `counts` has the number of each event; "grad" counts the calls of `autograd.grad`, which may replace `backward`.
         """
         counts = self.event_counts
         has_trained = counts["step"] or counts["backward"] or self._weight_change_detector.has_any_weight_changed
-        if has_trained or counts["forward"] < _UNSTEPPED_PASSES_AT_END:
+        if has_trained or counts["forward"] < _MIN_PASSES_TO_EXPECT_STEP:
             return
 
         if counts["grad"]:
             sentence = f"after {counts['grad']} calls of autograd.grad the weights are as they were"
             advice = "change the parameters in place, as by p.sub_(...)"
-            self._report_sign(make_fault_sign("missing step", sentence, advice, self._backward_line))
+            self._report_sign(make_fault_sign("missing step", sentence, advice, self._backward_source_line))
         else:
             sentence = (
                 f"{counts['forward']} forward passes with gradients were followed by no backward pass and no step"

@@ -124,29 +124,35 @@ class LossHistory:
     def record_loss(self, loss: Tensor, call: ModelCall, trace: Trace | None, is_recorded: bool) -> Iterator[FaultSign]:
         """Store a loss and its labels before the backward pass, and explain the first loss that is not finite.
 
-        `call` is the last call of a model. `trace` is the graph of the last recorded pass, and `is_recorded` says that
-        this is the current pass.
+        **Arguments:**
+        - `call`: the last call of a model.
+        - `trace`: the most recently recorded graph, which may be from an earlier pass.
+        - `is_recorded`: whether `trace` is the graph of this very pass.
         """
         value = float(loss.detach().mean() if loss.ndim else loss.detach())
         self.values.append(value)
 
         if not math.isfinite(value) and not self._has_nonfinite_loss:
             self._has_nonfinite_loss = True
-            bad_weights = _find_nonfinite_weights(call)
+            nonfinite_weights = _find_nonfinite_weights(call)
+            is_first_pass = len(self.values) == 1
+            has_step_spoiled_weights = bool(nonfinite_weights) and not is_first_pass
 
-            # A recorded pass is explained by its own checks, unless an earlier step has already spoiled the weights.
-            if not is_recorded or (bad_weights and len(self.values) > 1):
-                yield self._explain_nonfinite_loss(loss, call, bad_weights, trace)
+            # The graph of a recorded pass is searched for the cause elsewhere. But it cannot reveal an earlier step.
+            if has_step_spoiled_weights or not is_recorded:
+                yield self._explain_nonfinite_loss(loss, call, nonfinite_weights, trace)
 
-        # Stop collecting labels for good once they are unavailable or too large.
         if self._is_collecting_labels:
-            targets = _read_saved_targets(loss)
-            self._is_collecting_labels = (
-                targets is not None and targets.ndim > 0 and targets.numel() <= _MAX_LABELS_PER_BATCH
-            )
-            if targets is not None and self._is_collecting_labels:
-                self._labels.append(np.array(as_array(targets)))
-                self._label_source_line = self._label_source_line or find_user_line()
+            self._collect_labels(loss)
+
+    def _collect_labels(self, loss: Tensor) -> None:
+        """Store the labels that `loss` was computed from. If they are unavailable or too many, stop collecting."""
+        labels = _read_saved_targets(loss)
+        if labels is None or labels.ndim == 0 or labels.numel() > _MAX_LABELS_PER_BATCH:
+            self._is_collecting_labels = False
+            return
+        self._labels.append(np.array(as_array(labels)))
+        self._label_source_line = self._label_source_line or find_user_line()
 
     def _explain_nonfinite_loss(
         self, loss: Tensor, call: ModelCall, nonfinite_weights: dict[str, str], trace: Trace | None
@@ -207,26 +213,30 @@ class LossHistory:
         return None
 
     def check_collected_label_order(self, *, has_ended: bool) -> Iterator[FaultSign]:
-        """Yield a sign if the collected labels are sorted or constant.
+        """Report a fault if the collected labels are sorted or constant.
 
-        The check runs when the loop `has_ended`, and before that whenever the number of batches is a power of two.
-        Collecting stops once there are enough batches; constant labels are collected for much longer.
+        The check runs when the loop `has_ended`, and before that whenever the number of batches has doubled.
         """
         batch_count = len(self._labels)
-        is_due = self._is_collecting_labels and batch_count >= _MIN_LABEL_BATCHES and batch_count.bit_count() == 1
+        is_power_of_two = batch_count.bit_count() == 1  # one binary digit is 1
+        is_due = self._is_collecting_labels and batch_count >= _MIN_LABEL_BATCHES and is_power_of_two
         if not has_ended and not is_due:
             return
 
-        sign = check_label_order(self._labels, self._label_source_line)
-        are_constant = sign is not None and sign.finding.name == "constant labels"
-        self._is_collecting_labels &= batch_count < (
-            _MAX_CONSTANT_LABEL_BATCHES if are_constant else _MAX_LABEL_BATCHES
-        )
+        fault = check_label_order(self._labels, self._label_source_line)
+        are_constant = fault is not None and fault.finding.name == "constant labels"
 
-        # A rare label may come late, so constant labels count only at the end, and not for a loss that may need them.
-        is_fault = not are_constant or (has_ended and not self._may_have_constant_targets)
-        if sign is not None and is_fault:
-            yield sign
+        # Constant labels are collected for much longer, since a rare label may still come.
+        max_batches = _MAX_CONSTANT_LABEL_BATCHES if are_constant else _MAX_LABEL_BATCHES
+        if batch_count >= max_batches:
+            self._is_collecting_labels = False
+
+        # For the same reason, constant labels are judged only at the end. Some losses, such as contrastive ones, need
+        # constant labels.
+        if are_constant and (not has_ended or self._may_have_constant_targets):
+            return
+        if fault is not None:
+            yield fault
 
     def find_constant_loss(self, location: str) -> Iterator[FaultSign]:
         """Find a loss that is the same number in every pass, whatever the batch and the steps before it."""
@@ -287,33 +297,42 @@ class LossHistory:
         return beats_chance or (has_fallen and self.is_still_falling())
 
     def find_stalled_trainings(self) -> Iterator[FaultSign]:
-        """Yield a sign for each training whose loss has stopped falling, no lower than that of a constant prediction.
+        """Report each training whose loss has stopped falling, and is no better than that of a constant prediction.
 
-        The signs of earlier trainings in the same loop come first. `chance` is the estimated loss of the best constant
-        prediction. Its `upper_bound` is infinite if that loss is unknown.
+        A loop may train several models in a row. The reports on the earlier trainings come first.
         """
         yield from self._earlier_stalls
-        values = self._current_training_losses
-        chance = self._estimate_best_constant_loss()
-        if len(values) < _MIN_STALLED_PASSES or self._has_nonfinite_loss:
+        losses = self._current_training_losses
+        constant_loss = self._estimate_best_constant_loss()
+        if len(losses) < _MIN_STALLED_PASSES or self._has_nonfinite_loss:
             return
 
-        first_loss, last_loss = self.compute_start_and_end_losses()
-        if last_loss < _CONSTANT_LOSS_FRACTION * chance.upper_bound:
+        start_loss, end_loss = self.compute_start_and_end_losses()
+        may_beat_constant = end_loss < _CONSTANT_LOSS_FRACTION * constant_loss.upper_bound
+        if may_beat_constant or self._may_targets_have_drifted(start_loss, end_loss, constant_loss):
             return
 
-        # The targets of a regression may drift, as in reinforcement learning, and then the estimate is out of date.
-        is_near_first = first_loss / _DRIFT_FACTOR < last_loss < _DRIFT_FACTOR * first_loss
-        if not self._has_classes and last_loss > _DRIFT_FACTOR * chance.upper_bound and not is_near_first:
-            return
-
-        quarter = len(values) // 4
-        third_quarter = np.mean(values[-2 * quarter : -quarter])
-        last_quarter = np.mean(values[-quarter:])
-        if last_quarter > (1 - _MIN_DECREASE) * third_quarter:
+        quarter = len(losses) // 4
+        third_quarter_mean = np.mean(losses[-2 * quarter : -quarter])
+        fourth_quarter_mean = np.mean(losses[-quarter:])
+        has_stopped_falling = fourth_quarter_mean > (1 - _MIN_DECREASE) * third_quarter_mean
+        if has_stopped_falling:
             sentence = (
-                f"after {len(values)} passes the loss rests at {last_quarter:.3g}; "
-                f"a constant prediction has {chance.estimate:.3g}"
+                f"after {len(losses)} passes the loss rests at {fourth_quarter_mean:.3g}; "
+                f"a constant prediction has {constant_loss.estimate:.3g}"
             )
             advice = "run `diagnose`, which tries learning rates, batch sizes and new weights"
             yield make_fault_sign("not learning", sentence, advice)
+
+    def _may_targets_have_drifted(
+        self, start_loss: float, end_loss: float, constant_loss: ConstantPredictionLoss
+    ) -> bool:
+        """Return whether the targets of a regression seem to have changed their scale, as in reinforcement learning.
+
+        The estimate of `constant_loss`, the loss of a constant prediction, is then out of date.
+        """
+        if self._has_classes:
+            return False
+        is_far_above_constant = end_loss > _DRIFT_FACTOR * constant_loss.upper_bound
+        is_near_start = start_loss / _DRIFT_FACTOR < end_loss < _DRIFT_FACTOR * start_loss
+        return is_far_above_constant and not is_near_start

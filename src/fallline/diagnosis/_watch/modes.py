@@ -26,10 +26,26 @@ class _ModeHistory:
     was_trained: bool = False  # whether an earlier step was in training mode
     trains_in_this_step: bool | None = None  # whether a pass with gradients was in training mode; None without one
     steps_in_evaluation_mode: int = 0
-    passes_without_gradients: int = 0
+    consecutive_no_grad_calls: int = 0
     last_evaluated_step: int = -2
     is_evaluated_each_step: bool = False
     source_line: str = ""  # of the user's last call with gradients in evaluation mode
+
+    def record_call_with_gradients(self, *, is_in_training_mode: bool) -> None:
+        """Record the mode of a call with gradients, so that the next step can tell in which mode it trains."""
+        self.consecutive_no_grad_calls = 0
+        self.trains_in_this_step = bool(self.trains_in_this_step or is_in_training_mode)
+        if not is_in_training_mode:
+            self.source_line = find_user_line()
+
+    def record_call_without_gradients(self, num_steps: int) -> None:
+        """Count a call without gradients after `num_steps` optimizer steps. Consecutive calls form one evaluation."""
+        begins_evaluation = self.consecutive_no_grad_calls == 0
+        if begins_evaluation:
+            steps_since_last_evaluation = num_steps - self.last_evaluated_step
+            self.is_evaluated_each_step = steps_since_last_evaluation <= 1
+            self.last_evaluated_step = num_steps
+        self.consecutive_no_grad_calls += 1
 
 
 def _find_mode_dependent_layer(module: nn.Module, *, must_be_training: bool) -> str:
@@ -51,50 +67,52 @@ class TrainEvalModeChecks:
         self._histories: weakref.WeakKeyDictionary[nn.Module, _ModeHistory] = weakref.WeakKeyDictionary()
 
     def check_call(self, module: nn.Module, num_steps: int, has_one_optimizer: bool) -> Iterator[FaultSign]:
-        """Record the mode of a model's call, and yield a sign if the model is being evaluated in training mode.
+        """Record the mode of a model's call, and report a model that is being evaluated in training mode.
 
-        A call without gradients counts as evaluation. `num_steps` is the number of optimizer steps so far. Models
-        without dropout or batch normalization are ignored, since their mode makes no difference.
+        A call without gradients counts as evaluation. Models without dropout or batch normalization are ignored, since
+        their mode makes no difference.
+
+        **Arguments:**
+        - `num_steps`: the number of optimizer steps so far.
+        - `has_one_optimizer`: whether a single optimizer makes all steps.
         """
         if module not in self._histories:
-            self._histories[module] = _ModeHistory(_find_mode_dependent_layer(module, must_be_training=False))
+            layer_in_any_mode = _find_mode_dependent_layer(module, must_be_training=False)
+            self._histories[module] = _ModeHistory(mode_dependent_layer=layer_in_any_mode)
         history = self._histories[module]
         if not history.mode_dependent_layer:
             return
 
         if import_torch().is_grad_enabled():
-            history.passes_without_gradients = 0
-            history.trains_in_this_step = bool(history.trains_in_this_step or module.training)
-            if not module.training:
-                history.source_line = find_user_line()
-            return
-
-        # When a series of passes without gradients begins, note whether the previous series was only one step ago.
-        if not history.passes_without_gradients:
-            history.is_evaluated_each_step = num_steps - history.last_evaluated_step <= 1
-            history.last_evaluated_step = num_steps
-        history.passes_without_gradients += 1
-        yield from self._find_evaluation_in_training_mode(module, num_steps, has_one_optimizer)
+            history.record_call_with_gradients(is_in_training_mode=module.training)
+        else:
+            history.record_call_without_gradients(num_steps)
+            yield from self._find_evaluation_in_training_mode(module, num_steps, has_one_optimizer)
 
     def _find_evaluation_in_training_mode(
         self, module: nn.Module, num_steps: int, has_one_optimizer: bool
     ) -> Iterator[FaultSign]:
-        """Yield a sign if a model that has been trained now runs without gradients, but is still in training mode.
+        """Report a trained model that now runs without gradients, but is still in training mode.
 
-        The first pass of a series gives an uncertain sign. The sign can become certain after several passes in a row.
+        The first such call is reported as a possible fault. After several calls in a row the report is repeated, and
+        may then be certain.
         """
         history = self._histories[module]
-        is_due = history.passes_without_gradients in (1, _MIN_EVALUATION_PASSES)
-        if not (module.training and history.was_trained and is_due):
+        is_first_call = history.consecutive_no_grad_calls == 1
+        has_reached_several_calls = history.consecutive_no_grad_calls == _MIN_EVALUATION_PASSES
+        is_report_due = is_first_call or has_reached_several_calls
+        if not module.training or not history.was_trained or not is_report_due:
             return
-        layer = _find_mode_dependent_layer(module, must_be_training=True)
-        if not layer:
+        active_layer = _find_mode_dependent_layer(module, must_be_training=True)
+        if not active_layer:
             return
 
-        # If such passes occur in every step, they are part of the training method and not an evaluation.
-        is_evaluation = history.passes_without_gradients == _MIN_EVALUATION_PASSES and num_steps > 1
-        is_certain = is_evaluation and has_one_optimizer and not history.is_evaluated_each_step
-        sentence = f"the model runs without gradients but in training mode, so that {layer} acts as in training"
+        # Calls without gradients may belong to the training method if they occur in every step, or if optimizers take
+        # turns, as in a GAN. After only one step it is too early to tell.
+        may_be_part_of_training = history.is_evaluated_each_step or not has_one_optimizer or num_steps <= 1
+        is_certain = has_reached_several_calls and not may_be_part_of_training
+
+        sentence = f"the model runs without gradients but in training mode, so that {active_layer} acts as in training"
         advice = "call model.eval() before evaluating, and model.train() after it"
         yield make_fault_sign("evaluation in training mode", sentence, advice, find_user_line(), is_certain=is_certain)
 

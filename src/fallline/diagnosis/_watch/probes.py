@@ -30,8 +30,8 @@ _MIN_EXAMPLES = 8  # so that a permutation mismatches most of them
 
 # Relative changes of a loss. With mismatched inputs, that of a model that uses its inputs rises by far more.
 _NEGLIGIBLE_CHANGE = 0.01
-_INCONCLUSIVE_CHANGE = 0.05  # within the noise of one batch: no finding, but no all-clear
-_MAX_DROPOUT_CHANGE = 0.5  # between the loop's loss and its repetition, which other dropout masks can explain
+_SUSPICIOUSLY_SMALL_CHANGE = 0.05  # within the noise of one batch: no finding, but no all-clear
+_REPLAY_TOLERANCE = 0.5  # between the loop's loss and its repetition, which other dropout masks can explain
 
 _RUNAWAY_FACTOR = 100.0  # times the first loss: likelihoods and rewards take a loss below 0, but not so far
 
@@ -52,7 +52,12 @@ class _ProbeResult(NamedTuple):
     loss: _LossWithTerms
     evaluation_loss: float
     mismatched_loss: float = math.nan
-    unchanged_places: list[str] | None = None  # of the terms that mismatched inputs do not change; None if unknown
+    unchanged_term_lines: list[str] | None = None  # of the terms that mismatched inputs do not change; None if unknown
+
+    @property
+    def has_permuted_inputs(self) -> bool:
+        """Whether the pass could be repeated with permuted inputs."""
+        return self.unchanged_term_lines is not None
 
 
 class _RecordedPass:
@@ -62,7 +67,7 @@ class _RecordedPass:
         self.tape = LossTape(list(iterate_tensors([output])))
         self.loss: Tensor | None = None
         self._first_call = call
-        self._has_single_data_entry = True  # whether all data enter by the first call
+        self._do_all_data_enter_first_call = True  # whether all data enter by the first call
         self._model_names = [type(unwrap_module(call.module)).__name__]
         self._is_replaying_in_eval_mode = False
         self._has_scalar_output = False
@@ -73,7 +78,7 @@ class _RecordedPass:
         def call_again(*args: object, **kwargs: object) -> object:
             return self._rerun_later_model(ModelCall(call.module, args, kwargs))
 
-        self._has_single_data_entry &= self.tape.record_model_call(call_again, call.args, call.kwargs, output)
+        self._do_all_data_enter_first_call &= self.tape.record_model_call(call_again, call.args, call.kwargs, output)
         self._model_names.append(type(unwrap_module(call.module)).__name__)
 
     def _rerun_later_model(self, call: ModelCall) -> object:
@@ -96,33 +101,38 @@ class _RecordedPass:
             )
 
     def measure_replayed_losses(self, pass_number: int) -> _ProbeResult | None:
-        """Repeat the recorded pass in three ways, and return its losses: as it was, in evaluation mode, and mismatched.
+        """Repeat the recorded pass in three ways: as it was, in evaluation mode, and with permuted inputs.
 
-        In the mismatched pass the examples of the inputs are permuted while the targets keep their order; it is left
-        out if that cannot be done. Return None if the plain repetition does not roughly reproduce the loop's own loss.
+        Return the three losses, and the terms of the loss that the permutation leaves unchanged. The permutation is
+        left out where it is impossible. Return None if the plain repetition does not reproduce the loop's own loss.
         """
         assert self.loss is not None
-        loss = self._replay_pass(self._first_call, evaluation=False)
-        is_reproduced = abs(loss.value - float(self.loss.detach().mean())) <= _MAX_DROPOUT_CHANGE * abs(loss.value)
+        replayed = self._replay_pass(self._first_call, evaluation=False)
+        original_value = float(self.loss.detach().mean())
+        is_reproduced = abs(replayed.value - original_value) <= _REPLAY_TOLERANCE * abs(replayed.value)
         if not is_reproduced:
             return None
-
-        # A model that computes its own loss may be given its targets too, which would be permuted with the inputs.
-        may_hide_targets = self._has_scalar_output and not find_label_paths(self._first_call.kwargs)
+        can_mismatch_inputs = self._can_permute_inputs_alone()
 
         evaluation_loss = math.nan
         with contextlib.suppress(Exception):  # some models return something else in that mode
             evaluation_loss = self._replay_pass(self._first_call, evaluation=True).value
-        measurement = _ProbeResult(pass_number, ", ".join(dict.fromkeys(self._model_names)), loss, evaluation_loss)
+        model_names = ", ".join(dict.fromkeys(self._model_names))
+        result = _ProbeResult(pass_number, model_names, replayed, evaluation_loss)
 
-        # Permuting the first call's inputs mismatches them only if all data enter through that call
-        # (`_has_single_data_entry`).
         permuted_call = _permute_inputs(self._first_call)
-        if permuted_call is None or may_hide_targets or not self._has_single_data_entry:
-            return measurement
-        mismatched = self._replay_with_permuted_inputs(permuted_call, loss.value)
-        unchanged_places = _find_unchanged_terms(loss, mismatched)
-        return measurement._replace(mismatched_loss=mismatched.value, unchanged_places=unchanged_places)
+        if permuted_call is None or not can_mismatch_inputs:
+            return result
+        mismatched = self._replay_with_permuted_inputs(permuted_call, replayed.value)
+        unchanged_term_lines = _find_unchanged_terms(replayed, mismatched)
+        return result._replace(mismatched_loss=mismatched.value, unchanged_term_lines=unchanged_term_lines)
+
+    def _can_permute_inputs_alone(self) -> bool:
+        """Return whether permuting the first call's arguments would reorder all inputs, but none of the targets."""
+        # A model that returns a scalar may compute its own loss, and then the targets are among its arguments. They
+        # can be left in order only if their names identify them.
+        may_have_unnamed_targets = self._has_scalar_output and not find_label_paths(self._first_call.kwargs)
+        return self._do_all_data_enter_first_call and not may_have_unnamed_targets
 
     def _replay_with_permuted_inputs(self, permuted_call: ModelCall, matched_loss: float) -> _LossWithTerms:
         """Return the loss with all inputs permuted; or with only the first one, if just that changes the loss.
@@ -131,7 +141,7 @@ class _RecordedPass:
         """
         all_permuted = self._replay_pass(permuted_call, evaluation=False)
         change = abs(all_permuted.value - matched_loss)
-        if change < _INCONCLUSIVE_CHANGE * abs(matched_loss):
+        if change < _SUSPICIOUSLY_SMALL_CHANGE * abs(matched_loss):
             partly_permuted_call = _permute_inputs(self._first_call, num_permuted_inputs=1)
             if partly_permuted_call is not None:
                 first_permuted = self._replay_pass(partly_permuted_call, evaluation=False)
@@ -159,18 +169,18 @@ class ReplayProbes:
     """
 
     def __init__(self) -> None:
-        self._probe_results: list[_ProbeResult] = []
+        self._replay_results: list[_ProbeResult] = []
         self._recorded_pass: _RecordedPass | None = None
         self._function_mode: object = None
         self._num_model_calls = 0  # with gradients, since the last backward pass
         self._num_passes = 0  # of the present model
-        self._next_probed_pass = _FIRST_PROBED_PASS
+        self._next_replayed_pass = _FIRST_PROBED_PASS
 
     def reset(self) -> None:
         """Forget the measurements: another model is trained from here on."""
-        self._probe_results = []
+        self._replay_results = []
         self._num_passes = 0
-        self._next_probed_pass = _FIRST_PROBED_PASS
+        self._next_replayed_pass = _FIRST_PROBED_PASS
 
     def pause(self) -> None:
         """Stop recording while a model runs, since its operations may write to its state."""
@@ -180,36 +190,46 @@ class ReplayProbes:
             self._function_mode = None
 
     def on_model_return(self, call: ModelCall | None, output: object) -> None:
-        """After a model has returned, record what is computed from its `output`, if this pass is due for a probe.
+        """After a model has returned, record the operations on its `output`, if this pass is due to be replayed.
 
-        `call` is None for a call without gradients, whose output is then a constant, like a target. The operations are
-        recorded on a tape, through a PyTorch function mode.
+        `call` is None if the model ran without gradients. Such a call is not recorded, and its output is reused as is.
         """
         if call is not None:
             self._num_model_calls += 1
-        if self._num_passes + 1 < self._next_probed_pass:
+        current_pass = self._num_passes + 1
+        if current_pass < self._next_replayed_pass:
             return
-
-        # Give up on this pass if another function mode is active, if there are too many calls, or if the model is
-        # sharded.
-        has_other_function_mode = bool(import_torch().overrides._get_current_function_mode_stack())
-        if (
-            has_other_function_mode
-            or self._num_model_calls > _MAX_MODEL_CALLS_PER_PASS
-            or (call is not None and is_sharded(call.module))
-        ):
+        if not self._can_record(call):
             self.discard_recording()
             return
 
-        # The first call of a pass starts the recording, and later calls are appended to it.
-        if call is not None and self._recorded_pass is not None:
+        if call is not None:
+            self._add_model_call(call, output)
+        self._resume_recording()
+
+    def _can_record(self, call: ModelCall | None) -> bool:
+        """Return whether this pass can still be recorded after a model's `call`, which is None without gradients."""
+        has_other_function_mode = bool(import_torch().overrides._get_current_function_mode_stack())
+        if has_other_function_mode or self._num_model_calls > _MAX_MODEL_CALLS_PER_PASS:
+            return False
+        return call is None or not is_sharded(call.module)
+
+    def _add_model_call(self, call: ModelCall, output: object) -> None:
+        """Start a recording with the first model call of a pass, or append a later call to that recording."""
+        if self._recorded_pass is not None:
             self._recorded_pass.add_call(call, output)
-        elif call is not None and self._num_model_calls == 1:
+        elif self._num_model_calls == 1:
             self._recorded_pass = _RecordedPass(call, output)
 
-        if self._recorded_pass is not None and self._recorded_pass.loss is None:
-            self._recorded_pass.tape.is_recording = True
-            self._function_mode = intercept_calls(self._recorded_pass.tape).__enter__()
+    def _resume_recording(self) -> None:
+        """Send all further PyTorch calls to the recording, if there is one and it has not reached the loss yet."""
+        recorded_pass = self._recorded_pass
+        if recorded_pass is None or recorded_pass.loss is not None:
+            return
+        recorded_pass.tape.is_recording = True
+
+        # The context must outlast this method, so it is entered by hand. The method `pause` leaves it.
+        self._function_mode = intercept_calls(recorded_pass.tape).__enter__()
 
     def discard_recording(self) -> None:
         """End a recording, and free its tensors."""
@@ -225,40 +245,39 @@ class ReplayProbes:
             self._recorded_pass.loss = loss
 
     def after_backward(self) -> None:
-        """If this pass was recorded up to its loss, repeat it to take a measurement, and schedule the next probe."""
+        """If this pass was completely recorded, replay it and store its losses. Then schedule the next replay."""
         self._num_passes += 1
-        self.pause()
+        self.pause()  # stop intercepting PyTorch's calls, so that the replay itself is not recorded
 
-        is_recorded = self._recorded_pass is not None and self._recorded_pass.loss is not None
-        if self._recorded_pass is not None and is_recorded:
-            with contextlib.suppress(Exception):  # if the model cannot be rerun, this probe is left out
-                measurement = self._recorded_pass.measure_replayed_losses(self._num_passes)
-                if measurement is not None:
-                    self._probe_results.append(measurement)
-
-        # The next probe comes after twice as many passes. A pass that could not be recorded is retried a few times
-        # first.
-        if is_recorded or self._num_passes >= self._next_probed_pass + _MAX_RETRIES:
-            self._next_probed_pass *= 2
+        recorded_pass = self._recorded_pass
+        if recorded_pass is not None and recorded_pass.loss is not None:
+            with contextlib.suppress(Exception):  # if the model cannot be rerun, this result is left out
+                result = recorded_pass.measure_replayed_losses(self._num_passes)
+                if result is not None:
+                    self._replay_results.append(result)
+            self._next_replayed_pass *= 2
+        elif self._num_passes >= self._next_replayed_pass + _MAX_RETRIES:
+            # Recording has failed in several passes in a row, so this replay is skipped.
+            self._next_replayed_pass *= 2
         self.discard_recording()
 
     @property
     def measured_properties(self) -> set[str]:
         """The names of the properties that both of the last two probes have measured."""
-        recent = self._probe_results[-2:]
+        recent = self._replay_results[-2:]
         names: set[str] = set()
         if len(recent) < 2:
             return names
         if all(math.isfinite(probe.evaluation_loss) for probe in recent):
             names.add(properties.EVALUATION_MODE_CHECK)
-        if all(probe.unchanged_places is not None for probe in recent):
+        if all(probe.unchanged_term_lines is not None for probe in recent):
             names |= {properties.INPUT_DEPENDENCE_CHECK, properties.TERM_BALANCE_CHECK}
         return names
 
     @property
     def pending_properties(self) -> set[str]:
         """The properties that a longer run would measure. After two attempts the others count as out of reach."""
-        has_tried_twice = self._next_probed_pass > 2 * _FIRST_PROBED_PASS
+        has_tried_twice = self._next_replayed_pass > 2 * _FIRST_PROBED_PASS
         return (
             set()
             if has_tried_twice
@@ -271,7 +290,7 @@ class ReplayProbes:
         A probe is a repetition of one training pass. `first_loss`, the loss at the start of the training, sets the
         scale. The sign is certain only after enough passes for running statistics to have settled.
         """
-        recent = self._probe_results[-2:]
+        recent = self._replay_results[-2:]
         if len(recent) < 2:
             return
         for probe in recent:
@@ -290,56 +309,57 @@ class ReplayProbes:
         yield make_fault_sign(name, sentence, properties.MODE_GAP_ADVICE, last.model_name, is_certain=is_settled)
 
     def find_ignored_inputs(self, *, has_loss_plateaued: bool) -> Iterator[FaultSign]:
-        """Yield a sign if the model ignores its inputs, so that permuting them hardly changes the loss.
+        """Report a model that ignores its inputs, so that permuting the inputs hardly changes the loss.
 
-        A probe repeats one training pass with permuted inputs. The last two probes decide. The sign is certain only
-        late in a training whose loss has plateaued.
+        The last two replayed passes decide. The fault counts as certain only late in a training that has plateaued.
         """
-        recent = self._probe_results[-2:]
-
-        # `unchanged_places` is None if a probe could not permute the inputs.
-        usable = [probe for probe in recent if probe.unchanged_places is not None and probe.loss.value > 0]
-        relative_changes = [abs(probe.mismatched_loss / probe.loss.value - 1) for probe in usable]
-        if len(relative_changes) < 2:
+        replays = [
+            replay for replay in self._replay_results[-2:] if replay.has_permuted_inputs and replay.loss.value > 0
+        ]
+        if len(replays) < 2:
             return
-        is_mean_change_small = sum(relative_changes) / 2 < _INCONCLUSIVE_CHANGE
+        relative_changes = [abs(replay.mismatched_loss / replay.loss.value - 1) for replay in replays]
+        is_mean_change_small = sum(relative_changes) / 2 < _SUSPICIOUSLY_SMALL_CHANGE
         if not is_mean_change_small:
             return
 
-        last = recent[-1]
+        last = replays[-1]
         sentence = (
             f"in pass {last.pass_number} the loss is {last.loss.value:.3g}, "
             f"and {last.mismatched_loss:.3g} with mismatched inputs"
         )
         term_lines = last.loss.term_source_lines  # one for each summand of the loss
         if len(term_lines) > 1:
+            # One term may dominate the loss, for example if it sums over the batch while the others average.
             sentence += ": one of its terms may drown the others"
             advice = f"see whether one of the {len(term_lines)} terms drowns the others, as a sum does beside a mean"
         else:
             advice = "check that the inputs reach the output, and that they belong to their targets"
-
         distinct_lines = dict.fromkeys(line for line in term_lines if line)
         location = "; ".join(distinct_lines) or last.model_name
+
         is_late = last.pass_number >= _MIN_PASSES_FOR_CERTAINTY
         is_certain = has_loss_plateaued and max(relative_changes) < _NEGLIGIBLE_CHANGE and is_late
         yield make_fault_sign("predictions ignore the inputs", sentence, advice, location, is_certain=is_certain)
 
     def find_unbounded_term(self, first_loss: float) -> Iterator[FaultSign]:
-        """Yield a sign if a term of the loss seems unbounded below, which suggests a wrong sign in that term.
+        """Report a term of the loss that seems to fall without bound, as happens if the term has the wrong sign.
 
-        A probe is a repetition of one training pass. The lowest term of the last probe must be below −|first_loss|, and
-        also below twice the lowest term of the previous probe.
+        The last two replayed passes decide. The term must be negative and larger in magnitude than `first_loss`, the
+        loss at the start of the training. Its magnitude must also have more than doubled between the two passes.
         """
-        recent = [probe for probe in self._probe_results[-2:] if len(probe.loss.terms) > 1]
-        if len(recent) < 2:
+        replays = [replay for replay in self._replay_results[-2:] if len(replay.loss.terms) > 1]
+        if len(replays) < 2:
             return
-        previous, last = recent
-        threshold = min(2 * min(previous.loss.terms), -abs(first_loss))
-        is_running_away = min(last.loss.terms) < threshold
+        previous, last = replays
+        lowest_term = min(last.loss.terms)
+        doubled_previous_term = 2 * min(previous.loss.terms)
+        is_running_away = lowest_term < min(doubled_previous_term, -abs(first_loss))
         if not is_running_away:
             return
 
-        lowest_term, source_line = min(zip(last.loss.terms, last.loss.term_source_lines, strict=True))
+        terms_with_lines = zip(last.loss.terms, last.loss.term_source_lines, strict=True)
+        source_line = min(line for term, line in terms_with_lines if term == lowest_term)
         sentence = (
             f"a term of the loss has fallen to {lowest_term:.3g} in pass {last.pass_number}, and keeps falling; "
             f"the whole loss began at {first_loss:.3g}"
@@ -350,40 +370,48 @@ class ReplayProbes:
 
     def find_input_independent_terms(self) -> Iterator[FaultSign]:
         """Yield a note if some terms of the loss ignore the inputs while others do not. They may be regularizers."""
-        recent = self._probe_results[-2:]
-        are_some_idle = [0 < len(probe.unchanged_places or ()) < len(probe.loss.term_source_lines) for probe in recent]
+        recent = self._replay_results[-2:]
+        are_some_idle = [
+            0 < len(probe.unchanged_term_lines or ()) < len(probe.loss.term_source_lines) for probe in recent
+        ]
         if len(recent) == 2 and all(are_some_idle):
             sentence = "a term of the loss is the same with mismatched inputs: a regularizer, or one that others drown"
-            place = "; ".join(recent[-1].unchanged_places or ())
+            place = "; ".join(recent[-1].unchanged_term_lines or ())
             yield make_fault_sign(
                 "loss term drowned", sentence, "if it has targets, raise its weight", place, is_certain=False
             )
 
 
 def _permute_inputs(call: ModelCall, num_permuted_inputs: int | None = None) -> ModelCall | None:
-    """Return the call with the examples of its input tensors permuted, but not those of arguments named as labels.
+    """Return the call with the examples in its input tensors permuted, while its labels keep their order.
 
-    If `num_permuted_inputs` is given, only that many inputs are permuted, and at least one input must remain in order.
-    Return None if no input would remain in order in that case, or if the batch is too small.
+    By default all inputs are permuted. With `num_permuted_inputs`, only the first so many inputs are permuted, and the
+    call must have further inputs. Return None if it has no further inputs, or if the batch is too small.
     """
     arguments = (call.args, call.kwargs)
     tensors = {path: array for path, array in arrays_by_path(arguments).items() if is_tensor(array) and array.ndim}
-    row_count = len(next(iter(tensors.values()), ()))
-    if row_count < _MIN_EXAMPLES:
+    lengths = [len(tensor) for tensor in tensors.values()]
+    batch_size = lengths[0] if lengths else 0
+    if batch_size < _MIN_EXAMPLES:
         return None
 
-    # An input is a tensor with one row for each example that is not a label.
+    # The inputs are the tensors with one row for each example, except for those whose names mark them as labels.
     label_suffixes = tuple(find_label_paths(call.kwargs))
     input_paths = [
-        path for path, tensor in tensors.items() if len(tensor) == row_count and not path.endswith(label_suffixes)
+        path for path, tensor in tensors.items() if len(tensor) == batch_size and not path.endswith(label_suffixes)
     ]
-    if num_permuted_inputs is not None and len(input_paths) <= num_permuted_inputs:
+    if num_permuted_inputs is None:
+        permuted_paths = input_paths
+    elif num_permuted_inputs < len(input_paths):
+        permuted_paths = input_paths[:num_permuted_inputs]
+    else:
         return None
 
     torch = import_torch()
-    order = torch.randperm(row_count, generator=torch.Generator().manual_seed(0))
+    order = torch.randperm(batch_size, generator=torch.Generator().manual_seed(0))
 
     def permute(path: str, tensor: Tensor) -> Tensor:
-        return tensor[order] if path in input_paths[:num_permuted_inputs] else tensor
+        return tensor[order] if path in permuted_paths else tensor
 
-    return ModelCall(call.module, *map_arrays(permute, arguments))
+    args, kwargs = map_arrays(permute, arguments)
+    return ModelCall(call.module, args, kwargs)

@@ -26,6 +26,9 @@ _MIN_ZERO_GRADIENT_STEPS = 8  # a hinge loss, or a group of equal rewards, leave
 _WARM_UP_FRACTION = 0.5  # of its peak: a rate that has only risen, and is still below this, has done little
 _NUM_SEARCHED_PER_SIZE_EXTREME = 8  # of the smallest and of the largest parameters are searched for a gradient
 
+_MIN_DISCARDING_STEPS = 2  # in a row in which the gradients of some backward passes are erased unused
+_MIN_STEPS_TO_JUDGE_PLATEAU = NUM_GRADIENT_CHECK_STEPS
+
 
 def _has_nonzero_gradient(parameter: Tensor) -> bool:
     """Return whether a parameter has a gradient that is not 0. A sharded gradient is not read, and counts as one."""
@@ -58,6 +61,18 @@ def checksum(tensor: Tensor) -> float:
     return float(int(bits.sum()) % _MAX_EXACT_INTEGER)
 
 
+def _is_scheduler_step_overdue(epochs: int, *, has_ended: bool, does_scheduler_exist: bool) -> bool:
+    """Return whether even a scheduler that steps once per epoch should have made a step by now.
+
+    That is the case once two epochs are complete. `epochs` counts those that have begun, and is 0 without a loader.
+    """
+    if epochs == 0:
+        # The epochs are unknown, so only the end of the loop shows that an existing scheduler was never stepped.
+        return has_ended and does_scheduler_exist
+    completed_epochs = epochs if has_ended else epochs - 1
+    return completed_epochs >= 2
+
+
 class LearningRateSummary(NamedTuple):
     """The learning rates of an optimizer's steps. Of several parameter groups the largest rate counts."""
 
@@ -71,13 +86,13 @@ class OptimizerTracker:
 
     def __init__(self, optimizer: Optimizer, *, search_for_schedulers: bool):
         """Start to follow `optimizer`, by weak references. `search_for_schedulers` also looks for its schedulers."""
-        self._optimizer = weakref.ref(optimizer)
+        self._optimizer_ref = weakref.ref(optimizer)
         self.num_steps = 0
         self._fault_streaks: collections.Counter[str] = collections.Counter()  # the steps in a row with each fault
 
-        # To save time, only one parameter is read, the sentinel. It had a gradient at the last step.
-        self._sentinel_parameter: weakref.ref[Tensor] | None = None
-        self._sentinel_checksum = float("nan")
+        # To save time, only one sample parameter is read. It had a gradient at the last step.
+        self._sample_parameter_ref: weakref.ref[Tensor] | None = None
+        self._sample_checksum = float("nan")
         self._was_gradient_cleared = True  # whether its gradient has been set to 0 since the last step
         self._has_unused_gradient = False  # whether it has a gradient of training that no step has used yet
 
@@ -88,22 +103,22 @@ class OptimizerTracker:
         self._last_pass_gave_gradient = False
 
         # For detecting gradients that are exactly 0 in every step.
-        self._has_seen_gradient = False
-        self._zero_gradient_steps = 0
+        self._has_ever_had_nonzero_gradient = False
+        self._num_steps_until_nonzero_gradient = 0
 
         # The learning rate and its schedule.
         self.learning_rates = LearningRateSummary()
         self._has_learning_rate = all(group.get("lr") is not None for group in optimizer.param_groups)
         self._has_rate_only_risen = True
         self._steps_near_zero_rate = 0
-        self._schedulers = [weakref.ref(a) for a in find_schedulers(optimizer)] if search_for_schedulers else []
+        self._scheduler_refs = [weakref.ref(a) for a in find_schedulers(optimizer)] if search_for_schedulers else []
         self._scheduler_states: list[SchedulerState] = []
 
     @property
     def parameters(self) -> list[Tensor]:
-        return list_optimized_parameters(self._optimizer())
+        return list_optimized_parameters(self._optimizer_ref())
 
-    def _update_fault_streak(self, fault: str, is_present: bool, length: int = _MIN_FAULTY_STEPS) -> bool:
+    def _has_fault_recurred(self, fault: str, is_present: bool, length: int = _MIN_FAULTY_STEPS) -> bool:
         """Count the steps in a row with a fault, and return whether there are now exactly `length` of them."""
         self._fault_streaks[fault] = self._fault_streaks[fault] + 1 if is_present else 0
         return self._fault_streaks[fault] == length
@@ -111,32 +126,42 @@ class OptimizerTracker:
     def before_backward(self, is_for_training: bool) -> None:
         """Note, before a backward pass, whether the earlier gradients were cleared, and whether they went unused.
 
-        To save time, only one sentinel parameter is read, and only in the early steps. `is_for_training` is False for
-        a pass that differentiates with respect to an input, since its parameter gradients are not meant to be used.
+        To save time, only one sample parameter is read, and only in the early steps. `is_for_training` is False for a
+        pass whose parameter gradients are not meant to be used, as in an adversarial attack.
         """
-        sentinel = None if self._sentinel_parameter is None else self._sentinel_parameter()
-        if self.num_steps > NUM_GRADIENT_CHECK_STEPS or sentinel is None:
+        parameter = self._get_sample_parameter()
+        if self.num_steps > NUM_GRADIENT_CHECK_STEPS or parameter is None:
             return
+        if not _has_nonzero_gradient(parameter):
+            self._note_cleared_gradient(parameter)
 
-        if not _has_nonzero_gradient(sentinel):
-            self._was_gradient_cleared = True
-
-            # The cleared gradient was wasted only if the weights are unchanged. Sharpness-aware methods also clear a
-            # gradient before the step, but they first use it to move the weights.
-            if self._has_unused_gradient and checksum(sentinel) == self._sentinel_checksum:
-                self._num_discarded_passes += self._num_accumulated_passes
-            self._num_accumulated_passes = 0
-
+        # The coming pass adds a gradient that the next step should use, provided that the pass is for training.
         if is_for_training:
             self._num_accumulated_passes += 1
         self._has_unused_gradient = is_for_training
-        self._sentinel_checksum = checksum(sentinel)
+        self._sample_checksum = checksum(parameter)
+
+    def _get_sample_parameter(self) -> Tensor | None:
+        """Return the parameter whose gradient is watched, or None if none was chosen or if it has been freed."""
+        return None if self._sample_parameter_ref is None else self._sample_parameter_ref()
+
+    def _note_cleared_gradient(self, parameter: Tensor) -> None:
+        """Record that the gradient of the sample `parameter` was cleared, and count the backward passes lost by that.
+
+        A gradient is not lost if the weights have changed meanwhile. Sharpness-aware minimization, for example, moves
+        the weights along a gradient and then clears it, all before the optimizer's step.
+        """
+        self._was_gradient_cleared = True
+        was_gradient_lost = self._has_unused_gradient and checksum(parameter) == self._sample_checksum
+        if was_gradient_lost:
+            self._num_discarded_passes += self._num_accumulated_passes
+        self._num_accumulated_passes = 0
 
     def after_backward(self) -> None:
         """Count a backward pass, and note whether it gave a gradient to the optimizer's parameters."""
         self._num_passes_since_step += 1
         if self.num_steps <= NUM_GRADIENT_CHECK_STEPS:
-            witness = None if self._sentinel_parameter is None else self._sentinel_parameter()
+            witness = None if self._sample_parameter_ref is None else self._sample_parameter_ref()
             self._has_unused_gradient &= witness is not None and _has_nonzero_gradient(witness)
             self._last_pass_gave_gradient = find_parameter_with_gradient(self.parameters) is not None
 
@@ -146,72 +171,82 @@ class OptimizerTracker:
         self._num_accumulated_passes = 0
 
     def check_gradients(self, has_one_optimizer: bool, has_closure: bool) -> Iterator[FaultSign]:
-        """Check the order of `zero_grad`, `backward` and `step` in an early step, and reset the per-step state.
-
-        This also picks a new sentinel: one parameter with a nonzero gradient, which is read in place of all parameters
-        until the next step.
-        """
+        """Check the order of `zero_grad`, `backward` and `step` in an early step, and prepare for the next step."""
         if self.num_steps > NUM_GRADIENT_CHECK_STEPS:
             return
         parameters = self.parameters
-        sentinel = find_parameter_with_gradient(parameters)
-        has_gradient = sentinel is not None
-        yield from self._find_misordered_calls(has_gradient, has_one_optimizer, has_closure)
+        parameter_with_gradient = find_parameter_with_gradient(parameters)
+        yield from self._find_misordered_calls(
+            has_gradient=parameter_with_gradient is not None,
+            has_one_optimizer=has_one_optimizer,
+            has_closure=has_closure,
+        )
+        self._wait_for_nonzero_gradient(parameters)
 
-        # Until the first nonzero gradient appears, count the steps in which gradients exist.
-        if not self._has_seen_gradient:
-            self._has_seen_gradient = self._last_pass_gave_gradient or any(map(_has_nonzero_gradient, parameters))
-            if self._num_passes_since_step > 0 and any(p.grad is not None for p in parameters):
-                self._zero_gradient_steps += 1
-
-        self._sentinel_parameter = None if sentinel is None else weakref.ref(sentinel)
+        # To save time, only this one parameter is watched until the next step.
+        self._sample_parameter_ref = None if parameter_with_gradient is None else weakref.ref(parameter_with_gradient)
         self._was_gradient_cleared = False
         self._has_unused_gradient = False
         self._num_accumulated_passes = 0
         self._num_discarded_passes = 0
 
+    def _wait_for_nonzero_gradient(self, parameters: Sequence[Tensor]) -> None:
+        """Count the steps that compute gradients, up to and including the first step in which a gradient is not 0."""
+        if self._has_ever_had_nonzero_gradient:
+            return
+        has_computed_gradients = self._num_passes_since_step > 0 and any(p.grad is not None for p in parameters)
+        if has_computed_gradients:
+            self._num_steps_until_nonzero_gradient += 1
+
+        # A nonzero gradient from the last backward pass counts even if it has been cleared since.
+        if self._last_pass_gave_gradient or any(map(_has_nonzero_gradient, parameters)):
+            self._has_ever_had_nonzero_gradient = True
+
     def _find_misordered_calls(
         self, has_gradient: bool, has_one_optimizer: bool, has_closure: bool
     ) -> Iterator[FaultSign]:
-        """Yield signs of a wrong order of `zero_grad`, `backward` and `step` that recurs in consecutive steps.
+        """Report a wrong order of `zero_grad`, `backward` and `step`, once it has recurred in several steps in a row.
 
-        `has_gradient` says whether this step has a nonzero gradient. `_update_fault_streak(fault, is_present)` counts
-        the consecutive steps with a fault, and is true just once per streak, when it is long enough.
+        **Arguments:**
+        - `has_gradient`: whether some gradient is nonzero now, at the step.
+        - `has_one_optimizer`: whether a single optimizer makes all steps.
+        - `has_closure`: whether the step computes its own gradients, by calling a closure.
         """
         parameters = self.parameters
         line = find_user_line()
         has_backward = self._num_passes_since_step > 0
+        had_gradient_after_backward = self._last_pass_gave_gradient
 
-        # `_was_gradient_cleared` is tracked on one parameter, `_sentinel_parameter`, which exists only if the previous
-        # step had a gradient.
-        is_stale = (
-            has_gradient and has_backward and not self._was_gradient_cleared and self._sentinel_parameter is not None
-        )
-        if self._update_fault_streak("stale", is_stale):
+        previous_step_had_gradient = self._sample_parameter_ref is not None
+        is_old_gradient_left = previous_step_had_gradient and not self._was_gradient_cleared
+        adds_to_old_gradient = has_backward and has_gradient and is_old_gradient_left
+        if self._has_fault_recurred("stale", adds_to_old_gradient):
             sentence = "the gradients of each step are still there at the next backward pass, so they add up"
             advice = "call optimizer.zero_grad() before each backward pass"
             yield make_fault_sign("missing zero_grad", sentence, advice, line)
 
-        if self._update_fault_streak("no backward", not has_backward and not has_gradient and not has_closure):
+        lacks_backward = not (has_backward or has_gradient or has_closure)
+        if self._has_fault_recurred("no backward", lacks_backward):
             sentence = "optimizer.step() is called without a backward pass before it, and has no gradients"
             advice = "call loss.backward(), with its parentheses, before the step"
             yield make_fault_sign("missing backward", sentence, advice, line)
 
-        if self._update_fault_streak("erased", has_backward and not has_gradient and self._last_pass_gave_gradient):
+        is_gradient_erased = has_backward and had_gradient_after_backward and not has_gradient
+        if self._has_fault_recurred("erased", is_gradient_erased):
             sentence = "the gradients are set to 0 between the backward pass and the step"
             advice = "call zero_grad() after the step, or before backward()"
             yield make_fault_sign("zero_grad before step", sentence, advice, line)
 
         are_all_gradients_none = all(p.grad is None for p in parameters)
-        if self._update_fault_streak(
-            "absent", has_backward and are_all_gradients_none and not self._last_pass_gave_gradient
-        ):
+        backward_misses_parameters = has_backward and not had_gradient_after_backward and are_all_gradients_none
+        if self._has_fault_recurred("absent", backward_misses_parameters):
             sentence = f"none of the {len(parameters)} arrays of the optimizer gets a gradient from the backward pass"
             advice = "make the optimizer from the model that is trained, after it was copied, reloaded or unfrozen"
             yield make_fault_sign("optimizer without gradients", sentence, advice, line)
 
-        # With several optimizers, clearing the gradients from another one's backward pass is normal.
-        if self._update_fault_streak("discarded", has_one_optimizer and self._num_discarded_passes > 0, length=2):
+        # With several optimizers, it is normal to clear the gradients that were meant for another optimizer.
+        wastes_passes = has_one_optimizer and self._num_discarded_passes > 0
+        if self._has_fault_recurred("discarded", wastes_passes, length=_MIN_DISCARDING_STEPS):
             sentence = (
                 f"{self._num_discarded_passes} of the {self._num_passes_since_step} backward passes "
                 "before a step are erased by zero_grad"
@@ -221,8 +256,11 @@ class OptimizerTracker:
 
     def find_zero_gradients(self, location: str) -> Iterator[FaultSign]:
         """Yield a sign if the gradients exist, but are exactly 0 in every step that was read."""
-        if not self._has_seen_gradient and self._zero_gradient_steps >= _MIN_ZERO_GRADIENT_STEPS:
-            sentence = f"every gradient is exactly 0 in the first {self._zero_gradient_steps} steps"
+        if (
+            not self._has_ever_had_nonzero_gradient
+            and self._num_steps_until_nonzero_gradient >= _MIN_ZERO_GRADIENT_STEPS
+        ):
+            sentence = f"every gradient is exactly 0 in the first {self._num_steps_until_nonzero_gradient} steps"
             advice = "look for a factor of 0 in the loss, such as a weight or beta, and for terms that cancel"
             yield make_fault_sign("no gradient", sentence, advice, location)
 
@@ -231,7 +269,7 @@ class OptimizerTracker:
 
         Of several parameter groups, the largest rate counts.
         """
-        optimizer = self._optimizer()
+        optimizer = self._optimizer_ref()
         assert optimizer is not None
         self.num_steps += 1
         self._num_passes_since_step = 0
@@ -257,8 +295,10 @@ class OptimizerTracker:
 
     def _update_scheduler_states(self) -> bool:
         """Update the recorded states of the optimizer's schedulers, and return whether any scheduler still exists."""
-        optimizer = self._optimizer()
-        live_schedulers = [scheduler for reference in self._schedulers if (scheduler := reference())]
+        # The references are weak, so they return None once their objects have been freed.
+        optimizer = self._optimizer_ref()
+        schedulers = [reference() for reference in self._scheduler_refs]
+        live_schedulers = [scheduler for scheduler in schedulers if scheduler is not None]
         if optimizer is None:
             return bool(live_schedulers)
 
@@ -266,17 +306,27 @@ class OptimizerTracker:
             self._scheduler_states = [
                 SchedulerState.from_scheduler(scheduler, optimizer) for scheduler in live_schedulers
             ]
-        elif not self._schedulers:
-            # No scheduler was ever found. But one that was created and dropped has left its peak rate in the optimizer.
-            peak_rate = max(map(get_peak_rate, optimizer.param_groups))
-            rates = self.learning_rates
-            is_stuck_below_peak = rates.first == rates.largest == rates.last and peak_rate > 2 * rates.last
-            dropped = SchedulerState(class_name="", num_steps=0, learning_rate=rates.last, peak_rate=peak_rate)
-            self._scheduler_states = [dropped] if is_stuck_below_peak else []
+        elif not self._scheduler_refs:
+            self._scheduler_states = self._infer_discarded_scheduler(optimizer)
         return bool(live_schedulers)
 
+    def _infer_discarded_scheduler(self, optimizer: Optimizer) -> list[SchedulerState]:
+        """Return a list with the state of a scheduler that the user created but did not keep, or else an empty list.
+
+        A new scheduler stores its peak rate in the optimizer, and may lower the rate for a warm-up. If the scheduler is
+        then discarded, the rate stays constant and far below that peak.
+        """
+        peak_rate = max(map(get_peak_rate, optimizer.param_groups))
+        rates = self.learning_rates
+        is_rate_constant = rates.first == rates.largest == rates.last
+        is_below_half_of_peak = 2 * rates.last < peak_rate
+        if not is_rate_constant or not is_below_half_of_peak:
+            return []
+        unknown_name = ""
+        return [SchedulerState(class_name=unknown_name, num_steps=0, learning_rate=rates.last, peak_rate=peak_rate)]
+
     def check_schedule(self, epochs: int, *, has_ended: bool, is_loss_flat: bool) -> Iterator[FaultSign]:
-        """Yield the signs of a faulty learning rate schedule.
+        """Report the faults of the learning rate schedule.
 
         While the loop runs, only a scheduler that is not stepped can be reported. Other faults wait until the end.
 
@@ -285,25 +335,39 @@ class OptimizerTracker:
         - `has_ended`: whether the loop has ended.
         - `is_loss_flat`: whether the loss has leveled off.
         """
-        has_scheduler = self._update_scheduler_states()
+        does_scheduler_exist = self._update_scheduler_states()
+        is_overdue = _is_scheduler_step_overdue(epochs, has_ended=has_ended, does_scheduler_exist=does_scheduler_exist)
 
-        # An unstepped scheduler does harm if it holds the rate below its peak, or if the loss levels off without decay.
-        is_held_low = any(self.learning_rates.last < schedule.peak_rate for schedule in self._scheduler_states)
-        is_harmful = is_held_low or (is_loss_flat and self.num_steps >= NUM_GRADIENT_CHECK_STEPS)
-
-        # Decide whether even a scheduler that steps once per epoch should have stepped by now.
-        is_due_at_end = epochs == 2 or (not epochs and has_scheduler)
-        is_overdue = epochs > 2 or (has_ended and is_due_at_end)
-
-        for sign in check_scheduler_step_counts(self._scheduler_states, self.num_steps):
-            is_unstepped = sign.finding.name == "scheduler not stepped"
-            if is_unstepped and (has_ended or (is_overdue and is_held_low)):
-                yield sign._replace(is_certain=is_harmful and (sign.is_certain or is_overdue))
+        for fault in check_scheduler_step_counts(self._scheduler_states, self.num_steps):
+            if fault.finding.name == "scheduler not stepped":
+                yield from self._judge_unstepped_scheduler(
+                    fault, is_overdue=is_overdue, has_ended=has_ended, is_loss_flat=is_loss_flat
+                )
             elif has_ended:
-                yield sign
+                yield fault
+
         if has_ended:
             yield from self._find_unfinished_warm_up()
             yield from self._find_vanished_rate()
+
+    def _judge_unstepped_scheduler(
+        self, fault: FaultSign, *, is_overdue: bool, has_ended: bool, is_loss_flat: bool
+    ) -> Iterator[FaultSign]:
+        """Pass on the report of a scheduler that is not stepped, and mark it as certain only if that does harm.
+
+        `is_overdue` says that even a scheduler which steps once per epoch should have stepped by now.
+        """
+        # Before the end of the loop, only an overdue scheduler that keeps the rate low is reported.
+        keeps_rate_low = any(self.learning_rates.last < schedule.peak_rate for schedule in self._scheduler_states)
+        is_urgent = is_overdue and keeps_rate_low
+        if not has_ended and not is_urgent:
+            return
+
+        # The scheduler also does harm if the loss has leveled off, since a decay of the rate could lower it further.
+        misses_decay = is_loss_flat and self.num_steps >= _MIN_STEPS_TO_JUDGE_PLATEAU
+        does_harm = keeps_rate_low or misses_decay
+        should_have_stepped = fault.is_certain or is_overdue
+        yield fault._replace(is_certain=does_harm and should_have_stepped)
 
     def _find_unfinished_warm_up(self) -> Iterator[FaultSign]:
         """After the loop, yield a sign if the rate has risen in every step and is still far below its peak."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -45,23 +46,49 @@ class LossTerm(NamedTuple):
 
 
 def _split_into_terms(operation: str, operand_terms: list[list[LossTerm]], result: LossTerm) -> list[LossTerm]:
-    """Return the summands of an operation's scalar `result`, given the summands of each of its operands.
+    """Return the summands of an operation's scalar `result`, given the list of summands of each operand.
 
-    A sum joins those of its operands, and a difference negates those of the second. Any other function of a single sum
-    rescales its summands so that they add up to the result. In all other cases the result is a single term.
+    - (a + b) + c has the summands a, b and c.
+    - a − (b + c) has the summands a, −b and −c.
+    - f(a + b) has the summands k·a and k·b, where the factor k makes them add up to the result.
+    - Any other result is a single summand.
     """
-    terms = [term for terms in operand_terms for term in terms]
-    if operation in _ADDITION_OPS and terms:
-        return terms
-    if operation in _SUBTRACTION_OPS and len(operand_terms) == 2 and terms:
+    all_terms = list(itertools.chain.from_iterable(operand_terms))
+    if not all_terms:
+        return [result]
+    if operation in _ADDITION_OPS:
+        return all_terms
+    if operation in _SUBTRACTION_OPS and len(operand_terms) == 2:
         minuend, subtrahend = operand_terms
         return minuend + [LossTerm(-term.value, term.source_line) for term in subtrahend]
 
-    operands_with_terms = sum(map(bool, operand_terms))
-    if len(terms) > 1 and operands_with_terms == 1:
-        factor = result.value / sum(term.value for term in terms)
-        return [LossTerm(factor * term.value, term.source_line) for term in terms]
-    return [LossTerm(result.value, terms[0].source_line if terms else result.source_line)]
+    operands_with_terms = [terms for terms in operand_terms if terms]
+    is_function_of_one_sum = len(operands_with_terms) == 1 and len(all_terms) > 1
+    if is_function_of_one_sum:
+        factor = result.value / sum(term.value for term in all_terms)
+        return [LossTerm(factor * term.value, term.source_line) for term in all_terms]
+    return [LossTerm(result.value, all_terms[0].source_line)]
+
+
+def _replay_operation(operation: _Operation, new_value_by_id: dict[int, Tensor]) -> list[Tensor]:
+    """Repeat a recorded PyTorch call on new values of its arguments, and return the tensors that it produces.
+
+    `new_value_by_id` maps the `id` of a recorded tensor to its new value. Other arguments keep their recorded values.
+    """
+
+    def substitute(_path: str, array: Tensor) -> Tensor:
+        """Return an argument's new value. A constant tensor is copied, since the operation may write to it."""
+        if id(array) in new_value_by_id:
+            return new_value_by_id[id(array)]
+        return array.clone() if is_tensor(array) else array
+
+    args, kwargs = map_arrays(substitute, (operation.args, operation.kwargs))
+
+    # Never overwrite a tensor that is still needed: drop `out=`, and give an in-place operation a copy.
+    kwargs = {key: value for key, value in kwargs.items() if key != "out"}
+    if operation.is_in_place and is_tensor(args[0]):
+        args = (args[0].clone(), *args[1:])
+    return _list_results(operation.name, args, operation.function(*args, **kwargs))
 
 
 def _list_results(name: str, args: tuple[object, ...], result: object) -> list[Tensor]:
@@ -122,35 +149,25 @@ class LossTape:
         return is_complete and id(loss) in self._output_dependent_ids
 
     def replay_loss_and_terms(self, outputs: Sequence[Tensor], loss: Tensor) -> tuple[Tensor, list[LossTerm]]:
-        """Replay the tape on new `outputs` of the model. Return the loss, and its summands that depend on them.
+        """Repeat the recorded operations on new `outputs` of the model, and return the new loss and its summands.
 
-        `loss` is the recorded loss tensor. Recorded tensors serve only as keys: under the `id` of each, `new_values`
-        has its replayed value, and `terms` its summands if it is a scalar.
+        `loss` is the recorded loss tensor. Summands that do not depend on the model's outputs are left out.
         """
-        new_values = dict(zip(map(id, self._model_outputs), outputs, strict=True))
-        terms: dict[int, list[LossTerm]] = {}
-
-        def substitute(_: str, array: object) -> object:
-            """Return an argument's new value. Constants are copied, since an operation may write to them."""
-            if id(array) in new_values:
-                return new_values[id(array)]
-            return next((tensor.clone() for tensor in iterate_tensors([array])), array)
+        # Both dictionaries have the `id` of a recorded tensor as their key.
+        new_value_by_id = dict(zip(map(id, self._model_outputs), outputs, strict=True))
+        summands_by_id: dict[int, list[LossTerm]] = {}
 
         for operation in self._operations:
-            args, kwargs = map_arrays(substitute, (operation.args, operation.kwargs))
+            new_results = _replay_operation(operation, new_value_by_id)
+            operand_summands = [summands_by_id.get(id(tensor), []) for tensor in iterate_tensors(operation.args)]
+            for recorded_result, new_result in zip(operation.results, new_results, strict=True):
+                new_value_by_id[id(recorded_result)] = new_result
+                is_scalar = new_result.numel() == 1
+                if is_scalar:
+                    whole_result = LossTerm(new_result, operation.source_line)
+                    summands = _split_into_terms(operation.name, operand_summands, whole_result)
+                    summands_by_id[id(recorded_result)] = summands
 
-            # Never overwrite a tensor that is still needed: drop `out=`, and give an in-place operation a copy.
-            kwargs = {key: value for key, value in kwargs.items() if key != "out"}
-            if operation.is_in_place and is_tensor(args[0]):
-                args = (args[0].clone(), *args[1:])
-            results = _list_results(operation.name, args, operation.function(*args, **kwargs))
-
-            operand_terms = [terms.get(id(tensor), []) for tensor in iterate_tensors(operation.args)]
-            for recorded, new in zip(operation.results, results, strict=True):
-                new_values[id(recorded)] = new
-                if new.numel() == 1:
-                    terms[id(recorded)] = _split_into_terms(
-                        operation.name, operand_terms, LossTerm(new, operation.source_line)
-                    )
-
-        return new_values[id(loss)].to(import_torch().float32).mean(), terms.get(id(loss), [])
+        new_loss = new_value_by_id[id(loss)].to(import_torch().float32).mean()
+        loss_summands = summands_by_id.get(id(loss), [])
+        return new_loss, loss_summands

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
 # Tensors are read only in the first passes, since each reading waits for the device.
-_NUM_SAMPLED_PASSES = 32
-_MAX_SAMPLED_PASSES = 256  # where few steps have come yet, as with accumulated gradients
+_USUAL_PASS_LIMIT = 32
+_EXTENDED_PASS_LIMIT = 256  # where few steps have come yet, as with accumulated gradients
 
 _NUM_SAMPLED_ENTRIES = 256  # of a tensor, which give a cosine to about 0.06
 _MIN_UPDATES = 3  # of a tensor, from which their mean is judged
@@ -43,6 +43,13 @@ def _sample_entries(tensors: Sequence[Tensor]) -> list[np.ndarray]:
         boundaries = np.cumsum([len(part) for part in group.values()])[:-1]
         samples.update(zip(group, np.split(joined, boundaries), strict=True))
     return [samples[index] for index in range(len(tensors))]
+
+
+def _can_be_sampled(parameter: Tensor, gradient: Tensor) -> bool:
+    """Return whether a parameter holds floating-point values, and has a plain dense gradient of the same size."""
+    if type(gradient) is not import_torch().Tensor or gradient.is_sparse or parameter.is_meta:
+        return False
+    return parameter.is_floating_point() and parameter.numel() > 0 and gradient.numel() == parameter.numel()
 
 
 class _ParameterSample(NamedTuple):
@@ -72,35 +79,39 @@ class UpdateChecks:
     @property
     def is_awaiting_updates(self) -> bool:
         """Whether gradients can be read, but too few updates have followed them yet."""
-        return self._are_gradients_readable and not self.has_enough_updates and self._num_passes <= _MAX_SAMPLED_PASSES
+        return self._are_gradients_readable and not self.has_enough_updates and self._num_passes <= _EXTENDED_PASS_LIMIT
 
     def sample_weights_and_gradients(
         self, models: Iterable[nn.Module], gradients: Mapping[int, Tensor | None] | None = None
     ) -> None:
-        """After a backward pass, store a sample of each parameter and of its gradient, for `record_weight_changes`.
+        """After a backward pass, store some entries of each parameter and of its gradient, to judge the next update.
 
-        Only the first passes are read, and only dense gradients. After `autograd.grad`, which does not set `p.grad`,
-        `gradients` has each gradient under the `id` of its parameter.
+        By default the gradients are read from `p.grad`. A loop that uses `autograd.grad` passes them as `gradients`,
+        which maps the `id` of each parameter to its gradient.
         """
+        # Only the first passes are read. With gradient accumulation updates are rare, so more passes are needed.
         self._num_passes += 1
-        if self._num_passes > (_NUM_SAMPLED_PASSES if self.has_enough_updates else _MAX_SAMPLED_PASSES):
+        pass_limit = _USUAL_PASS_LIMIT if self.has_enough_updates else _EXTENDED_PASS_LIMIT
+        if self._num_passes > pass_limit:
             return
 
         # Models may share parameters, so deduplicate them by `id`.
         distinct = {id(p): (name, p) for model in models for name, p in unwrap_module(model).named_parameters()}
-        readable: list[tuple[str, Tensor, Tensor]] = []
-        for name, p in distinct.values():
-            gradient = p.grad if gradients is None else gradients.get(id(p))
-            if gradient is None or type(gradient) is not import_torch().Tensor or gradient.is_sparse or p.is_meta:
-                continue
-            if p.is_floating_point() and p.numel() == gradient.numel() > 0:
-                readable.append((name, p, gradient))
+        readable: list[tuple[str, Tensor]] = []
+        tensors_to_sample: list[Tensor] = []
+        for name, parameter in distinct.values():
+            gradient = parameter.grad if gradients is None else gradients.get(id(parameter))
+            if gradient is not None and _can_be_sampled(parameter, gradient):
+                readable.append((name, parameter))
+                tensors_to_sample += [parameter, gradient]
         self._are_gradients_readable |= bool(readable)
 
-        # The samples of weights and of gradients alternate.
-        samples = _sample_entries([tensor for _, p, gradient in readable for tensor in (p, gradient)])
-        for (name, p, _), weights, gradient in zip(readable, samples[::2], samples[1::2], strict=True):
-            self._parameter_samples.append(_ParameterSample(name, p, weights, gradient))
+        # All tensors are sampled in one call, which saves copies to the host. The samples come in the same order.
+        samples = iter(_sample_entries(tensors_to_sample))
+        for name, parameter in readable:
+            weight_sample = next(samples)
+            gradient_sample = next(samples)
+            self._parameter_samples.append(_ParameterSample(name, parameter, weight_sample, gradient_sample))
 
     def record_weight_changes(self) -> None:
         """Compare the parameters with the samples of `sample_weights_and_gradients`, and discard those samples.

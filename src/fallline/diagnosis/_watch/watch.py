@@ -107,27 +107,28 @@ class Watch:
             self._warn_of_check_error(error)
 
     def _judge_outcome(self, loop: LoopWatcher) -> None:
-        """After the loop, record whether the loss has stalled, and which properties of a healthy training fail.
+        """After the loop, record whether the loss has stalled, and the other faults that the whole run shows.
 
-        The order matters, since the first finding is the verdict: causes of a stall come first, then the stall, then
-        its consequences. `_record_sign` ignores a sign that it has already.
+        The first finding becomes the verdict. So the possible causes of a stall are recorded first, then the stall
+        itself, and then the faults that may follow from a stall.
         """
         has_loss_curve = loop.has_one_optimizer and loop.is_training
         stalls = list(loop.loss_history.find_stalled_trainings()) if has_loss_curve else []
-        failed_properties = list(loop.find_failed_properties())
+        faults = list(loop.find_failed_properties())
+        possible_causes = [fault for fault in faults if fault.finding.name in _CAUSES_OF_STALL]
+        possible_effects = [fault for fault in faults if fault.finding.name not in _CAUSES_OF_STALL]
 
-        for sign in failed_properties:
-            if sign.finding.name in _CAUSES_OF_STALL:
-                self._record_sign(sign)
+        for fault in possible_causes:
+            self._record_sign(fault)
 
-        # If the loss has stalled, the uncertain signs that could explain it become certain.
+        # A stall confirms each earlier suspicion that could explain it. A confirmed report replaces the earlier one.
         if stalls:
-            explanations = [sign for sign in self._signs_by_name.values() if sign.can_explain_stall]
-            for sign in [*explanations, *stalls]:
-                self._record_sign(sign._replace(is_certain=True))
+            explanations = [fault for fault in self._signs_by_name.values() if fault.can_explain_stall]
+            for fault in [*explanations, *stalls]:
+                self._record_sign(fault._replace(is_certain=True))
 
-        for sign in failed_properties:
-            self._record_sign(sign)
+        for fault in possible_effects:
+            self._record_sign(fault)
 
     def __enter__(self) -> Watch:
         return self.start()
@@ -289,24 +290,26 @@ def watch(
 ) -> Watch:
     """Watch a PyTorch training from outside. It needs neither the loss function nor the loader.
 
-    It follows the order of forward pass, backward pass, clipping, scaler, step and scheduler, and inspects the first
-    passes as `diagnose` does. The results of the training stay the same to the bit. A check that fails, as for lack of
-    memory, is left out with one warning. `fallline.report.write_diagnosis("folder", seen)` writes a page.
+    `watch` follows the order of forward pass, backward pass, clipping, scaler, step and scheduler. It inspects the
+    first passes as `diagnose` does. The results of the training stay bitwise identical. If a check fails, for example
+    for lack of memory, that check is left out with one warning. To write the result as a web page, pass it to
+    `fallline.report.write_diagnosis("folder", result)`.
 
     **Arguments:**
-    - `model`, `optimizer`: a `torch.nn.Module` and a `torch.optim.Optimizer`, or lists of them. By default, all.
-    - `log`: called once with each `Finding`, when it appears. By default it is written to stderr; None for silence.
+    - `model`, `optimizer`: a `torch.nn.Module` and a `torch.optim.Optimizer`, or lists of them. By default, every model
+      and every optimizer that runs is watched.
+    - `log`: called once with each `Finding`, when it appears. The default writes to stderr. Pass None for silence.
 
     **Limits:**
-    - It runs a model up to six more times at the start, and up to four whenever the number of passes doubles. Hooks
-      see these runs. Reading the loss waits for a GPU once in each backward pass.
-    - After such runs, it and `Monitor` restore tensors, generators, containers, attributes, variables and NumPy arrays
-      of up to 4,096 entries, so results stay bitwise identical. Iterators, files and other libraries' objects are not
-      restored, and another thread's additions to a list within the model's reach are lost. Both skip a check that
-      fails, with one warning.
-    - It follows one thread of one process and does not communicate, so it may run on any ranks. It does not look inside
-      compiled code or rerun a sharded model. With alternating optimizers, it judges neither label order nor the loss
-      curve.
+    - `watch` runs a model up to six extra times at the start. Each time the number of passes has doubled, it makes up
+      to four more runs. Hooks on the model see these runs. Reading the loss waits for a GPU once in each backward pass.
+    - After an extra run, `watch` restores tensors, generators, containers, attributes, variables, and NumPy arrays of
+      up to 4,096 entries. It does not restore iterators, files, or the objects of other libraries. If the model refers
+      to a list, items that another thread appends during an extra run are lost. `Monitor` restores the same state, and
+      it too skips a failing check with one warning.
+    - `watch` follows one thread of one process and does not communicate, so it may run on any ranks. It does not look
+      inside compiled code, and does not rerun a sharded model. If optimizers take turns, it judges neither the order of
+      the labels nor the loss curve.
     - `autograd.grad` counts as a backward pass only in a loop without `backward` or `create_graph`. Manual clipping is
       seen only if it has an effect in the first eight steps.
 

@@ -31,30 +31,33 @@ class TradeoffModel(NamedTuple):
     overlap: np.ndarray
 
     def predict_error_and_time(self, levels: Sequence[np.ndarray | int]) -> tuple[np.ndarray, np.ndarray]:
-        """Predict the output error of a pruned architecture, and its running time relative to the dense model.
+        """Predict the output error of a pruned architecture, and its running time relative to the unpruned model.
 
-        A width is a set of layers that are narrowed together, and a stack is a sequence of residual blocks. Each has a
-        curve of measured errors and saved times. The prediction adds up one point of each curve.
+        A model shrinks in two ways: sets of layers are narrowed, and blocks are deleted from stacks of residual blocks.
+        Each set and each stack has a curve of measured errors and saved times. The prediction adds up one point of each
+        curve.
 
-        **Arguments:**
-        - `levels`: an index into the curve of each width, followed by the number of blocks deleted from each stack.
-          Arrays of levels broadcast against each other.
+        `levels` has the index of that point for each curve, first for `width_curves` and then for `stack_curves`.
+        Arrays of indices broadcast against each other.
         """
-        width_levels = levels[: len(self.width_curves)]
-        deleted_counts = levels[len(self.width_curves) :]
+        layer_set_count = len(self.width_curves)
+        narrowing_levels = levels[:layer_set_count]
+        deleted_counts = levels[layer_set_count:]
+
+        # The index into the curve of a stack is the number of its deleted blocks.
         error = np.zeros(())
         time = np.ones(())
         for curve, deleted_count in zip(self.stack_curves, deleted_counts, strict=True):
             error = error + curve.output_error[deleted_count]
             time = time - curve.time_saved[deleted_count]
 
-        # Narrowing has no effect in a deleted block. `self.overlap[w, s]` is the fraction of width w that lies in one
-        # block of stack s.
-        for curve, level, overlaps in zip(self.width_curves, width_levels, self.overlap, strict=True):
-            deleted_fraction = sum(overlap * count for overlap, count in zip(overlaps, deleted_counts, strict=True))
-            surviving_fraction = 1 - deleted_fraction
-            error = error + surviving_fraction * curve.output_error[level]
-            time = time - surviving_fraction * curve.time_saved[level]
+        # Narrowing has no effect on deleted layers, so only the surviving share of each set of layers counts.
+        for curve, level, block_shares in zip(self.width_curves, narrowing_levels, self.overlap, strict=True):
+            # Deleting one block of stack s deletes the share `block_shares[s]` of this set.
+            deleted_share = sum(share * count for share, count in zip(block_shares, deleted_counts, strict=True))
+            surviving_share = 1 - deleted_share
+            error = error + surviving_share * curve.output_error[level]
+            time = time - surviving_share * curve.time_saved[level]
         return error, time
 
 

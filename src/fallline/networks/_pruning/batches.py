@@ -116,22 +116,30 @@ def batch_to_call_arguments(
     required_names = [p.name for p in positional if p.default is p.empty]
 
     if isinstance(batch, Mapping):
-        takes_whole_mapping = len(required_names) == 1 and required_names[0] not in batch
-        if takes_whole_mapping:
+        # A function such as `forward(batch)` takes the mapping itself, instead of the entries as keywords.
+        is_mapping_the_argument = len(required_names) == 1 and required_names[0] not in batch
+        if is_mapping_the_argument:
             return (batch,), {}
         return (), _select_keywords(batch, parameters, required_names, needs_labels=needs_labels)
     if not isinstance(batch, tuple | list):
         return (batch,), {}
 
-    is_keywords_and_labels = isinstance(batch[0], Mapping) and len(required_names) < 2
-    if is_keywords_and_labels:
-        return batch_to_call_arguments(function, batch[0], needs_labels=needs_labels)
+    # A batch such as ({"input_ids": ...}, labels) has all inputs in its first entry, unless two inputs are required.
+    first_entry = batch[0]
+    if isinstance(first_entry, Mapping) and len(required_names) < 2:
+        return batch_to_call_arguments(function, first_entry, needs_labels=needs_labels)
+
+    # A Transformers model takes the tokens for its decoder under one of two keywords.
+    decoder_keyword = "labels" if "labels" in parameters else "decoder_input_ids"
 
     # The first entries of a tuple fill the required arguments. The later entries may be a mask or labels.
     input_count = max(len(required_names), 1)
-    label_name = "labels" if "labels" in parameters else "decoder_input_ids"
-    optional_names = [p.name for p in positional[input_count:]]
-    keywords = _extras_to_keywords(batch[0], batch[input_count:], optional_names, label_name if needs_labels else None)
+    keywords = _extras_to_keywords(
+        first_input=first_entry,
+        extras=batch[input_count:],
+        optional_argument_names=[p.name for p in positional[input_count:]],
+        decoder_keyword=decoder_keyword if needs_labels else None,
+    )
     return tuple(batch[:input_count]), keywords
 
 
@@ -157,27 +165,30 @@ def _select_keywords(
 
 
 def _extras_to_keywords(
-    inputs: Tensor, extras: Sequence[Tensor], optional_parameter_names: Sequence[str], label_name: str | None
+    first_input: Tensor, extras: Sequence[Tensor], optional_argument_names: Sequence[str], decoder_keyword: str | None
 ) -> dict[str, Tensor]:
     """Find a padding mask and the decoder's tokens in a batch, and return them as keyword arguments.
 
+    For example, the batch (input_ids, mask, labels) has the `first_input` input_ids and the `extras` (mask, labels).
+
     **Arguments:**
-    - `inputs`: the first entry of the batch, which is a tuple.
-    - `extras`: the entries of the batch that follow the required arguments of the model.
-    - `optional_parameter_names`: the names of the model's remaining parameters.
-    - `label_name`: the keyword for the decoder's tokens, or None to drop the tokens.
+    - `optional_argument_names`: the optional arguments of the model, one of which may take a mask.
+    - `decoder_keyword`: the keyword for the decoder's tokens, or None to drop the tokens.
     """
-    mask_names = [name for name in optional_parameter_names if name.endswith(("attention_mask", "padding_mask"))]
-    mask_names += [name for name in optional_parameter_names if name == "mask"]
+    mask_names = [name for name in optional_argument_names if name.endswith(("attention_mask", "padding_mask"))]
+    mask_names += [name for name in optional_argument_names if name == "mask"]
+
+    input_shape = getattr(first_input, "shape", ())  # The input need not be an array.
+    examples_by_tokens = input_shape[:2]
 
     # The mask is the first binary matrix of shape (examples, tokens). The first other matrix holds the tokens.
     keywords = {}
     matrices = (entry for entry in extras if is_array(entry) and entry.ndim == 2)
     for matrix in matrices:
-        has_entry_per_token = matrix.shape == getattr(inputs, "shape", ())[:2]
+        has_entry_per_token = matrix.shape == examples_by_tokens
         is_binary = ((matrix == 0) | (matrix == 1)).all()
         if mask_names and has_entry_per_token and is_binary:
             keywords.setdefault(mask_names[0], matrix)
-        elif label_name is not None:
-            keywords.setdefault(label_name, matrix)
+        elif decoder_keyword is not None:
+            keywords.setdefault(decoder_keyword, matrix)
     return keywords

@@ -47,9 +47,12 @@ def prune_with_data(
     - `where`: selects the weight arrays by their path.
     - `distill`: whether the pruned model is then trained to imitate the dense model, or the number of such steps.
     """
-    batches, calibration, held_out = collect_batches(data)
+    # Most batches are used for the fit. The other batches are held out to test the fit.
+    batches, calibration_indices, held_out_indices = collect_batches(data)
     network = TorchNetwork(model, batches) if models.is_torch_module(model) else JaxNetwork(model, batches)
     layers = select_layers(network, where)
+
+    # The later steps append their own warnings to this list.
     warnings = describe_unprunable_matrices(network, where)
 
     # A task prunes one group of hidden units, or the weights of the layers that read one input.
@@ -66,14 +69,18 @@ def prune_with_data(
         layer_sets = _group_by_shared_input(network, layers)
         tasks = [WeightTask(layer_set, sparsity, two_of_four=is_two_of_four) for layer_set in layer_sets]
 
-    checkpoint_identity = {"where": [layer.weight for layer in layers]}
-    loop = run_pruner(Pruner(network, calibration, held_out, tasks), batches, checkpoint_identity, warnings)
-    pruned = _build_pruned_model(network, loop, groups, config_changes)
+    # Run the tasks. A checkpoint is resumed only if it was written for the same weights.
+    weight_names = [layer.weight for layer in layers]
+    pruner = Pruner(network, calibration_indices, held_out_indices, tasks)
+    finished_run = run_pruner(pruner, batches, checkpoint_identity={"where": weight_names}, notes=warnings)
 
-    # No block was deleted, so each array keeps its name.
-    names = {layer.weight: layer.weight for layer in layers}
-    draft = UndistilledModel(model=pruned, pruned_name_by_dense_name=names, steps=loop.step, warnings=warnings)
-    return finish_pruning(model, network, draft, calibration, held_out, distill, where)
+    undistilled = UndistilledModel(
+        model=_build_pruned_model(network, finished_run, groups, config_changes),
+        pruned_name_by_dense_name={name: name for name in weight_names},  # Each array keeps its name.
+        steps=finished_run.step,
+        warnings=warnings,
+    )
+    return finish_pruning(model, network, undistilled, calibration_indices, held_out_indices, distill, where)
 
 
 def _build_pruned_model(
@@ -125,26 +132,40 @@ def _select_unit_groups(
     Return the groups, and the changes of the configuration that state their new widths.
     """
     groups = _find_candidate_groups(network, layers)
-    shrinking_groups = [group for group in groups if group.count_kept_units(sparsity) < group.num_units]
-    kept_counts = {group: group.count_kept_units(sparsity) for group in shrinking_groups}
+    kept_counts = {
+        group: group.count_kept_units(sparsity)
+        for group in groups
+        if group.count_kept_units(sparsity) < group.num_units
+    }
     config_changes = find_config_changes(model, kept_counts)
     groups_without_entry = find_groups_missing_from_config(model, list(kept_counts), config_changes)
 
-    # The configuration of a convolutional network describes hardly any group. Such a network is narrowed anyway, and
-    # keeps its configuration. It is recognized by having no entry for a dense layer, whose weights have one input axis.
-    configured_groups = [group for change in config_changes for group in change.groups]
-    describes_dense_layers = any(len(group.consumers[0].input_axes) == 1 for group in configured_groups)
-    if groups_without_entry and not describes_dense_layers:
+    # The configuration of a convolutional network states hardly any width. Skipping would leave little to prune, so
+    # such a network is narrowed anyway and keeps its old configuration.
+    if groups_without_entry and not _resizes_fully_connected_layer(config_changes):
         notes.append(NOT_LOADABLE_WARNING)
         return groups, []
 
-    skipped_names = [layer.weight for group in groups_without_entry for layer in group.producers + group.consumers]
+    _note_skipped_groups(network, groups_without_entry, notes)
+    return [group for group in groups if group not in groups_without_entry], config_changes
+
+
+def _resizes_fully_connected_layer(config_changes: Sequence[ConfigChange]) -> bool:
+    """Whether any of the changes narrows hidden units that a fully connected layer reads."""
+    reading_layers = [group.consumers[0] for change in config_changes for group in change.groups]
+
+    # A weight matrix has one input axis, whereas the kernel of a convolution has several.
+    return any(len(layer.input_axes) == 1 for layer in reading_layers)
+
+
+def _note_skipped_groups(network: Network, skipped_groups: Sequence[UnitGroup], notes: list[str]) -> None:
+    """Append a warning to `notes` if the groups of units that stay unpruned hold a large share of the parameters."""
+    skipped_names = [layer.weight for group in skipped_groups for layer in group.producers + group.consumers]
     skipped_size = count_entries(network, skipped_names)
     total_size = count_entries(network, network.parameter_names)
     if skipped_size > _MIN_FRACTION_FOR_WARNING * total_size:
         description = describe_arrays(network, skipped_names)
         notes.append(f"left dense, as the configuration has no entry for their width: {description}")
-    return [group for group in groups if group not in groups_without_entry], config_changes
 
 
 def _find_candidate_groups(network: Network, layers: Sequence[Layer]) -> list[UnitGroup]:

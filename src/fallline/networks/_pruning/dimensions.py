@@ -113,13 +113,18 @@ def find_prunable_widths(network: TorchNetwork, layers: Collection[Layer]) -> li
     all_layers = network.graph.nodes_by_layer
     min_cost = _MIN_MULTIPLICATION_FRACTION * count_multiplications(network, all_layers)
     costly = [width for width in candidates if count_multiplications(network, list_width_layers(width)) >= min_cost]
-    widths = [_drop_counts_config_rejects(network.module, width) for width in costly]
+    widths = [_keep_accepted_counts(network.module, width) for width in costly]
     return [width for width in widths if len(width.counts) > 1]
 
 
 def _find_hidden_widths(network: TorchNetwork, layers: Collection[Layer]) -> list[PrunableWidth]:
-    """Partition the groups of nonlinear hidden units that `layers` compute into sets that must shrink together."""
+    """Partition the groups of nonlinear hidden units that `layers` compute into sets that must shrink together.
+
+    Return a `PrunableWidth` for each set. It holds the groups and the numbers of units to which they may shrink.
+    """
     selected_groups = [group for group in find_unit_groups(network) if set(group.producers) <= set(layers)]
+
+    # A group shrinks to a multiple of `WIDTH_MULTIPLE` units, so it must have more units than that.
     groups = [group for group in selected_groups if group.has_activation and group.num_units > WIDTH_MULTIPLE]
 
     # In a Transformers model, groups shrink together if one change of the configuration halves them all.
@@ -129,13 +134,17 @@ def _find_hidden_widths(network: TorchNetwork, layers: Collection[Layer]) -> lis
     for change in config_changes:
         members = _sort_groups(network, change.groups)
         counts = _list_allowed_unit_counts(members)
-        widths.append(PrunableWidth(members, counts, change, units_in_config_change=halved_counts[members[0]]))
 
-    # Outside a Transformers model, groups of equal size shrink together.
-    transformers_groups = set(find_groups_missing_from_config(network.module, groups, config_changes))
-    for change in config_changes:
-        transformers_groups.update(change.groups)
-    other_groups = [group for group in groups if group not in transformers_groups]
+        # The change is stored with the number of units that it sets, so that it can be rescaled to other numbers.
+        halved_count = halved_counts[members[0]]
+        widths.append(PrunableWidth(members, counts, change, units_in_config_change=halved_count))
+
+    # A group in a Transformers model cannot shrink if the configuration does not state its size.
+    configured_groups = {group for change in config_changes for group in change.groups}
+    fixed_groups = set(find_groups_missing_from_config(network.module, groups, config_changes))
+
+    # The remaining groups lie outside any Transformers model. There, groups of equal size shrink together.
+    other_groups = [group for group in groups if group not in configured_groups and group not in fixed_groups]
     for size in sorted({group.num_units for group in other_groups}):
         members = _sort_groups(network, [group for group in other_groups if group.num_units == size])
         widths.append(PrunableWidth(members, _list_allowed_unit_counts(members)))
@@ -173,33 +182,37 @@ def _list_allowed_unit_counts(groups: Sequence[UnitGroup]) -> tuple[int, ...]:
     return (full, *reversed(aligned))
 
 
-def _drop_counts_config_rejects(module: Model, width: PrunableWidth) -> PrunableWidth:
-    """Return a copy of `width` with only the numbers of units or heads that the model's configuration accepts.
+def _keep_accepted_counts(module: Model, dimension: PrunableWidth) -> PrunableWidth:
+    """Keep only the sizes of a set of layers that the model's configuration accepts.
 
-    A Transformers configuration restricts these numbers. For example, the number of heads may have to divide the hidden
-    size. Other models have no configuration and accept every number.
+    `dimension` describes layers that shrink together, and its `counts` are their possible numbers of units or heads. A
+    Transformers configuration restricts these numbers. For example, the number of heads may have to divide the hidden
+    size. Return a copy of `dimension` with the accepted counts.
     """
-    if width.config_change is None:
-        return width
+    example_change = dimension.config_change  # the change of the configuration for one particular count
+    if example_change is None:  # The model has no configuration.
+        return dimension
 
     # The configuration gives a number of hidden units either directly or as a ratio. A direct entry accepts any number.
-    is_direct_entry = list(width.config_change.entries.values()) == [width.units_in_config_change]
-    if is_direct_entry and not width.is_attention:
-        return width
+    example_values = list(example_change.entries.values())
+    example_count = dimension.units_in_config_change
+    is_direct_entry = example_values == [example_count]
+    if is_direct_entry and not dimension.is_attention:
+        return dimension
 
-    # For a ratio, keep the multiples of 1/8 of the dense count. They are exact in binary, so no rounding changes them.
-    dense_count, *smaller_counts = width.counts
-    if not width.is_attention:
-        smaller_counts = [count for count in smaller_counts if 8 * count % dense_count == 0]
+    # For a ratio, keep the multiples of 1/8 of the full count. They are exact in binary, so no rounding changes them.
+    full_count, *smaller_counts = dimension.counts
+    if not dimension.is_attention:
+        smaller_counts = [count for count in smaller_counts if 8 * count % full_count == 0]
 
     # Try to build the model for each count. `build_meta_model` returns None if Transformers refuses the configuration.
-    submodel = module.get_submodule(width.config_change.submodule_prefix.rstrip("."))
-    accepted_counts = [dense_count]
+    submodel = module.get_submodule(example_change.submodule_prefix.rstrip("."))
+    accepted_counts = [full_count]
     for count in smaller_counts:
-        (change,) = width.make_config_changes(count)
+        (change,) = dimension.make_config_changes(count)
         if build_meta_model(submodel, change.entries) is not None:
             accepted_counts.append(count)
-    return dataclasses.replace(width, counts=tuple(accepted_counts))
+    return dataclasses.replace(dimension, counts=tuple(accepted_counts))
 
 
 def find_removable_stacks(network: TorchNetwork, layers: Collection[Layer]) -> list[BlockStack]:
@@ -262,46 +275,46 @@ def _find_depth_entry(model: Model, stack: BlockStack) -> BlockStack | None:
     Return a copy of the stack with the entry and the removable blocks, or None if no entry fits.
     """
     dense_skeleton = build_meta_model(model, {})
-    has_only_blocks = len(stack.blocks) == stack.length
-    if dense_skeleton is None or not stack.removable or not has_only_blocks:
+    block_count, child_count = len(stack.blocks), stack.length  # The stack's container may hold other modules too.
+    if dense_skeleton is None or not stack.removable or block_count != child_count:
         return None
     dense_shapes = list_parameter_shapes(dense_skeleton)
+    model_prefix = stack.owner  # the path of `model` inside the user's module
+    last_block = stack.removable[-1]
 
     def predict_shapes_without(block: str) -> dict[str | None, tuple[int, ...]]:
-        removed = [block.removeprefix(stack.owner)]
+        """Return the shapes of the parameters by name, as they are after deleting the block with this path."""
+        removed = [block.removeprefix(model_prefix)]
         shapes = {path_after_deletion(name, model, removed): shape for name, shape in dense_shapes.items()}
         shapes.pop(None, None)  # The parameters of the deleted block have the new name None.
         return shapes
 
-    for candidate in _list_depth_candidates(model.config, stack):
-        (one_block_less,) = candidate.make_config_changes(stack.removable[-1:])
-        skeleton = build_meta_model(model, one_block_less.entries)
+    # Each trial stack is a copy of `stack` that names another entry of the configuration as its depth.
+    for trial_stack in _list_depth_candidates(model.config, stack):
+        (depth_change,) = trial_stack.make_config_changes(removed_blocks=(last_block,))
+        skeleton = build_meta_model(model, depth_change.entries)
         if skeleton is None:  # Transformers refuses this configuration.
             continue
         shapes = list_parameter_shapes(skeleton)
         if len(shapes) < len(dense_shapes):
             removable = tuple(block for block in stack.removable if predict_shapes_without(block) == shapes)
             if removable:
-                return dataclasses.replace(candidate, removable=removable)
+                return dataclasses.replace(trial_stack, removable=removable)
     return None
 
 
 def _list_depth_candidates(config: object, stack: BlockStack) -> Iterator[BlockStack]:
     """Yield a copy of the stack for each configuration entry that may hold its number of blocks.
 
-    An entry is a candidate if its value equals the length of the stack. Entries are named by paths, which are tuples of
-    attribute names that may end in a list index. Each copy has these fields set:
-
-    - `depth_entry`: the path of the candidate.
-    - `block_lists`: the lists in the configuration that must shrink with the stack.
-    - `derived_entries`: the entries that must be unset when the depth changes.
+    An entry is a candidate if its value equals the length of the stack. Each copy has the path of one candidate in
+    `depth_entry`, such as ("num_layers",), or ("depths", 2) for an item of a list.
     """
     entries = list_config_entries(config)
     lists_by_path = {path: value for path, value in entries.items() if isinstance(value, list | tuple)}
     depth_paths = [path for path, value in entries.items() if type(value) is int and value == stack.length]
 
     for depth_path in depth_paths:
-        # A sibling list with one item per block must shrink too. A list of tokens can have that length only by chance.
+        # Lists beside the entry that have one item per block must shrink too. Lists of token IDs are unrelated.
         parent_path = depth_path[:-1]
         block_lists = {}
         for path, items in lists_by_path.items():
@@ -309,10 +322,13 @@ def _list_depth_candidates(config: object, stack: BlockStack) -> Iterator[BlockS
             if is_sibling and len(items) == stack.length and "token" not in str(path[-1]):
                 block_lists[path] = items
 
-        # A Transformers backbone stores which stages it returns. When these entries are unset, it returns the last one.
-        is_backbone = (*parent_path, "stage_names") in lists_by_path
-        derived_paths = ((*parent_path, "_out_features"), (*parent_path, "_out_indices")) if is_backbone else ()
-        yield dataclasses.replace(stack, depth_entry=depth_path, block_lists=block_lists, derived_entries=derived_paths)
+        # A model with named stages also lists its output stages. These two entries must be unset if the depth changes.
+        derived_entries = ()
+        if (*parent_path, "stage_names") in lists_by_path:
+            derived_entries = ((*parent_path, "_out_features"), (*parent_path, "_out_indices"))
+        yield dataclasses.replace(
+            stack, depth_entry=depth_path, block_lists=block_lists, derived_entries=derived_entries
+        )
 
     # A model with several stages has a list of their depths.
     for path, items in lists_by_path.items():

@@ -71,7 +71,7 @@ def distill_model(
     length: bool | int,
     where: Callable[[str], bool] | None = None,
 ) -> int:
-    """Train the pruned `model` in place to imitate the dense `network`, and return the number of steps taken.
+    """Train the pruned `model` in place to imitate the unpruned `network`, and return the number of steps taken.
 
     The model keeps its old weights unless the new weights have a lower loss on the held-out batches.
 
@@ -82,13 +82,12 @@ def distill_model(
     - `length`: the number of steps, or True for the default.
     - `where`: selects the layers to train by their path.
     """
-    # The default is one pass over the batches, or up to two passes if there are few batches.
     batch_count = len(calibration_batches)
-    default_steps = max(batch_count, min(2 * batch_count, _MAX_TWO_PASS_STEPS))
-    steps = min(default_steps, _MAX_DEFAULT_STEPS) if length is True else int(length)
+    uses_default_steps = length is True
+    steps = _choose_default_steps(batch_count) if uses_default_steps else int(length)
 
-    # The student is a trainable copy of the pruned model, and the teacher is the dense model.
-    student = _Student(network, model, removed_blocks, mask, where)
+    # The student is a trainable copy of the pruned model. Its teacher is the unpruned network.
+    student = _Student(network=network, pruned_model=model, removed_blocks=removed_blocks, mask=mask, where=where)
     if not student.parameters:
         return 0
     initial_loss = student.evaluate(held_out_batches)
@@ -107,29 +106,42 @@ def distill_model(
 
     # Load the final state into the student, since the state may come from a checkpoint.
     trainer.load_state(loop.state)
+
+    # Copy the student's weights back into the pruned model if the training has helped.
     if student.evaluate(held_out_batches) < initial_loss:
         for name, parameter in student.parameters.items():
             model.get_parameter(name).detach().copy_(parameter.detach())
     return loop.step
 
 
-def compute_distillation_loss(dense: ModelOutput, pruned: ModelOutput) -> Tensor:
-    """Return a differentiable distance between the outputs of the dense and the pruned model on one batch.
+def _choose_default_steps(batch_count: int) -> int:
+    """Return the default number of training steps: one pass over the batches, or up to two if there are few."""
+    two_pass_steps = min(2 * batch_count, _MAX_TWO_PASS_STEPS)
+    steps = max(batch_count, two_pass_steps)
+    return min(steps, _MAX_DEFAULT_STEPS)
 
-    An output has `rows`, one for each example or token, and a `role` that selects the distance: the relative squared
-    error for embeddings, the squared error over the variance for plain values, and the Kullback–Leibler divergence for
-    the logits of tokens or classes.
+
+def compute_distillation_loss(dense: ModelOutput, pruned: ModelOutput) -> Tensor:
+    """Return a differentiable distance between the outputs of the unpruned and the pruned model on one batch.
+
+    An output has `rows`, one for each example or token, and a `role` that selects the distance:
+    - Embeddings: the relative squared error of each example's pooled vector, plus that of the rows.
+    - Plain values: the mean squared error divided by the variance.
+    - Logits of tokens or classes: the Kullback–Leibler divergence.
     """
     functional = import_torch().nn.functional
 
     # Outputs that cannot be compared, such as different numbers of detections, give a 0 that is still differentiable.
     if dense.rows.shape != pruned.rows.shape or not len(dense.rows):
         return 0 * pruned.rows.sum()
+
     if dense.role is OutputRole.EMBEDDINGS:
-        return _compute_relative_row_error(dense.embeddings, pruned.embeddings) + _compute_relative_row_error(
-            dense.rows, pruned.rows
-        )
+        pooled_error = _compute_relative_row_error(dense.embeddings, pruned.embeddings)
+        row_error = _compute_relative_row_error(dense.rows, pruned.rows)
+        return pooled_error + row_error
+
     if dense.role is OutputRole.VALUES:
+        # A single row has no variance, so its mean square serves as the scale.
         deviations = dense.rows - dense.rows.mean(0) if len(dense.rows) > 1 else dense.rows
         return functional.mse_loss(pruned.rows, dense.rows) / deviations.square().mean().clamp(min=1e-12)
 
@@ -180,34 +192,43 @@ class _Student:
     def __init__(
         self,
         network: TorchNetwork,
-        model: Model,
+        pruned_model: Model,
         removed_blocks: Collection[str],
         mask: Mapping[str, np.ndarray],
         where: Callable[[str], bool] | None,
     ):
-        """Copy the pruned model for training, and find the blocks and parameters that the training concerns."""
-        # The teacher is a copy of the dense model: `copy_sharing_weights({})` changes no array.
-        self.caches_teacher_outputs = True
+        """Copy the pruned model as the student, and the unpruned `network` as the teacher.
+
+        **Arguments:**
+        - `removed_blocks`: the paths of the blocks that the pruning has deleted. A deletion renumbers the later blocks.
+        - `mask`: a boolean array for each parameter, which is False for the pruned weights.
+        - `where`: selects the layers to train by their path.
+        """
         self._network = network
-        self._teacher = make_traceable(network.copy_sharing_weights({}))
+        self._teacher = make_traceable(network.copy_sharing_weights(changed_arrays={}))
+
+        self.caches_teacher_outputs = True
         self._teacher_cache: dict[int, _Activations] = {}  # the teacher's cached activations, by batch
         self._cached_bytes = 0
 
-        # Each surviving block is compared with the dense block whose output it should reproduce. `path_after_deletion`
-        # translates a path in the dense model to that in the pruned one.
-        block_pairs = _pair_student_teacher_blocks(network, removed_blocks)
-        self._student_blocks = [
-            str(path_after_deletion(block.name, network.module, removed_blocks)) for block, _ in block_pairs
-        ]
-        self._teacher_blocks = [block.name for _, block in block_pairs]
-        self._is_in_decoder = [block.nodes[-1] in network.decoder_nodes for block, _ in block_pairs]
+        # The loss compares the output of each surviving block with the output of one target block of the teacher.
+        self._student_blocks: list[str] = []
+        self._teacher_blocks: list[str] = []
+        self._is_in_decoder: list[bool] = []
+        for surviving_block, target_block in _pair_student_teacher_blocks(network, removed_blocks):
+            path_in_student = path_after_deletion(surviving_block.name, network.module, removed_blocks)
+            output_node = surviving_block.nodes[-1]
+            self._student_blocks.append(str(path_in_student))
+            self._teacher_blocks.append(target_block.name)
+            self._is_in_decoder.append(output_node in network.decoder_nodes)
 
         # The first batch tells whether the outputs are logits, embeddings or plain values.
-        self.output_role = self._get_teacher_activations(0).output.role
-        trained_names = {
-            path_after_deletion(name, network.module, removed_blocks) for name in self._select_trained_parameters(where)
-        }
-        self._module = self._copy_for_training(model, trained_names)
+        self.output_role = self._get_teacher_activations(batch_index=0).output.role
+
+        # Make the student, in which only the selected parameters require a gradient.
+        names_in_teacher = self._select_trained_parameters(where)
+        names_in_student = {path_after_deletion(name, network.module, removed_blocks) for name in names_in_teacher}
+        self._module = self._copy_for_training(pruned_model, trained=names_in_student)
         self.parameters = {name: p for name, p in self._module.named_parameters() if p.requires_grad}
 
         # Remember where the pruned weights are, to reset them to 0 after each step.

@@ -39,37 +39,37 @@ class ShapeMismatch(Exception):
 
 
 def judge_fidelity(output_pairs: Iterable[tuple[ModelOutput, ModelOutput]]) -> FidelityVerdict:
-    """Measure how well a pruned model reproduces the dense model, and decide whether the pruning ruined it.
+    """Measure how well a pruned model reproduces the unpruned model, and decide whether the pruning ruined it.
 
-    `output_pairs` has the outputs (dense, pruned) for each held-out batch. The quality is a metric that suits the task:
-    the agreement of classes, the divergence of next tokens, or the cosine of embeddings. For any other output, the
-    quality is the relative change of the outputs.
+    `output_pairs` has the outputs (unpruned, pruned) for each held-out batch. The model is judged by a score that suits
+    the kind of output: the agreement of classes, the divergence of next tokens, or the cosine of embeddings. If no such
+    score decides, the model is judged by the relative change of its outputs.
 
-    Return the quality, the relative change, and the metric by which the model fails, which is None if it passes.
+    The verdict holds the score, the relative change, and whichever of the two the model fails, or None if it passes.
     """
-    change_metric = _OutputChangeMetric()
-    task_metric = None
-    for dense, pruned in output_pairs:
-        if dense.rows.shape != pruned.rows.shape:
+    # Accumulate the change and the task's score over the batches. The `role` of an output tells its kind.
+    change_accumulator = _OutputChangeMetric()
+    task_accumulator = None
+    for unpruned, pruned in output_pairs:
+        if unpruned.rows.shape != pruned.rows.shape:
             raise ShapeMismatch
-        change_metric.add(dense, pruned)
-        if dense.role in _METRIC_BY_OUTPUT_ROLE:
-            task_metric = task_metric or _METRIC_BY_OUTPUT_ROLE[dense.role]()
-            task_metric.add(dense, pruned)
+        change_accumulator.add(unpruned, pruned)
+        if unpruned.role in _METRIC_BY_OUTPUT_ROLE:
+            task_accumulator = task_accumulator or _METRIC_BY_OUTPUT_ROLE[unpruned.role]()
+            task_accumulator.add(unpruned, pruned)
 
-    relative_change = change_metric.compute()
-    change_as_quality = describe_output_change(relative_change)
-    if task_metric is None:
-        quality, is_faithful = change_as_quality, None
-    else:
-        quality, is_faithful = task_metric.conclude()  # `is_faithful` is None if there are too few examples.
+    relative_change = change_accumulator.compute()
+    change_score = describe_output_change(relative_change)
+    failing_change = None if relative_change < _MAX_RELATIVE_OUTPUT_CHANGE else change_score
+    if task_accumulator is None:
+        return FidelityVerdict(change_score, relative_change, failing_metric=failing_change)
 
-    # Without a verdict from the task metric, the relative change decides. A change of NaN always fails.
-    if is_faithful is None or math.isnan(relative_change):
-        failing_metric = None if relative_change < _MAX_RELATIVE_OUTPUT_CHANGE else change_as_quality
-    else:
-        failing_metric = None if is_faithful else quality
-    return FidelityVerdict(quality, relative_change, failing_metric)
+    # The task's score cannot decide if there are too few examples, or if the change is NaN, which always fails.
+    task_score, is_faithful = task_accumulator.conclude()
+    has_too_few_examples = is_faithful is None
+    if has_too_few_examples or math.isnan(relative_change):
+        return FidelityVerdict(task_score, relative_change, failing_metric=failing_change)
+    return FidelityVerdict(task_score, relative_change, failing_metric=None if is_faithful else task_score)
 
 
 def describe_output_change(change: float) -> Quality:

@@ -21,97 +21,122 @@ _NUM_QKV_PROJECTIONS = 3  # of queries, keys and values; where one matrix holds 
 
 
 def find_head_config_changes(network: TorchNetwork, layers: Collection[Layer]) -> list[ConfigChange]:
-    """Find the entries of a Transformers configuration that set the number of heads of the attentions in `layers`.
+    """Find the changes of a Transformers configuration that reduce attention modules to one key-value head.
 
-    An attention is represented as a `UnitGroup`. One unit is a key-value head with all query heads that share it.
-
-    Return the changes of the configuration that reduce some attentions to a single unit and resize nothing else.
+    These changes reveal which entries of the configuration set the numbers of heads. A change counts only if it resizes
+    nothing else. Only attention modules whose projections are all among `layers` are considered.
     """
     query_head_counts: dict[UnitGroup, int] = {}
     for layer in layers:
         for attention, query_heads in _find_attention_heads(network, layer):
-            if set(attention.producers) <= set(layers):
+            query_key_value_layers = set(attention.producers)
+            if query_key_value_layers <= set(layers):
                 query_head_counts[attention] = query_heads
 
     # Each Transformers model in the module has its own configuration.
     changes = []
     for prefix, submodel in find_transformers_models(network.module):
-        own_counts = {
-            attention: count
-            for attention, count in query_head_counts.items()
-            if attention.consumers[0].weight.startswith(prefix)
-        }
-        changes += _match_head_entries(network, prefix, submodel, own_counts)
+        counts_in_submodel = {}
+        for attention, query_heads in query_head_counts.items():
+            output_projection = attention.consumers[0]
+            is_in_submodel = output_projection.weight.startswith(prefix)  # `weight` is the path of the weights.
+            if is_in_submodel:
+                counts_in_submodel[attention] = query_heads
+        changes += _match_head_entries(network, prefix, submodel, counts_in_submodel)
     return changes
 
 
 def _match_head_entries(
     network: TorchNetwork, prefix: str, submodel: Model, query_head_counts: dict[UnitGroup, int]
 ) -> list[ConfigChange]:
-    """Find by trial the changes of one model's configuration that reduce its attentions to one key-value head.
+    """Find by trial the changes of one model's configuration that leave attention modules one key-value head.
+
+    A trial sets a few values, such as `num_attention_heads`, and checks which parameters change their shapes.
 
     **Arguments:**
     - `submodel`: a Transformers model inside the network, whose parameter names start with `prefix`.
-    - `query_head_counts`: the number of query heads of each attention in that model.
+    - `query_head_counts`: the number of query heads of each attention module in that model.
     """
-    probe = ConfigShapeProbe(prefix, submodel)
+    shape_probe = ConfigShapeProbe(prefix, submodel)
 
-    # Only attentions with equal numbers of query heads and of key-value heads can share their entries.
-    attentions_by_head_counts: dict[tuple[int, int], list[UnitGroup]] = {}
+    # One change can resize several attention modules only if they have the same numbers of heads.
+    modules_by_head_counts: dict[tuple[int, int], list[UnitGroup]] = {}
     for attention, query_heads in query_head_counts.items():
-        attentions_by_head_counts.setdefault((query_heads, attention.num_units), []).append(attention)
+        key_value_heads = attention.num_units
+        modules_by_head_counts.setdefault((query_heads, key_value_heads), []).append(attention)
 
     changes = []
-    for query_heads, key_heads in sorted(attentions_by_head_counts):
-        unmatched = attentions_by_head_counts[query_heads, key_heads]
-        for entries in _list_head_entry_candidates(submodel.config, query_heads, key_heads):
-            matches = _find_attentions_resized_by(network, unmatched, probe, entries) if unmatched else {}
-            if matches:
-                changes.append(ConfigChange(prefix, entries, groups=frozenset(matches.values())))
-                unmatched = [attention for attention in unmatched if attention not in matches]
+    for query_heads, key_value_heads in sorted(modules_by_head_counts):
+        unmatched = modules_by_head_counts[query_heads, key_value_heads]
+        for trial_values in _list_head_entry_candidates(submodel.config, query_heads, key_value_heads):
+            if not unmatched:
+                break
+
+            # Each resized module maps to a description of all arrays that shrink with its heads.
+            arrays_by_module = _find_attentions_resized_by(network, unmatched, shape_probe, trial_values)
+            if arrays_by_module:
+                changes.append(ConfigChange(prefix, trial_values, groups=frozenset(arrays_by_module.values())))
+                unmatched = [attention for attention in unmatched if attention not in arrays_by_module]
     return changes
 
 
 def _find_attention_heads(network: TorchNetwork, output_layer: Layer) -> Iterator[tuple[UnitGroup, int]]:
-    """If `output_layer` is the output projection of an attention, yield its heads once; otherwise yield nothing.
+    """Yield a description of the attention module whose output projection is `output_layer`, if there is one.
 
-    The item is a pair: a `UnitGroup` with a unit for each head of keys and values, and the number of query heads.
+    The description is a pair: a `UnitGroup` whose units are the key-value heads, and the number of query heads.
     """
     graph = network.graph
-
-    # The nearest layers before an output projection are the three projections of queries, keys and values.
-    input_node = graph.nodes[graph.nodes_by_layer[output_layer][0]].inputs[0]
-    source_nodes = sorted(graph.nodes[input_node].upstream_layer_nodes)
-    if len(source_nodes) != _NUM_QKV_PROJECTIONS or len(graph.nodes_by_layer[output_layer]) > 1:
+    projections = _find_input_projections(network, output_layer)
+    if projections is None:
         return
 
-    # All four must be ordinary dense layers: not convolutions, parts of a fused matrix, or stacked experts. Between
-    # them lies a softmax whose result has the four axes (examples, heads, tokens, ...).
-    projections = tuple(layer for layer in (graph.nodes[source].layer for source in source_nodes) if layer)
-    are_plain = all(
-        len(layer.input_axes) == 1 and not (layer.part or layer.experts) for layer in (*projections, output_layer)
-    )
+    # Between the projections lies a softmax whose result has the four axes (examples, heads, tokens, ...).
     softmax_nodes = [i for i in _list_inner_nodes(network, output_layer) if graph.nodes[i].operation in _ATTENTION_OPS]
-    if not (are_plain and softmax_nodes and len(graph.shapes[softmax_nodes[0]]) == 4):
+    if not softmax_nodes or len(graph.shapes[softmax_nodes[0]]) != 4:
         return
+    _, query_heads, _, _ = graph.shapes[softmax_nodes[0]]
 
-    # A head has a slice of the outputs of the three projections, and one of the inputs of the output projection.
+    # A head has a slice of the outputs of the three projections, and a slice of the inputs of the output projection.
     axes = [(layer.weight, layer.output_axes[0]) for layer in projections]
     axes += [(layer.bias, 0) for layer in projections if layer.bias]
     axes.append((output_layer.weight, output_layer.input_axes[0]))
     widths = [network.arrays[name].shape[axis] for name, axis in axes]
 
-    # With grouped queries, the projections of keys and values are narrower by the ratio of the numbers of heads.
-    query_heads = graph.shapes[softmax_nodes[0]][1]
-    key_heads = query_heads * min(widths) // max(widths)
+    # All heads have the same size, so the numbers of heads are in the ratio of the projections' widths.
+    key_width, query_width = min(widths), max(widths)
+    key_heads = query_heads * key_width // query_width
     if key_heads <= 1 or any(width % key_heads for width in widths):
         return
 
-    # Row j of a member's positions has the indices along its axis that belong to head j.
-    members = []
+    # Divide each axis evenly among the heads.
+    head_axes = []
     for (name, axis), width in zip(axes, widths, strict=True):
-        members.append(UnitAxis(name, axis, np.arange(width).reshape(key_heads, -1)))
-    yield UnitGroup(key_heads, projections, (output_layer,), tuple(members), has_activation=True), query_heads
+        indices_by_head = np.arange(width).reshape(key_heads, -1)
+        head_axes.append(UnitAxis(name, axis, indices_by_head))
+    yield UnitGroup(key_heads, projections, (output_layer,), tuple(head_axes), has_activation=True), query_heads
+
+
+def _find_input_projections(network: TorchNetwork, output_layer: Layer) -> tuple[Layer, ...] | None:
+    """Return the layers that may project the queries, keys and values for an attention's output layer, or None.
+
+    These are the three nearest layers before `output_layer`, which must run only once.
+    """
+    graph = network.graph
+    layer_node, *later_uses = graph.nodes_by_layer[output_layer]
+    input_node = graph.nodes[layer_node].inputs[0]
+    source_nodes = sorted(graph.nodes[input_node].upstream_layer_nodes)
+    if len(source_nodes) != _NUM_QKV_PROJECTIONS or later_uses:
+        return None
+    source_layers = [graph.nodes[source].layer for source in source_nodes]
+    projections = tuple(layer for layer in source_layers if layer)
+
+    # All four layers must be ordinary fully connected layers.
+    for layer in (*projections, output_layer):
+        is_matrix = len(layer.input_axes) == 1
+        is_part_of_fused_matrix = layer.part is not None
+        if not is_matrix or is_part_of_fused_matrix or layer.experts:
+            return None
+    return projections
 
 
 def _list_inner_nodes(network: TorchNetwork, layer: Layer) -> list[int]:
@@ -140,32 +165,34 @@ def _list_head_entry_candidates(config: object, num_query_heads: int, num_kv_hea
 
 
 def _find_attentions_resized_by(
-    network: TorchNetwork, groups: Sequence[UnitGroup], probe: ConfigShapeProbe, entries: ConfigEntries
+    network: TorchNetwork, attentions: Sequence[UnitGroup], probe: ConfigShapeProbe, entries: ConfigEntries
 ) -> dict[UnitGroup, UnitGroup]:
-    """Find the attentions among `groups` that these configuration `entries` reduce to one key-value head.
+    """Find the attention modules that the new configuration values `entries` reduce to one key-value head.
 
-    Some attentions also use tables with a slice for each head, such as the position bias of T5. Such tables must shrink
-    together with the projections.
+    Each of the `attentions` lists, as its `members`, the array axes that run over its heads. Some modules use further
+    arrays with a slice for each head, such as the position bias of T5. These arrays must shrink too.
 
-    Return a map from each reduced attention to a copy that includes its tables. The map is empty if the entries also
-    resize an array that belongs to none of these attentions.
+    Return a map from each reduced module to a copy that also lists these further arrays. The map is empty if `entries`
+    also resize an array that belongs to none of the modules.
     """
     # A resized axis is a triple (parameter name, axis, new length).
     resized_axes = probe.find_resized_axes(entries)
+    explained_axes = set()
     matches = {}
-    for group in groups:
-        axes_with_one_head = probe.predict_resized_axes(group, 1)
-        if not axes_with_one_head.issubset(resized_axes):
+    for attention in attentions:
+        if not probe.predict_resized_axes(attention, num_units=1).issubset(resized_axes):
             continue
+        head_count = attention.num_units
+        output_projection = attention.consumers[0]
 
-        # A table is a resized array that is used between the input projections and the output projection.
-        inner_arrays = network.graph.find_non_layer_arrays(_list_inner_nodes(network, group.consumers[0]))
-        table_axes = []
+        # The further arrays are used between the input projections and the output projection.
+        inner_arrays = network.graph.find_non_layer_arrays(_list_inner_nodes(network, output_projection))
+        further_axes = []
         for name, axis, _ in sorted(resized_axes):
-            if name in inner_arrays and network.arrays[name].shape[axis] % group.num_units == 0:
-                positions_by_head = np.arange(network.arrays[name].shape[axis]).reshape(group.num_units, -1)
-                table_axes.append(UnitAxis(name, axis, positions_by_head))
-        matches[group] = dataclasses.replace(group, members=(*table_axes, *group.members))
+            if name in inner_arrays and network.arrays[name].shape[axis] % head_count == 0:
+                indices_by_head = np.arange(network.arrays[name].shape[axis]).reshape(head_count, -1)
+                further_axes.append(UnitAxis(name, axis, indices_by_head))
 
-    axes_of_matches = set().union(*(probe.predict_resized_axes(group, 1) for group in matches.values()))
-    return matches if resized_axes == axes_of_matches else {}
+        matches[attention] = dataclasses.replace(attention, members=(*further_axes, *attention.members))
+        explained_axes |= probe.predict_resized_axes(matches[attention], num_units=1)
+    return matches if resized_axes == explained_axes else {}

@@ -81,23 +81,26 @@ def _check_same_outputs(network: TorchNetwork, changed_arrays: dict[str, Tensor]
 def _mark_connected_units(
     network: Network, group: UnitGroup, changed_arrays: dict[str, Tensor], *, outgoing: bool
 ) -> np.ndarray:
-    """Return for each unit of a group whether it has a nonzero weight: an `outgoing` one, or else an incoming one.
+    """Return for each hidden unit of a group whether it has any nonzero weight on one side.
 
-    Outgoing weights belong to the layers that read the units (`consumers`), and incoming ones to those that compute
-    them (`producers`). Arrays in `changed_arrays` take the place of the network's own.
+    With `outgoing`, the weights of the layers that read the units are tested. Otherwise the weights of the layers that
+    compute the units are tested. Arrays in `changed_arrays` replace the network's arrays of the same name.
     """
+    # List the weights to test as pairs (array name, channel axis). A kernel's channels are the last of its input axes.
     if outgoing:
-        unit_axes = [(layer.weight, layer.input_axes[-1]) for layer in group.consumers]
+        names_and_axes = [(layer.weight, layer.input_axes[-1]) for layer in group.consumers]
     else:
-        unit_axes = [(layer.weight, layer.output_axes[0]) for layer in group.producers]
+        names_and_axes = [(layer.weight, layer.output_axes[0]) for layer in group.producers]
 
-    # Row j of `positions` has the indices of unit j along the axis of the named array.
     is_connected = np.zeros(group.num_units, bool)
-    for name, axis, positions in group.members:
-        if (name, axis) in unit_axes:
+    for name, axis, channels_by_unit in group.members:
+        if (name, axis) in names_and_axes:
             weights = changed_arrays.get(name, network.arrays[name])
-            is_slice_nonzero = weights.movedim(axis, 0).flatten(1).any(1)
-            is_connected |= without_tensors(is_slice_nonzero)[positions].any(1)
+            weights_by_channel = weights.movedim(axis, 0).flatten(1)
+            is_channel_nonzero = without_tensors(weights_by_channel.any(1))  # as a NumPy array
+
+            # Row j of `channels_by_unit` lists the channels of unit j.
+            is_connected |= is_channel_nonzero[channels_by_unit].any(1)
     return is_connected
 
 
@@ -116,21 +119,24 @@ def _fold_constant_units_into_bias(network: Network, group: UnitGroup, changed_a
     xp = network.xp
     (layer,) = group.consumers
 
-    # Read the layer's inputs in the dense model on batch 0, as a matrix with a row for each example or patch.
-    layer_node = network.graph.nodes_by_layer[layer][0]
-    input_pieces = list(network.read_layer_inputs(None, 0, layer, layer_node))
-    layer_inputs = xp.cat(input_pieces, 1)[0]
+    # Read the layer's inputs in the original model, as a matrix with a row for each example or image patch.
+    first_use = network.graph.nodes_by_layer[layer][0]
+    chunks = list(network.read_layer_inputs(changed_arrays=None, batch=0, layer=layer, first_changeable_node=first_use))
+    only_group = 0  # Inputs and weights have a leading axis for the groups of a grouped convolution.
+    layer_inputs = xp.cat(chunks, dim=1)[only_group]
+
+    # These columns hold the constants c. If the layer has no bias, only the columns with c = 0 qualify.
     columns = _find_foldable_columns(group, layer, layer_inputs, has_no_inputs)
 
     changed_arrays[layer.weight] = network.arrays[layer.weight].clone()
-    matrix = layer.weight_matrices(xp, changed_arrays[layer.weight])[0]
+    matrix = layer.weight_matrices(xp, changed_arrays[layer.weight])[only_group]
     if layer.bias:
         bias = network.arrays[layer.bias]
-        constants = layer_inputs[0, columns].to(matrix)
+        constants = layer_inputs[0, columns].to(matrix)  # All rows are equal in these columns.
         changed_arrays[layer.bias] = (bias + matrix[:, columns] @ constants).to(bias)
     matrix[:, columns] = 0
 
-    # The matrix may be a copy, so write it back through a view of the stored weights.
+    # Write the matrix back into the stored weights. It is cloned first, since the two may share their memory.
     weights_view = layer.view_outputs_first(xp, changed_arrays[layer.weight])
     weights_view[...] = matrix.reshape(weights_view.shape).clone()
 

@@ -60,52 +60,63 @@ class JaxNetwork:
     """See `Network`. An NNX model gets whole batches; any other is mapped over the examples, unless that fails."""
 
     def __init__(self, model: Model, batches: Sequence[Batch]):
-        """Separate the model's floating arrays from the rest, and record its graph on the first batch."""
+        """Separate the model's floating arrays from the rest, and record its graph on the first batch.
+
+        The `batches` are the calibration data, which the user has passed as `data`.
+        """
         if not callable(model) and not isinstance(model, list | tuple):
             raise InputError(
                 "model", got=type(model).__name__, expected="a model that can be called, since `data` is given"
             )
         self.xp: ModuleType = np
 
-        # `parameter_names` names the trainable arrays. `arrays` has all floating ones, as NumPy arrays for the solver.
-        self.parameter_names = list(get_leaves_by_path(inputs.split_parameters(model, name="model")[0]))
+        trainable_arrays, _ = inputs.split_parameters(model, name="model")
+        self.parameter_names = list(get_leaves_by_path(trainable_arrays))
+
+        # All floating arrays, trainable or not, are kept twice: in JAX for the model, and in NumPy for the solver.
         float_arrays, self._rest = eqx.partition(model, eqx.is_inexact_array)
         self._treedef = jax.tree.structure(float_arrays)
         self._leaves = get_leaves_by_path(float_arrays)
         self.arrays: dict[str, Tensor] = {name: np.asarray(leaf) for name, leaf in self._leaves.items()}
         self.machine_epsilon = max(float(jnp.finfo(jnp.result_type(a)).eps) for a in self.arrays.values())
-        self._batches = [batch_to_call_arguments(as_network(model), without_tensors(batch)) for batch in batches]
+
+        numpy_batches = (without_tensors(batch) for batch in batches)  # A loader may yield PyTorch tensors.
+        self._batches = [batch_to_call_arguments(as_network(model), batch) for batch in numpy_batches]
         self._jaxpr_cache = {}  # jaxprs, by the shapes and types of their arguments
 
-        # Equinox's layers take one example and need `vmap`, while Flax's take a batch. A model may do otherwise, so the
-        # other way is tried if the first fails. `_run_and_record_graph({}, 0)` runs the dense model on batch 0, and
-        # returns its graph and its outputs.
+        # Equinox's layers take one example and need `vmap`, while Flax's layers take a batch. A model may break this
+        # convention, so the other way is tried if the usual way fails.
         self._is_vmapped = not inputs.is_nnx_module(model)
         try:
-            self.graph = self._run_and_record_graph({}, 0)[0]
+            self.graph, _ = self._run_and_record_graph(changed_arrays={}, batch=0)
         except InputError as first_error:
             self._is_vmapped = not self._is_vmapped
             try:
-                self.graph = self._run_and_record_graph({}, 0)[0]
+                self.graph, _ = self._run_and_record_graph(changed_arrays={}, batch=0)
             except InputError:
                 raise first_error from None
 
     def read_layer_inputs(
         self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
     ) -> Iterator[Tensor]:
-        """Run the model on the batch with this number, and return the inputs of `layer` at each of its uses.
+        """Run the model on one batch, and return the inputs of `layer` at each of its uses.
 
-        Each has the shape (groups, rows, inputs). The arrays in `changed_arrays` replace the model's own; None means
-        the dense model. `first_changeable_node` belongs to the `Network` protocol and is ignored here, since nothing is
-        cached.
+        Each array has the shape (groups, rows, features). A row is one example, token or image patch. Only a grouped
+        convolution has more than one group.
+
+        **Arguments:**
+        - `changed_arrays`: the arrays that replace the model's arrays, or None for the unpruned model.
+        - `batch`: the index of the batch.
+        - `first_changeable_node`: ignored. The `Network` protocol has it for implementations that cache activations.
         """
         layer_inputs = []
 
         def observe(current_layer: Layer, read_current_inputs: Callable[[], Array]) -> None:
-            """Keep the inputs of the requested layer, and end the pass if it has no further use."""
+            """Keep the inputs of the requested layer. If the model uses that layer only once, end the forward pass."""
             if current_layer == layer:
                 layer_inputs.append(np.asarray(read_current_inputs()))
-                if len(self.graph.nodes_by_layer[layer]) == 1:
+                use_count = len(self.graph.nodes_by_layer[layer])
+                if use_count == 1:
                     raise _LayerReached
 
         # `_run_and_record_graph` calls `observe` before each layer of the forward pass.
@@ -184,38 +195,49 @@ class _GraphRecorder:
         self._biases: dict[Layer, str] = {}
 
     def mark_result(self, operation: Operation, operands: list[Array], marks: list[_Mark]) -> tuple[None, _Mark]:
-        """Record one operation of a jaxpr in the graph, and return the mark of its result.
+        """Record one operation of a jaxpr in the graph, as the callback of the interpreter `follow_marks`.
 
-        This is the callback of `follow_marks`, which runs the jaxpr and attaches a mark to each value. A value that
-        depends on the data is marked with the index of its graph node. A value that depends only on the model's arrays
-        is marked with a `_WeightMark`.
+        The interpreter attaches a label, called a mark, to each value. `marks` has the marks of the operands:
+        - A value that depends on the data is marked with the index of its graph node.
+        - A value that depends only on the model's arrays is marked with a `_WeightMark`, which names these arrays.
 
-        Return the pair (None, mark). The None tells `follow_marks` to compute the result itself.
+        Return None, which lets the interpreter compute the result as usual, and the mark of that result.
+        """
+        return None, self._record_operation(operation, operands, marks)
+
+    def _record_operation(self, operation: Operation, operands: list[Array], marks: list[_Mark]) -> _Mark:
+        """Add a graph node for an operation on data and return its index, or return a `_WeightMark` for the result.
+
+        `marks` has a node index for each operand that depends on the data. It has a `_WeightMark` for each operand that
+        is computed from the model's arrays alone.
         """
         input_nodes = [mark for mark in marks if isinstance(mark, int)]
         weight_marks = [mark for mark in marks if isinstance(mark, _WeightMark)]
         array_names = tuple(name for mark in weight_marks for name in mark.array_names)
 
-        # An operation on the model's arrays alone gets no node. A gather does get a node, since it reveals embeddings.
-        if not input_nodes and operation.name != "gather":
+        # An operation without data needs no node, except for a table lookup, by which embeddings are recognized later.
+        is_table_lookup = operation.name == "gather"
+        if not input_nodes and not is_table_lookup:
             if operation.name in _RESHAPE_OPS:
-                return None, _reshape_mark(operation, weight_marks[0])
-            return None, _WeightMark(array_names)
+                reshaped_operand = weight_marks[0]
+                return _reshape_mark(operation, reshaped_operand)
+            return _WeightMark(array_names)
 
         # A product of data with weights is a layer.
         recognized = _recognize_layer(operation, operands, marks)
         if recognized is not None:
-            layer, read_inputs = recognized
+            layer, read_layer_inputs = recognized
             if self._observe is not None:
-                self._observe(layer, read_inputs)
+                self._observe(layer, read_layer_inputs)
             node = self.graph.add_node(operation.name, input_nodes, layer=layer)
             self._layer_outputs[node] = layer
-            return None, node
+            return node
 
+        # Any other operation gets a plain node. The operation may be the addition of a layer's bias.
         node = self.graph.add_node(operation.name, input_nodes, array_names)
         if input_nodes:
             self._track_bias(operation.name, input_nodes[0], node, weight_marks)
-        return None, node
+        return node
 
     def _track_bias(
         self, operation_name: str, input_node: int, result_node: int, weight_marks: list[_WeightMark]
@@ -265,39 +287,44 @@ def _recognize_layer(
     if operation.name not in ("dot_general", "conv_general_dilated"):
         return None
 
-    # One of the two operands must be a stored array with at least two axes. Its mark has `axes`, which maps its axes to
-    # the stored array's, only if it was at most cast and transposed.
-    weight_position = int(isinstance(marks[1], _WeightMark))
+    is_weight_on_right = isinstance(marks[1], _WeightMark)
+    data_position, weight_position = (0, 1) if is_weight_on_right else (1, 0)
+
+    # The weights must be a stored array with at least two axes, which may have been cast or transposed. Then axis i of
+    # the operand is axis `weight_mark.axes[i]` of the stored array. After any other operation, `axes` is None.
     weight_mark = marks[weight_position]
     if not isinstance(weight_mark, _WeightMark) or weight_mark.axes is None or len(weight_mark.axes) < 2:
         return None
 
     weight_shape = operands[weight_position].shape
-    data = operands[1 - weight_position]
+    data = operands[data_position]
     dimensions = operation.params["dimension_numbers"]
     if operation.name == "dot_general":
         contracted, batched = dimensions
         if batched[0]:  # a stack of matrices
             return None
         input_axes = tuple(contracted[weight_position])
-        read_inputs = functools.partial(_reshape_to_input_rows, data, contracted[1 - weight_position])
+        read_inputs = functools.partial(_reshape_to_input_rows, data, contracted[data_position])
     else:
-        if weight_position == 0:  # the data are the kernel
+        if not is_weight_on_right:  # the data are the kernel
             return None
 
         # `rhs_spec` lists the kernel's axes as (output channels, input channels, *window).
         input_axes = (*dimensions.rhs_spec[2:], dimensions.rhs_spec[1])
         read_inputs = functools.partial(_extract_patches, operation, data, [weight_shape[axis] for axis in input_axes])
 
-    # The program may have transposed the weights, and a layer names the axes of the array as the model stores it.
+    # The patches of a convolution do not overlap if its stride equals its window. A matrix product has an empty window.
     window = tuple(weight_shape[axis] for axis in input_axes[:-1])
+    has_disjoint_patches = math.prod(window) > 1 and window == operation.params.get("window_strides")
+
+    # A `Layer` refers to the axes of the stored array, so any transposition is undone.
     stored_input_axes = tuple(weight_mark.axes[axis] for axis in input_axes)
     layer = Layer(
         weight=weight_mark.array_names[0],
         output_axes=tuple(axis for axis in weight_mark.axes if axis not in stored_input_axes),
         input_axes=stored_input_axes,
         groups=operation.params.get("feature_group_count", 1),
-        has_disjoint_patches=math.prod(window) > 1 and window == operation.params.get("window_strides"),
+        has_disjoint_patches=has_disjoint_patches,
     )
     return layer, read_inputs
 

@@ -68,28 +68,14 @@ def compute_outlier_row_weights(xp: ModuleType, weights: Tensor, sample: Calibra
     """Return a factor for each row of a calibration sample, which scales outliers down in a least-squares fit.
 
     A row has the factor min(1, limit / norm), where the limit is a multiple of the median norm. The norm is measured
-    in the pruned model and in the dense model, and the smallest factor counts.
+    in the pruned model and in the unpruned model, and the smallest factor counts.
 
-    **Arguments:**
-    - `xp`: `torch` or `numpy`.
-    - `weights`: the layer's weights, of shape (groups, outputs, inputs).
-    - `sample`: the layer's `inputs` in the pruned model, and a `dense_reference`. The reference is the dense model's
-      residual stream if the sample has a `residual_stream`, and otherwise the dense model's inputs.
-
-    The factors have the shape (1, rows, 1).
+    `xp` is `torch` or `numpy`, and `weights` are the layer's weights. The factors have the shape (1, rows, 1).
     """
-    # Weighting each input by the norm of its outgoing weights estimates the norm of the output cheaply.
-    squared_column_norms = (weights * weights).sum(1)[..., None]
-    squared_norm_sets = [(sample.inputs * sample.inputs) @ squared_column_norms]
-    if sample.residual_stream is None:
-        squared_norm_sets.append((sample.dense_reference * sample.dense_reference) @ squared_column_norms)
-    else:
-        for stream in (sample.dense_reference, sample.residual_stream):
-            squared_norm_sets.append((stream * stream).sum(-1)[..., None])
-
-    factors = np.ones(sample.inputs.shape[1])
-    for squared_norms in squared_norm_sets:
-        row_norms = np.sqrt(without_tensors(squared_norms.sum((0, 2))))
+    row_count = sample.inputs.shape[1]
+    factors = np.ones(row_count)
+    for squared_norms in _list_squared_row_norms(weights, sample):
+        row_norms = np.sqrt(without_tensors(squared_norms))  # as a NumPy array
         is_nonzero = row_norms > 0
         if is_nonzero.any():
             limit = _MAX_RELATIVE_ROW_NORM * np.median(row_norms[is_nonzero])
@@ -98,67 +84,136 @@ def compute_outlier_row_weights(xp: ModuleType, weights: Tensor, sample: Calibra
     return xp.asarray(factors[None, :, None], dtype=weights.dtype, device=weights.device)
 
 
+def _list_squared_row_norms(weights: Tensor, sample: CalibrationSample) -> list[Tensor]:
+    """List several measures of the size of a sample's rows, each as a vector of squared norms.
+
+    The arrays of `sample` have the shape (groups, rows, features), and `weights` has (groups, outputs, features).
+    """
+    # Weighting each feature by the norm of its outgoing weights estimates the norm of the layer's output cheaply.
+    squared_column_norms = (weights * weights).sum(1)[..., None]
+    squared_norms = [(sample.inputs * sample.inputs) @ squared_column_norms]
+
+    if sample.residual_stream is None:
+        unpruned_inputs = sample.dense_reference
+        squared_norms.append((unpruned_inputs * unpruned_inputs) @ squared_column_norms)
+    else:
+        unpruned_stream = sample.dense_reference
+        for stream in (unpruned_stream, sample.residual_stream):
+            squared_norms.append((stream * stream).sum(-1)[..., None])
+
+    # Reduce each array from the shape (groups, rows, 1) to (rows,).
+    return [array.sum((0, 2)) for array in squared_norms]
+
+
 def measure_moments(
     xp: ModuleType, weights: Tensor, samples: Iterable[CalibrationSample], *, center: bool
 ) -> LayerMoments:
-    """Accumulate the weighted moments of a layer's inputs x and errors e, for its least-squares refit.
+    """Measure the means of xxᵀ and exᵀ over a layer's inputs x and output errors e, for its least-squares refit.
 
-    The error is what the layer's output with the dense `weights` W₀ lacks: W₀(x₀ − x) for the dense model's input x₀,
-    or the difference of the residual streams if a sample has them. The result has the means of xxᵀ (`gram`) and of exᵀ
-    (`drift`), about the means of x and e if `center` is set. The samples' arrays have the shape (groups, rows, width),
-    and `weights` has (groups, outputs, width).
+    Pruning earlier layers has changed the input from x₀ to x. With the unpruned `weights` W₀, the output error is
+
+        e = W₀ (x₀ − x).
+
+    If a sample has residual streams, e is the unpruned stream minus the pruned stream instead. With `center`, the means
+    of x and e are subtracted first. Outlying rows count less in all means.
     """
-    groups, outputs, width = weights.shape
-    dtype_and_device = {"dtype": weights.dtype, "device": weights.device}
-    gram = xp.zeros((groups, width, width), **dtype_and_device)
-    origin = xp.zeros((groups, 1, width), **dtype_and_device)
-    input_sum = xp.zeros_like(origin)
-    error_sum = xp.zeros((groups, 1, outputs), **dtype_and_device)
-    drift = xp.zeros_like(weights)
-    input_drift = None  # the sum of (x₀ − x)xᵀ, where it is cheaper to multiply by W₀ once, at the end
-    total_weight = 0.0
-    row_count = 0
-
+    sums = _MomentSums(xp, weights, center=center)
     for sample in samples:
-        # Outlying rows are scaled down. A row's weight in the means is the square of its factor.
-        row_factors = compute_outlier_row_weights(xp, weights, sample)
+        sums.add_sample(sample)
+    return sums.convert_to_means()
+
+
+class _MomentSums:
+    """Running sums of x, e, xxᵀ and exᵀ over a layer's inputs x and output errors e. See `measure_moments`."""
+
+    def __init__(self, xp: ModuleType, weights: Tensor, *, center: bool):
+        """Start all sums at 0. `xp` is `torch` or `numpy`, and `weights` are the layer's unpruned weights."""
+        self._xp = xp
+        self._layer_weights = weights
+        self._is_centered = center
+
+        groups, outputs, features = weights.shape
+        dtype_and_device = {"dtype": weights.dtype, "device": weights.device}
+        self._origin: Tensor = xp.zeros((groups, 1, features), **dtype_and_device)  # is subtracted from each input x
+        self._input_sum: Tensor = xp.zeros_like(self._origin)  # Σ x
+        self._error_sum: Tensor = xp.zeros((groups, 1, outputs), **dtype_and_device)  # Σ e, for the output errors e
+        self._gram: Tensor = xp.zeros((groups, features, features), **dtype_and_device)  # Σ xxᵀ
+        self._error_products: Tensor = xp.zeros_like(weights)  # Σ exᵀ
+        self._input_error_products: Tensor = None  # Σ (x₀ − x)xᵀ, for the unpruned model's inputs x₀
+        self._weighted_row_count = 0.0
+        self._row_count = 0
+
+    def add_sample(self, sample: CalibrationSample) -> None:
+        """Add the rows of a sample to the sums. Its arrays have the shape (groups, rows, features)."""
+        # Outlying rows are scaled down. Each row counts in the sums with the square of its factor.
+        row_factors = compute_outlier_row_weights(self._xp, self._layer_weights, sample)
 
         # Measuring the inputs from the first sample's mean avoids cancellation in the covariance.
-        if center and not row_count:
-            origin = (row_factors**2).mT @ sample.inputs / (row_factors**2).sum()
-        inputs = (sample.inputs - origin) * row_factors
-        row_count += inputs.shape[1]
-        total_weight += float((row_factors**2).sum())
-        input_sum += row_factors.mT @ inputs
-        _add_lower_panels(gram, inputs)
+        if self._is_centered and self._row_count == 0:
+            self._origin = (row_factors**2).mT @ sample.inputs / (row_factors**2).sum()
+        scaled_inputs = (sample.inputs - self._origin) * row_factors
 
-        # The inputs are the dense model's, so there is no error.
-        if sample.dense_reference is sample.inputs:
-            continue
+        self._row_count += scaled_inputs.shape[1]
+        self._weighted_row_count += float((row_factors**2).sum())
+        self._input_sum += row_factors.mT @ scaled_inputs
+        _add_lower_panels(self._gram, scaled_inputs)  # The Gram matrix is symmetric, so half of it suffices.
 
-        # With many outputs it is cheaper to sum the errors of the inputs, and to apply W₀ once at the end.
-        if sample.residual_stream is None and 2 * outputs >= width:
-            input_errors = (sample.dense_reference - sample.inputs) * row_factors
-            input_drift = input_errors.mT @ inputs if input_drift is None else input_drift + input_errors.mT @ inputs
-            error_sum += row_factors.mT @ input_errors @ weights.mT
-        else:
-            errors = _compute_output_errors(weights, sample) * row_factors
-            drift += errors.mT @ inputs
-            error_sum += row_factors.mT @ errors
+        # Before any layer is pruned, the inputs are those of the unpruned model, and all errors are 0.
+        has_unpruned_inputs = sample.dense_reference is sample.inputs
+        if not has_unpruned_inputs:
+            self._add_errors(sample, scaled_inputs, row_factors)
 
-    # Only the lower blocks of the Gram matrix were accumulated. Mirror them, `_PANEL_WIDTH` columns at a time.
-    for start in range(_PANEL_WIDTH, width, _PANEL_WIDTH):
-        gram[:, :start, start : start + _PANEL_WIDTH] = gram[:, start : start + _PANEL_WIDTH, :start].mT
-    if input_drift is not None:
-        drift += weights @ input_drift
+    def _add_errors(self, sample: CalibrationSample, scaled_inputs: Tensor, row_factors: Tensor) -> None:
+        """Add a sample's output errors e, and their products exᵀ with its inputs x, to the sums.
 
-    # Turn the sums into means, and subtract the products of the means. These are 0 if `center` is False.
-    total_weight = total_weight or 1.0
-    mean = input_sum * (center / total_weight)
-    mean_error = error_sum * (center / total_weight)
-    gram /= total_weight
-    gram -= mean.mT * mean
-    return LayerMoments(gram, drift / total_weight - mean_error.mT * mean, origin + mean, mean_error, row_count)
+        `row_factors` scale the outlying rows down. They have already been applied to `scaled_inputs`.
+        """
+        _, outputs, features = self._layer_weights.shape
+        has_many_outputs = 2 * outputs >= features
+        if sample.residual_stream is not None or not has_many_outputs:
+            errors = _compute_output_errors(self._layer_weights, sample) * row_factors
+            self._error_products += errors.mT @ scaled_inputs
+            self._error_sum += row_factors.mT @ errors
+            return
+
+        # Here e = W (x₀ − x), with the layer's weights W and the unpruned model's input x₀. With many outputs it is
+        # cheaper to sum (x₀ − x)xᵀ, and to multiply by W once at the end.
+        input_errors = (sample.dense_reference - sample.inputs) * row_factors
+        products = input_errors.mT @ scaled_inputs
+        previous = self._input_error_products
+        self._input_error_products = products if previous is None else previous + products
+        self._error_sum += row_factors.mT @ input_errors @ self._layer_weights.mT
+
+    def convert_to_means(self) -> LayerMoments:
+        """Return the means of xxᵀ, exᵀ, x and e, for the inputs x and the errors e. This overwrites the sums."""
+        _mirror_lower_panels(self._gram)
+
+        # Multiplying by the layer's weights turns the errors of the inputs into errors of the outputs.
+        if self._input_error_products is not None:
+            self._error_products += self._layer_weights @ self._input_error_products
+
+        # Without centering, the means of x and e are taken as 0.
+        count = self._weighted_row_count or 1.0
+        mean_factor = (1.0 if self._is_centered else 0.0) / count
+        mean_input = self._input_sum * mean_factor
+        mean_error = self._error_sum * mean_factor
+
+        self._gram /= count
+        self._gram -= mean_input.mT * mean_input
+        return LayerMoments(
+            gram=self._gram,
+            drift=self._error_products / count - mean_error.mT * mean_input,
+            mean=self._origin + mean_input,
+            mean_error=mean_error,
+            rows=self._row_count,
+        )
+
+
+def _mirror_lower_panels(gram: Tensor) -> None:
+    """Complete a stack of symmetric matrices in place, by copying the blocks below the diagonal to those above it."""
+    for start in range(_PANEL_WIDTH, gram.shape[-1], _PANEL_WIDTH):
+        end = start + _PANEL_WIDTH
+        gram[:, :start, start:end] = gram[:, start:end, :start].mT
 
 
 def measure_fit_errors(
@@ -186,104 +241,113 @@ def _add_lower_panels(gram: Tensor, inputs: Tensor) -> None:
 
 
 class LayerProblem:
-    """The quadratic ½ tr (W − W₀) H (W − W₀)ᵀ − ⟨drift, W⟩, scaled to a unit diagonal. H overwrites `moments.gram`."""
+    """The quadratic ½ tr (W − W₀) H (W − W₀)ᵀ − ⟨G, W⟩, scaled to a unit diagonal. H overwrites `moments.gram`."""
 
     def __init__(self, xp: ModuleType, weights: Tensor, moments: LayerMoments):
         """Set up the least-squares problem of one layer, in coordinates in which its inputs have about unit variance.
 
-        `weights` are the dense ones, of shape (groups, outputs, inputs). `moments.gram` is the mean of xxᵀ over the
-        inputs x, and is scaled and damped in place to become the Hessian. `moments.drift` is the linear term, which
-        comes from the errors of earlier layers.
+        With the unpruned `weights` W₀, of shape (groups, outputs, inputs), the problem is to minimize
+
+            ½ tr (W − W₀) H (W − W₀)ᵀ − ⟨G, W⟩.
+
+        The Hessian H is the mean of xxᵀ over the inputs x, and overwrites `moments.gram`. The negative gradient G at W₀
+        is the mean of exᵀ, where e is the output error that the pruning of earlier layers has caused.
         """
         self.xp = xp
+        input_count = weights.shape[-1]
+        row_count = moments.rows
+        self._diagonal_indices = xp.arange(input_count, device=weights.device)
+        gram_diagonal = moments.gram[:, self._diagonal_indices, self._diagonal_indices]
+        variances = gram_diagonal[:, None]  # of shape (groups, 1, inputs), to broadcast against the weights
 
         # The floor keeps an input that is almost always 0 from getting a huge weight.
-        self._diagonal_indices = xp.arange(weights.shape[-1], device=weights.device)
-        variances = moments.gram[:, self._diagonal_indices, self._diagonal_indices][:, None]
-        positive_variances = without_tensors(variances[variances > 0])
+        positive_variances = without_tensors(variances[variances > 0])  # as a NumPy array
         variance_floor = _VARIANCE_FLOOR * float(np.median(positive_variances)) if positive_variances.size else 1.0
-        self._input_scales = xp.sqrt(abs(variances) + variance_floor)
+        self._input_scales = xp.sqrt(abs(variances) + variance_floor)  # Rounding can make a variance negative.
 
-        # `_scaled_dense_weights` holds the dense weights in the scaled coordinates.
+        # Convert W₀, G and H to the scaled coordinates.
         self._scaled_dense_weights = weights * self._input_scales
-        self._drift = moments.drift / self._input_scales
+        self._negative_gradient = moments.drift / self._input_scales
         self._hessian = moments.gram
         self._hessian /= self._input_scales
         self._hessian /= self._input_scales.mT
 
-        # The fewer rows of data there are for each input, the more the weights are held near the dense ones.
-        damping = _MIN_DAMPING + _DAMPING * weights.shape[-1] / max(moments.rows, 1)
+        # The fewer rows of data there are for each input, the more the weights are held near W₀.
+        damping = _MIN_DAMPING + _DAMPING * input_count / max(row_count, 1)
         self._hessian[:, self._diagonal_indices, self._diagonal_indices] += damping
 
     def prune_weights(self, sparsity: float, *, two_of_four: bool = False) -> Tensor:
         """Minimize the layer's least-squares error over sparse weights, by Douglas–Rachford splitting (ADMM).
 
-        In scaled coordinates, the error is a quadratic in the weights W. It has the Hessian H, and the negative
-        gradient `drift` at the dense weights W₀. With the penalty ρ and the relaxation α, a step from the point v is
+        The error is a quadratic in the weights W, with the Hessian H and with the negative gradient G at the unpruned
+        weights W₀. With the penalty ρ and the relaxation α, one step updates the iterate V by
 
-            Z = the projection of v onto the sparse matrices
-            W = W₀ + (ρ (2Z − v − W₀) + drift) (H + ρI)⁻¹
-            v ← v + α (W − Z)
+            Z = the projection of V onto the sparse matrices
+            W = W₀ + (ρ (2Z − V − W₀) + G) (H + ρI)⁻¹
+            V ← V + α (W − Z)
 
         The fraction of zeros in Z rises to `sparsity` on a cubic schedule. With `two_of_four`, the projection keeps two
-        of every four consecutive weights.
-
-        Return the sparse weights in the original coordinates.
+        of every four consecutive weights. Return the sparse weights.
         """
-        scaled_inverse = self._invert_shifted_hessian(_ADMM_PENALTY)
-        scaled_inverse *= _ADMM_PENALTY  # ρ (H + ρI)⁻¹
-        offset = self._drift / _ADMM_PENALTY - self._scaled_dense_weights
-        point = self.xp.asarray(self._scaled_dense_weights, copy=True)
+        W0 = self._scaled_dense_weights  # The solver works with inputs that are scaled to about unit variance.
+        resolvent = self._invert_shifted_hessian(_ADMM_PENALTY)
+        resolvent *= _ADMM_PENALTY  # ρ (H + ρI)⁻¹
+        offset = self._negative_gradient / _ADMM_PENALTY - W0  # G/ρ − W₀
+        V = self.xp.asarray(W0, copy=True)
         mask = None
         for step in range(1, _NUM_ADMM_STEPS + 1):
             current_sparsity = sparsity * (1 - (1 - step / _NUM_ADMM_STEPS) ** 3)
-            mask = self._choose_kept_mask(abs(point), current_sparsity, two_of_four, is_last=step == _NUM_ADMM_STEPS)
-            sparse = point * mask
+            mask = self._choose_kept_mask(abs(V), current_sparsity, two_of_four, is_last=step == _NUM_ADMM_STEPS)
+            Z = V * mask
 
             # The arrays are updated in place, since allocating them costs as much as the matrix product.
-            right_side = sparse - point
-            right_side += sparse
-            right_side += offset  # 2Z − v − W₀ + drift/ρ
-            move = right_side @ scaled_inverse
-            move += self._scaled_dense_weights
-            move -= sparse
-            move *= _OVER_RELAXATION  # α (W − Z)
-            point += move
-            del sparse, right_side, move
-        del scaled_inverse, offset
+            right_side = Z - V
+            right_side += Z
+            right_side += offset  # 2Z − V − W₀ + G/ρ
+            update = right_side @ resolvent  # W − W₀
+            update += W0  # W
+            update -= Z  # W − Z
+            update *= _OVER_RELAXATION  # α (W − Z)
+            V += update
+            del Z, right_side, update
+        del resolvent, offset
 
-        # Refine the weights on the final mask by conjugate gradients, and undo the scaling.
-        return self._refine_by_cg(point * mask, mask) / self._input_scales
+        # Refine the weights on the final mask by conjugate gradients, and undo the scaling of the inputs.
+        return self._refine_by_cg(V * mask, mask) / self._input_scales
 
     def choose_units(self, columns: np.ndarray, num_kept: int) -> np.ndarray:
         """Return the `num_kept` units that `rank_units` keeps, in their original order."""
         return np.sort(self.rank_units(columns, num_kept)[:num_kept])
 
     def rank_units(self, columns: np.ndarray, num_kept: int) -> np.ndarray:
-        """Rank the layer's input units by backward elimination. Return all their numbers, the most needed first.
+        """Rank the units that feed the layer by backward elimination. Return their indices, the most needed first.
 
-        Row j of `columns` has the input columns of unit j. Each round removes the units whose loss raises the error
-        least, and lets the other weights make up for them, until `num_kept` units are left.
+        Row j of `columns` lists the columns of the weight matrix that unit j feeds. Each round removes the units whose
+        loss raises the error least, and refits the other weights, until `num_kept` units are left.
         """
         xp = self.xp
-        ranking = np.arange(len(columns))
-        if num_kept == len(columns):
+        unit_count = len(columns)
+        ranking = np.arange(unit_count)
+        if num_kept == unit_count:
             return ranking
 
-        # Start from the dense minimizer W₀ + drift H⁻¹. The index 0 selects the layer's only group of channels.
-        inverse_hessian = self._invert_shifted_hessian()[0]
-        weights = self._scaled_dense_weights[0] + self._drift[0] @ inverse_hessian
+        # Start from the unconstrained minimizer, which is one Newton step away from the unpruned weights.
+        only_group = 0  # The arrays have a leading axis for the groups of a grouped convolution.
+        inverse_hessian = self._invert_shifted_hessian()[only_group]
+        weights = self._scaled_dense_weights[only_group] + self._negative_gradient[only_group] @ inverse_hessian
 
-        # The number of survivors falls geometrically. They are always the first `size` entries of the ranking.
-        survivor_counts = np.unique(
-            np.geomspace(len(columns), num_kept, _NUM_ELIMINATION_ROUNDS + 1).round().astype(int)
-        )[::-1]
-        for size, next_size in itertools.pairwise(survivor_counts):
-            saliency = _compute_saliency(xp, weights, inverse_hessian, columns[ranking[:size]])
-            ranking[:size] = ranking[np.argsort(-saliency, kind="stable")]
+        # The number of survivors falls geometrically. They are always the first entries of the ranking.
+        schedule = np.geomspace(unit_count, num_kept, _NUM_ELIMINATION_ROUNDS + 1).round().astype(int)
+        survivor_counts = np.unique(schedule)[::-1]
+        for count, next_count in itertools.pairwise(survivor_counts):
+            survivors = ranking[:count]
+            saliency = _compute_saliency(xp, weights, inverse_hessian, columns[survivors])
+            most_needed_first = np.argsort(-saliency, kind="stable")
+            ranking[:count] = survivors[most_needed_first]
+            removed_units = ranking[next_count:count]
 
-            # The optimal brain surgeon's update: eliminate the removed columns from the weights and from H⁻¹.
-            removed_columns = xp.asarray(columns[ranking[next_size:size]].ravel(), device=weights.device)
+            # The optimal brain surgeon's update eliminates these columns from the weights and the inverse Hessian.
+            removed_columns = xp.asarray(columns[removed_units].ravel(), device=weights.device)
             removed_rows = inverse_hessian[removed_columns]
             update = xp.linalg.solve(removed_rows[:, removed_columns], removed_rows)
             weights -= weights[:, removed_columns] @ update
@@ -297,11 +361,12 @@ class LayerProblem:
     def fit_columns(self, columns: np.ndarray) -> Tensor:
         """Return the weights that minimize the quadratic if only the inputs in `columns` are used; all others are 0.
 
-        The normal equations on these columns S are H_SS W_Sᵀ = H_S W₀ᵀ + drift_Sᵀ. The layer must have one group.
+        The normal equations on these columns S are H_SS W_Sᵀ = H_S W₀ᵀ + G_Sᵀ, with the negative gradient G at W₀. The
+        layer must have one group.
         """
         index = self.xp.asarray(columns.ravel(), device=self._scaled_dense_weights.device)
         rows = self._hessian[0][index]
-        right_side = rows @ self._scaled_dense_weights[0].mT + self._drift[0].mT[index]
+        right_side = rows @ self._scaled_dense_weights[0].mT + self._negative_gradient[0].mT[index]
         weights = self.xp.zeros_like(self._scaled_dense_weights)
         weights[0][:, index] = self.xp.linalg.solve(rows[:, index], right_side).mT
         return weights / self._input_scales
@@ -320,20 +385,25 @@ class LayerProblem:
         """Return a mask that removes the `fraction` of the weights with the lowest scores.
 
         **Arguments:**
-        - `scores`: a score for each weight, of shape (groups, outputs, inputs).
+        - `scores`: a score for each weight, of shape (groups, outputs, inputs). Only grouped convolutions have several
+          groups.
         - `two_of_four`: whether the two largest of every four consecutive scores are always kept.
         - `is_last`: whether this is the final mask, whose fraction must be exact. Earlier masks are approximate.
         """
         xp = self.xp
-        is_grouped_convolution = len(scores) > 1
+        group_count = len(scores)
         if two_of_four:
             is_top_two = _mark_two_largest(xp, scores)
-            if is_last:
+            if is_last:  # The final mask is the 2:4 pattern itself, which removes exactly half of the weights.
                 return is_top_two
+
+            # An earlier mask removes fewer weights. Infinite scores protect the weights of the pattern.
             scores = xp.where(is_top_two, math.inf, scores)
-        elif is_grouped_convolution:
-            # A later normalization may cancel the scale of each group, so scores are relative to the group's norm.
-            group_norms = xp.sqrt((self._scaled_dense_weights**2).sum((1, 2)))[:, None, None]
+        elif group_count > 1:
+            # A group with small weights may matter as much as the others, since a normalization layer may follow. So
+            # the scores are divided by the norm of their group's unpruned weights.
+            unpruned_weights = self._scaled_dense_weights
+            group_norms = xp.sqrt((unpruned_weights**2).sum((1, 2)))[:, None, None]
             scores = scores / (group_norms + xp.finfo(scores.dtype).tiny)
 
         if is_last:
@@ -341,13 +411,15 @@ class LayerProblem:
         return scores >= _estimate_quantile(scores, fraction)
 
     def _refine_by_cg(self, weights: Tensor, mask: Tensor) -> Tensor:
-        """Return the weights after a few steps of conjugate gradients on the quadratic, restricted to `mask`.
+        """Lower the layer's least-squares error by a few steps of conjugate gradients on the weights in `mask`.
 
-        Each row of the weights, which belongs to one output, is an independent problem with its own step length. The
-        negative gradient is drift + (W₀ − W)H, with the scaled dense weights W₀ in `_scaled_dense_weights`.
+        The error is a quadratic in the weights W, with the Hessian H. If G is its negative gradient at the unpruned
+        weights W₀, then its negative gradient at W is G + (W₀ − W) H. Each row of W belongs to one output, and is an
+        independent problem with its own step length.
         """
         tiny = self.xp.finfo(weights.dtype).tiny
-        residual = (self._drift + (self._scaled_dense_weights - weights) @ self._hessian) * mask
+        W0 = self._scaled_dense_weights
+        residual = (self._negative_gradient + (W0 - weights) @ self._hessian) * mask
         direction = residual
         residual_norm_squared = (residual * residual).sum(-1)[..., None]
         for _ in range(_NUM_CG_STEPS):

@@ -59,34 +59,46 @@ def prune_by_scores(
     if minimum and scoring.method not in _GLOBAL_RANKING_METHODS:
         raise InputError("minimum", got=minimum, expected="0: this method gives each layer the same fraction")
     kept_count = count_kept_weights(arrays, sparsity, minimum)
-    warn_of_ignored_options(
-        f"with {scoring.method!r}", loss=scoring.loss is not None and scoring.method not in _GRADIENT_METHODS
+    is_loss_ignored = scoring.loss is not None and scoring.method not in _GRADIENT_METHODS
+    warn_of_ignored_options(f"with {scoring.method!r}", loss=is_loss_ignored)
+
+    # The masks are chosen in a loop of one step, since the loop handles the options for progress and checkpoints.
+    placeholders = [jax.device_put(np.zeros(0, bool))] * len(arrays)
+    finished_run = run_host_loop(
+        "prune",
+        state=placeholders,
+        advance=lambda *_: _choose_masks(model, arrays, scoring, kept_count, minimum),
+        steps=1,
     )
+    array_masks = finished_run.state
+    model_mask = build_full_mask(
+        parameters, arrays, array_masks
+    )  # This also covers the parameters that are not pruned.
 
-    # The choice is a single step of the host loop, so that it takes the same options as every other call.
-    empty_masks = [jax.device_put(np.zeros(0, bool))] * len(arrays)
-    masks = run_host_loop(
-        "prune", empty_masks, lambda *_: _choose_masks(model, arrays, scoring, kept_count, minimum), 1
-    ).state
-    mask = build_full_mask(parameters, arrays, masks)
-
-    # Apply the masks; for PyTorch in NumPy, which keeps 64 bits. `uses` tells how often each weight is multiplied for
-    # the input `x`, in the structure of the parameters.
     if models.is_torch_module(model):
-        pruned = rebuild({name: np.where(mask[name], array.values, 0) for name, array in arrays.items()})
-        uses_by_name = None if x is None else count_torch_multiplications(model, x, arrays)
-        uses = uses_by_name
-        if uses_by_name:
-            uses = {
-                name: np.broadcast_to(uses_by_name.get(name, 0.0), array.shape) for name, array in parameters.items()
-            }
+        # NumPy applies the mask, since JAX may round float64 weights to float32.
+        pruned = rebuild({name: np.where(model_mask[name], array.values, 0) for name, array in arrays.items()})
+        multiplications = None if x is None else _count_multiplications_per_weight(model, x, arrays, parameters)
     else:
-        pruned = rebuild(jax.tree.map(lambda values, is_kept: jnp.where(is_kept, values, 0), parameters, mask))
-        uses = None if x is None else count_jax_multiplications(rebuild, parameters, x)
+        pruned = rebuild(jax.tree.map(lambda values, is_kept: jnp.where(is_kept, values, 0), parameters, model_mask))
+        multiplications = None if x is None else count_jax_multiplications(rebuild, parameters, x)
 
     warnings = _warn_of_embeddings(model, list(arrays)) if where is None and sparsity else ()
-    layers = _count_weights(arrays, masks, uses)
-    return PrunedModel(pruned, mask, layers, measure_size(model), measure_size(pruned), warnings=warnings)
+    layers = _count_weights(arrays, array_masks, multiplications)
+    return PrunedModel(pruned, model_mask, layers, measure_size(model), measure_size(pruned), warnings=warnings)
+
+
+def _count_multiplications_per_weight(
+    module: Model, x: Batch, arrays: Mapping[str, PrunableArray], parameters: PyTree
+) -> PyTree:
+    """Count how often a PyTorch module multiplies each weight of the prunable `arrays`, for the input `x`.
+
+    Return an array of counts for each of the module's `parameters`, or an empty dictionary if nothing was counted.
+    """
+    count_by_name = count_torch_multiplications(module, x, arrays)
+    if not count_by_name:
+        return count_by_name
+    return {name: np.broadcast_to(count_by_name.get(name, 0.0), array.shape) for name, array in parameters.items()}
 
 
 def select_prunable_arrays(parameters: PyTree, where: Callable[[str], bool] | None) -> dict[str, PrunableArray]:
@@ -225,24 +237,28 @@ def _score_by_gradient(model: Model, arrays: Mapping[str, PrunableArray], scorin
     if not callable(loss):
         raise InputError("loss", got=repr(loss), expected=f"a function loss(model) -> number, which {method!r} needs")
 
-    # The adapter presents a model of any framework as a function of its trainable parameters `adapter.x`. The loss
-    # needs no batch, so None is passed for it.
-    adapter = models.adapt(model, lambda model, _: loss(model))
-    adapter.check(None, "loss")
+    # The adapter presents a model of any framework as a function of its trainable parameters. Gradients are needed for
+    # all arrays to prune, so none of them may be frozen.
+    adapter = models.adapt(model, lambda model, _batch: loss(model))
+    adapter.check(batch=None, name="loss")  # This raises an error unless the loss returns a real number.
     frozen = [name for name in arrays if name in adapter.frozen]
     if frozen:
         raise InputError(
             "model", got=f"{frozen[0]}, which is frozen", expected=f"a gradient for {method!r}, or `where` without it"
         )
 
-    # `adapter.product` is the product of the Hessian with a vector, here with the gradient.
-    _, gradient = adapter.gradient(adapter.x, None, 0)
-    sensitivity = gradient if method == "snip" else adapter.product(adapter.x, gradient, None, 0)
-    flat_scores = np.asarray(sensitivity) * adapter.flat(adapter.x)
+    weights = adapter.x
+    _, gradient = adapter.gradient(weights, batch=None, seed=0)
+    multiply_by_hessian = functools.partial(adapter.product, weights, batch=None, seed=0)
+    sensitivity = gradient if method == "snip" else multiply_by_hessian(gradient)
+    flat_scores = np.asarray(sensitivity) * adapter.flat(weights)
 
-    # Cut the flat scores into the arrays. A model that is a bare array has the path "", and is named "x" there.
-    slices = {layer.name: layer.place for layer in adapter.layers}
-    scores = [flat_scores[slices[name or "x"]].reshape(array.values.shape) for name, array in arrays.items()]
+    # Each array occupies one slice of the flat vector.
+    slice_by_name = {layer.name: layer.place for layer in adapter.layers}
+    scores = []
+    for path, array in arrays.items():
+        name = path or "x"  # If the whole model is one array, its path is empty and the adapter calls it "x".
+        scores.append(flat_scores[slice_by_name[name]].reshape(array.values.shape))
 
     # GraSP ranks by signed value. After the smallest score is shifted to 0, the magnitudes give the same order.
     if method == "grasp":

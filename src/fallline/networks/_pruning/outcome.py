@@ -21,7 +21,7 @@ from .cost import build_mask, count_nonzero, get_float_parameters, measure_size
 from .distillation import distill_model
 from .fidelity import FidelityVerdict, ShapeMismatch, describe_output_change, judge_fidelity
 from .jax_network import get_leaves_by_path
-from .network import Batch, Model, Network
+from .network import Batch, Model, ModelOutput, Network
 from .result import PrunedLayer, PrunedModel
 from .steps import Pruner, State
 from .torch_network import TorchNetwork
@@ -95,74 +95,96 @@ def finish_pruning(
     """Distill a pruned model if requested, evaluate it on held-out data, and return the result with its warnings.
 
     **Arguments:**
-    - `network`: the wrapper that runs the `dense` model on its batches.
-    - `draft`: the pruned model with its record of the run. The distillation changes `draft.model` in place.
+    - `dense`: the user's unpruned model.
+    - `network`: the wrapper that runs the unpruned model on the batches.
+    - `draft`: the pruned model, with the steps and warnings so far. The distillation changes that model in place.
     - `calibration_batches`, `held_out_batches`: the indices of the batches for training and for evaluation.
     - `distill`: False, True, or a number of training steps.
     - `where`: selects the layers to train by their path.
     """
+    pruned_model = draft.model
     notes = list(draft.warnings)
-    pruned_names = {name for name in draft.pruned_name_by_dense_name.values() if name}
-    mask = build_mask(draft.model, pruned_names)
+    new_names = draft.pruned_name_by_dense_name.values()  # The arrays of deleted blocks have the new name None.
+    mask = build_mask(pruned_model, {name for name in new_names if name})
 
     # `current_stop_reason()` is None unless the run was stopped early, for example by a time limit.
     steps = draft.steps
     if distill and isinstance(network, TorchNetwork) and not current_stop_reason():
-        # If the outputs of the two models cannot be compared, this call makes `network` read an inner layer instead.
-        _judge_model(network, draft.model, held_out_batches[:1])
+        _ensure_comparable_outputs(network, pruned_model, held_out_batches)
         steps += distill_model(
-            network, draft.model, draft.removed_blocks, mask, calibration_batches, held_out_batches, distill, where
+            network, pruned_model, draft.removed_blocks, mask, calibration_batches, held_out_batches, distill, where
         )
         if current_stop_reason():
             notes.append("the distillation was stopped early: the model is pruned, but could recover more")
 
-    verdict = _judge_model(network, draft.model, held_out_batches)
+    verdict = _judge_model(network, pruned_model, held_out_batches)
     is_ruined = verdict.failing_metric is not None
     if is_ruined:
         notes.append(f"the pruned model may be ruined: {verdict.failing_metric}. Prune less, or give more data")
     ending = current_stop_reason() or (Ending.POOR_FIT if is_ruined else Ending.CONVERGED)
-    trim_heap()
+    status = Status(ending, steps, SOLVER_TEST_INDEX, solver="prune")  # The index says that no stopping rule applied.
+    trim_heap()  # Return freed memory to the operating system.
 
     for note in notes:
         warn_user(note)
     return PrunedModel(
-        model=draft.model,
+        model=pruned_model,
         mask=mask,
         layers=_count_weights(network, draft),
         before=measure_size(dense),
-        after=measure_size(draft.model),
+        after=measure_size(pruned_model),
         change=verdict.relative_output_change,
-        status=Status(ending, steps, SOLVER_TEST_INDEX, solver="prune"),
+        status=status,
         warnings=tuple(notes),
         fidelity=verdict.quality,
         removed=draft.removed_blocks,
     )
 
 
-def _judge_model(network: Network, model: Model, batches: Sequence[int]) -> FidelityVerdict:
-    """Compare the pruned `model` with the dense `network` on the batches with these numbers, and return the verdict.
+def _ensure_comparable_outputs(network: TorchNetwork, pruned_model: Model, batches: Sequence[int]) -> None:
+    """Make `network` report the output of an inner layer if the pruned model's output has another shape.
 
-    If the outputs of two PyTorch models differ in shape, `network` is switched for good to reading the output of the
-    last layer with a fixed number of rows.
+    A trial comparison on the first batch makes this switch where it is needed. Its verdict is discarded.
     """
-    # A reader maps the number of a batch to the output of the model with the given arrays replaced.
-    read_dense = network.make_output_function({})
-    if not isinstance(network, TorchNetwork):
-        read_pruned = network.make_output_function(get_leaves_by_path(eqx.filter(model, eqx.is_inexact_array)))
-        return judge_fidelity((read_dense(batch), read_pruned(batch)) for batch in batches)
+    _judge_model(network, pruned_model, batches[:1])
 
-    # A copy with the same parameters runs, so that the model keeps its mode and its buffers.
-    evaluation_copy = copy_module(model, {id(parameter): parameter for parameter in model.parameters()}).eval()
-    read_pruned = functools.partial(network.runner.read_output, evaluation_copy)
+
+def _judge_model(network: Network, model: Model, batches: Sequence[int]) -> FidelityVerdict:
+    """Compare the outputs of the pruned `model` and the unpruned `network`, and return the verdict.
+
+    `batches` has the indices of the batches to use. The outputs of two PyTorch models may differ in shape, as when two
+    object detectors find different numbers of boxes. Then `network` is permanently switched to reporting the output of
+    an inner layer, whose shape does not depend on such choices.
+    """
+    read_unpruned_output = network.make_output_function(changed_arrays={})
+
+    def compare_with(read_pruned_output: Callable[[int], ModelOutput]) -> FidelityVerdict:
+        return judge_fidelity((read_unpruned_output(batch), read_pruned_output(batch)) for batch in batches)
+
+    if not isinstance(network, TorchNetwork):
+        pruned_arrays = get_leaves_by_path(eqx.filter(model, eqx.is_inexact_array))
+        return compare_with(network.make_output_function(pruned_arrays))
+
+    read_pruned_output = functools.partial(network.runner.read_output, copy_for_evaluation(model))
     try:
-        return judge_fidelity((read_dense(batch), read_pruned(batch)) for batch in batches)
-    except ShapeMismatch:  # as for a detector that finds other boxes: compare the last layer before that choice
+        return compare_with(read_pruned_output)
+    except ShapeMismatch:
         network.use_last_layer_as_output()
     try:
-        return judge_fidelity((read_dense(batch), read_pruned(batch)) for batch in batches)
-    except ShapeMismatch:  # nothing can be compared, so nothing speaks for the model
-        unknown = describe_output_change(math.nan)
-        return FidelityVerdict(unknown, math.nan, failing_metric=unknown)
+        return compare_with(read_pruned_output)
+    except ShapeMismatch:
+        # Even the inner layers cannot be compared, so the model fails with a change of NaN.
+        nan_score = describe_output_change(math.nan)
+        return FidelityVerdict(quality=nan_score, relative_output_change=math.nan, failing_metric=nan_score)
+
+
+def copy_for_evaluation(module: Model) -> Model:
+    """Return a copy of a PyTorch module in evaluation mode, which shares the module's parameters.
+
+    Running the copy changes neither the mode nor the buffers of the original.
+    """
+    shared_parameters = {id(parameter): parameter for parameter in module.parameters()}
+    return copy_module(module, replacements=shared_parameters).eval()
 
 
 def _count_weights(network: Network, draft: UndistilledModel) -> tuple[PrunedLayer, ...]:

@@ -61,63 +61,83 @@ class ResidualStreamPruner(Pruner):
         shallow = self.shallow_network
         dense = self._dense_network
 
-        # Translate the layer and the first changeable node to the dense model.
         dense_layer = self._dense_layer_by_layer[layer]
-        first_changeable_layer = shallow.graph.nodes[first_changeable_node].layer or layer
-        first_dense_node = dense.graph.nodes_by_layer[self._dense_layer_by_layer[first_changeable_layer]][0]
+        first_dense_node = self._translate_node_to_dense(first_changeable_node, default_layer=layer)
+        shallow_arguments = (changed_arrays, batch, layer, first_changeable_node)
+        no_changed_arrays = None
+        dense_arguments = (no_changed_arrays, batch, dense_layer, first_dense_node)
 
-        # The two models may route different tokens to an expert, so the rows of an expert have no dense reference.
-        is_expert = shallow.graph.nodes_by_layer[layer][0] in shallow.graph.row_selection_nodes
-        if not is_expert and shallow.find_residual_path(layer) and dense.find_residual_path(dense_layer):
-            inputs, stream = shallow.read_inputs_and_residual_stream(
-                changed_arrays, batch, layer, first_changeable_node
-            )
-            _, dense_stream = dense.read_inputs_and_residual_stream(None, batch, dense_layer, first_dense_node)
+        # The two models may route different tokens to an expert, so an expert's inputs serve as their own reference.
+        layer_node = shallow.graph.nodes_by_layer[layer][0]
+        is_expert = layer_node in shallow.graph.row_selection_nodes
+        if is_expert:
+            for inputs in shallow.read_layer_inputs(*shallow_arguments):
+                yield CalibrationSample(dense_reference=inputs, inputs=inputs)
+            return
+
+        if shallow.find_residual_path(layer) and dense.find_residual_path(dense_layer):
+            inputs, stream = shallow.read_inputs_and_residual_stream(*shallow_arguments)
+            _, dense_stream = dense.read_inputs_and_residual_stream(*dense_arguments)
             yield CalibrationSample(dense_reference=dense_stream, inputs=inputs, residual_stream=stream)
             return
 
-        # If there are no dense inputs of the same shape, the inputs serve as their own reference.
-        all_dense_inputs = (
-            iter(()) if is_expert else dense.read_layer_inputs(None, batch, dense_layer, first_dense_node)
-        )
-        for inputs in shallow.read_layer_inputs(changed_arrays, batch, layer, first_changeable_node):
-            dense_inputs = next(all_dense_inputs, inputs)
-            reference = dense_inputs if dense_inputs.shape == inputs.shape else inputs
-            yield CalibrationSample(dense_reference=reference, inputs=inputs)
+        # Inputs without a dense counterpart of the same shape also serve as their own reference.
+        all_dense_inputs = dense.read_layer_inputs(*dense_arguments)
+        for inputs in shallow.read_layer_inputs(*shallow_arguments):
+            dense_inputs = next(all_dense_inputs, None)
+            has_counterpart = dense_inputs is not None and dense_inputs.shape == inputs.shape
+            yield CalibrationSample(dense_reference=dense_inputs if has_counterpart else inputs, inputs=inputs)
+
+    def _translate_node_to_dense(self, shallow_node: int, default_layer: Layer) -> int:
+        """Translate the node of a layer in the model with deleted blocks to a node in the graph of the full model.
+
+        If `shallow_node` is no layer, `default_layer` is translated instead.
+        """
+        shallow_layer = self.shallow_network.graph.nodes[shallow_node].layer or default_layer
+        dense_layer = self._dense_layer_by_layer[shallow_layer]
+        first_use, *_ = self._dense_network.graph.nodes_by_layer[dense_layer]
+        return first_use
 
 
 def plan_refit(
     trials: ArchitectureTrials, architecture: Architecture, layers: list[Layer], held_out_batches: range
 ) -> ResidualStreamPruner:
-    """Delete an architecture's blocks from a copy of the model, and return the pruner that will narrow and refit it.
+    """Delete an architecture's blocks from a copy of the model, and return the pruner that will finish the job.
 
-    Each refitted layer imitates a teacher layer of the dense model. The teacher is usually the same layer. But the last
-    layer before a run of deleted blocks imitates the last layer of that run, to make up for the deletion.
+    The pruner removes hidden units and refits layers. Each refitted layer imitates a teacher layer of the unpruned
+    model, which is usually the same layer. But if blocks 3 and 4 are deleted, the last layer of block 2 imitates the
+    last layer of block 4, to make up for the deletion.
 
     **Arguments:**
-    - `trials`: holds the dense network and its stacks of blocks.
+    - `trials`: the context of the architecture search, with the unpruned network and its stacks of blocks.
     - `layers`: the layers that may change.
     - `held_out_batches`: the indices of the batches that validate each refit.
     """
-    dense = trials.network
+    unpruned = trials.network
     removed = architecture.removed
-    special_teachers, inherited_arrays = _plan_deleted_block_stand_ins(trials, removed, layers)
-    module = dense.copy_sharing_weights(inherited_arrays)
-    apply_architecture(module, Architecture(removed=removed), trials.stacks)
-    shallow = TorchNetwork(module, dense.runner.batches)
 
-    tasks = _list_tasks(trials, architecture, layers, special_teachers)
+    # In the example, block 2 also takes over the arrays that follow that layer in block 4, such as a normalization.
+    teachers_in_deleted_blocks, replaced_arrays = _plan_compensation_for_deleted_blocks(trials, removed, layers)
+    module = unpruned.copy_sharing_weights(changed_arrays=replaced_arrays)
+    apply_architecture(module, Architecture(removed=removed), trials.stacks)
+    shallow = TorchNetwork(module, unpruned.runner.batches)
+
+    # Each task refits the layers that read one group of hidden units.
+    tasks = _list_tasks(trials, architecture, layers, teachers_in_deleted_blocks)
     refitted_layers = [layer for task in tasks for layer in task.group.consumers]
 
     # The deletion renumbers the blocks, so the layers have new names in the shallow model.
-    teachers = {_rename_layer(layer, dense, removed): special_teachers.get(layer, layer) for layer in refitted_layers}
+    teachers = {}
+    for layer in refitted_layers:
+        shallow_layer = _rename_layer(layer, unpruned, removed)
+        teachers[shallow_layer] = teachers_in_deleted_blocks.get(layer, layer)
     return ResidualStreamPruner(
         shallow,
-        dense,
+        unpruned,
         teachers=teachers,
         calibration=trials.choose_batches(refitted_layers, _REFIT_ROWS_PER_INPUT),
         held_out_batches=held_out_batches[:_MAX_HELD_OUT_BATCHES],
-        tasks=[task._replace(group=_rename_group(task.group, dense, removed)) for task in tasks],
+        tasks=[task._replace(group=_rename_group(task.group, unpruned, removed)) for task in tasks],
     )
 
 
@@ -138,76 +158,98 @@ def _rename_group(group: UnitGroup, dense: TorchNetwork, removed_blocks: Sequenc
     return dataclasses.replace(group, producers=producers, consumers=consumers, members=tuple(members))
 
 
-def _plan_deleted_block_stand_ins(
+def _plan_compensation_for_deleted_blocks(
     trials: ArchitectureTrials, removed_blocks: Sequence[str], layers: list[Layer]
 ) -> tuple[dict[Layer, Layer], dict[str, Tensor]]:
-    """Plan how the surviving block before each run of deleted blocks makes up for that run.
+    """Plan how the block before each sequence of deleted blocks makes up for the deletion.
 
     For example, suppose that blocks 3 and 4 are deleted. The last layer of block 2 is then refitted to reproduce the
-    dense model's residual stream after block 4. Only `layers` may be refitted.
+    unpruned model's output of block 4. Only `layers` may be refitted.
 
-    Return two dictionaries:
-    - The teachers map the last layer of each such survivor to the last layer of the deleted run.
-    - The inherited arrays are copied from the end of the run, such as a final normalization. They are keyed by their
-      names in the survivor.
+    Return two dictionaries. In the example, they hold:
+    - {last layer of block 2: last layer of block 4}.
+    - {name of an array in block 2: that array of block 4}, for what follows the last layer, such as a normalization.
     """
-    dense = trials.network
-    teachers = {}
-    inherited_arrays = {}
+    unpruned_network = trials.network
+    target_by_layer = {}
+    borrowed_arrays = {}
     for stack in trials.stacks:
-        for survivor, last_removed in map_to_last_replaced_block(stack.blocks, removed_blocks).items():
-            if survivor == last_removed:  # No deleted block follows this survivor.
+        for kept_block, last_deleted_block in map_to_last_replaced_block(stack.blocks, removed_blocks).items():
+            if kept_block == last_deleted_block:  # No deleted block follows this block.
                 continue
 
             # These layers are None if the block's last layer does not add to the residual stream.
-            survivor_layer = _find_last_residual_layer(dense, survivor)
-            teacher_layer = _find_last_residual_layer(dense, last_removed)
-            if survivor_layer in layers and teacher_layer is not None:
-                teachers[survivor_layer] = teacher_layer
-                inherited_arrays |= _borrow_final_arrays(dense, survivor, survivor_layer, last_removed)
-    return teachers, inherited_arrays
+            kept_layer = _find_last_residual_layer(unpruned_network, kept_block)
+            target_layer = _find_last_residual_layer(unpruned_network, last_deleted_block)
+            if kept_layer in layers and target_layer is not None:
+                target_by_layer[kept_layer] = target_layer
+                borrowed_arrays |= _borrow_final_arrays(unpruned_network, kept_block, kept_layer, last_deleted_block)
+    return target_by_layer, borrowed_arrays
 
 
 def _list_tasks(
-    trials: ArchitectureTrials, architecture: Architecture, layers: list[Layer], bridges: Mapping[Layer, Layer]
+    trials: ArchitectureTrials,
+    architecture: Architecture,
+    layers: list[Layer],
+    compensating_layers: Mapping[Layer, Layer],
 ) -> list[UnitTask]:
-    """List the tasks that narrow groups of units and refit other layers, in the dense model's names and order.
+    """List the tasks that remove hidden units and refit layers, in the order of the unpruned model's forward pass.
 
-    A task refits the `consumers` of a group, which are the layers that read its units. Only `layers` may be refitted.
-    The keys of `bridges` are the layers that must make up for deleted blocks.
+    **Arguments:**
+    - `layers`: the layers that may be refitted.
+    - `compensating_layers`: its keys are the layers that must make up for deleted blocks.
     """
-    dense = trials.network
-    graph = dense.graph
+    network = trials.network
+    graph = network.graph
+    tasks = _list_unit_removal_tasks(trials, architecture)
 
-    # Narrow each group of each width. Attentions keep their best-ranked heads; other units are chosen in the refit.
-    tasks = []
-    for width, count in architecture.counts.items():
-        for group, kept_count in width.compute_units_per_group(count).items():
-            kept_heads = np.sort(trials.survey.head_rankings[group][:kept_count]) if width.is_attention else None
-            tasks.append(UnitTask(group, kept_count, kept_heads))
+    def get_refitted_layer(task: UnitTask) -> Layer:
+        """Return the first layer that reads the task's units."""
+        return task.group.consumers[0]
 
-    # Find the first node of the graph that changes: a layer before it has no error to correct.
+    # Find the first node of the graph that changes. A layer before that node has no error to correct.
     removed_blocks = [block for stack in trials.stacks for block in stack.blocks if block.name in architecture.removed]
-    changed_nodes = [graph.nodes_by_layer[task.group.consumers[0]][0] for task in tasks]
+    changed_nodes = [graph.nodes_by_layer[get_refitted_layer(task)][0] for task in tasks]
     changed_nodes += [block.nodes.start for block in removed_blocks]
     first_change = min(changed_nodes, default=len(graph.nodes))
 
-    # Any later layer that adds to a residual stream is refitted too. Its task is a dummy group in which all its inputs
-    # form one unit, which is kept.
-    narrowed_layers = {layer for task in tasks for layer in task.group.consumers}
+    # Any later layer that adds to a residual stream is refitted too.
+    already_refitted = {layer for task in tasks for layer in task.group.consumers}
     for layer in layers:
-        has_error = layer in bridges or graph.nodes_by_layer[layer][0] > first_change
-        if has_error and layer not in narrowed_layers and dense.find_residual_path(layer):
-            input_count = dense.arrays[layer.weight].shape[layer.input_axes[0]]
-            all_inputs = UnitAxis(layer.weight, layer.input_axes[0], np.arange(input_count)[None])
-            group = UnitGroup(
-                num_units=1, producers=(), consumers=(layer,), members=(all_inputs,), has_activation=False
-            )
-            tasks.append(UnitTask(group, kept=1))
+        has_error = layer in compensating_layers or graph.nodes_by_layer[layer][0] > first_change
+        if has_error and layer not in already_refitted and network.find_residual_path(layer):
+            tasks.append(_make_refit_only_task(network, layer))
 
-    # Layers in deleted blocks need no task.
-    tasks = [task for task in tasks if not is_inside_submodules(task.group.consumers[0].weight, architecture.removed)]
-    return sorted(tasks, key=lambda task: graph.nodes_by_layer[task.group.consumers[0]])
+    def is_in_deleted_block(task: UnitTask) -> bool:
+        weight_path = get_refitted_layer(task).weight
+        return is_inside_submodules(weight_path, architecture.removed)
+
+    needed_tasks = [task for task in tasks if not is_in_deleted_block(task)]
+    return sorted(needed_tasks, key=lambda task: graph.nodes_by_layer[get_refitted_layer(task)])
+
+
+def _list_unit_removal_tasks(trials: ArchitectureTrials, architecture: Architecture) -> list[UnitTask]:
+    """List a task for each group of hidden units or attention heads that `architecture` makes smaller."""
+    tasks = []
+    for dimension, count in architecture.counts.items():
+        for group, kept_count in dimension.compute_units_per_group(count).items():
+            # The architecture search has already ranked the heads. Other units are chosen later, during the refit.
+            kept_heads = np.sort(trials.survey.head_rankings[group][:kept_count]) if dimension.is_attention else None
+            tasks.append(UnitTask(group, kept=kept_count, units=kept_heads))
+    return tasks
+
+
+def _make_refit_only_task(network: TorchNetwork, layer: Layer) -> UnitTask:
+    """Return a task that refits a layer without removing anything.
+
+    A task always selects among units. So all inputs of the layer are declared a single unit, which is kept.
+    """
+    input_axis = layer.input_axes[0]
+    input_count = network.arrays[layer.weight].shape[input_axis]
+    inputs_by_unit = np.arange(input_count)[None]  # one row, for the single unit
+    all_inputs = UnitAxis(layer.weight, input_axis, inputs_by_unit)
+    group = UnitGroup(num_units=1, producers=(), consumers=(layer,), members=(all_inputs,), has_activation=False)
+    return UnitTask(group, kept=1)
 
 
 def _find_last_residual_layer(network: TorchNetwork, block: SubmoduleCall) -> Layer | None:

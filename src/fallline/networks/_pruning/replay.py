@@ -38,11 +38,14 @@ class ActivationCache:
 
     @contextlib.contextmanager
     def skipping(self, batch: int, skip_plan: Mapping[str, bool]) -> Generator[None]:
-        """Return a context for one forward pass on a numbered batch, in which submodules replay stored results.
+        """Return a context for one forward pass, in which submodules return their cached results instead of running.
 
-        A submodule with a stored result returns it without running. `skip_plan` names the submodules to skip in the
-        next pass, whose results are stored now; its values tell whether that pass reads the result or needs only its
-        shape. Results that are no longer read are freed at the end.
+        **Arguments:**
+        - `batch`: the index of the batch. Each batch has its own cache.
+        - `skip_plan`: its keys name the submodules to cache. Each runs once, and is skipped in later passes.
+          The value is True if later operations read the submodule's result, and False if the result's shape suffices.
+
+        After the pass, the cached results that are no longer read are freed.
         """
         stored_results = self._results.setdefault(batch, {})
         submodules = {name: self.module.get_submodule(name) for name in (*stored_results, *skip_plan)}

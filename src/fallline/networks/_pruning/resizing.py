@@ -39,31 +39,45 @@ def apply_architecture(module: Model, architecture: Architecture, stacks: Sequen
     """Delete an architecture's blocks from `module` in place, and update its Transformers configuration to match.
 
     `module` is a copy of the model whose arrays already have the new widths, and `stacks` are all its stacks of blocks.
-    Return whether the configuration describes the blocks that are left. It may not, if they are of different kinds.
+
+    Return True on success. Return False if the new configuration would build other blocks than those that are left.
+    That can happen if a stack mixes several kinds of blocks.
     """
     delete_blocks(module, architecture.removed)
-    settings = architecture.make_config_changes(stacks)
-    apply_config_changes(module, settings)
+    config_changes = architecture.make_config_changes(stacks)
+    apply_config_changes(module, config_changes)
 
-    # A skeleton is the model that `from_pretrained` would build from the new configuration, without its weights.
-    changed_prefixes = {setting.submodule_prefix for setting in settings}
-    stack_prefixes = tuple(stack.blocks[0].name.rpartition(".")[0] + "." for stack in stacks)
+    changed_prefixes = {change.submodule_prefix for change in config_changes}
     for prefix, submodel in find_transformers_models(module):
         if prefix not in changed_prefixes:
             continue
-        _set_decoder_depth(submodel.config)
-        skeleton = build_meta_model(submodel, {})
-        if skeleton is None:
-            return False
+        _set_decoder_depth(submodel.config)  # An encoder–decoder model needs this if its encoder has become shallower.
 
-        # Inside the stacks, the parameters must have the shapes that the configuration implies.
-        actual_shapes = list_parameter_shapes(submodel)
-        for name, expected_shape in list_parameter_shapes(skeleton).items():
-            if (prefix + name).startswith(stack_prefixes) and actual_shapes.get(name) != expected_shape:
-                return False
+        # The skeleton is the model that `from_pretrained` would build from the new configuration, without its weights.
+        skeleton = build_meta_model(submodel, {})
+        if skeleton is None or not _has_same_block_shapes(submodel, skeleton, prefix, stacks):
+            return False
 
         # Take over the attributes that are derived from the configuration, such as head counts and layer indices.
         _copy_derived_attributes(skeleton, submodel)
+    return True
+
+
+def _has_same_block_shapes(model: Model, reference: Model, prefix: str, stacks: Sequence[BlockStack]) -> bool:
+    """Whether each parameter of `reference` inside the `stacks` of blocks has the same shape in `model`.
+
+    `prefix` is the path of `model` in the user's module, to which the names of the blocks refer.
+    """
+    stack_prefixes = []
+    for stack in stacks:
+        container_path, _, _ = stack.blocks[0].name.rpartition(".")  # "encoder.layers.0" gives "encoder.layers".
+        stack_prefixes.append(container_path + ".")
+
+    actual_shapes = list_parameter_shapes(model)
+    for name, expected_shape in list_parameter_shapes(reference).items():
+        is_in_stack = (prefix + name).startswith(tuple(stack_prefixes))
+        if is_in_stack and actual_shapes.get(name) != expected_shape:
+            return False
     return True
 
 

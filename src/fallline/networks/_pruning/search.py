@@ -58,37 +58,36 @@ class _Attempt(NamedTuple):
 def find_architecture(
     trials: ArchitectureTrials, target_speedup: float, checkpoint_identity: Mapping[str, object]
 ) -> tuple[Architecture | None, int]:
-    """Search for the least harmful architecture with `target_speedup`, one measurement in each step of a loop.
+    """Search for the architecture with the least output error that reaches `target_speedup`.
 
-    Return the architecture, or None if the loop was stopped, and the number of steps. The loop's state is only the
-    array of the results so far, from which the search can be replayed. A checkpoint is resumed only if the entries of
-    `checkpoint_identity` and the arguments of the call are the same.
+    The search asks for one measurement at a time, such as a timing. A loop makes these measurements, so that it can
+    show progress and write checkpoints. A checkpoint holds only the results so far, which determine the state of the
+    search. It is resumed only if `checkpoint_identity` and the arguments of the call are the same.
+
+    Return the architecture, or None if the loop was stopped early, and the number of measurements.
     """
-    # `_generate_search_measurements` is a generator that yields measurements as functions. `_SearchDriver` sends it
-    # their results.
-    replay = _SearchDriver(_generate_search_measurements(trials, target_speedup))
+    search = _SearchDriver(_generate_search_measurements(trials, target_speedup))
 
-    def measure(state: _State, number: int) -> _State:
+    def measure(state: _State, _step: int) -> _State:
         """Make the measurement that the search asks for next, and append its result."""
-        measurement = replay.get_next_measurement(state.results)
-        return _State(np.append(state.results, measurement()))
+        make_measurement = search.get_next_measurement(state.results)
+        return _State(np.append(state.results, make_measurement()))
 
     def is_done(state: _State) -> bool:
-        """Send the search any new results, and tell whether it has then returned its architecture."""
-        replay.get_next_measurement(state.results)
-        return replay.architecture is not None
+        """Report the results to the search, and tell whether it has now found its architecture."""
+        search.report_results(state.results)
+        return search.architecture is not None
 
-    # The loop has no limit on its steps, and no parameters to report as its point.
     loop = run_host_loop(
         "prune: search",
-        _State(np.zeros(0)),
-        measure,
-        None,
+        state=_State(results=np.zeros(0)),
+        advance=measure,
+        steps=None,  # no limit
         is_done=is_done,
-        get_point=lambda _: {},
+        get_point=lambda _: {},  # The search has no parameters to show to a callback.
         identity=checkpoint_identity,
     )
-    return replay.architecture, loop.step
+    return search.architecture, loop.step
 
 
 class _SearchDriver:
@@ -102,13 +101,17 @@ class _SearchDriver:
 
     def get_next_measurement(self, results: np.ndarray) -> Callable[[], float]:
         """Return the measurement that the search asks for after these results."""
+        self.report_results(results)
+        return self._next_measurement
+
+    def report_results(self, results: np.ndarray) -> None:
+        """Send the search those of the `results` that it has not seen. If the search ends, store its architecture."""
         for result in results[self._results_sent :]:
             self._results_sent += 1
             try:
                 self._next_measurement = self._search.send(float(result))
             except StopIteration as end:
                 self.architecture = end.value
-        return self._next_measurement
 
 
 class _BlockDeletionPlan:
@@ -185,35 +188,42 @@ def _generate_search_measurements(
 ) -> _MeasurementGenerator[Architecture]:
     """Search for the architecture with the least output error that reaches `target_speedup`, or else the fastest one.
 
-    First, each layer width and each stack of blocks is shrunk alone, to measure the error and the saved time. These
-    measurements predict the best combination within a time limit. That combination is timed, and the limit is corrected
-    until the speed-up is just above the target.
+    A model shrinks by narrowing sets of layers, and by deleting blocks from stacks. First, each set and each stack is
+    shrunk alone, to measure the error and the saved time. These measurements predict the best combination whose forward
+    pass is fast enough. That combination is timed, and the prediction is corrected, until the speed-up is just above
+    the target.
 
-    This generator yields each measurement as a function, and is sent the result.
+    `trials` builds and measures the candidates. This generator yields each measurement as a function without arguments,
+    and is sent the result.
     """
     width_curves = []
-    for width in trials.widths:
-        curve = yield from _measure_width_tradeoff(trials, width)
+    for layer_set in trials.widths:
+        curve = yield from _measure_width_tradeoff(trials, layer_set)
         width_curves.append(curve)
     deletion_plans = [_BlockDeletionPlan(trials, stack) for stack in trials.stacks]
-    for plan in deletion_plans:
-        yield from plan.measure_single_deletions()
+    for deletion_plan in deletion_plans:
+        yield from deletion_plan.measure_single_deletions()
 
-    # `overlap[w, s]` is the fraction of the work of width w that lies in one block of stack s.
+    # `overlap[i, s]` is the fraction of the multiplications of layer set i that one block of stack s does.
     overlap = np.array(
-        [[_compute_overlap_fraction(trials, width, stack) for stack in trials.stacks] for width in trials.widths]
+        [
+            [_compute_overlap_fraction(trials, layer_set, stack) for stack in trials.stacks]
+            for layer_set in trials.widths
+        ]
     )
 
     # Times are fractions of the dense model's time. The search aims a little beyond the target, since timings scatter.
     aimed_time = 1 / (_AIMED_SPEED_MARGIN * target_speedup)
-    time_limit = aimed_time
+    max_predicted_time = aimed_time
     attempts: list[_Attempt] = []
-    time_misses = []  # the measured time minus the predicted time, for each attempt
+    time_prediction_errors = []  # the measured time minus the predicted time, for each attempt
     while not _is_search_finished(attempts, target_speedup):
-        # Each level says how far one width or one stack shrinks.
-        levels, tradeoff_model = yield from _plan_architecture(width_curves, deletion_plans, overlap, time_limit)
-        architecture = _levels_to_architecture(trials, deletion_plans, levels)
-        predicted_error, predicted_time = map(float, tradeoff_model.predict_error_and_time(levels))
+        # The plan has an integer for each layer set and each stack, which says how far it shrinks.
+        shrink_plan, tradeoff_model = yield from _plan_architecture(
+            width_curves, deletion_plans, overlap, max_predicted_time
+        )
+        architecture = _levels_to_architecture(trials, deletion_plans, shrink_plan)
+        predicted_error, predicted_time = map(float, tradeoff_model.predict_error_and_time(shrink_plan))
 
         # An architecture that was timed before is not timed again.
         speedup = next((attempt.speedup for attempt in attempts if attempt.architecture == architecture), None)
@@ -223,9 +233,9 @@ def _generate_search_measurements(
             break
         attempts.append(_Attempt(architecture, predicted_error, speedup))
 
-        # Similar architectures miss their predicted time by similar amounts. Averaging two misses reduces the noise.
-        time_misses.append(1 / speedup - predicted_time)
-        time_limit = aimed_time - float(np.mean(time_misses[-2:]))
+        # Similar architectures have similar prediction errors. Averaging the last two errors reduces the noise.
+        time_prediction_errors.append(1 / speedup - predicted_time)
+        max_predicted_time = aimed_time - float(np.mean(time_prediction_errors[-2:]))
     return _choose_attempt(attempts, target_speedup)
 
 

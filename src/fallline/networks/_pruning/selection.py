@@ -35,32 +35,40 @@ _INDEXING_OPS = ("getitem", "index_select")
 
 
 def select_layers(network: Network, where: Callable[[str], bool] | None) -> list[Layer]:
-    """Return the dense and convolutional layers to prune: those whose weight's path `where` accepts.
+    """Return the fully connected and convolutional layers to prune, or raise `InputError` if there are none.
 
-    By default these are all but the embeddings, the routers of mixtures of experts, and the output layers ("heads"). A
-    model that has nothing but output layers, such as a single layer, has those pruned.
+    `where` selects the layers by the path of their weights. If it is None, the hidden layers are selected.
     """
     graph = network.graph
     layers = [layer for layer in graph.nodes_by_layer if layer.weight in network.parameter_names]
     if where is None:
-        spared_weights = graph.find_embeddings() | graph.router_weight_names
-        layers = [layer for layer in layers if layer.weight not in spared_weights]
-        heads = graph.find_output_layer_weights()
-        hidden_layers = [layer for layer in layers if layer.weight not in heads]
-
-        # Output layers are spared also if the model has other matrices, which belong to no supported kind of layer.
-        if hidden_layers or find_unprunable_matrices(network):
-            layers = hidden_layers
+        selected = _select_default_layers(network, layers)
     else:
-        # Weights that are also used outside their layer stay, such as a head that is tied to the embeddings.
-        used_elsewhere = {name for node in graph.nodes for name in node.array_names}
-        layers = [layer for layer in layers if layer.experts or layer.weight not in used_elsewhere]
-        layers = [layer for layer in layers if where(layer.weight)]
+        # A node's `array_names` are the arrays that it uses other than as a layer's weights. Such arrays are spared,
+        # as when an output layer is tied to the embeddings. Stacked experts are exempt, since they are always indexed.
+        used_outside_layers = {name for node in graph.nodes for name in node.array_names}
+        prunable = [layer for layer in layers if layer.experts or layer.weight not in used_outside_layers]
+        selected = [layer for layer in prunable if where(layer.weight)]
 
-    if not layers:
+    if not selected:
         expected = "hidden dense or convolutional layers; without `data`, any array is pruned by magnitude"
         raise InputError("where" if where else "model", got="no layer to prune", expected=expected)
-    return layers
+    return selected
+
+
+def _select_default_layers(network: Network, layers: list[Layer]) -> list[Layer]:
+    """Return the `layers` without the embeddings, the routers of mixtures of experts, and the output layers.
+
+    The output layers are returned only if the model has no other weight matrices, as a single linear layer does.
+    """
+    graph = network.graph
+    spared_weights = graph.find_embeddings() | graph.router_weight_names
+    hidden_and_output_layers = [layer for layer in layers if layer.weight not in spared_weights]
+    output_weights = graph.find_output_layer_weights()
+    hidden_layers = [layer for layer in hidden_and_output_layers if layer.weight not in output_weights]
+
+    has_other_matrices = bool(hidden_layers or find_unprunable_matrices(network))
+    return hidden_layers if has_other_matrices else hidden_and_output_layers
 
 
 def find_unprunable_matrices(network: Network) -> list[str]:

@@ -7,7 +7,6 @@ import dataclasses
 from collections.abc import Callable, Iterable
 
 from ...core.errors import InputError, warn_user
-from ...core.models._torch_copy import copy_module
 from ...core.models.tensors import arrays_by_path
 from ...core.results.status import Ending
 from ...core.running._job import current_stop_reason
@@ -15,7 +14,7 @@ from .batches import collect_batches
 from .blocks import path_after_deletion
 from .dimensions import find_prunable_widths, find_removable_stacks
 from .network import Batch, Layer, Model
-from .outcome import UndistilledModel, finish_pruning, run_pruner
+from .outcome import UndistilledModel, copy_for_evaluation, finish_pruning, run_pruner
 from .refit import plan_refit
 from .resizing import Architecture, apply_architecture
 from .result import PrunedModel
@@ -37,38 +36,40 @@ def prune_to_speedup(
     Search for an architecture, build and refit it, distill it if `distill` is set, and time the result. `where` selects
     the layers that may change by their path, as in `prune`.
     """
-    batches, calibration, held_out = collect_batches(data)
+    batches, calibration_indices, held_out_indices = collect_batches(data)
     network = TorchNetwork(model, batches)
     layers = select_layers(network, where)
     warnings = describe_unprunable_matrices(network, where)
 
     # `ArchitectureTrials` measures the error and the speed of candidate architectures.
     trials = ArchitectureTrials(
-        network, find_prunable_widths(network, layers), find_removable_stacks(network, layers), calibration
+        network, find_prunable_widths(network, layers), find_removable_stacks(network, layers), calibration_indices
     )
+    # Layers shrink in steps of 8 units. A Transformers model shrinks only where its configuration states the size.
     if not (trials.widths or trials.stacks):
         got = "one without hidden units, attention heads or residual blocks that can be removed"
         expected = "layers wider than 8 units, whose sizes a Transformers configuration must hold; or a `sparsity`"
         raise InputError("model", got, expected)
 
-    checkpoint_identity = {
-        "data": [arrays_by_path(batch) for batch in batches],
-        "where": [layer.weight for layer in layers],
-    }
+    weight_names = [layer.weight for layer in layers]
+    checkpoint_identity = {"data": [arrays_by_path(batch) for batch in batches], "where": weight_names}
     architecture, search_steps = find_architecture(trials, target_speedup, checkpoint_identity)
     if architecture is None:
         warnings.append("stopped during the search for an architecture: the model is still dense")
-        draft = UndistilledModel(
-            network.build_model({}), {layer.weight: layer.weight for layer in layers}, search_steps, warnings
+        undistilled = UndistilledModel(
+            model=network.build_model(changed_arrays={}),
+            pruned_name_by_dense_name={name: name for name in weight_names},  # Each array keeps its name.
+            steps=search_steps,
+            warnings=warnings,
         )
     else:
-        draft = _build_and_refit(trials, architecture, layers, held_out, warnings)
-        draft = draft._replace(steps=search_steps + draft.steps)
+        undistilled = _build_and_refit(trials, architecture, layers, held_out_indices, warnings)
+        undistilled = undistilled._replace(steps=search_steps + undistilled.steps)
 
-    # Free the rough refits that the search used, since the distillation needs the memory.
+    # Free the trial weights that the search has stored, since the distillation needs the memory.
     trials.release_survey()
 
-    result = finish_pruning(model, network, draft, calibration, held_out, distill, where)
+    result = finish_pruning(model, network, undistilled, calibration_indices, held_out_indices, distill, where)
     return _add_measured_speedup(result, trials, target_speedup)
 
 
@@ -81,45 +82,51 @@ def _build_and_refit(
 ) -> UndistilledModel:
     """Build the model with the given smaller architecture, and refit its `layers` on the calibration data.
 
-    `held_out_batches` has the indices of the batches that validate each refit. Warnings are appended to `notes`.
+    **Arguments:**
+    - `trials`: the context of the architecture search, with the unpruned network and its stacks of blocks.
+    - `held_out_batches`: the indices of the batches that validate each refit.
+    - `notes`: the list to which warnings are appended.
 
-    Return the refitted model, together with a map from the dense names of the weights to their new names.
+    Return an `UndistilledModel`, which holds the new model and the new names of its weights.
     """
-    # The plan deletes the blocks. The loop then refits the layers, and sets the outgoing weights of pruned units to 0.
+    # The plan deletes the blocks. The run then refits the layers, and sets the outgoing weights of pruned units to 0.
     pruner = plan_refit(trials, architecture, layers, held_out_batches)
-    with contextlib.closing(trials.network):
-        loop = run_pruner(pruner, batches=[], checkpoint_identity={}, notes=notes)
+    with contextlib.closing(trials.network):  # Closing frees the network's cached activations.
+        # The pruner has its own data. The two empty arguments would only add details that identify a checkpoint.
+        finished_run = run_pruner(pruner, batches=[], checkpoint_identity={}, notes=notes)
     shallow_network = pruner.shallow_network
-    refitted_arrays = loop.state.changed_arrays
+    refitted_arrays = finished_run.state.changed_arrays
 
     # After an early stop, the layers would have different widths, which no configuration can describe. The pruned
     # units then stay in the model as zeros.
-    if loop.stop_reason:
+    if finished_run.stop_reason:
         model = shallow_network.build_model(refitted_arrays)
     else:
-        kept_units = dict(zip(pruner.groups, loop.state.kept, strict=True))
+        kept_units = dict(zip(pruner.groups, finished_run.state.kept, strict=True))
         narrowed = {group: units for group, units in kept_units.items() if units.shape[-1] < group.num_units}
         model = shallow_network.build_model(remove_units(shallow_network, refitted_arrays, narrowed))
 
         # The blocks are already gone, so this only writes the new widths into the configuration.
         apply_architecture(model, Architecture(counts=architecture.counts), trials.stacks)
 
-    dense_module = trials.network.module
+    unpruned_module = trials.network.module
     new_names = {
-        layer.weight: path_after_deletion(layer.weight, dense_module, architecture.removed) for layer in layers
+        layer.weight: path_after_deletion(layer.weight, unpruned_module, architecture.removed) for layer in layers
     }
-    return UndistilledModel(model, new_names, steps=loop.step, warnings=notes, removed_blocks=architecture.removed)
+    return UndistilledModel(
+        model, new_names, steps=finished_run.step, warnings=notes, removed_blocks=architecture.removed
+    )
 
 
 def _add_measured_speedup(result: PrunedModel, trials: ArchitectureTrials, target_speedup: float) -> PrunedModel:
-    """Return the result with its measured speed-up. If that misses `target_speedup`, warn and mark it infeasible."""
-    # A copy with the same parameters runs, so that the model keeps its mode and its buffers.
-    evaluation_copy = copy_module(
-        result.model, {id(parameter): parameter for parameter in result.model.parameters()}
-    ).eval()
+    """Return the result with its measured speed-up. If that misses `target_speedup`, warn and mark it infeasible.
+
+    `trials` times the pruned model against the unpruned model on the user's batches.
+    """
+    evaluation_copy = copy_for_evaluation(result.model)
     speedup = trials.measure_model_speedup(evaluation_copy, _FINAL_TIMING_ROUNDS)
 
-    # A run that was stopped early, as by a time limit, keeps that as its status.
+    # If the run was stopped early, for example by a time limit, its status already says so and must not change.
     if current_stop_reason():
         return dataclasses.replace(result, speedup=speedup)
 

@@ -71,25 +71,39 @@ class Pruner:
         return State(arrays, [np.zeros(0, int) for _ in self.tasks])
 
     def step(self, state: State, number: int) -> State:
-        """Run the pruning task with this number, counted from 1, and return the state with the new arrays.
+        """Run pruning task `number`, counted from 1, and return the new state.
 
-        A task makes weights sparse or removes hidden units. The experts of a mixture of experts are pruned one at a
-        time, and an ordinary layer counts as a single expert.
+        A task either makes weights sparse or removes hidden units. The state has the new arrays by name, and for each
+        task the indices of the units that it keeps.
         """
-        task = self.tasks[number - 1]
-        changed_arrays = state.changed_arrays  # Both pruning methods store their results in this dictionary.
+        task_index = number - 1
+        task = self.tasks[task_index]
         kept_units_by_task = list(state.kept)
+
+        # `state.arrays` has an empty placeholder for each unchanged array, which `changed_arrays` leaves out. The task
+        # stores its results in `changed_arrays`.
+        changed_arrays = state.changed_arrays
         if isinstance(task, WeightTask):
-            experts_by_layer = [layer.split_experts() for layer in task.layers]
-            for layers_of_expert in zip(*experts_by_layer, strict=True):
-                self._prune_weights(task._replace(layers=layers_of_expert), changed_arrays)
+            self._prune_weights_of_each_expert(task, changed_arrays)
         else:
-            units_by_expert = []
-            for expert_group in task.group.split_experts():
-                units_by_expert.append(self._prune_units(task._replace(group=expert_group), changed_arrays))
-            kept_units_by_task[number - 1] = np.stack(units_by_expert) if task.group.num_experts else units_by_expert[0]
-        trim_heap()
+            kept_units_by_task[task_index] = self._prune_units_of_each_expert(task, changed_arrays)
+
+        trim_heap()  # Return freed memory to the operating system.
         return State(arrays=state.arrays | changed_arrays, kept=kept_units_by_task)
+
+    def _prune_weights_of_each_expert(self, task: WeightTask, changed_arrays: dict[str, Tensor]) -> None:
+        """Make the task's layers sparse. In a mixture of experts, prune one expert at a time."""
+        experts_by_layer = [layer.split_experts() for layer in task.layers]  # An ordinary layer gives [layer].
+        layers_by_expert = zip(*experts_by_layer, strict=True)
+        for layers in layers_by_expert:
+            self._prune_weights(task._replace(layers=layers), changed_arrays)
+
+    def _prune_units_of_each_expert(self, task: UnitTask, changed_arrays: dict[str, Tensor]) -> np.ndarray:
+        """Remove hidden units, and return the indices of the kept units. A mixture of experts gets a row per expert."""
+        expert_groups = task.group.split_experts()  # An ordinary group gives a list of one group.
+        kept_by_expert = [self._prune_units(task._replace(group=group), changed_arrays) for group in expert_groups]
+        is_mixture = task.group.num_experts > 0
+        return np.stack(kept_by_expert) if is_mixture else kept_by_expert[0]
 
     def find_underdetermined_layers(self, steps: int) -> dict[str, tuple[int, int]]:
         """Find the layers that had fewer rows of data than they have inputs, among those of the first `steps` tasks.
@@ -126,32 +140,36 @@ class Pruner:
     def measure_input_moments(
         self, layers: Sequence[Layer], changed_arrays: ArraysByName, first_changeable_layer: Layer
     ) -> tuple[Tensor, LayerMoments]:
-        """Measure the first and second moments of the input that these layers share, on the calibration batches.
+        """Measure the means of xxᵀ and exᵀ for layers that share the input x, on the calibration batches.
+
+        Here e is the error of the layers' outputs that the pruning of earlier layers has caused.
 
         **Arguments:**
-        - `changed_arrays`: the arrays that have already been pruned, which replace the model's dense arrays.
+        - `changed_arrays`: the arrays that have already been pruned, which replace the model's arrays.
         - `first_changeable_layer`: the first layer that may still change. Earlier activations are cached.
 
-        Return the weight matrices of the layers, stacked along the output axis, and the moments.
+        Return the weights of all layers in one array of shape (groups, outputs, inputs), and the moments.
         """
         xp = self.network.xp
         matrices = [layer.weight_matrices(xp, self.network.arrays[layer.weight]) for layer in layers]
-        weights = xp.concatenate(matrices, 1)
+        output_axis = 1
+        weights = xp.concatenate(matrices, output_axis)
 
-        # All layers have the same input, so it is read at the first layer.
+        # All layers have the same input, so it is read at the first layer. The weights are needed to compute e.
         layer = layers[0]
         samples = self._collect_samples(
             layer, changed_arrays, self.calibration_batches, first_changeable_layer, weights
         )
         moments = measure_moments(xp, weights, samples, center=layer.bias is not None)
-        if not math.isfinite(float(moments.gram.sum() + moments.drift.sum())):
+        mean_xx, mean_ex = moments.gram, moments.drift
+        if not math.isfinite(float(mean_xx.sum() + mean_ex.sum())):
             got = f"batches for which the inputs of {layer.weight} are not finite"
             expected = "finite inputs that take the same path through the model, without overflow"
             raise InputError("data", got, expected)
 
-        # The row count is kept for the warning about too little data.
+        # The row count is kept for the warning about too little data. Each expert of a mixture has its own count.
         self._row_counts[layer, layer.expert] = moments.rows
-        trim_heap()
+        trim_heap()  # Return freed memory to the operating system.
         return weights, moments
 
     def store_fit(self, layer: Layer, fit: LayerFit, changed_arrays: dict[str, Tensor]) -> None:
@@ -161,20 +179,23 @@ class Pruner:
         """
         xp = self.network.xp
 
-        # Experts share one stacked array. Expert 0 copies it, and the later ones write into that copy.
+        # The experts of a mixture share one stacked array. The first expert copies it, and the others reuse that copy.
+        is_later_expert = layer.expert is not None and layer.expert > 0
         for name in filter(None, (layer.weight, layer.bias)):
-            if name not in changed_arrays or not layer.expert:
-                array = changed_arrays.get(name, self.network.arrays[name])
-                # The copy is contiguous, as it would be after resuming.
-                changed_arrays[name] = xp.asarray(array.reshape(-1), copy=True).reshape(array.shape)
+            if is_later_expert and name in changed_arrays:
+                continue
+            array = changed_arrays.get(name, self.network.arrays[name])
 
-        # `view_outputs_first` and `select_part` return views of this layer's part of an array, so these assignments
-        # change `changed_arrays`.
+            # Flattening makes the copy contiguous, which is also the memory layout of an array from a checkpoint.
+            flat_copy = xp.asarray(array.reshape(-1), copy=True)
+            changed_arrays[name] = flat_copy.reshape(array.shape)
+
+        # A layer may own only a slice of an array. Assigning to a view of that slice changes `changed_arrays`.
         weights_view = layer.view_outputs_first(xp, changed_arrays[layer.weight])
         weights_view[...] = fit.weights.reshape(weights_view.shape)
         if layer.bias is not None:
-            bias = layer.select_part(changed_arrays[layer.bias])
-            bias[...] = bias + fit.bias_shift.reshape(bias.shape)
+            bias_view = layer.select_part(changed_arrays[layer.bias])
+            bias_view[...] = bias_view + fit.bias_shift.reshape(bias_view.shape)
 
     def _prune_weights(self, task: WeightTask, changed_arrays: dict[str, Tensor]) -> None:
         """Make the layers of a task sparse, and store their new weights and biases in `changed_arrays`.
@@ -186,63 +207,85 @@ class Pruner:
         first_layer = task.layers[0]
         stacked_weights, moments = self.measure_input_moments(task.layers, changed_arrays, first_layer)
         held_out_samples = list(
-            self._collect_samples(first_layer, changed_arrays, self.held_out_batches, first_layer, stacked_weights)
+            self._collect_samples(
+                layer=first_layer,
+                changed_arrays=changed_arrays,
+                batches=self.held_out_batches,
+                first_changeable_layer=first_layer,
+                weights=stacked_weights,
+            )
         )
 
-        groups, _, input_count = stacked_weights.shape
         start = 0
         for layer in task.layers:
-            weight_count = math.prod(layer.select_part(self.network.arrays[layer.weight]).shape)
-            output_rows = slice(start, start + weight_count // (groups * input_count))
+            output_rows = slice(start, start + self._count_outputs_per_group(layer))
             start = output_rows.stop
-            dense_weights = stacked_weights[:, output_rows]
+            unpruned_weights = stacked_weights[:, output_rows]
 
-            # A problem overwrites its Gram matrix, so all layers but the last get a copy.
+            # Select this layer's outputs in the moments of the errors. `LayerProblem` overwrites the Gram matrix,
+            # so the matrix is copied while later layers still need it.
+            is_last_layer = layer is task.layers[-1]
             layer_moments = moments._replace(
-                gram=xp.asarray(moments.gram, copy=layer is not task.layers[-1]),
+                gram=xp.asarray(moments.gram, copy=not is_last_layer),
                 drift=moments.drift[:, output_rows],
                 mean_error=moments.mean_error[..., output_rows],
             )
-            problem = LayerProblem(xp, dense_weights, layer_moments)
+            problem = LayerProblem(xp, unpruned_weights, layer_moments)
             sparse_weights = problem.prune_weights(task.sparsity, two_of_four=task.two_of_four)
 
-            # Add the shift of the bias. The refit is kept only if, on held-out data, it beats the dense weights with
-            # the same zeros.
-            refit = add_bias_shift(dense_weights, sparse_weights, layer_moments)
-            self.store_fit(layer, self._choose_better_fit(dense_weights, refit, held_out_samples), changed_arrays)
+            # Shift the bias so that the outputs keep their mean.
+            refit = add_bias_shift(unpruned_weights, sparse_weights, layer_moments)
+
+            # The refit is kept only if, on held-out data, it beats the unpruned weights with the same zeros.
+            self.store_fit(layer, self._choose_better_fit(unpruned_weights, refit, held_out_samples), changed_arrays)
+
+    def _count_outputs_per_group(self, layer: Layer) -> int:
+        """Return the number of a layer's outputs. For a grouped convolution, count the outputs of one group."""
+        weights = self.network.arrays[layer.weight]
+        input_count = math.prod(weights.shape[axis] for axis in layer.input_axes)
+        own_weights = layer.select_part(weights)  # Several layers may be packed into one array.
+        return math.prod(own_weights.shape) // (layer.groups * input_count)
 
     def _prune_units(self, task: UnitTask, changed_arrays: dict[str, Tensor]) -> np.ndarray:
-        """Choose the units that a group keeps, refit the layers that read them, and return the kept units.
+        """Choose the hidden units that a group keeps, refit the layers that read them, and return the kept units.
 
-        The refitted arrays are stored in `changed_arrays`, at their dense size and with zeros for the removed units.
-        If `task.units` is given, these units are kept. Otherwise it keeps the `task.kept` units that matter most
-        to the last layer that reads them.
+        If the task does not prescribe the units, those are kept that matter most to the last reading layer. The
+        refitted arrays are stored in `changed_arrays`, at their full size and with zeros for the removed units.
         """
         xp = self.network.xp
-        consumers = list(task.group.consumers)
+        readers = list(task.group.consumers)
+        first_reader, last_reader = readers[0], readers[-1]
 
-        # `measure_input_moments` returns a layer's matrix and the moments of its inputs. Its last argument is the first
-        # layer that may still change, before which the activations can be cached.
-        weights, moments = self.measure_input_moments(consumers[-1:], changed_arrays, consumers[0])
-        problem = LayerProblem(xp, weights, moments)
-        units = task.units
-        if units is None:
-            units = problem.choose_units(task.group.find_unit_columns(consumers[-1], weights.shape[-1]), task.kept)
+        def set_up_problem(layer: Layer) -> tuple[Tensor, LayerMoments, LayerProblem]:
+            """Return a layer's unpruned weights, the moments of its current inputs, and its least-squares problem."""
+            weights, moments = self.measure_input_moments([layer], changed_arrays, first_changeable_layer=first_reader)
+            return weights, moments, LayerProblem(xp, weights, moments)
 
-        for layer in consumers:
+        weights, moments, problem = set_up_problem(last_reader)
+        kept_units = task.units
+        if kept_units is None:
+            columns_by_unit = task.group.find_unit_columns(last_reader, weights.shape[-1])
+            kept_units = problem.choose_units(columns_by_unit, num_kept=task.kept)
+
+        for layer in readers:
             # With several readers, each is measured anew, since refitting one may change the inputs of the next.
-            if len(consumers) > 1:
-                weights, moments = self.measure_input_moments([layer], changed_arrays, consumers[0])
-                problem = LayerProblem(xp, weights, moments)
-            kept_columns = task.group.find_unit_columns(layer, weights.shape[-1])[units]
+            if len(readers) > 1:
+                weights, moments, problem = set_up_problem(layer)
+
+            # Fit the weights of the kept units, and shift the bias so that the outputs keep their mean.
+            kept_columns = task.group.find_unit_columns(layer, weights.shape[-1])[kept_units]
             refit = add_bias_shift(weights, problem.fit_columns(kept_columns), moments)
 
-            # The refit is kept only if, on held-out data, it beats the dense weights with the same zeros.
+            # The refit is kept only if, on held-out data, it beats the unpruned weights with the same zeros.
             held_out_samples = self._collect_samples(
-                layer, changed_arrays, self.held_out_batches, consumers[0], weights
+                layer,
+                changed_arrays,
+                batches=self.held_out_batches,
+                first_changeable_layer=first_reader,
+                weights=weights,
             )
             self.store_fit(layer, self._choose_better_fit(weights, refit, held_out_samples), changed_arrays)
-        return units
+        return kept_units
 
     def _choose_better_fit(self, dense: Tensor, refit: LayerFit, held_out: Iterable[CalibrationSample]) -> LayerFit:
         """Return the refit if it wins on the held-out rows, and otherwise the dense weights with the same zeros."""

@@ -50,42 +50,60 @@ def list_trial_unit_counts(width: PrunableWidth) -> list[int]:
 def refit_at_trial_widths(
     network: TorchNetwork, widths: Sequence[PrunableWidth], batches: Sequence[int]
 ) -> TrialRefits:
-    """Refit the layers of these widths at a few smaller numbers of units, so that the search can try those.
+    """Refit layers for a few smaller numbers of hidden units, so that the architecture search can try these sizes.
 
-    A width has groups of units that shrink together, and a group's consumers are the layers that read its units. All
-    consumers are measured in one pass of the dense model over the batches with these numbers. The survey has the
-    refitted arrays and the kept units by (width, count), and a ranking of each attention's heads.
+    **Arguments:**
+    - `widths`: the prunable dimensions of the model. Each has groups of units or heads that shrink together.
+    - `batches`: the indices of the calibration batches.
+
+    Return the refitted arrays and the kept units for each dimension and size, and a ranking of the attention heads.
     """
     pruner = Pruner(network, batches, held_out_batches=())
-    survey = TrialRefits(collections.defaultdict(dict), collections.defaultdict(dict), {})
-    width_of = {group: width for width in widths for group in width.groups}
-    attention_measurements = {}
-
-    with contextlib.closing(network):
-        for group in sorted(width_of, key=lambda group: network.graph.nodes_by_layer[group.consumers[0]]):
-            width = width_of[group]
-
-            # There is a list of the consumers' measurements for each expert. An ordinary group counts as one expert.
-            measurements_by_expert = [_measure_consumers(pruner, expert) for expert in group.split_experts()]
-            if width.is_attention:  # heads are ranked at the end, since several attentions may have to keep the same
-                attention_measurements[group] = measurements_by_expert[0]
-            else:
-                # Rank the units, down to the fewest that the width allows, by their use to the last consumer.
-                min_units = width.compute_units_per_group(width.counts[-1])[group]
-                last_measurements = [measurements[-1] for measurements in measurements_by_expert]
-                rankings = [
-                    measurement.problem.rank_units(measurement.columns_by_unit, min_units)
-                    for measurement in last_measurements
-                ]
-                _add_trial_refits(pruner, survey, width, group, measurements_by_expert, rankings)
-
-    # An attention has a single consumer, its output projection.
-    survey.head_rankings.update(
-        _rank_heads({group: measurements[0] for group, measurements in attention_measurements.items()})
+    refits = TrialRefits(
+        refitted_arrays=collections.defaultdict(dict), kept_units=collections.defaultdict(dict), head_rankings={}
     )
-    for group, measurements in attention_measurements.items():
-        _add_trial_refits(pruner, survey, width_of[group], group, [measurements], [survey.head_rankings[group]])
-    return survey
+    dimension_by_group = {group: dimension for dimension in widths for group in dimension.groups}
+    forward_order = sorted(dimension_by_group, key=lambda group: network.graph.nodes_by_layer[group.consumers[0]])
+
+    # Refit for ordinary units at once. For attention heads, only measure the inputs of the output projection.
+    projection_statistics: dict[UnitGroup, _ConsumerStatistics] = {}
+    with contextlib.closing(network):  # Closing frees the cached activations.
+        for group in forward_order:
+            dimension = dimension_by_group[group]
+            if dimension.is_attention:
+                (projection_statistics[group],) = _measure_consumers(pruner, group)
+            else:
+                _rank_and_refit_units(pruner, refits, dimension, group)
+
+    # The heads are ranked last, since attention modules that share an array must keep the same heads.
+    refits.head_rankings.update(_rank_heads(projection_statistics))
+    for group, statistics in projection_statistics.items():
+        _add_trial_refits(
+            pruner,
+            refits,
+            dimension_by_group[group],
+            group,
+            statistics_by_expert=[[statistics]],  # one expert, with one layer
+            rankings=[refits.head_rankings[group]],
+        )
+    return refits
+
+
+def _rank_and_refit_units(pruner: Pruner, refits: TrialRefits, dimension: PrunableWidth, group: UnitGroup) -> None:
+    """Rank a group's hidden units, and add refits of the layers that read them to `refits`, for each trial size.
+
+    `dimension` lists the sizes to which the group may shrink. Each expert of a mixture is ranked separately, and an
+    ordinary group counts as one expert.
+    """
+    statistics_by_expert = [_measure_consumers(pruner, expert) for expert in group.split_experts()]
+    smallest_size = dimension.counts[-1]
+    min_units = dimension.compute_units_per_group(smallest_size)[group]
+
+    # The units are ranked by how much the last reading layer needs them.
+    rankings = []
+    for *_, last_layer in statistics_by_expert:
+        rankings.append(last_layer.problem.rank_units(last_layer.columns_by_unit, num_kept=min_units))
+    _add_trial_refits(pruner, refits, dimension, group, statistics_by_expert, rankings)
 
 
 def _measure_consumers(pruner: Pruner, group: UnitGroup) -> list[_ConsumerStatistics]:

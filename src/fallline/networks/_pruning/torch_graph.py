@@ -58,49 +58,64 @@ class TorchGraph(Graph):
         # By the `id` of a tensor: a weak reference to it, and the number of the node that produced it.
         self._producers: dict[int, tuple[weakref.ref, int]] = {}
 
-        # The number of the first node of each submodule that is still running.
-        self._open_call_first_nodes: list[int] = []
+        # When a submodule starts, the index of the next node is pushed on this stack. It is popped when the call ends.
+        self._call_start_stack: list[int] = []
         self.submodule_calls: list[SubmoduleCall] = []
         self.shapes: dict[int, tuple[int, ...]] = {}
-        self.input_nodes = {
-            name: self._register_producer(value, self.add_node("input")) for name, value in inputs.items()
-        }
 
-        # The hooks note which nodes belong to each submodule, and `intercept_torch_calls` sends each operation to
-        # `_record_operation`.
+        self.input_nodes: dict[str, int] = {}
+        for name, value in inputs.items():
+            node = self.add_node("input")
+            self._register_producer(value, node)
+            self.input_nodes[name] = node
+
+        # The hooks note which nodes belong to each submodule. The exit hook runs before any hooks of the user.
         with contextlib.ExitStack() as hooks:
             for name, submodule in module.named_modules():
+                on_exit = functools.partial(self._on_module_exit, name)
                 hooks.enter_context(submodule.register_forward_pre_hook(self._on_module_enter))
-                hooks.enter_context(
-                    submodule.register_forward_hook(functools.partial(self._on_module_exit, name), prepend=True)
-                )
+                hooks.enter_context(submodule.register_forward_hook(on_exit, prepend=True))
+
+            # Run the model, and send each PyTorch operation to `_record_operation`.
             with intercept_torch_calls(self._record_operation):
-                self.output_nodes = self._find_producer_nodes(run())
+                outputs = run()
+                self.output_nodes = self._find_producer_nodes(outputs)
+
+        # A later pass can replace these calls of submodules by their cached results.
         self._skippable_calls = self._select_skippable()
 
     def plan_skips(self, first_changeable_node: int) -> dict[str, bool]:
-        """Find the outermost submodules that end before `first_changeable_node`, so that a pass can skip them.
+        """Find the submodules that a forward pass can skip, because pruning no longer changes their results.
 
-        Return a map from each one's name to whether the rest of the pass reads its result.
+        `first_changeable_node` is the index of the first graph node that pruning may still change.
+
+        Return a map from the name of each such submodule to whether the rest of the pass reads its result.
         """
-        # Calls are listed in the order in which they end, so going backward meets a call before those nested in it.
-        skipped: list[SubmoduleCall] = []
-        boundary = first_changeable_node
-        for call in reversed(self._skippable_calls):
-            if call.nodes.stop <= boundary:
-                skipped.append(call)
-                boundary = call.nodes.start
+        skipped_calls = self._find_outermost_calls_before(first_changeable_node)
+        skipped_nodes = {index for call in skipped_calls for index in call.nodes}
 
-        # Mark the nodes whose values are needed: those from `first_changeable_node` on, those that decide a Python
-        # branch, and their inputs, which are followed backward as far as a skipped call.
-        skipped_nodes = {number for call in skipped for number in call.nodes}
+        # All changeable nodes are needed. Going backward, a node that runs also needs its inputs.
         needed = set(range(first_changeable_node, len(self.nodes)))
-        for number in reversed(range(len(self.nodes))):
-            node = self.nodes[number]
-            if number not in skipped_nodes and (number in needed or node.operation == "branch"):
-                needed.add(number)
+        for index in reversed(range(len(self.nodes))):
+            if index in skipped_nodes:
+                continue
+            node = self.nodes[index]
+            decides_control_flow = node.operation == "branch"
+            if index in needed or decides_control_flow:
+                needed.add(index)
                 needed.update(node.inputs)
-        return {call.name: bool(call.result_nodes & needed) for call in skipped}
+        return {call.name: bool(call.result_nodes & needed) for call in skipped_calls}
+
+    def _find_outermost_calls_before(self, node_index: int) -> list[SubmoduleCall]:
+        """Return the skippable calls of submodules that end before a node, without the calls nested inside them."""
+        # Calls are listed in the order in which they end, so going backward meets a call before its nested calls.
+        calls = []
+        latest_end = node_index
+        for call in reversed(self._skippable_calls):
+            if call.nodes.stop <= latest_end:
+                calls.append(call)
+                latest_end = call.nodes.start  # This excludes the calls nested in this one.
+        return calls
 
     def find_residual_path(self, layer: Layer) -> list[int]:
         """Return the graph nodes that carry a dense layer's output unchanged to a residual sum.
@@ -150,18 +165,16 @@ class TorchGraph(Graph):
         return list(filter(is_skippable, self.submodule_calls))
 
     def _on_module_enter(self, module: Model, args: tuple) -> None:
-        self._open_call_first_nodes.append(len(self.nodes))
+        self._call_start_stack.append(len(self.nodes))
 
     def _on_module_exit(self, name: str, module: Model, args: tuple, result: object) -> None:
-        nodes = range(self._open_call_first_nodes.pop(), len(self.nodes))
+        nodes = range(self._call_start_stack.pop(), len(self.nodes))
         self.submodule_calls.append(SubmoduleCall(name, nodes, frozenset(self._find_producer_nodes(result))))
 
     def _record_operation(self, function: Callable, args: tuple, kwargs: dict) -> object:
         """Call a PyTorch function, add its nodes to the graph, and return its result.
 
-        A product with weights becomes a layer node, and any other operation that yields tensors becomes a plain node. A
-        conversion of a tensor to a Python value becomes a "branch" node. Each node is registered as the producer of its
-        tensors, so that later operations can find their input nodes.
+        Each node is registered as the producer of its tensors, so that later operations can find their input nodes.
         """
         operation = getattr(function, "__name__", "")
         layer_calls = find_layer_calls(function, args, kwargs, self._parameter_names, with_experts=True)
@@ -169,47 +182,60 @@ class TorchGraph(Graph):
         # Look up the nodes of the operands before the call, which may overwrite the operands.
         operands = _list_tensors((args, kwargs))
         input_nodes = self._find_producer_nodes(operands)
-        index_operands = self._find_index_operands(operands)
+        index_operands = self._find_index_operands(operands)  # integer and boolean tensors, which may select rows
 
         result = function(*args, **kwargs)
-        written = args[0] if operation == "__setitem__" else result  # the tensors that have new values
+
+        # A product with weights is a layer.
         if layer_calls:
             layer_node = self._add_layers(operation, layer_calls, input_nodes)
             self._register_producer(result, layer_node)
-        elif _list_tensors(written):
+            return result
+
+        # The assignment `x[i] = y` returns nothing, and its output is x.
+        outputs = args[0] if operation == "__setitem__" else result
+        if _list_tensors(outputs):
             array_names = [self._array_names[id(operand)] for operand in operands if id(operand) in self._array_names]
             node = self.add_node(operation.strip("_"), input_nodes, array_names)
-            self._register_producer(written, node)
-            self._update_routers_and_selections(node, index_operands)
+            self._register_producer(outputs, node)
+            self._update_routers_and_selections(node, index_operands)  # This tracks the routing of tokens to experts.
 
-            # Writing to a view in place also changes the tensor that the view is based on.
-            is_in_place = operation.endswith("_") and args and written is args[0] and is_tensor(written)
-            if is_in_place and written._base is not None:
-                base_node = self.add_node("copy", [node, *self._find_producer_nodes(written._base)])
-                self._register_producer(written._base, base_node)
+            has_in_place_name = operation.endswith("_")  # such as `add_`
+            if has_in_place_name and args and outputs is args[0]:
+                self._record_write_to_base(outputs, node)
         elif operation in _TENSOR_TO_PYTHON_OPS:
+            # A tensor that becomes a Python value may decide an `if` in the model.
             self.add_node("branch", input_nodes)
         return result
 
-    def _add_layers(self, operation: str, products: Sequence[LayerCall], inputs: list[int]) -> int:
+    def _record_write_to_base(self, written: Tensor, writing_node: int) -> None:
+        """If a node has changed a view in place, record that it has also changed the tensor behind the view."""
+        if is_tensor(written) and written._base is not None:
+            base_node = self.add_node("copy", [writing_node, *self._find_producer_nodes(written._base)])
+            self._register_producer(written._base, base_node)
+
+    def _add_layers(self, operation: str, layer_calls: Sequence[LayerCall], argument_nodes: list[int]) -> int:
         """Add a graph node for each layer in one PyTorch call, and return the index of the last node.
 
-        One call can contain several layers, as a fused attention does. The first input of each new node is the node of
-        the data that the layer multiplies.
+        One call can contain several layers. For example, PyTorch's fused attention has four projections.
 
         **Arguments:**
-        - `products`: the multiplications with weights in the call, one for each layer.
-        - `inputs`: the nodes of all arguments of the call.
+        - `layer_calls`: the layers in the call, each with the `data` that it multiplies by its weights.
+        - `argument_nodes`: the nodes of all arguments of the call.
         """
         layer_nodes = []
-        for product in products:
-            if product.data is None:
-                # The data exist only inside the fused attention, so a node for the attention stands for them.
-                data_node = self.add_node(ATTENTION_FUNCTION_NAME, layer_nodes + inputs)
+        for layer_call in layer_calls:
+            # The output projection of a fused attention reads an internal tensor, which gets a node of its own. That
+            # tensor depends on the earlier projections and on the arguments.
+            reads_internal_tensor = layer_call.data is None
+            if reads_internal_tensor:
+                data_node = self.add_node(ATTENTION_FUNCTION_NAME, inputs=layer_nodes + argument_nodes)
             else:
-                producer_nodes = self._find_producer_nodes(product.data)
+                producer_nodes = self._find_producer_nodes(layer_call.data)
                 data_node = producer_nodes[0] if producer_nodes else self.add_node("constant")
-            layer_node = self.add_node(operation, [data_node, *inputs], layer=product.layer)
+
+            # By convention, a layer's data are the first input of its node.
+            layer_node = self.add_node(operation, inputs=[data_node, *argument_nodes], layer=layer_call.layer)
             layer_nodes.append(layer_node)
 
             # If the data are a selection of rows, such as the tokens of one expert, then so is the layer's output.
@@ -251,23 +277,25 @@ class TorchGraph(Graph):
             if layer and len(layer.input_axes) == 1:
                 self.router_weight_names.add(layer.weight)
 
-        if self._starts_selection(node_index, indices) or self._continues_selection(node_index):
+        if self._picks_rows_by_value(node_index, indices) or self._continues_selection(node_index):
             self.row_selection_nodes.add(node_index)
 
-    def _starts_selection(self, node_index: int, is_mask_by_operand: Mapping[int, bool]) -> bool:
-        """Whether a node chooses rows by values that a layer has computed.
+    def _picks_rows_by_value(self, node_index: int, is_mask_by_operand: Mapping[int, bool]) -> bool:
+        """Whether a node picks rows by values that a layer has computed, as when tokens are routed to an expert.
 
-        `is_mask_by_operand` has the node's integer and boolean operands that depend on a layer, with True for masks.
+        `is_mask_by_operand` describes the operands that can serve as indices and depend on a layer. It maps the node of
+        a boolean mask to True, and the node of an integer tensor to False.
         """
         node = self.nodes[node_index]
 
-        # A search returns the positions of certain values, as `nonzero` and the one-argument `where` do.
-        is_unary_where = node.operation == "where" and len(node.inputs) == 1 and bool(is_mask_by_operand)
-        is_search = node.operation in _DYNAMIC_SHAPE_OPS or is_unary_where
-        if is_search and node.upstream_layer_nodes:
+        # `nonzero(mask)` and the one-argument `where(mask)` return the positions of certain values.
+        has_index_operand = len(is_mask_by_operand) > 0
+        is_unary_where = node.operation == "where" and len(node.inputs) == 1 and has_index_operand
+        finds_positions = node.operation in _DYNAMIC_SHAPE_OPS or is_unary_where
+        if finds_positions and node.upstream_layer_nodes:
             return True
 
-        # Indexing selects rows if the index is a mask or is itself a selection.
+        # `x[index]` picks rows by value if the index is a mask, or if the index holds such positions.
         return node.operation in _INDEXING_OPS and any(
             is_mask or operand in self.row_selection_nodes for operand, is_mask in is_mask_by_operand.items()
         )

@@ -34,13 +34,17 @@ class TorchNetwork:
     """See `Network`. `argument` names the batches in messages. `decoder_nodes` has the nodes of a decoder."""
 
     def __init__(self, module: Model, batches: Sequence[Batch], argument_name: str = "data"):
-        """Check the module's parameters, make a dense and a pruned working copy, and record its graph."""
+        """Check the module's parameters, make two working copies of it, and record its graph.
+
+        One copy stays unpruned, and the other receives the pruned arrays. `argument_name` names the batches in errors.
+        """
         self.module = module
         self.xp = import_torch()
         self.runner = BatchRunner(module, batches, argument_name)
 
-        # `parameter_names` has the names of all parameters, also of frozen ones. `arrays` has the buffers too.
-        self.parameter_names = list(trainable_parameters(module, includes_frozen=True))
+        # `arrays` has the buffers as well as the parameters.
+        all_parameters = trainable_parameters(module, includes_frozen=True)
+        self.parameter_names = list(all_parameters)
         self.arrays = {name: _detach(tensor) for name, tensor in _get_tensors_by_name(module).items()}
         for name in self.parameter_names:
             # The minimum and the maximum are finite only if all entries are.
@@ -48,12 +52,18 @@ class TorchNetwork:
                 raise InputError("model", got=f"NaN or infinity in {name}", expected="finite parameters")
         self.machine_epsilon = max(float(self.xp.finfo(self.arrays[name].dtype).eps) for name in self.parameter_names)
 
-        # Both copies share the module's arrays at first. Each cache stores the results of finished submodules.
-        self._dense_cache = ActivationCache(make_traceable(self.copy_sharing_weights({})))
-        self._pruned_cache = ActivationCache(make_traceable(self.copy_sharing_weights({})))
-        self.graph = self._record_graph(self._dense_cache.module)
-        self._plan_skips = functools.lru_cache(1)(self.graph.plan_skips)
+        # Both copies share the module's arrays at first. Each copy has a cache for the results of its submodules.
+        unpruned_copy = make_traceable(self.copy_sharing_weights(changed_arrays={}))
+        pruned_copy = make_traceable(self.copy_sharing_weights(changed_arrays={}))
+        self._dense_cache = ActivationCache(unpruned_copy)
+        self._pruned_cache = ActivationCache(pruned_copy)
+        self.graph = self._record_graph(unpruned_copy)
+
+        # These two queries of the graph are repeated for every batch, so their answers are memoized.
+        self._plan_skips = functools.lru_cache(maxsize=1)(self.graph.plan_skips)
         self.find_residual_path = functools.cache(self.graph.find_residual_path)
+
+        # In an encoder–decoder model, the nodes of the decoder have their own padding mask.
         self.decoder_nodes = self._find_decoder_nodes()
 
         # Tell the runner how to read the model's output.
@@ -67,32 +77,37 @@ class TorchNetwork:
         A row is one example, token or image patch. Padding tokens are left out.
 
         **Arguments:**
-        - `changed_arrays`: the arrays that replace the model's arrays, or None for the dense model.
+        - `changed_arrays`: the arrays that replace the model's arrays, or None for the unpruned model.
         - `batch`: the index of the batch.
         - `first_changeable_node`: the first graph node that may still change. Earlier results are cached.
         """
+        # The pass can end at the layer unless the layer runs again. In a mixture, the uses belong to different experts.
         uses = self.graph.nodes_by_layer[layer]
         stops_at_first_use = len(uses) == 1 or layer.expert is not None
-        inputs_and_windows = []  # The window describes a convolution, and is None for a dense layer.
+
+        # The geometry of a convolution is its kernel size, stride, padding and dilation. Other layers have None.
+        inputs_and_geometries = []
 
         def observe(layer_calls: list[LayerCall], compute: Callable[[], object], args: tuple) -> object:
             """Keep the layer's input if this operation uses the layer, and then run the operation."""
             for call in layer_calls:
+                # All experts of a mixture compare as the same layer, so the expert's index is compared too.
                 if call.layer == layer and call.layer.expert == layer.expert:
-                    inputs_and_windows.append((call.read_input().clone(), call.window))
+                    inputs_and_geometries.append((call.read_input().clone(), call.window))
                     if stops_at_first_use:
                         raise _LayerReached
             return compute()
 
-        is_token = self._run_until_layer(changed_arrays, batch, layer, first_changeable_node, observe)
+        # The run returns a mask that is False for padding tokens.
+        token_mask = self._run_until_layer(changed_arrays, batch, layer, first_changeable_node, observe)
 
         # Inside PyTorch's fused attention, the tokens run along the first axis.
         is_sequence_first = self.graph.nodes[uses[0]].operation == ATTENTION_FUNCTION_NAME
-        for inputs, window in inputs_and_windows:
-            if window is None:
-                yield self.runner.flatten_to_token_rows(inputs, is_token, is_sequence_first=is_sequence_first)[None]
+        for inputs, geometry in inputs_and_geometries:
+            if geometry is None:
+                yield self.runner.flatten_to_token_rows(inputs, token_mask, is_sequence_first=is_sequence_first)[None]
             else:
-                yield from extract_patches(inputs, window, layer.groups)
+                yield from extract_patches(inputs, geometry, layer.groups)
 
     def read_inputs_and_residual_stream(
         self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
@@ -102,33 +117,41 @@ class TorchNetwork:
         Both results have the shape (1, rows, width), and exclude padding tokens.
 
         **Arguments:**
-        - `changed_arrays`: the arrays that replace the model's arrays, or None for the dense model.
+        - `changed_arrays`: the arrays that replace the model's arrays, or None for the unpruned model.
         - `batch`: the index of the batch on which the model runs.
         - `first_changeable_node`: the first graph node that may still change. Earlier results are cached.
         """
-        # A few operations, such as dropout, lead from the layer to the residual sum. They are counted off as they run.
-        remaining_nodes = list(self.find_residual_path(layer))
-        chain = []  # the layer's input, the layer's output, and each result on the way to the sum
+        # A few operations, such as dropout, lead from the layer's output to the residual sum. The sum counts too.
+        operations_left = len(self.find_residual_path(layer))
+        layer_inputs = []
+        results = []  # the layer's output, and then the result of each of these operations
 
         def observe(layer_calls: list[LayerCall], compute: Callable[[], object], operands: tuple) -> object:
-            """Run one operation and extend the chain. End the forward pass at the residual sum."""
+            """Run one operation of the model. Follow the layer's output, and end the pass at the residual sum."""
+            nonlocal operations_left
             result = compute()
-            if layer_calls and layer_calls[0].layer == layer:
-                chain.extend([layer_calls[0].read_input().clone(), result])
-            elif chain and is_tensor(result) and any(operand is chain[-1] for operand in operands):
-                chain.append(result)
-                remaining_nodes.pop()
-                if not remaining_nodes:
+            is_the_layer = bool(layer_calls) and layer_calls[0].layer == layer
+            if is_the_layer:
+                layer_inputs.append(layer_calls[0].read_input().clone())
+                results.append(result)
+                return result
+
+            reads_latest_result = bool(results) and any(operand is results[-1] for operand in operands)
+            if reads_latest_result and is_tensor(result):
+                results.append(result)
+                operations_left -= 1
+                if operations_left == 0:
                     raise _LayerReached
             return result
 
-        is_token = self._run_until_layer(changed_arrays, batch, layer, first_changeable_node, observe)
-        if remaining_nodes:
+        # The run returns a mask that is False for padding tokens.
+        token_mask = self._run_until_layer(changed_arrays, batch, layer, first_changeable_node, observe)
+        if operations_left:
             raise InputError(
                 "data", got=f"a batch that bypasses {layer.weight}", expected="batches that take the same path"
             )
-        input_rows = self.runner.flatten_to_token_rows(chain[0], is_token)
-        stream_rows = self.runner.flatten_to_token_rows(chain[-1], is_token)
+        input_rows = self.runner.flatten_to_token_rows(layer_inputs[0], token_mask)
+        stream_rows = self.runner.flatten_to_token_rows(results[-1], token_mask)
         return input_rows[None], stream_rows[None]
 
     def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], ModelOutput]:
@@ -190,8 +213,8 @@ class TorchNetwork:
         graph = self.graph
         self.runner.has_decoder = bool(self.decoder_nodes)
 
-        # A model with an output layer may predict tokens. Its vocabulary size is the length of an embedding table: the
-        # length that the configuration states, or else the greatest length.
+        # A model with an output layer may predict tokens. Then one embedding table has a row for each token of the
+        # vocabulary. The configured size is trusted if a table matches it. Otherwise the longest table counts.
         embedding_tables = [self.arrays[name] for name in graph.find_embeddings() if self.arrays[name].ndim == 2]
         if graph.find_output_layer_weights():
             lengths = [len(table) for table in embedding_tables]
@@ -199,10 +222,14 @@ class TorchNetwork:
             stated_size = getattr(config, "vocab_size", 0)
             self.runner.vocabulary_size = stated_size if stated_size in lengths else max(lengths, default=0)
 
-        # An object detector selects its boxes by value, or passes them through NumPy, where the graph loses track of
-        # them. The boxes of two models cannot be compared, so the output of the last layer is compared instead.
-        outputs_from_layers = [number for number in graph.output_nodes if graph.nodes[number].upstream_layer_nodes]
-        if not outputs_from_layers or outputs_from_layers[0] in graph.row_selection_nodes:
+        # The outputs of two models cannot be compared in two cases, both typical of object detectors. Then the output
+        # of the last layer is compared instead.
+        traced_outputs = [index for index in graph.output_nodes if graph.nodes[index].upstream_layer_nodes]
+        if not traced_outputs:
+            # No output can be traced back to a layer, as when the boxes pass through NumPy.
+            self.use_last_layer_as_output()
+        elif traced_outputs[0] in graph.row_selection_nodes:
+            # The main output has rows that were picked by their values, such as the boxes with high scores.
             self.use_last_layer_as_output()
 
     def _run_until_layer(
@@ -212,23 +239,24 @@ class TorchNetwork:
         layer: Layer,
         first_changeable_node: int,
         observe: Callable,
-    ) -> Tensor:
+    ) -> Tensor | None:
         """Run the model on one batch, and pass each PyTorch operation to a callback that can end the run at `layer`.
 
         **Arguments:**
-        - `changed_arrays`: the arrays that replace the model's arrays, or None for the dense model.
+        - `changed_arrays`: the arrays that replace the model's arrays, or None for the unpruned model.
         - `batch`: the index of the batch.
-        - `first_changeable_node`: submodules that end before this graph node return cached results.
+        - `first_changeable_node`: the first graph node that pruning may still change. Earlier results are cached.
         - `observe`: the callback `observe(layer_calls, compute, operands)`. It gets the layers that the operation uses,
           and runs the operation by calling `compute()`. It ends the run by raising `_LayerReached`.
 
         Return a mask of shape (examples, tokens) that is False for padding in the layer's input, or None if no mask
         applies.
         """
-        # The changed arrays are loaded into the pruned working copy, where they stay.
+        # There are two working copies of the model, each with its own cache. The pruned copy keeps the changed arrays.
         cache = self._dense_cache if changed_arrays is None else self._pruned_cache
+        working_copy = cache.module
         name_by_id = {}
-        for name, parameter in cache.module.named_parameters():
+        for name, parameter in working_copy.named_parameters():
             name_by_id[id(parameter)] = name
             if changed_arrays and name in changed_arrays:
                 parameter.data = changed_arrays[name]
@@ -237,15 +265,19 @@ class TorchNetwork:
             layer_calls = find_layer_calls(function, args, kwargs, name_by_id, with_experts=True)
             return observe(layer_calls, lambda: function(*args, **kwargs), (*args, *kwargs.values()))
 
-        args, kwargs = self.runner.make_call_arguments(cache.module, batch)
+        args, kwargs = self.runner.make_call_arguments(working_copy, batch)
+        cached_submodules = self._plan_skips(first_changeable_node)
         with (
-            cache.skipping(batch, self._plan_skips(first_changeable_node)),
+            cache.skipping(batch, cached_submodules),
             contextlib.suppress(_LayerReached),
             intercept_torch_calls(pass_to_observer),
         ):
-            self.runner.call_seeded(cache.module, args, kwargs)
+            self.runner.call_seeded(working_copy, args, kwargs)
+        return self._find_token_mask_for(layer, args, kwargs)
 
-        # Rows that were selected by value, such as an expert's tokens, no longer line up with the padding mask.
+    def _find_token_mask_for(self, layer: Layer, args: tuple, kwargs: dict[str, Tensor]) -> Tensor | None:
+        """Find the padding mask for a layer's input among the model's arguments, or return None if no mask applies."""
+        # A layer that gets only some of the tokens, as an expert does, has rows that do not line up with the mask.
         layer_node = self.graph.nodes_by_layer[layer][0]
         if layer_node in self.graph.row_selection_nodes:
             return None

@@ -35,18 +35,22 @@ class BatchRunner:
         self._is_sequence_first = any(getattr(part, "batch_first", None) is False for part in module.modules())
 
     def make_call_arguments(self, module: Model, batch_index: int) -> tuple[tuple, dict[str, Tensor]]:
-        """Return the arguments for the batch with this number, as new tensors with the module's device and type."""
-        weight = next(parameter for parameter in module.parameters() if parameter.is_floating_point())
+        """Return the positional and keyword arguments for one batch, copied to the module's device and dtype."""
+        first_parameter = next(parameter for parameter in module.parameters() if parameter.is_floating_point())
+        device, float_dtype = first_parameter.device, first_parameter.dtype
 
-        def convert(_: str, array: Tensor) -> Tensor:
+        def convert(_path: str, array: Tensor) -> Tensor:
             tensor = array if is_tensor(array) else as_tensor(array)
-            return tensor.to(weight.device, weight.dtype if tensor.is_floating_point() else None, copy=True)
+            return tensor.to(device, float_dtype if tensor.is_floating_point() else None, copy=True)
 
+        # An encoder–decoder model needs the labels, since they are the input of its decoder.
         needs_labels = getattr(self._config, "is_encoder_decoder", False)
-        args, kwargs = map_arrays(
-            convert, batch_to_call_arguments(self._forward, self.batches[batch_index], needs_labels=needs_labels)
-        )
-        if "use_cache" in self._forward_argument_names[len(args) :]:
+        arguments = batch_to_call_arguments(self._forward, self.batches[batch_index], needs_labels=needs_labels)
+        args, kwargs = map_arrays(convert, arguments)
+
+        # Turn off the key-value cache of a Transformers model, which only the generation of text needs.
+        names_not_passed_by_position = self._forward_argument_names[len(args) :]
+        if "use_cache" in names_not_passed_by_position:
             kwargs["use_cache"] = False
         return args, kwargs
 
@@ -127,16 +131,18 @@ class BatchRunner:
             tensor = tensor.movedim(1, -1)
         return promote_to_float32(import_torch(), self.flatten_to_token_rows(tensor, is_token).clone())
 
-    def _interpret_output(self, result: object, is_token: Tensor | None) -> ModelOutput:
-        """Turn a model's result into rows of its main tensor, and tell if they are logits, embeddings or values.
+    def _interpret_output(self, result: object, token_mask: Tensor | None) -> ModelOutput:
+        """Flatten a model's main output to rows, and classify it as embeddings, token logits, class logits or values.
 
-        The kind is told from the names that Transformers gives its outputs. `is_token` is False for padding, which is
-        left out of the rows.
+        The kind is told from the names that Transformers gives its outputs. `token_mask` is False for padding tokens,
+        which are left out of the rows.
         """
+        # A model may return its outputs as the entries of a mapping, or as attributes.
+        outputs_by_name = result if isinstance(result, Mapping) else {}
+        logits = getattr(result, "logits", outputs_by_name.get("logits"))
+        sentence_embeddings = outputs_by_name.get("sentence_embedding")
+
         # The main tensor is the logits, else the sentence embeddings, else the first floating tensor with an axis.
-        fields = result if isinstance(result, Mapping) else {}
-        logits = getattr(result, "logits", fields.get("logits"))
-        sentence_embeddings = fields.get("sentence_embedding")
         candidates: list[Tensor] = [logits, sentence_embeddings, *arrays_by_path(result).values()]
         tensors = [candidate for candidate in candidates if is_tensor(candidate) and candidate.is_floating_point()]
         if not tensors:
@@ -144,15 +150,14 @@ class BatchRunner:
                 "model", got=f"one that returns {type(result).__name__}", expected="floating tensors as outputs"
             )
         main_tensor = next((tensor for tensor in tensors if tensor.ndim), tensors[0])
-        rows = self.flatten_features(main_tensor, is_token)
+        rows = self.flatten_features(main_tensor, token_mask)
 
-        # Embeddings also come with one vector for each example, which for hidden states is their mean.
+        # `embeddings` needs one vector for each example. Hidden states have one for each token, so they are averaged.
         if main_tensor is sentence_embeddings:
-            return ModelOutput(rows, OutputRole.EMBEDDINGS, rows)
-        if main_tensor is fields.get("last_hidden_state"):
-            return ModelOutput(
-                rows, OutputRole.EMBEDDINGS, _mean_pool(promote_to_float32(import_torch(), main_tensor), is_token)
-            )
+            return ModelOutput(rows, OutputRole.EMBEDDINGS, embeddings=rows)
+        if main_tensor is outputs_by_name.get("last_hidden_state"):
+            hidden_states = promote_to_float32(import_torch(), main_tensor)
+            return ModelOutput(rows, OutputRole.EMBEDDINGS, embeddings=_mean_pool(hidden_states, token_mask))
 
         is_regression = rows.shape[1] == 1 or getattr(self._config, "problem_type", None) == "regression"
         has_logits = main_tensor is logits and not is_regression

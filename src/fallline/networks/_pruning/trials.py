@@ -11,13 +11,13 @@ import numpy as np
 
 from ...core.errors import InputError
 from ...core.models.tensors import arrays_by_path
+from . import timing
 from .batches import count_examples, take_examples
 from .dimensions import BlockStack, PrunableWidth
 from .distillation import compute_distillation_loss
 from .network import ArraysByName, Batch, Layer, Model, ModelOutput, OutputRole
 from .resizing import Architecture, apply_architecture
 from .survey import TrialRefits, refit_at_trial_widths
-from .timing import measure_speedup
 from .torch_network import TorchNetwork
 from .unit_groups import remove_units
 
@@ -94,59 +94,75 @@ class ArchitectureTrials:
         return math.inf if np.isnan(losses).any() else float(np.mean(losses))
 
     def measure_speedup(self, architecture: Architecture, *, is_rough: bool = False) -> float:
-        """Return the dense model's time over that of an architecture, or NaN if the architecture does not work.
+        """Return the unpruned model's time divided by that of an architecture, or NaN if the architecture fails.
 
-        A rough timing uses a few of the sample batches. Otherwise the user's batches are timed.
+        With `is_rough`, only a few small sample batches are timed. Otherwise the user's batches are timed.
         """
-        # The values of the weights do not matter for the time, so each group simply keeps its first units.
-        kept_units = {}
-        for width, count in architecture.counts.items():
-            kept_units |= {
-                group: np.arange(unit_count) for group, unit_count in width.compute_units_per_group(count).items()
-            }
-        model = self._build_trial_model(remove_units(self.network, {}, kept_units), architecture)
+        model = self._build_timing_model(architecture)
         if model is None:
             return math.nan
 
-        # Evaluating `_sample_outputs` also gives `_sample_runner` its batches. One call then shows whether the model
-        # runs.
-        rough_batches = range(min(len(self._sample_outputs), _NUM_ROUGH_TIMING_BATCHES))
+        # One call on the first sample batch shows whether the model runs.
+        sample_batch_count = self._prepare_sample_batches()
         try:
-            self._sample_runner.read_output(model, 0)
+            self._sample_runner.read_output(model, batch_index=0)
         except InputError:
             return math.nan
-        if is_rough:
-            return measure_speedup(self._sample_runner, self._dense_model, model, rough_batches, _TIMING_ROUNDS)
-        return self.measure_model_speedup(model, _TIMING_ROUNDS)
+
+        if not is_rough:
+            return self.measure_model_speedup(model, _TIMING_ROUNDS)
+        rough_batches = range(min(sample_batch_count, _NUM_ROUGH_TIMING_BATCHES))
+        return timing.measure_speedup(self._sample_runner, self._dense_model, model, rough_batches, _TIMING_ROUNDS)
+
+    def _build_timing_model(self, architecture: Architecture) -> Model | None:
+        """Build a model that has the shapes of an architecture, or return None if no configuration describes it."""
+        # The values of the weights do not matter for the time, so each group simply keeps its first units.
+        kept_units = {}
+        for dimension, size in architecture.counts.items():
+            for group, unit_count in dimension.compute_units_per_group(size).items():
+                kept_units[group] = np.arange(unit_count)
+        smaller_arrays = remove_units(self.network, changed_arrays={}, kept_units=kept_units)
+        return self._build_trial_model(smaller_arrays, architecture)
+
+    def _prepare_sample_batches(self) -> int:
+        """Make sure that `_sample_runner` has its batches, and return how many of them are in use."""
+        outputs = self._sample_outputs  # The first access to this cached property chooses the batches.
+        return len(outputs)
 
     def measure_model_speedup(self, model: Model, rounds: int) -> float:
         """Return the speed-up of a model in evaluation mode, on a small, a typical and a large batch."""
         by_size = sorted(self._shuffled_batch_indices, key=self._batch_entry_counts.__getitem__)
         quantiles = [by_size[len(by_size) * sixths // 6] for sixths in (1, 3, 5)]
         batches = list({self._batch_entry_counts[batch]: batch for batch in quantiles}.values())
-        return measure_speedup(self.network.runner, self._dense_model, model, batches, rounds)
+        return timing.measure_speedup(self.network.runner, self._dense_model, model, batches, rounds)
 
     def choose_batches(self, layers: Sequence[Layer], rows_per_input: float) -> list[int]:
-        """Choose enough calibration batches to give each layer about `rows_per_input` rows for each of its inputs.
+        """Choose enough calibration batches for the least-squares fits of `layers`, and return their indices.
 
-        A row is one example, token or patch at the layer's input. The batches are taken in their shuffled order.
+        A layer with d input features needs about `rows_per_input` · d rows of data. A row is one example, token or
+        image patch. The batches are taken in their shuffled order.
         """
-        # The graph has the shapes for the first batch. They tell how many batches of its size each layer needs.
-        graph = self.network.graph
-        first_batches_needed = 0.0
+        # Express the demand of the most demanding layer as a multiple of the first batch, whose shapes are known.
+        multiple_of_first_batch = 0.0
         for layer in layers:
             shape = self.network.arrays[layer.weight].shape
-            input_count = math.prod(shape[axis] for axis in layer.input_axes)
-            output_entries = sum(math.prod(graph.shapes.get(use, ())) for use in graph.nodes_by_layer[layer])
+            feature_count = math.prod(shape[axis] for axis in layer.input_axes)
+            rows_needed = rows_per_input * feature_count
+            multiple_of_first_batch = max(multiple_of_first_batch, rows_needed / self._count_rows_in_first_batch(layer))
 
-            # Stacked experts divide the rows among them.
-            rows_in_first_batch = output_entries / shape[layer.output_axes[0]] / max(layer.experts, 1)
-            first_batches_needed = max(first_batches_needed, rows_per_input * input_count / rows_in_first_batch)
-
-        # Batches differ in size, so take as many as have the same total number of entries.
+        # Batches differ in size, which is measured in array entries. Take batches until their total size suffices.
+        size_needed = multiple_of_first_batch * self._batch_entry_counts[0]
         cumulative_sizes = np.cumsum([self._batch_entry_counts[batch] for batch in self._shuffled_batch_indices])
-        count = int(np.searchsorted(cumulative_sizes, first_batches_needed * self._batch_entry_counts[0])) + 1
+        count = int(np.searchsorted(cumulative_sizes, size_needed)) + 1
         return self._shuffled_batch_indices[:count]
+
+    def _count_rows_in_first_batch(self, layer: Layer) -> float:
+        """Count the examples, tokens or patches that a layer processes in the first batch, per expert in a mixture."""
+        graph = self.network.graph
+        output_entries = sum(math.prod(graph.shapes.get(use, ())) for use in graph.nodes_by_layer[layer])
+        outputs_per_row = self.network.arrays[layer.weight].shape[layer.output_axes[0]]
+        expert_count = max(layer.experts, 1)  # An ordinary layer has `experts` = 0.
+        return output_entries / outputs_per_row / expert_count
 
     def _build_trial_model(self, arrays: ArraysByName, architecture: Architecture) -> Model | None:
         """Return the model with these arrays and this architecture, or None if it could not be saved."""
@@ -155,34 +171,45 @@ class ArchitectureTrials:
 
     @functools.cached_property
     def _sample_outputs(self) -> list[ModelOutput]:
-        """The dense model's outputs on the sample of batches on which the error of an architecture is measured.
+        """The unpruned model's outputs on the few sample batches on which the error of an architecture is measured.
 
-        Batches are read until the outputs have `_MIN_SAMPLE_OUTPUT_ROWS` rows. As a side effect, the sample becomes the
-        batches of `_sample_runner`.
+        The first access chooses these batches, and stores them in `_sample_runner`. Batches are read until the outputs
+        have `_MIN_SAMPLE_OUTPUT_ROWS` rows.
         """
-        runner = self._sample_runner
+        # The sample comes from the end of the shuffled order, since the refits use its start.
+        all_batches = self.network.runner.batches
+        last_to_first = self._shuffled_batch_indices[::-1]
+        self._sample_runner.batches = [all_batches[index] for index in last_to_first[:_MAX_SAMPLE_BATCHES]]
 
-        # The sample comes from the end of the shuffled order, and the batches for refits from its start.
-        batches = [
-            self.network.runner.batches[batch] for batch in self._shuffled_batch_indices[::-1][:_MAX_SAMPLE_BATCHES]
-        ]
-        runner.batches = batches
         outputs = []
         row_count = 0
-        while row_count < _MIN_SAMPLE_OUTPUT_ROWS and len(outputs) < len(batches):
-            number = len(outputs)
-            output = runner.read_output(self._dense_model, number)
-
-            # A language model has a row for each token, so a part of the batch may suffice.
-            if output.role is OutputRole.TOKENS and len(output.rows) > 2 * _MIN_SAMPLE_OUTPUT_ROWS:
-                examples = math.ceil(count_examples(batches[number]) * _MIN_SAMPLE_OUTPUT_ROWS / len(output.rows))
-                batches[number] = take_examples(batches[number], 0, examples)
-                output = runner.read_output(self._dense_model, number)
-
-            # The few examples near a class boundary would dominate a divergence, so the logits themselves are compared.
-            outputs.append(output._replace(role=OutputRole.VALUES) if output.role is OutputRole.CLASSES else output)
+        for batch_index in range(len(self._sample_runner.batches)):
+            if row_count >= _MIN_SAMPLE_OUTPUT_ROWS:
+                break
+            output = self._shorten_and_read_sample_batch(batch_index)
             row_count += len(output.rows)
+
+            # Class logits are compared as plain values, by their squared error. The few examples near a class boundary
+            # would dominate the Kullback–Leibler divergence.
+            outputs.append(output._replace(role=OutputRole.VALUES) if output.role is OutputRole.CLASSES else output)
         return outputs
+
+    def _shorten_and_read_sample_batch(self, batch_index: int) -> ModelOutput:
+        """Return the unpruned model's output on a sample batch. A needlessly long batch is shortened for good.
+
+        A language model has an output row for each token, so a few of the batch's examples may give enough rows.
+        """
+        runner = self._sample_runner
+        output = runner.read_output(self._dense_model, batch_index)
+        is_too_long = output.role is OutputRole.TOKENS and len(output.rows) > 2 * _MIN_SAMPLE_OUTPUT_ROWS
+        if not is_too_long:
+            return output
+
+        batches = list(runner.batches)
+        example_count = math.ceil(count_examples(batches[batch_index]) * _MIN_SAMPLE_OUTPUT_ROWS / len(output.rows))
+        batches[batch_index] = take_examples(batches[batch_index], start=0, stop=example_count)
+        runner.batches = batches
+        return runner.read_output(self._dense_model, batch_index)
 
 
 def _count_batch_entries(batch: Batch) -> int:

@@ -75,22 +75,27 @@ class UnitGroup:
 def find_unit_groups(network: Network) -> list[UnitGroup]:
     """Find the groups of hidden units that can be removed, in the order of the layers that read them.
 
-    Cutting the graph at the input of each layer leaves connected components. Each component is a candidate for a group,
-    and the layers that read the component are its consumers. A forward pass without some units confirms the candidates.
+    In the chain linear → ReLU → linear, the outputs of the first layer form a group, and the second layer reads it. In
+    general, the edge into each layer is deleted from the graph. Each connected component that remains is a candidate.
+    Finally, a trial run checks that the model still works if some units of each candidate are removed.
     """
     graph = network.graph
     components, readers_by_node = _cut_at_layer_inputs(graph)
+
+    def get_forward_position(layer: Layer) -> list[int]:
+        """Return the indices of the layer's nodes. As a sort key, they order layers by their first use."""
+        return graph.nodes_by_layer[layer]
 
     groups = []
     for component in components:
         readers = [layer for node in component for layer in readers_by_node.get(node, ())]
         if not readers:
             continue
-        consumers = sorted(dict.fromkeys(readers), key=lambda layer: graph.nodes_by_layer[layer])
-        group = _propose_unit_group(network, component, consumers)
+        distinct_readers = sorted(dict.fromkeys(readers), key=get_forward_position)
+        group = _propose_unit_group(network, component, distinct_readers)
         if group is not None:
             groups.append(group)
-    groups.sort(key=lambda group: graph.nodes_by_layer[group.consumers[0]])
+    groups.sort(key=lambda group: get_forward_position(group.consumers[0]))  # The consumers are the readers.
     return _filter_removable_groups(network, groups)
 
 
@@ -122,26 +127,30 @@ def _cut_at_layer_inputs(graph: Graph) -> tuple[list[list[int]], dict[int, list[
 def remove_units(
     network: Network, changed_arrays: ArraysByName, kept_units: Mapping[UnitGroup, np.ndarray]
 ) -> dict[str, Tensor]:
-    """Return `changed_arrays`, together with the arrays of the groups in `kept_units` cut down to the kept units.
+    """Cut the removed hidden units out of a network's arrays, and return all changed arrays by name.
 
-    `kept_units` has the numbers of the units for each group; for stacked experts, a row of them for each expert. Arrays
-    that are not in `changed_arrays` are taken from the network. Groups that share an array must keep the same units.
+    **Arguments:**
+    - `changed_arrays`: the arrays that already differ from the network's arrays. The result includes them.
+    - `kept_units`: for each group, the indices of the units that stay. A mixture of experts has a row of indices for
+      each expert. Groups that share an array must keep the same units.
     """
-    kept_positions = {}  # the positions that stay, by the name of an array and one of its axes
-
-    # Row j of a member's `positions` has the indices of unit j along the axis of the named array.
+    # Translate the kept units to indices along each array axis that runs over the units.
+    kept_indices = {}
     for group, units in kept_units.items():
-        for name, axis, positions in group.members:
-            kept_positions[name, axis] = np.sort(positions[units].reshape(*units.shape[:-1], -1))
+        expert_shape = units.shape[:-1]  # This is () without experts.
+        for name, axis, indices_by_unit in group.members:
+            # Row j of `indices_by_unit` has the indices of unit j, which may be several.
+            indices = indices_by_unit[units].reshape(*expert_shape, -1)
+            kept_indices[name, axis] = np.sort(indices)
 
     arrays = dict(changed_arrays)
-    for (name, axis), positions in kept_positions.items():
+    for (name, axis), indices in kept_indices.items():
         array = arrays.get(name, network.arrays[name])
-        if positions.ndim == 1:
-            array = _take(array, axis, positions)
+        if indices.ndim == 1:
+            array = _take(array, axis, indices)
         else:
-            # Each expert keeps its own positions. Indexing the expert removes the first axis.
-            array = network.xp.stack([_take(array[expert], axis - 1, row) for expert, row in enumerate(positions)])
+            # Each expert keeps its own indices. Indexing the expert removes the first axis.
+            array = network.xp.stack([_take(array[expert], axis - 1, row) for expert, row in enumerate(indices)])
         arrays[name] = array.reshape(-1).reshape(array.shape)  # contiguous, as safetensors requires
     return arrays
 
@@ -174,15 +183,15 @@ def _propose_unit_group(network: Network, component: Sequence[int], consumers: S
     the layers that read it. The returned group lists every axis of an array that runs over the units.
     """
     graph = network.graph
-    nodes = [graph.nodes[number] for number in component]
+    nodes = [graph.nodes[index] for index in component]
     producers = list(dict.fromkeys(node.layer for node in nodes if node.layer))
     if not _is_channelwise(graph, component, producers, consumers):
         return None
 
-    # An axis is a pair (array name, axis index). The shortest axis has one entry per unit, and others may have several.
-    output_axes = [(layer.weight, layer.output_axes[0]) for layer in producers]
-    input_axes = [(layer.weight, layer.input_axes[-1]) for layer in consumers]
-    widths = [network.arrays[name].shape[axis] for name, axis in output_axes + input_axes]
+    # List the channel axes of the weights as pairs (array name, axis). The shortest axis has one entry per unit.
+    producer_pairs = [(layer.weight, layer.output_axes[0]) for layer in producers]
+    consumer_pairs = [(layer.weight, layer.input_axes[-1]) for layer in consumers]
+    widths = [network.arrays[name].shape[axis] for name, axis in producer_pairs + consumer_pairs]
     unit_count = min(widths)
     divides_all_widths = all(width % unit_count == 0 for width in widths)
     are_dense_or_depthwise = all(layer.groups in (1, unit_count) for layer in producers)
@@ -191,19 +200,22 @@ def _propose_unit_group(network: Network, component: Sequence[int], consumers: S
 
     # Biases, normalizations and activation slopes also have an entry for each unit.
     other_names = graph.find_non_layer_arrays(component) + [layer.bias for layer in producers if layer.bias]
-    vector_axes = _find_vector_axes(network, other_names, widths)
+    vector_pairs = _find_vector_axes(network, other_names, widths)
 
-    # Arrange the indices along each axis with a row for each unit. A fused gate lists all units twice (order "F"). A
-    # flattened feature map with its channels first keeps the pixels of each unit together (order "C").
-    has_channels_first = len(producers[0].input_axes) > 1 and producers[0].output_axes == (0,)
-    members = []
-    for name, axis in dict.fromkeys(output_axes + vector_axes + input_axes):
-        positions = np.arange(network.arrays[name].shape[axis])
-        order = "C" if has_channels_first and (name, axis) in input_axes else "F"
-        members.append(UnitAxis(name, axis, positions.reshape(unit_count, -1, order=order)))
+    # PyTorch and Equinox store a kernel with its output channels first, and their feature maps have channels first too.
+    is_convolution = len(producers[0].input_axes) > 1
+    has_channels_first = is_convolution and producers[0].output_axes == (0,)
+
+    # A longer axis has several entries per unit. With two units it runs 0 0 1 1 (order "C") if it reads a flattened
+    # feature map with channels first. Otherwise it runs 0 1 0 1 (order "F").
+    unit_axes = []
+    for name, axis in dict.fromkeys(producer_pairs + vector_pairs + consumer_pairs):
+        order = "C" if has_channels_first and (name, axis) in consumer_pairs else "F"
+        indices_by_unit = np.arange(network.arrays[name].shape[axis]).reshape(unit_count, -1, order=order)
+        unit_axes.append(UnitAxis(name, axis, indices_by_unit))
 
     has_activation = any(node.operation not in _AFFINE_OPS for node in nodes if not node.layer)
-    return UnitGroup(unit_count, tuple(producers), tuple(consumers), tuple(members), has_activation)
+    return UnitGroup(unit_count, tuple(producers), tuple(consumers), tuple(unit_axes), has_activation)
 
 
 def _find_vector_axes(network: Network, names: Sequence[str], lengths: Sequence[int]) -> list[tuple[str, int]]:
@@ -224,26 +236,29 @@ def _is_channelwise(
 
     **Arguments:**
     - `component`: the indices of the nodes in that part.
-    - `producers`: the layers among these nodes.
-    - `consumers`: the layers that read these nodes.
+    - `producers`: the layers inside that part, which compute the channels.
+    - `consumers`: the layers after that part, which read the channels.
     """
-    # The network branches here if there are more consumers than ungrouped producers. Several of both are fine, as in a
-    # squeeze-and-excitation gate.
-    has_branch = len(consumers) > sum(layer.groups == 1 for layer in producers)
-    is_output = any(number in graph.output_nodes for number in component)
+    # The data flow forks if more layers read the channels than compute them. Grouped convolutions do not count, since
+    # they only pass channels on.
+    ungrouped_producer_count = sum(layer.groups == 1 for layer in producers)
+    has_fork = len(consumers) > ungrouped_producer_count
+    is_output = any(node_index in graph.output_nodes for node_index in component)
 
-    # Channels cannot be located in a layer that is a part of a fused matrix, or that has several output axes.
+    # The channels cannot be located in the weights of the following kinds of layers.
     layers = (*producers, *consumers)
-    is_packed = any(layer.part or len(layer.output_axes) != 1 for layer in layers)
+    has_slice_of_fused_matrix = any(layer.part is not None for layer in layers)
+    has_several_output_axes = any(len(layer.output_axes) != 1 for layer in layers)
     has_unequal_expert_counts = len({layer.experts for layer in layers}) > 1
-    if has_branch or is_output or is_packed or has_unequal_expert_counts:
+    if has_fork or is_output or has_slice_of_fused_matrix or has_several_output_axes or has_unequal_expert_counts:
         return False
 
-    for number in component:
-        node = graph.nodes[number]
+    # No operation between the layers may add a residual stream or mix channels.
+    for node_index in component:
+        node = graph.nodes[node_index]
         if node.layer:
             continue
-        if _is_residual_sum(graph, number) or _CHANNEL_MIXING_PATTERN.search(node.operation):
+        if _is_residual_sum(graph, node_index) or _CHANNEL_MIXING_PATTERN.search(node.operation):
             return False
     return True
 

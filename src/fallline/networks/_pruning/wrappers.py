@@ -47,34 +47,38 @@ def check_plain_weights(module: Model) -> None:
             raise InputError("model", got=f"one that is quantized, as in {name}", expected=expected)
 
 
-def _is_quantized(layer: Model) -> bool:
-    """Whether a module is quantized: it is marked as such, or its own weights are integers, 8-bit numbers or packed."""
+def _is_quantized(module: Model) -> bool:
+    """Whether a PyTorch module is marked as quantized, or has quantized weights. Its submodules are not inspected."""
     torch = import_torch()
 
     # PyTorch's quantized layers and the quantized models of Transformers have these attributes.
-    if hasattr(layer, "_packed_params") or getattr(layer, "hf_quantizer", None) is not None:
+    if hasattr(module, "_packed_params") or getattr(module, "hf_quantizer", None) is not None:
         return True
 
     def is_quantized_parameter(tensor: Tensor) -> bool:
-        """Whether a parameter has a type of 8 bits, an integer type for packing, or a quantization library's class."""
-        is_narrow = tensor.element_size() == 1 and tensor.dtype != torch.bool
-        is_wrapped = type(tensor).__module__.startswith(("torchao", "optimum.quanto"))
-        return is_narrow or is_wrapped or tensor.dtype in (torch.int16, torch.int32)
+        """Whether a parameter has a dtype or a class that only quantized weights have."""
+        has_8_bits = tensor.element_size() == 1 and tensor.dtype != torch.bool
+        is_from_quantization_library = type(tensor).__module__.startswith(("torchao", "optimum.quanto"))
+        is_packed = tensor.dtype in (torch.int16, torch.int32)  # Each such integer holds several small weights.
+        return has_8_bits or is_from_quantization_library or is_packed
 
     def is_quantized_buffer(tensor: Tensor) -> bool:
-        """Whether a buffer holds integers too large to be a mask (8 bits) or a table of indices (32 bits)."""
-        largest_ordinary = {torch.int8: 1, torch.uint8: 1, torch.int32: _PACKED_WEIGHT_THRESHOLD}.get(tensor.dtype)
-        return largest_ordinary is not None and int(tensor.max()) > largest_ordinary
+        """Whether a buffer holds quantized weights. Ordinary buffers of integers have smaller entries."""
+        if tensor.dtype in (torch.int8, torch.uint8):
+            return int(tensor.max()) > 1  # A mask has only zeros and ones.
+        if tensor.dtype == torch.int32:
+            return int(tensor.max()) > _PACKED_WEIGHT_THRESHOLD  # A table of indices stays below this.
+        return False
 
-    # The weights are matrices among the layer's parameters, or else among its buffers.
+    # The weights are matrices among the module's parameters, or else among its buffers.
     parameters = [
         parameter
-        for parameter in layer.parameters(recurse=False)
+        for parameter in module.parameters(recurse=False)
         if not torch.nn.parameter.is_lazy(parameter) and parameter.ndim > 1
     ]
     if parameters:
         return any(map(is_quantized_parameter, parameters))
-    buffers = [b for b in layer.buffers(recurse=False) if not torch.nn.parameter.is_lazy(b) and not b.is_meta]
+    buffers = [b for b in module.buffers(recurse=False) if not torch.nn.parameter.is_lazy(b) and not b.is_meta]
     return any(is_quantized_buffer(buffer) for buffer in buffers if buffer.ndim > 1 and buffer.numel())
 
 
@@ -94,10 +98,10 @@ def _is_peft_model(module: Model) -> bool:
 def prune_with_adapters(
     module: Model, where: Callable[[str], bool] | None, prune: Callable[[Model, Callable | None], PrunedModel]
 ) -> PrunedModel:
-    """Merge a model's PEFT adapters into a copy of its base model, and call `prune(base, where)` on that.
+    """Merge a model's PEFT adapters into a copy of its base model, and call `prune(base, where)` on that copy.
 
-    A `PeftModel` comes back as one, with new adapters that have no effect yet. Its `save_pretrained` stores the whole
-    model, since adapters alone would load onto the dense one.
+    If `module` is a `PeftModel`, the pruned model is wrapped as a `PeftModel` again. Its new adapters have no effect
+    until they are trained. Its `save_pretrained` stores the whole model, so that the pruned weights are not lost.
     """
     is_peft_model = _is_peft_model(module)
 
@@ -110,16 +114,18 @@ def prune_with_adapters(
 
     prefix = _PEFT_PREFIX if is_peft_model else ""
 
-    # Merging removes PEFT's levels from the paths of the weights, but `where` and the result use the old paths.
-    old_paths = {
-        _ADAPTER_PATH_PATTERN.sub("", name).removeprefix(prefix): name for name, _ in module.named_parameters()
-    }
+    # Merging shortens the paths of the weights, as from "base_model.model.fc.base_layer.weight" to "fc.weight". The
+    # user's `where` expects the long paths.
+    long_path_by_short_path = {}
+    for long_path, _ in module.named_parameters():
+        short_path = _ADAPTER_PATH_PATTERN.sub("", long_path).removeprefix(prefix)
+        long_path_by_short_path[short_path] = long_path
 
-    def select_by_old_path(name: str) -> bool:
-        return where is None or where(old_paths.get(name, name))
+    def select_by_old_path(short_path: str) -> bool:
+        return where is None or where(long_path_by_short_path.get(short_path, short_path))
 
     result = prune(merge_adapters(module), None if where is None else select_by_old_path)
-    return _add_identity_adapters(result, module, old_paths) if is_peft_model else result
+    return _add_identity_adapters(result, module, long_path_by_short_path) if is_peft_model else result
 
 
 def merge_adapters(module: Model) -> Model:
@@ -169,33 +175,36 @@ def _merge_layer(layer: Model) -> Model:
     return layer.base_layer
 
 
-def _add_identity_adapters(result: PrunedModel, original: Model, old_paths: dict[str, str]) -> PrunedModel:
-    """Wrap the pruned base model in new adapters like those of the `original` PEFT model, which have no effect yet.
+def _add_identity_adapters(result: PrunedModel, original: Model, wrapper_paths: dict[str, str]) -> PrunedModel:
+    """Wrap the pruned base model in new PEFT adapters that start as the identity.
 
-    Return the result with the wrapped model, and with its masks, layers and removed blocks named by their paths in the
-    wrapper. `old_paths` maps a weight's path in the base model to that in the wrapper.
+    The adapters have the configuration of the `original` PEFT model. `wrapper_paths` maps the path of each weight in
+    the base model to its path in the wrapped model.
+
+    Return the result with the wrapped model. Its masks, layers and removed blocks are renamed to the new paths.
     """
     peft = importlib.import_module("peft")
 
     # Wrapping renames the parameters but keeps the objects, so their masks are found again by identity.
     masks_by_id = {id(p): result.mask[name] for name, p in result.model.named_parameters() if name in result.mask}
 
+    # With these options set to True, PEFT initializes the adapters so that they do not change the outputs.
     config = copy.deepcopy(original.active_peft_config)
     for name in vars(config):
-        if name in ("init_lora_weights", "init_weights", "init_ia3_weights"):  # True means without effect
+        if name in ("init_lora_weights", "init_weights", "init_ia3_weights"):
             setattr(config, name, True)
     with preserving_random_state(0):
         model = peft.get_peft_model(result.model, config, original.active_adapters[0])
     model.train(original.training)
 
-    # Adapters that are saved alone would load onto the dense model, so saving must store the merged one.
+    # PEFT would save only the adapters, and so lose the pruned weights. Save the whole model instead.
     model.save_pretrained = functools.partial(_save_merged, model)
 
     # The new adapters' parameters are not pruned.
     mask = {}
     for name, parameter in model.named_parameters():
         mask[name] = masks_by_id.get(id(parameter), import_torch().ones(parameter.shape, dtype=bool).numpy())
-    layers = tuple(layer._replace(name=old_paths.get(layer.name, layer.name)) for layer in result.layers)
+    layers = tuple(layer._replace(name=wrapper_paths.get(layer.name, layer.name)) for layer in result.layers)
     removed = tuple(_PEFT_PREFIX + path for path in result.removed)
     return dataclasses.replace(result, model=model, mask=mask, layers=layers, removed=removed)
 

@@ -34,30 +34,44 @@ _Monomial = tuple[int, ...]
 
 
 def product_network(factors: int = 2, accuracy: int = 10) -> DenseNetwork:
-    """Build a ReLU network that multiplies so many `factors` from [0, 1].
+    """Build a ReLU network that multiplies its inputs, which are numbers in [0, 1].
 
-    With two factors the error is at most 2^−`accuracy`, and 0 where one of them is 0. Its arrays are NumPy's, in
-    float64; call it within `jax.enable_x64(True)` for errors below 1e-6.
+    `factors` is the number of inputs. With two factors the error is at most 2^−`accuracy`, and the result is exact if a
+    factor is 0. The network's weights are NumPy arrays of float64. For errors below 1e-6, call the network within
+    `jax.enable_x64(True)`.
     """
     check_count("factors", factors, 1)
     check_count("accuracy", accuracy, 1)
     multiply_pair = _build_pair_product(accuracy)
-    pair_depth = len(multiply_pair.weights) - 1
 
-    # Each stage of a binary tree multiplies neighbors. `after(f, g)` is the network f ∘ g, rows of the identity matrix
-    # select its inputs, and `beside` runs networks in parallel.
+    # The product is a binary tree. The first stage is the identity, and each further stage halves the number of values.
     stages = [affine_map(np.eye(factors))]
     value_count = factors
     while value_count > 1:
-        selectors = np.eye(value_count)
-        branches = [after(multiply_pair, affine_map(selectors[i : i + 2])) for i in range(0, value_count - 1, 2)]
-
-        # A last number without a partner passes through identity layers of the same depth.
-        if value_count % 2:
-            branches.append(after(pass_on(1, pair_depth, nonnegative=True), affine_map(selectors[-1:])))
-        stages.append(beside(branches))
-        value_count = len(branches)
+        stages.append(_build_neighbor_products(multiply_pair, value_count))
+        value_count = math.ceil(value_count / 2)
     return composed(stages)
+
+
+def _build_neighbor_products(multiply_pair: DenseNetwork, input_count: int) -> DenseNetwork:
+    """Build the network (x₁, x₂, x₃, x₄, …) ↦ (x₁x₂, x₃x₄, …) from a network that multiplies two numbers.
+
+    If `input_count` is odd, the last input is passed on unchanged. The inputs must be nonnegative.
+    """
+    unit_vectors = np.eye(input_count)
+    branches = []
+    for first in range(0, input_count - 1, 2):
+        select_pair = affine_map(unit_vectors[first : first + 2])
+        branches.append(after(outer=multiply_pair, inner=select_pair))
+
+    if input_count % 2:
+        hidden_layer_count = len(multiply_pair.weights) - 1
+        identity_network = pass_on(width=1, depth=hidden_layer_count, nonnegative=True)
+        select_last = affine_map(unit_vectors[-1:])
+        branches.append(after(outer=identity_network, inner=select_last))
+
+    # Run all branches side by side on the same input.
+    return beside(branches)
 
 
 def _build_pair_product(accuracy: int) -> DenseNetwork:
@@ -67,18 +81,29 @@ def _build_pair_product(accuracy: int) -> DenseNetwork:
 
         x y = g((x − y + 1)/2) − g((x + y)/2) + (x + y)/2 − 1/4.
     """
-    parabola = _build_parabola(accuracy + 1)
-    shifted_difference = affine_map([[0.5, -0.5]], 0.5)
-    mean = affine_map([[0.5, 0.5]])
-    identity = pass_on(width=1, depth=accuracy + 1, nonnegative=True)
+    depth = accuracy + 1
+    parabola = _build_parabola(depth)
+    shifted_difference = affine_map([[0.5, -0.5]], 0.5)  # (x − y + 1)/2
+    mean = affine_map([[0.5, 0.5]])  # (x + y)/2
 
-    # `after(f, g)` is the network f ∘ g, and `beside` runs networks in parallel. The three terms are then added up.
-    terms = beside([after(parabola, shifted_difference), after(parabola, mean), after(identity, mean)])
-    product = after(affine_map([[1.0, -1.0, 1.0]], -0.25), terms)
+    # The third term is linear. Identity layers give it the same depth as the two parabolas.
+    identity_layers = pass_on(width=1, depth=depth, nonnegative=True)
+    first_term = after(outer=parabola, inner=shifted_difference)
+    second_term = after(outer=parabola, inner=mean)
+    third_term = after(outer=identity_layers, inner=mean)
 
-    # These layers compute 1 − max(1 − max(v, 0), 0), which clips the product v to [0, 1].
-    clip = relu_layers(weights=[[[1.0]], [[-1.0]], [[-1.0]]], biases=[[0.0], [1.0], [1.0]])
-    return after(clip, product)
+    # Compute the three terms side by side, and add them with their signs.
+    signed_sum = affine_map([[1.0, -1.0, 1.0]], -0.25)
+    product = after(outer=signed_sum, inner=beside([first_term, second_term, third_term]))
+    return after(outer=_build_unit_interval_clip(), inner=product)
+
+
+def _build_unit_interval_clip() -> DenseNetwork:
+    """Build the ReLU network that clips a number v to [0, 1].
+
+    Its three layers compute a = max(v, 0), then b = max(1 − a, 0), and finally the output 1 − b.
+    """
+    return relu_layers(weights=[[[1.0]], [[-1.0]], [[-1.0]]], biases=[[0.0], [1.0], [1.0]])
 
 
 def _build_parabola(terms: int) -> DenseNetwork:
@@ -101,16 +126,26 @@ def hat_network(
 ) -> DenseNetwork:
     """Build a network that approximates a function on [0, 1]^d by its Taylor polynomials at the points of a grid.
 
-    It is Σ P_p(x) Π_j max(1 − M |x_j − p_j|, 0) over the grid's points p, where P_p is the Taylor polynomial at p of
-    the largest degree below β. For a function with Hölder exponent β the error falls like M^−β, until that of the
-    products is reached, which is of the order 2^−`accuracy` times the coefficients of the polynomials. For β ≤ 1 the
-    polynomials are the values fn(p). Weights are not kept within ±1, for which the paper spends further layers.
+    Let the function have the Hölder exponent β, and let the grid have M intervals along each axis. The network computes
 
-    **Arguments:** `fn` — from a vector to a number, written with JAX if β > 1; `dimension` — d; `intervals` — M, along
-    each axis; `accuracy` — as for `product_network`; `smoothness` — β, at most 6.
+        Σ_p P_p(x) hat_p(x),    hat_p(x) = Π_j max(1 − M |x_j − p_j|, 0).
+
+    The sum runs over the grid points p, and P_p is the Taylor polynomial at p of the largest degree below β. For β ≤ 1
+    the polynomials are the values fn(p).
+
+    The error falls like M^−β, down to a floor. The floor arises because a ReLU network multiplies only approximately.
+    It is of the order 2^−`accuracy` times the coefficients of the polynomials. Schmidt-Hieber (2020) adds layers to
+    keep all weights within ±1, which this network does not do.
+
+    **Arguments:**
+    - `fn`: a function from a vector to a number. It must be written with JAX if β > 1.
+    - `dimension`: the number d of inputs.
+    - `intervals`: the number M.
+    - `accuracy`: the accuracy of each multiplication, as for `product_network`.
+    - `smoothness`: the exponent β, at most 6.
 
     **Raises:** `InputError` for a grid of more than 4,096 points, for a network too large for the memory, and for a
-    function that returns something else or has no finite derivatives on the grid.
+    function that does not return one number or has no finite derivatives on the grid.
     """
     check_count("dimension", dimension, 1)
     check_count("intervals", intervals, 1)
@@ -125,17 +160,17 @@ def hat_network(
     grid = grid_indices / intervals
     values = _evaluate_on_grid(fn, grid)
 
-    # The error of the products is in proportion to the values, so an offset that dwarfs their variation is added last.
+    # The error of a multiplication grows with the values. So a large common offset is removed now and added last.
     has_large_offset = np.abs(values).min() > np.ptp(values)
     offset = float(np.median(values)) if has_large_offset else 0.0
     values = values - offset
 
-    # This network has one output for each grid point: its hat function. `after(f, g)` is the network f ∘ g.
+    # This network has one output for each grid point p, which is hat_p(x).
     hats = _build_hats(grid_indices, intervals, accuracy)
 
     # Constant polynomials need no further products: the output layer weighs the hats by the values.
     if degree == 0:
-        return after(affine_map(values[None], offset), hats)
+        return after(outer=affine_map(values[None], offset), inner=hats)
 
     # Row p of the coefficients expands the Taylor polynomial at grid point p in the monomials of x.
     monomials = _list_monomials(dimension, degree)
@@ -152,20 +187,23 @@ def _list_monomials(dimension: int, degree: int) -> list[_Monomial]:
 def _check_network_size(dimension: int, intervals: int, degree: int, accuracy: int) -> None:
     """Raise `InputError` if the grid of `hat_network` has too many points, or its network would not fit into memory.
 
-    The grid has so many `intervals` along each axis, and `degree` is that of the Taylor polynomials. The size is
-    estimated from the number of subnetworks that multiply two numbers, each about `accuracy` layers deep.
+    For each grid point, the network multiplies one piecewise linear factor per axis and a Taylor polynomial of the
+    given `degree`. `intervals` is the number of grid intervals along each axis. The size is estimated from the number
+    of multiplications, each of which is a small subnetwork.
     """
     point_count = (intervals + 1) ** dimension
     if point_count > _MAX_GRID_POINTS:
         raise InputError("intervals", got=f"a grid of {point_count:,} points", expected=f"at most {_MAX_GRID_POINTS:,}")
 
-    # A hat multiplies one factor for each axis, and is itself multiplied by its polynomial unless that is constant.
-    products_per_point = dimension if degree > 0 else dimension - 1
+    # Multiplying k factors takes k − 1 multiplications. A constant polynomial is no factor.
+    factors_per_point = dimension + 1 if degree > 0 else dimension
+    products_per_point = factors_per_point - 1
 
-    # A monomial is a tuple of its factors, and needs one product less than it has factors.
-    monomial_products = sum(len(monomial[1:]) for monomial in _list_monomials(dimension, degree))
+    # The monomials are shared by all polynomials. Each monomial is a tuple of its factors.
+    monomial_products = sum(max(len(factors) - 1, 0) for factors in _list_monomials(dimension, degree))
     product_count = point_count * products_per_point + monomial_products
 
+    # A multiplication has accuracy + 1 hidden layers for the product, and two more that clip it to [0, 1].
     layer_count = accuracy + 3
     nbytes = 8.0 * layer_count * (_PRODUCT_WIDTH * product_count) ** 2  # dense layers of float64
     check_fits_in_memory("intervals", f"a network of {product_count:,} products", nbytes, "take fewer")
@@ -190,29 +228,46 @@ def _blend_polynomials(
 def _build_hats(grid_indices: np.ndarray, intervals: int, accuracy: int) -> DenseNetwork:
     """Build the network whose outputs are the hats Π_j max(1 − M |x_j − p_j|, 0), one for each grid point p.
 
-    M is the number of `intervals` along each axis, and each row of `grid_indices` is M p. The products have the error
-    that `accuracy` sets in `product_network`.
+    M is the number of `intervals` along each axis. Each row of `grid_indices` has the integer coordinates of one grid
+    point, from 0 to M. The products have the error that `accuracy` sets in `product_network`.
     """
     dimension = grid_indices.shape[1]
+    nodes_per_axis = intervals + 1
+    axis_hats = _build_one_dimensional_hats(dimension, intervals)
+
+    # The factor for node i on axis j is output number j · nodes_per_axis + i of `axis_hats`.
+    factor_indices_by_point = grid_indices + nodes_per_axis * np.arange(dimension)
+    unit_vectors = np.eye(dimension * nodes_per_axis)
+
+    # For each grid point, select its factors and multiply them. These subnetworks run side by side.
+    multiply = product_network(dimension, accuracy)
+    point_hats = []
+    for factor_indices in factor_indices_by_point:
+        select_factors = affine_map(unit_vectors[factor_indices])
+        point_hats.append(after(outer=multiply, inner=select_factors))
+    return after(outer=beside(point_hats), inner=axis_hats)
+
+
+def _build_one_dimensional_hats(dimension: int, intervals: int) -> DenseNetwork:
+    """Build the network whose outputs are max(1 − M |x_j − p|, 0), for each axis j and each node p = 0, 1/M, …, 1.
+
+    M is the number of `intervals`. The outputs are ordered by axis, and then by node.
+    """
     nodes = np.arange(intervals + 1) / intervals
-
-    # First build the one-dimensional hats, ordered by axis and then by node. The first layer has max(x − p, 0) and
-    # max(p − x, 0), whose sum is |x − p|. The second has max(1 − M |x − p|, 0).
-    repeat_coordinates = np.kron(np.eye(dimension), np.ones((len(nodes), 1)))
     centers = np.tile(nodes, dimension)
+    repeat_coordinates = np.repeat(np.eye(dimension), len(nodes), axis=0)  # This matrix repeats x_j for each node.
     identity = np.eye(len(centers))
-    add_both_sides = np.concatenate([identity, identity], axis=1)
-    axis_hats = relu_layers(
-        weights=[np.concatenate([repeat_coordinates, -repeat_coordinates]), -intervals * add_both_sides, identity],
-        biases=[np.concatenate([-centers, centers]), np.ones(len(centers)), np.zeros(len(centers))],
-    )
 
-    # The hat of a grid point multiplies one of these from each axis, which rows of the identity matrix select.
-    # `after(f, g)` is the network f ∘ g, and `beside` runs networks in parallel.
-    product = product_network(dimension, accuracy)
-    selectors = identity[grid_indices + len(nodes) * np.arange(dimension)]
-    point_hats = beside([after(product, affine_map(selector)) for selector in selectors])
-    return after(point_hats, axis_hats)
+    # The first layer computes max(x − p, 0) and max(p − x, 0), whose sum is |x − p|.
+    first_weights = np.concatenate([repeat_coordinates, -repeat_coordinates])
+    first_biases = np.concatenate([-centers, centers])
+
+    # The second layer computes max(1 − M |x − p|, 0). The linear output layer passes that on.
+    add_both_sides = np.concatenate([identity, identity], axis=1)
+    return relu_layers(
+        weights=[first_weights, -intervals * add_both_sides, identity],
+        biases=[first_biases, np.ones(len(centers)), np.zeros(len(centers))],
+    )
 
 
 def _build_monomials(monomials: list[_Monomial], dimension: int, accuracy: int) -> DenseNetwork:

@@ -149,19 +149,24 @@ def shallow_to_cnn(model: PyTree, filter_length: int = 4, radius: float = 1.0) -
 def ridge_network(
     fn: Callable[[Array], Array], dimension: int, units: int = 40, *, radius: float = 1.0, key: Array | int = 0
 ) -> DenseNetwork:
-    """Approximate a smooth function by random ReLU units, with outputs from least squares.
+    """Approximate a smooth function by one hidden layer of random ReLU units.
 
-    **Arguments:** `fn` — from a vector of `dimension` entries, each within ±`radius`, to a number; `units` — m; `key` —
-    a JAX PRNG key or an integer seed.
+    Each unit is max(ξᵀx − t, 0), with a random direction ξ and a random threshold t. Only the output weights are
+    fitted, by least squares at random points.
 
-    **Raises:** `InputError` for a function that fails or returns something else.
+    **Arguments:**
+    - `fn`: a function from a vector of `dimension` entries, each within ±`radius`, to a number.
+    - `units`: the number of hidden units.
+    - `key`: a JAX PRNG key or an integer seed.
+
+    **Raises:** `InputError` for a function that fails or does not return one number.
     """
     check_count("dimension", dimension, 1)
     check_count("units", units, 1)
     check_positive("radius", radius)
     direction_key, threshold_key, point_key = jax.random.split(as_random_key(key, "ridge_network"), 3)
 
-    # With directions of 1-norm 1, every threshold lies within the range of its unit's input.
+    # With ‖ξ‖₁ = 1, the product ξᵀx ranges over ±radius. The thresholds are drawn from that same range.
     directions = jax.random.normal(direction_key, (units, dimension))
     directions /= jnp.sum(jnp.abs(directions), axis=1, keepdims=True)
     thresholds = jax.random.uniform(threshold_key, (units,), minval=-radius, maxval=radius)
@@ -227,24 +232,26 @@ def _build_deep_network(shallow: DenseNetwork, filter_length: int, radius: float
     thresholds = np.zeros(unit_count) if hidden_bias is None else -np.asarray(hidden_bias)
     offset = np.zeros(len(outer_weights)) if output_bias is None else np.asarray(output_bias)
 
-    # The long filter concatenates the reversed directions. Its output has ξ_kᵀx at the index `unit_positions[k]`.
+    # A convolution reverses its filter, so the long filter concatenates the reversed directions. Its output has ξ_kᵀx
+    # at the index where direction k ends. Zeros at the back of the filter are trimmed.
     long_filter = np.trim_zeros(directions[:, ::-1].ravel(), trim="b")
     unit_positions = dimension * np.arange(1, unit_count + 1) - 1
 
-    # The short filters, applied in turn, give the long filter divided by `gain`. Each layer subtracts its bias.
-    filters, gain = _factor_filter(long_filter, max_degree=filter_length - 1)
+    # The short filters, applied in turn, give the long filter divided by the number `filter_scale`.
+    filters, filter_scale = _factor_filter(long_filter, max_degree=filter_length - 1)
     biases = _make_linearizing_biases(filters, dimension, radius)
     width = biases.shape[1]
 
-    # The last layer applies the thresholds, and the output weights read the positions of the units.
-    is_inside = unit_positions < width
-    biases[-1, unit_positions[is_inside]] += thresholds[is_inside] / gain
-    output_weights = np.zeros((len(outer_weights), width))
-    output_weights[:, unit_positions[is_inside]] = outer_weights[:, is_inside] * gain
+    # If the last units have zero directions, the trimming has dropped them. Their constant outputs go into the offset.
+    is_dropped = unit_positions >= width
+    dropped_outputs = np.maximum(-thresholds[is_dropped], 0)
+    total_offset = offset + outer_weights[:, is_dropped] @ dropped_outputs
 
-    # Trailing units with zero directions were trimmed from the filter. Their constant outputs go into the offset.
-    trimmed_outputs = np.maximum(-thresholds[~is_inside], 0)
-    total_offset = offset + outer_weights[:, ~is_inside] @ trimmed_outputs
+    # A layer computes max(filter ∗ h − bias, 0), so the last bias applies the thresholds. The output layer applies β.
+    kept_positions = unit_positions[~is_dropped]
+    biases[-1, kept_positions] += thresholds[~is_dropped] / filter_scale
+    output_weights = np.zeros((len(outer_weights), width))
+    output_weights[:, kept_positions] = outer_weights[:, ~is_dropped] * filter_scale
 
     padded_filters = np.stack([np.pad(taps, (0, filter_length - len(taps))) for taps in filters])
     return ExpandingConvNet(
@@ -260,23 +267,26 @@ def _make_linearizing_biases(
 ) -> Float[np.ndarray, "layers width"]:
     """Choose biases with which no ReLU before the last layer clips, for inputs of length `dimension` within ±`radius`.
 
-    A layer computes max(filter ∗ h − bias, 0). Its bias removes what the previous layer's constant contributes, and
-    adds a new constant: radius times the 1-norm of the filters so far, which bounds the convolved input. Return a row
-    of biases for each layer, padded with zeros to the width of the last.
+    Layer j computes h_j = max(w_j ∗ h_(j−1) − b_j, 0), with the filter w_j. Let P_j be the convolution of the first j
+    filters. The shift s_j = radius ‖P_j‖₁ bounds |P_j ∗ x|, so that
+
+        b_j = w_j ∗ s_(j−1) − s_j    gives    h_j = P_j ∗ x + s_j ≥ 0.
+
+    The last layer gets no shift. Return a row of biases for each layer, padded with zeros to the width of the last.
     """
     width = dimension + sum(len(taps) - 1 for taps in filters)
     biases = np.zeros((len(filters), width))
     combined_filter = np.ones(1)
-    added_constant = np.zeros(dimension)
+    shift = np.zeros(dimension)
 
-    # Each `bias` is a row of `biases`, and is filled in place.
-    for bias, taps in zip(biases, filters, strict=True):
+    for layer, taps in enumerate(filters):
         combined_filter = np.convolve(combined_filter, taps)
-        incoming_constant = np.convolve(added_constant, taps)
-        added_constant = np.full(len(incoming_constant), radius * np.sum(np.abs(combined_filter)))
-        bias[: len(added_constant)] = incoming_constant - added_constant
+        convolved_old_shift = np.convolve(shift, taps)
+        shift = np.full(len(convolved_old_shift), radius * np.sum(np.abs(combined_filter)))
+        biases[layer, : len(shift)] = convolved_old_shift - shift
 
-    biases[-1] += added_constant  # the last layer adds no constant
+    # The loop has subtracted a shift from the last bias too. Undo that.
+    biases[-1] += shift
     return biases
 
 

@@ -90,26 +90,37 @@ class Architecture(NamedTuple):
 
 
 def composition_rate(examples: int, inputs: Sequence[float], smoothness: Sequence[float]) -> float:
-    """Compute φ_n = max n^(−2β*/(2β* + t)), the order of the best mean squared error for a composition of functions.
+    """Compute the order φ_n of the best mean squared error when a composition of functions is learned from n examples.
 
-    **Arguments:** `examples` — n; `inputs` — for each gᵢ how many variables its components use, tᵢ; `smoothness` —
-    their Hölder exponents βᵢ. A sum of functions of one variable each is `([1, d], [β, large])`.
+    Let f = g_q ∘ ⋯ ∘ g_0. Each component of gᵢ depends on tᵢ variables and has the Hölder exponent βᵢ. Then
+
+        φ_n = maxᵢ n^(−2βᵢ*/(2βᵢ* + tᵢ)),    βᵢ* = βᵢ Π_(j > i) min(βⱼ, 1).
+
+    For example, take f(x) = h₁(x₁) + ⋯ + h_d(x_d). Here g_0 applies the functions h, each of one variable, and g_1 sums
+    d numbers. So `inputs` is [1, d], and `smoothness` is the exponent of the h followed by any large number.
+
+    **Arguments:**
+    - `examples`: the number n.
+    - `inputs`: the numbers of variables tᵢ.
+    - `smoothness`: the exponents βᵢ.
 
     **Raises:** `InputError` for lists of different lengths, and numbers out of range.
     """
     check_count("examples", examples, 1)
-    dimensions = _as_positive_list("inputs", inputs)
+    variable_counts = _as_positive_list("inputs", inputs)
     exponents = _as_positive_list("smoothness", smoothness)
-    if len(dimensions) != len(exponents):
+    if len(variable_counts) != len(exponents):
         raise InputError(
-            "smoothness", got=f"{len(exponents)} numbers", expected=f"one for each of the {len(dimensions)} functions"
+            "smoothness",
+            got=f"{len(exponents)} numbers",
+            expected=f"one for each of the {len(variable_counts)} functions",
         )
-    if min(dimensions) < 1:
-        raise InputError("inputs", got=f"{min(dimensions):g}", expected="at least 1 variable for each function")
+    if min(variable_counts) < 1:
+        raise InputError("inputs", got=f"{min(variable_counts):g}", expected="at least 1 variable for each function")
 
     # Each function of the composition has its own rate, and the slowest decides.
     rates = []
-    for index, (beta, t) in enumerate(zip(exponents, dimensions, strict=True)):
+    for index, (beta, t) in enumerate(zip(exponents, variable_counts, strict=True)):
         # Each later function with an exponent below 1 lowers the effective smoothness β* of this one.
         effective_beta = beta * math.prod(min(later, 1) for later in exponents[index + 1 :])
         rates.append(examples ** (-2 * effective_beta / (2 * effective_beta + t)))
@@ -205,13 +216,17 @@ def sparse_relu(
     """Fit a sparse ReLU network by least squares.
 
     **Arguments:**
-    - `X`, `y`: an array with one example in each row, and one number for each.
-    - `x0`: a network to begin with, which says how many layers and units there are: an Equinox or Flax NNX model, or
-      a list of `(weights, bias)`. One that fits no better than the mean only gives its sizes. By default two hidden
-      layers of 40 units. Or what `architecture` returns: then the layers have at least its width, and 1, 2, 4 and 8
-      times its nonzero weights are tried. The time grows with the square of that width.
-    - `nonzeros`: s. By default 100, 30, 10 and 5% of the weights are tried on a fifth of the examples.
-    - `starts`: trainings for each s, from different weights; `steps` of each.
+    - `X`: an array with one example in each row.
+    - `y`: one target number for each example.
+    - `x0`: sets the sizes of the layers. By default there are two hidden layers of 40 units. It may be:
+        - An Equinox or Flax NNX model, or a list of `(weights, bias)`. If this network fits the data better than their
+          mean does, its weights also serve as an initial point.
+        - The result of `architecture`. The layers then have at least its width, and 1, 2, 4 and 8 times its number of
+          nonzero weights are tried. The time grows with the square of that width.
+    - `nonzeros`: the number of weights that may be nonzero. By default 100%, 30%, 10% and 5% of the weights are tried.
+      A fifth of the examples is held out to choose the best network.
+    - `starts`: the number of trainings, from different initial weights, for each number of nonzero weights.
+    - `steps`: the number of steps of each training.
     - `key`: a JAX PRNG key or an integer seed.
     - `progress`: as for `minimize`.
 
@@ -240,15 +255,18 @@ def sparse_relu(
     nonzero_counts = _choose_nonzero_counts(nonzeros, x0, weight_count)
     _check_memory(weight_count, len(nonzero_counts), starts)
 
-    # The training sees inputs in [0, 1] and standardized targets. The first key shuffles the data, and each other one
-    # draws an initial network. `output_factors` undo the scaling of a user's network to weights within ±1.
+    # The training sees inputs in [0, 1] and standardized targets.
     scaling = _Scaling.from_data(rows, targets)
+
+    # The first key shuffles the data, and each other key draws an initial network. The weights must lie within ±1, so
+    # the user's network is scaled down. A factor on each network's output makes up for that.
     keys = jax.random.split(as_random_key(key, "sparse_relu"), starts + 1)
     networks, output_factors = _make_initial_networks(user_network, layer_sizes, scaling, rows, targets, keys[1:])
     order = generator(keys[0], "sparse_relu").permutation(len(rows))
     held_out, training = np.split(order, [len(rows) // _HELD_OUT_EVERY])
 
-    # All initial networks are trained for all numbers of nonzero weights at once, stacked on a leading axis.
+    # There is one run for each pair of a number of nonzero weights and an initial network. All runs train at once.
+    run_networks = [network for _ in nonzero_counts for network in networks]
     run_nonzeros = np.repeat(nonzero_counts, starts)
     run_factors = np.tile(output_factors, len(nonzero_counts))
     task = _Task(
@@ -258,7 +276,7 @@ def sparse_relu(
         targets=jnp.asarray(scaling.scale_targets(targets)[training]),
         key=keys[0],
     )
-    trained, status = _train_all_networks(networks * len(nonzero_counts), task, int(steps))
+    trained, status = _train_all_networks(run_networks, task, int(steps))
 
     # Convert each trained network back to the units of the data, and keep the one with the least held-out error.
     runs = [
@@ -409,13 +427,7 @@ def _make_initial_networks(
     Return the networks, and a factor by which the output of each network must be multiplied. The factor is 1 for a
     random network. For the user's network, the factor makes up for scaling its weights down to [−1, 1].
     """
-    # Scaling the inputs by this mask sets the weights of constant input columns to 0.
-    is_varying = scaling.ranges > 0
-    no_shift = 0 * scaling.minima
-    networks = [
-        _compose_affine(_draw_network(key, layer_sizes), scale=is_varying, shift=no_shift, factor=1, offset=0)
-        for key in keys
-    ]
+    networks = [_ignore_constant_inputs(_draw_network(key, layer_sizes), scaling) for key in keys]
     output_factors = np.ones(len(keys))
     if user_network is None or not scaling.target_deviation:
         return networks, output_factors
@@ -423,15 +435,26 @@ def _make_initial_networks(
     # Rewrite the user's network for the scaled data. There, predicting the mean has a mean squared error of 1.
     scaled_network = _compose_affine(
         user_network,
-        scale=scaling.ranges,
-        shift=scaling.minima,
-        factor=1 / scaling.target_deviation,
-        offset=-scaling.target_mean / scaling.target_deviation,
+        input_scale=scaling.ranges,
+        input_shift=scaling.minima,
+        output_scale=1 / scaling.target_deviation,
+        output_shift=-scaling.target_mean / scaling.target_deviation,
     )
     errors = _predict(scaled_network, scaling.scale_inputs(rows)) - scaling.scale_targets(targets)
     if np.mean(errors**2) < 1:
-        networks[0], output_factors[0] = _limit_weights_to_one(_balance_units(scaled_network))
+        # First even out each unit's incoming and outgoing weights, which leaves the network's function unchanged.
+        balanced_network = _balance_units(scaled_network)
+        networks[0], output_factors[0] = _limit_weights_to_one(balanced_network)
     return networks, output_factors
+
+
+def _ignore_constant_inputs(network: DenseNetwork, scaling: _Scaling) -> DenseNetwork:
+    """Return the network with zero weights for the input columns that are constant in the data."""
+    is_varying = scaling.ranges > 0
+    no_shift = 0 * scaling.minima
+
+    # Multiplying each input by 1 or 0 keeps or removes its weights.
+    return _compose_affine(network, input_scale=is_varying, input_shift=no_shift, output_scale=1, output_shift=0)
 
 
 def _predict(network: DenseNetwork, rows: np.ndarray) -> np.ndarray:
@@ -471,10 +494,10 @@ def _evaluate_candidate(
     # The converted network is x ↦ factor · network(scale · x + shift) + offset.
     converted = _compose_affine(
         network,
-        scale=scaling.inverse_ranges,
-        shift=-scaling.minima * scaling.inverse_ranges,
-        factor=output_factor * scaling.target_deviation,
-        offset=scaling.target_mean,
+        input_scale=scaling.inverse_ranges,
+        input_shift=-scaling.minima * scaling.inverse_ranges,
+        output_scale=output_factor * scaling.target_deviation,
+        output_shift=scaling.target_mean,
     )
     if not scaling.target_deviation:  # Constant targets are fitted exactly.
         return _TrainedCandidate(converted, held_out_error=0.0, max_nonzeros=max_nonzeros, num_nonzeros=num_nonzeros)
@@ -651,12 +674,12 @@ def _limit_weights_to_one(network: DenseNetwork) -> tuple[DenseNetwork, float]:
 
 
 def _compose_affine(
-    network: DenseNetwork, scale: np.ndarray, shift: np.ndarray, factor: float, offset: float
+    network: DenseNetwork, input_scale: np.ndarray, input_shift: np.ndarray, output_scale: float, output_shift: float
 ) -> DenseNetwork:
-    """Return the network x ↦ factor · f(scale · x + shift) + offset, where f is `network`.
+    """Return the network x ↦ output_scale · f(input_scale · x + input_shift) + output_shift, where f is `network`.
 
-    Only the first and the last layer change. `scale` and `shift` have an entry for each input, and missing biases
-    become zeros.
+    Only the first and the last layer change. `input_scale` and `input_shift` have an entry for each input, and missing
+    biases become zeros.
     """
     weights = list(network.weights)
     biases = [
@@ -666,8 +689,8 @@ def _compose_affine(
     as_array = functools.partial(jnp.asarray, dtype=jnp.asarray(weights[0]).dtype)
 
     # The bias takes up the shift with the weights as they were, before these are scaled.
-    biases[0] = biases[0] + weights[0] @ as_array(shift)
-    weights[0] = weights[0] * as_array(scale)
-    weights[-1] = as_array(factor) * weights[-1]
-    biases[-1] = as_array(factor) * biases[-1] + as_array(offset)
+    biases[0] = biases[0] + weights[0] @ as_array(input_shift)
+    weights[0] = weights[0] * as_array(input_scale)
+    weights[-1] = as_array(output_scale) * weights[-1]
+    biases[-1] = as_array(output_scale) * biases[-1] + as_array(output_shift)
     return DenseNetwork(tuple(weights), tuple(biases), network.activations)

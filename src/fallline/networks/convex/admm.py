@@ -74,22 +74,26 @@ def admm(
 ) -> Split:
     """Run ADMM in rounds of 50 steps, until its residuals vanish or it has taken `steps` steps in all.
 
+    The state of ADMM is a `Split`. It has the variables z, their scaled multipliers λ, the penalty parameters ρ, and
+    the number of steps `taken`. The parameters ρ are fixed during a round.
+
     **Arguments:**
-    - `make_linear_step(split)` factorizes what depends on the weights ρ, and returns the update of u.
-    - `prox(K u + λ, weights)` is the update of z.
-    - `after_round(split)` may change the state after each round.
+    - `make_linear_step(state)` factorizes what depends on ρ, and returns the update of u.
+    - `prox(K u + λ, ρ)` is the update of z.
+    - `after_round(state)` may change the state after each round.
     - `resumed_state` is the state of an earlier run. It replaces `start` if it has taken any steps.
     """
 
     def run_round(carry: tuple[Split, Array, Array]) -> tuple[Split, Array, Array]:
-        """Take one round of steps with fixed weights ρ, and then adapt the weights.
+        """Take one round of steps with fixed penalty parameters ρ, and then adapt ρ.
 
         The carry has the state, the number of steps so far, and the largest relative residual.
         """
-        split, steps_taken, _ = carry
+        state, steps_taken, _ = carry
         round_steps = jnp.minimum(_STEPS_PER_ROUND, steps - steps_taken)
-        split, residuals = _take_steps(make_linear_step(split), prox, split, round_steps)
-        return after_round(_balance_penalty_weights(split, residuals)), steps_taken + round_steps, jnp.max(residuals)
+        new_state, residuals = _take_steps(make_linear_step(state), prox, state, round_steps)
+        balanced_state = _balance_penalty_weights(new_state, residuals)
+        return after_round(balanced_state), steps_taken + round_steps, jnp.max(residuals)
 
     def should_continue(carry: tuple[Split, Array, Array]) -> Array:
         _, steps_taken, max_residual = carry
@@ -99,8 +103,10 @@ def admm(
         has_started = resumed_state.taken > 0
         start = jax.tree.map(lambda stored, fresh: jnp.where(has_started, stored, fresh), resumed_state, start)
 
-    # The loop counts the steps beside the state, so that `after_round` need not keep them.
-    carry = (start._replace(taken=0), jnp.asarray(start.taken, jnp.int32), jnp.asarray(jnp.inf))
+    # `after_round` may build a new state, whose step count is 0. So the count travels separately during the loop.
+    initial_steps = jnp.asarray(start.taken, jnp.int32)
+    initial_residual = jnp.asarray(jnp.inf)
+    carry = (start._replace(taken=0), initial_steps, initial_residual)
     final, steps_taken, _ = jax.lax.while_loop(should_continue, run_round, carry)
     return final._replace(taken=steps_taken)
 
@@ -167,10 +173,15 @@ def run_admm_in_chunks(
 ) -> PyTree:
     """Run up to `steps` steps of ADMM in compiled chunks, between which progress, checkpoints and Ctrl-C are handled.
 
-    `fit(limit, resumed)` runs `admm` from the state `resumed`, or from its start for None, up to step number `limit`.
-    Its result has the last state in the field `split`. One step takes about `multiplications_per_step` multiplications,
-    which sets the size of a chunk. `label` names the run in the progress display. Return the last result of `fit`.
+    **Arguments:**
+    - `label`: the name of the run in the progress display.
+    - `fit`: `fit(step_limit, state)` continues ADMM from `state` up to step number `step_limit`, or starts afresh if
+      `state` is None. Its result holds the last state of ADMM in the field `split`.
+    - `multiplications_per_step`: the approximate cost of a step, which sets the size of a chunk.
+
+    Return the last result of `fit`.
     """
+    # ADMM adapts its penalty parameters after each round of steps, so a chunk consists of whole rounds.
     rounds_per_chunk = max(_MULTIPLICATIONS_PER_CHUNK // (_STEPS_PER_ROUND * multiplications_per_step), 1)
     chunk_steps = _STEPS_PER_ROUND * rounds_per_chunk
 
@@ -179,10 +190,17 @@ def run_admm_in_chunks(
         shapes = jax.eval_shape(lambda: fit(steps, None))
         return jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), shapes)
 
-    def run_chunk(result: PyTree | None, limit: int) -> PyTree:
+    def run_chunk(result: PyTree | None, step_limit: int) -> PyTree:
         """Continue from the previous chunk's result up to step number `limit`."""
-        resumed = None if result is None else jax.tree.map(np.asarray, result.split)
-        return fit(limit, resumed)
+        admm_state = None if result is None else jax.tree.map(np.asarray, result.split)
+        return fit(step_limit, admm_state)
+
+    def count_steps_taken(result: PyTree | None) -> int:
+        return 0 if result is None else int(result.split.taken)
+
+    def get_iterate(result: PyTree | None) -> Blocks | None:
+        """Return ADMM's variables z, which a callback gets to see."""
+        return None if result is None else result.split.copies
 
     # If there are several chunks, the first resumes from zeros, so that all share one compiled program.
     start = None if steps <= chunk_steps else make_zero_result()
@@ -192,8 +210,8 @@ def run_admm_in_chunks(
         run_chunk,
         steps,
         chunk=chunk_steps,
-        count=lambda result: 0 if result is None else int(result.split.taken),
-        get_point=lambda result: None if result is None else result.split.copies,
+        count=count_steps_taken,
+        get_point=get_iterate,
         template=make_zero_result,
     )
     return loop.state

@@ -97,19 +97,21 @@ class _CoordinateDescentState(NamedTuple):
 def _run_coordinate_descent(
     loss: str, kernel: Float[Array, "n n"], diagonal: _Vector, y: _Vector, p: _Vector, guess: _Vector
 ) -> _Vector:
-    """Solve θ ∈ ∂ℓ(p − Kθ) approximately for the derivatives θ of the hinge or logistic loss ℓ, from a `guess`.
+    """Solve θ ∈ ∂ℓ(p − Kθ) approximately by coordinate descent, for the hinge or the logistic loss ℓ.
 
-    K is `kernel`, and `diagonal` is its diagonal, made positive. Each pass solves exactly for one example's θ_k after
-    the other. For labels y = ±1, θ_k = −y_k t with t in [0, 1].
+    The unknown θ has the derivative of the loss at each example, and starts at `guess`. The vector p has the
+    predictions for θ = 0. K is `kernel`, and `diagonal` is its diagonal, made positive. A pass visits the examples in
+    turn, and solves exactly for each θ_k. For labels y = ±1, θ_k = −y_k t with t in [0, 1].
     """
 
     def update_example(k: Array, carry: tuple[_Vector, _Vector]) -> tuple[_Vector, _Vector]:
         """Solve for θ_k with the others fixed, and keep the predictions p − Kθ up to date."""
         predictions, theta = carry
 
-        # The example's margin is this number plus K_kk t. The hinge's t brings the margin to 1 if it can.
+        # As a function of t, the example's margin is y_k (p − Kθ)_k = margin_from_others + K_kk t.
         margin_from_others = y[k] * (predictions[k] + diagonal[k] * theta[k])
         if loss == "hinge":
+            # Solve for the margin 1, where the hinge has its kink, and clip t to its range.
             t = jnp.clip((1 - margin_from_others) / diagonal[k], 0, 1)
         else:
             t = _solve_logistic_example(margin_from_others, diagonal[k])
@@ -122,7 +124,7 @@ def _run_coordinate_descent(
         first_change = jnp.where(state.num_passes == 0, change, state.first_change)
         return _CoordinateDescentState(state.num_passes + 1, predictions, theta, change, first_change)
 
-    # One pass is enough for the logistic loss. With the hinge, ADMM would then stall above the minimum.
+    # One pass is enough for the logistic loss. The hinge needs several passes, or ADMM stalls above the minimum.
     max_passes = _MAX_HINGE_PASSES if loss == "hinge" else 1
 
     def should_continue(state: _CoordinateDescentState) -> Array | bool:

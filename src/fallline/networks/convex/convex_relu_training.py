@@ -87,6 +87,9 @@ _EXPLAINED_FRACTION_TOLERANCE = 0.05  # explained fractions that differ by less 
 _BYTES_PER_PAIR = 24.0
 _BYTES_PER_ACTIVATION = 100.0
 
+# A rough allowance for the elementwise work of an ADMM step, for each example and unit.
+_EXTRA_MULTIPLICATIONS_PER_ACTIVATION = 4
+
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class ConvexNetwork(Result):
@@ -179,25 +182,31 @@ def convex_relu(
 ) -> ConvexNetwork:
     """Train a network with one hidden layer of ReLUs and one output; the result is never worse than `x0`.
 
+    The objective is Σ loss + (β/2) ‖all weights and biases‖². The activation pattern of a hidden unit says on which
+    examples the unit is active. For fixed patterns the training is a convex program, which ADMM solves.
+
     **Arguments:**
     - `x`, `y`: one example in each row, and their targets.
     - `x0`: an Equinox or Flax NNX model, or a list of `(weights, bias)`. Its hidden layer gets wider if that helps.
-    - `penalty`: β, with which half the squares of all weights and biases are added to the sum of the losses. By default
-      0.1. For squares on scaled columns with too many patterns to list, it follows the noise of the targets, unless
-      `x0`, `radius`, `patterns` or `units` is given.
+    - `penalty`: the weight β, by default 0.1. In one case the default is estimated from the noise of the targets: the
+      loss is "squares", the columns are well scaled, there are too many patterns to list, and none of `x0`, `radius`,
+      `patterns` and `units` is given.
     - `loss`: "squares" for (f − y)²/2; "hinge" or "logistic" for targets 1 and −1, or 1 and 0.
-    - `radius`: train for the worst inputs whose entries change by at most so much.
-    - `patterns`: how many activation patterns are drawn, or "all"; by default all if there are at most 500, else 50.
-    - `units`: draw so many hidden units, and only find the weights behind them.
-    - `steps`: of ADMM, at most: by default 2,000, and 500 where the noise chose the penalty. Ctrl-C ends them early.
-    - `key`: a key of `jax.random`, or a seed.
-    - `standardize`: whether penalty, radius, value and bound are those of standardized columns of `x`. The model takes
-      the columns as they were given. Without it there is a warning where their units decide the answer.
+    - `radius`: if positive, the network is trained for the worst case in which each input changes by at most this much.
+    - `patterns`: the number of activation patterns to draw, or "all". By default all patterns are used if there are at
+      most 500, and otherwise 50 are drawn.
+    - `units`: if positive, this many random hidden units are drawn, and only the output weights are trained.
+    - `steps`: the maximum number of ADMM steps. The default is 2,000, or 500 if the penalty is estimated. Ctrl-C ends
+      the run early.
+    - `key`: a JAX PRNG key or an integer seed.
+    - `standardize`: whether to train on standardized columns of `x`. The penalty, radius, value and bound then refer to
+      those columns, but the model still takes the original columns. Without it, badly scaled columns give a warning.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `ConvexNetwork` with the model, its value and the lower bound.
 
-    **Raises:** `InputError` for other networks, and for "all" where there are more than 10,000: with their number.
+    **Raises:** `InputError` for other kinds of networks, and for `patterns="all"` if there are more than 10,000
+    patterns. The message then states their number.
 
     **Example:** Fit |x| with a certified bound on the objective of every network of any width.
 
@@ -214,33 +223,36 @@ def convex_relu(
     _check_settings(penalty, radius, patterns, units, steps, standardize)
     rng = generator(key, "convex_relu")
 
-    # With `units`, that many random units are drawn; otherwise activation patterns are.
+    # The training draws either random hidden units or random activation patterns.
+    has_random_units = bool(units)
     sample_size = units or (_DEFAULT_SAMPLED_PATTERNS if isinstance(patterns, str) else int(patterns))
-    task = _prepare_setup(x, y, x0, loss, float(radius), standardize, "units" if units else "patterns", sample_size)
+    sample_argument = "units" if has_random_units else "patterns"
+    task = _prepare_setup(x, y, x0, loss, float(radius), standardize, sample_argument, sample_size)
 
     # With all activation patterns the optimum can be proved. Otherwise a sample of them is used.
-    lists_patterns = patterns == "all" or (
+    wants_all_patterns = patterns == "all" or (
         patterns == "auto" and count_patterns(task.design_matrix) <= _MAX_LISTED_PATTERNS
     )
-    all_patterns = list_patterns(task.design_matrix) if lists_patterns and not units else None
+    all_patterns = list_patterns(task.design_matrix) if wants_all_patterns and not has_random_units else None
 
-    # For a plain regression on sampled patterns, the default penalty follows the noise of the targets. `task.warnings`
-    # is empty unless the columns are badly scaled.
-    has_default_method = x0 is None and patterns == "auto" and not (lists_patterns or radius or units)
-    is_scaled_regression = loss == "squares" and not task.warnings and np.ptp(task.targets) > 0
+    # For a plain regression on sampled patterns, the default penalty is estimated from the noise of the targets.
+    has_default_method = x0 is None and patterns == "auto" and not (wants_all_patterns or radius or has_random_units)
+    is_scaled_regression = loss == "squares" and not task.has_badly_scaled_inputs and np.ptp(task.targets) > 0
     if penalty is None and has_default_method and is_scaled_regression:
         penalty = choose_penalty(task.inputs, task.targets, rng)
         steps = steps or _REGRESSION_STEPS
     penalty = float(penalty or _DEFAULT_PENALTY)
 
-    # `fit(limit, resumed)` runs ADMM on the chosen convex program, up to step number `limit`.
     with jax.enable_x64(True):
-        if units:
-            fit, program_size = _plan_output_fit(task, penalty, units, rng)
+        if has_random_units:
+            run_admm, program_size = _plan_output_fit(task, penalty, units, rng)
         else:
-            fit, program_size = _plan_pattern_fit(task, penalty, all_patterns, sample_size, rng)
-        work_per_step = len(task.inputs) * (program_size + len(task.inputs))
-        solution = run_admm_in_chunks("convex_relu", fit, int(steps or _DEFAULT_STEPS), work_per_step)
+            run_admm, program_size = _plan_pattern_fit(task, penalty, all_patterns, sample_size, rng)
+
+        # The rough cost of a step decides how many steps run between two updates of the progress display.
+        example_count = len(task.inputs)
+        multiplications_per_step = example_count * (program_size + example_count)
+        solution = run_admm_in_chunks("convex_relu", run_admm, int(steps or _DEFAULT_STEPS), multiplications_per_step)
     return _make_result(task, solution, penalty, all_patterns, rng)
 
 
@@ -281,6 +293,11 @@ class _TrainingSetup:
     is_standardized: bool
     warnings: tuple[str, ...]
 
+    @property
+    def has_badly_scaled_inputs(self) -> bool:
+        """Whether the columns are badly scaled, which is the only cause of `warnings`."""
+        return bool(self.warnings)
+
 
 _AdmmRunner = Callable[[Count, Split | None], Units]
 """A function `(limit, resumed)` that runs ADMM on one of the convex programs, up to the step `limit`."""
@@ -298,14 +315,14 @@ def _prepare_setup(
 ) -> _TrainingSetup:
     """Read the data and the initial `model`, check that memory suffices, and standardize the inputs if asked to.
 
-    Without a model, the initial network has no units, but has biases in both layers. `sample_size` is the number of
-    units or patterns to draw, and `sample_argument` names the user's argument that set it. `loss` and `radius` are
-    those of `convex_relu`.
+    Without a model, the initial network has no units, but has biases in both layers. `loss` and `radius` are those of
+    `convex_relu`. The memory grows with `sample_size`, the number of random units or patterns. If it does not suffice,
+    the error blames the user's argument with the name `sample_argument`.
     """
     with jax.enable_x64(True):
         examples, targets = read_inputs_and_targets(x, y, loss)
-    rows = examples.reshape(len(examples), -1)
-    n, d = rows.shape
+    inputs = examples.reshape(len(examples), -1)  # Each example is flattened to a row.
+    n, d = inputs.shape
     check_fits_in_memory("x", f"{n:,} examples", _BYTES_PER_PAIR * n**2, "train on a part of them")
     check_fits_in_memory(sample_argument, sample_size, _BYTES_PER_ACTIVATION * sample_size * n, "draw fewer")
 
@@ -322,13 +339,17 @@ def _prepare_setup(
     scale = np.ones(d)
     warnings = ()
     if standardize:
-        scales = column_scales(rows)
-        center = scales.center * has_hidden_biases  # only biases can absorb a shift of the inputs
-        scale = scales.scale
-        rows = (rows - center) / scale
+        column_statistics = column_scales(inputs)
+        scale = column_statistics.scale
 
-        # Rewrite the network so that it gives the same outputs on the standardized rows.
-        initial_network = initial_network.absorb_standardization(-center / scale, 1 / scale)
+        # Only biases can absorb a shift of the inputs, so the center is 0 without them.
+        center = column_statistics.center if has_hidden_biases else 0 * column_statistics.center
+        inputs = (inputs - center) / scale
+
+        # The initial network must now first undo the standardization. For a standardized input z, the original input
+        # is (z − inverse_center) / inverse_scale.
+        inverse_center, inverse_scale = -center / scale, 1 / scale
+        initial_network = initial_network.absorb_standardization(inverse_center, inverse_scale)
     else:
         warnings = warn_if_unscaled("x", x, origin_matters=has_hidden_biases)
 
@@ -336,8 +357,8 @@ def _prepare_setup(
         model=model,
         example_input=examples[0],
         initial_network=initial_network,
-        inputs=rows,
-        design_matrix=initial_network.make_design_matrix(rows),
+        inputs=inputs,
+        design_matrix=initial_network.make_design_matrix(inputs),
         targets=targets,
         input_center=center,
         input_scale=scale,
@@ -385,19 +406,22 @@ def _plan_output_fit(
 def _plan_pattern_fit(
     task: _TrainingSetup, penalty: float, all_patterns: np.ndarray | None, sample_size: int, rng: np.random.Generator
 ) -> tuple[_AdmmRunner, int]:
-    """Set up the convex program whose units are the initial ones, plus one of each sign for every activation pattern.
+    """Set up the convex program for hidden units with given activation patterns.
 
-    The patterns are `all_patterns`, or `sample_size` random ones if that is None. Return a function `fit(limit,
-    resumed)` that runs ADMM on the program, and a rough count of a step's multiplications for each example.
+    The program has the units of the initial network, and two new units for each pattern: one with a positive and one
+    with a negative output weight. The patterns are `all_patterns`, or `sample_size` random patterns if that is None.
+
+    Return a function that runs ADMM on the program, and a rough count of a step's multiplications for each example.
     """
     program, loss_derivatives = _make_program(task, penalty)
     is_sampled = all_patterns is None
     new_patterns = sample_patterns(task.design_matrix, sample_size, rng) if all_patterns is None else all_patterns
 
-    # Each unit gets a row of `patterns`: the initial units their own, and then the new ones, which start at 0, first
-    # with positive and then with negative output weights. `task.design_matrix` are the inputs with the bias column.
-    initial_patterns = task.design_matrix @ task.initial_network.units.T >= 0
-    patterns = np.concatenate([initial_patterns, new_patterns.T, new_patterns.T], axis=1).T
+    # List the pattern of each unit: first the initial units, then the new positive units, then the new negative units.
+    # The new units start at 0.
+    is_initially_active = task.design_matrix @ task.initial_network.units.T >= 0
+    is_active = np.concatenate([is_initially_active, new_patterns.T, new_patterns.T], axis=1)  # (examples, units)
+    patterns = is_active.T
     initial_units = _add_zero_units(task.initial_network, len(new_patterns))
 
     column_count = task.design_matrix.shape[1]
@@ -408,9 +432,9 @@ def _plan_pattern_fit(
             fit_robust_network, program, radii, patterns, initial_units, loss_derivatives, loss=task.loss
         )
     else:
-        # On badly scaled inputs, whitening speeds up the last digits, which a bound needs. With sampled patterns,
-        # which move during the run, it ends at a higher value.
-        should_whiten = bool(task.warnings) and not is_sampled
+        # Whitening badly scaled inputs helps ADMM reach the high accuracy that a lower bound needs. But with sampled
+        # patterns, whitening leads to a worse objective value.
+        should_whiten = task.has_badly_scaled_inputs and not is_sampled
         fit = functools.partial(
             fit_with_fixed_patterns,
             program,
@@ -418,10 +442,10 @@ def _plan_pattern_fit(
             initial_units,
             loss_derivatives,
             loss=task.loss,
-            moving=is_sampled,
+            moving=is_sampled,  # Sampled patterns may be updated during the run.
             whitened=should_whiten,
         )
-    return fit, len(patterns) * (column_count + 4)
+    return fit, len(patterns) * (column_count + _EXTRA_MULTIPLICATIONS_PER_ACTIVATION)
 
 
 def _add_zero_units(network: TwoLayerNetwork, num_new_units: int) -> Units:
@@ -454,7 +478,9 @@ def _make_result(
     The user's initial model is returned if the new model is no better. The lower bound holds for all networks. It is
     computed only if `all_patterns` lists every activation pattern and the training is not robust.
     """
+    # `model` has the user's type. `network` is the same function as plain arrays, on the training's inputs.
     model, network = _write_solution_to_model(task, solution)
+    is_robust = bool(task.radius)
 
     def evaluate(candidate: TwoLayerNetwork) -> tuple[float, float]:
         """Return the objective value, and R² for a regression or the accuracy for a classification."""
@@ -463,33 +489,36 @@ def _make_result(
     initial_value = None
     bound = None
     with jax.enable_x64(True):
-        value, score = evaluate(network)
-        if task.model is not None:
-            initial_value, initial_score = evaluate(task.initial_network)
+        value, explained_fraction = evaluate(network)
+        has_initial_model = task.model is not None
+        if has_initial_model:
+            initial_value, initial_explained_fraction = evaluate(task.initial_network)
             has_improved = value < initial_value  # This is False for NaN.
             if not has_improved:
                 model, network = task.model, task.initial_network
-                value, score = initial_value, initial_score
-        if all_patterns is not None and not task.radius:
+                value, explained_fraction = initial_value, initial_explained_fraction
+        if all_patterns is not None and not is_robust:
+            # With all patterns, the bound is exact and needs no search from random starts.
             bound = compute_value_and_dual_bound(
                 network, task.inputs, task.targets, penalty, task.loss, all_patterns, num_starts=0, rng=rng
             ).bound
 
-    baseline, constant_loss = _score_constant_prediction(task.targets, task.loss)
+    # The result is compared with the best constant prediction.
+    constant_score, constant_loss = _score_constant_prediction(task.targets, task.loss)
     is_active = np.any(network.units != 0, axis=1) & (network.output_weights != 0)
     return ConvexNetwork(
         model=model,
         value=value,
-        before=initial_value,
+        before=initial_value,  # the objective value of the user's initial model
         bound=bound,
-        explained=score,
+        explained=explained_fraction,
         units=int(np.sum(is_active)),
-        baseline=baseline,
+        baseline=constant_score,
         steps=int(solution.steps),
-        warnings=_collect_warnings(task, score, baseline),
+        warnings=_collect_warnings(task, explained_fraction, constant_score),
         constant_loss=constant_loss,
         penalty=penalty,
-        **stop_flags(),
+        **stop_flags(),  # whether Ctrl-C or a time limit has ended the run
     )
 
 

@@ -71,13 +71,20 @@ class ExactFit(Result):
 
 @accepts_run_options
 def exact_train(X: npt.ArrayLike, y: npt.ArrayLike, units: int = 2, *, progress: bool | str = "auto") -> ExactFit:
-    """Minimize Σ (yⱼ − Σᵢ ± max(aᵢᵀxⱼ + bᵢ, 0))² over all networks with so many hidden units.
+    """Find the global minimum of Σⱼ (yⱼ − Σᵢ ± max(aᵢᵀxⱼ + bᵢ, 0))² over all networks with `units` hidden units.
 
-    **Arguments:** `X` — at most some ten examples, one a row, or numbers; `y` — a number for each; `units` — 1 to 3.
-    `progress` — as for `minimize`.
+    If each unit's sign and the examples on which it is active are fixed, the problem is a convex program. One such
+    program is solved for every combination, so only about ten examples are feasible.
 
-    **Raises:** `InputError` for more than 200,000 programs; the message has their number.
+    **Arguments:**
+    - `X`: a matrix with one example in each row, or a vector of scalar examples.
+    - `y`: one target number for each example.
+    - `units`: the number of hidden units, from 1 to 3.
+    - `progress`: as for `minimize`.
+
+    **Raises:** `InputError` if more than 200,000 convex programs are needed. The message states their number.
     """
+    # The decorator `accepts_run_options` handles `progress`.
     x, targets = _read_examples(X, y)
     check_count("units", units, 1)
 
@@ -92,10 +99,13 @@ def exact_train(X: npt.ArrayLike, y: npt.ArrayLike, units: int = 2, *, progress:
     hidden_biases = search.best_weights[:, -1] - search.best_weights[:, :-1] @ (scales.center / scales.scale)
     model = dense_network([(hidden_weights, hidden_biases), (np.array([search.best_signs]), np.zeros(1))])
 
+    # The tolerance is relative to the loss of the mean. That loss is 0 for constant targets, whose scale then counts.
+    loss_of_mean = float(np.sum((targets - targets.mean()) ** 2))
+    loss_scale = loss_of_mean or target_scale**2
+    tolerance = _LOSS_TOLERANCE * loss_scale
+
     # Rounding can spoil the proof of optimality in two ways: a convex program may report a lower loss than any network
     # reached, or the model may be worse than the search found once its weights are rounded.
-    baseline = float(np.sum((targets - targets.mean()) ** 2))
-    tolerance = _LOSS_TOLERANCE * (baseline or target_scale**2)
     ending = search.termination
     warnings = []
     if ending is Ending.CONVERGED and search.min_program_loss < search.best_loss - tolerance:
@@ -107,7 +117,7 @@ def exact_train(X: npt.ArrayLike, y: npt.ArrayLike, units: int = 2, *, progress:
 
     for message in warnings:
         warn_user(message)
-    return ExactFit(model, float(search.best_loss), search.num_programs, baseline, ending, tuple(warnings))
+    return ExactFit(model, float(search.best_loss), search.num_programs, loss_of_mean, ending, tuple(warnings))
 
 
 def _read_examples(X: npt.ArrayLike, y: npt.ArrayLike) -> tuple[np.ndarray, np.ndarray]:

@@ -93,19 +93,24 @@ def global_gap(
     patterns: str | int = "auto",
     key: Array | int = 0,
 ) -> GlobalGap:
-    """Prove how good a network is, where its activation patterns can be listed; else look for a better unit.
+    """Bound how far a ReLU network's objective is above the global minimum, or search for a unit that lowers it.
+
+    The objective is Σ loss + (β/2) ‖all weights and biases‖². The activation pattern of a hidden unit says on which
+    examples the unit is active. If all possible patterns can be listed, the result has a proved lower bound. Otherwise
+    a local search looks for a useful further unit.
 
     **Arguments:**
     - `model`: an Equinox or Flax NNX model with one hidden layer of ReLUs and one output, or a list
       of `(weights, bias)`.
-    - `x`, `y`: the examples it was trained on, one in each row, and their targets.
-    - `penalty`: β, with which half the squares of all weights and biases are added to the sum of the losses.
+    - `x`, `y`: the training examples, one in each row, and their targets.
+    - `penalty`: the weight β.
     - `loss`: "squares" for (f − y)²/2; "hinge" or "logistic" for targets 1 and −1, or 1 and 0.
-    - `patterns`: "all" requires the proof; a number, for a search from so many units. By default there is a proof if
-      there are at most 10,000 patterns.
+    - `patterns`: "all" demands the proof. A number asks for the search instead, from that many random units. By default
+      there is a proof if there are at most 10,000 patterns.
     - `key`: a JAX PRNG key or an integer seed, for the search.
 
-    **Raises:** `InputError` for other networks, and for "all" where there are more than 10,000: with their number.
+    **Raises:** `InputError` for other kinds of networks, and for `patterns="all"` if there are more than 10,000
+    patterns. The message then states their number.
     """
     check_positive("penalty", penalty)
     check_patterns(patterns)
@@ -117,17 +122,19 @@ def global_gap(
     rows = examples.reshape(len(examples), -1)
 
     # These are the inputs of the hidden units: the rows, with a column of ones if the units have biases.
-    columns = network.make_design_matrix(rows)
+    design_matrix = network.make_design_matrix(rows)
 
     # A proof needs all activation patterns. Without them, a better unit is searched for from random starts.
-    lists_patterns = patterns == "all" or (patterns == "auto" and count_patterns(columns) <= _MAX_LISTED_PATTERNS)
-    all_patterns = list_patterns(columns, _MAX_LISTED_PATTERNS) if lists_patterns else None
-    starts = _DEFAULT_SEARCH_STARTS if isinstance(patterns, str) else int(patterns)
-    nbytes = _BYTES_PER_SEARCH_ENTRY * starts * sum(columns.shape)
-    check_fits_in_memory("patterns", starts, nbytes, "search from fewer units")
+    wants_proof = patterns == "all" or (patterns == "auto" and count_patterns(design_matrix) <= _MAX_LISTED_PATTERNS)
+    all_patterns = list_patterns(design_matrix, _MAX_LISTED_PATTERNS) if wants_proof else None
+    start_count = _DEFAULT_SEARCH_STARTS if isinstance(patterns, str) else int(patterns)
+    nbytes = _BYTES_PER_SEARCH_ENTRY * start_count * sum(design_matrix.shape)
+    check_fits_in_memory("patterns", start_count, nbytes, "search from fewer units")
 
     with jax.enable_x64(True):
-        return compute_value_and_dual_bound(network, rows, targets, float(penalty), loss, all_patterns, starts, rng)
+        return compute_value_and_dual_bound(
+            network, rows, targets, float(penalty), loss, all_patterns, start_count, rng
+        )
 
 
 def compute_value_and_dual_bound(
@@ -142,23 +149,24 @@ def compute_value_and_dual_bound(
 ) -> GlobalGap:
     """Return a network's objective value, and a dual lower bound for all networks with one hidden ReLU layer.
 
-    The dual variables ν are the negative derivatives of the loss. A hidden unit u of norm 1 has the response
+    Let X be the inputs, ℓ the loss, β the `penalty`, and ν = −ℓ′ at the network's predictions. A new hidden unit lowers
+    the loss at a rate of at most
 
-        |νᵀ max(X u, 0)|,
+        κ = max |νᵀ max(X u, 0)|  over all weight vectors u of norm 1.
 
-    and adding that unit lowers the objective if its response exceeds `penalty`. The bound needs the largest response of
-    any unit. The result's `strength` is that response divided by `penalty`. JAX must be set to float64.
+    The bound is the dual objective at the best multiple t ν with |t| κ ≤ β. The result also has κ/β, as `strength`. If
+    that ratio exceeds 1, a new unit lowers the objective. JAX must be set to float64.
 
     **Arguments:**
-    - `all_patterns`: all activation patterns on the inputs `rows`. If it is None, there is no bound, and a local search
-      estimates the largest response.
+    - `rows`: the inputs, one example in each row. X is this matrix, with a column of ones if the units have biases.
+    - `all_patterns`: all activation patterns on X. If it is None, there is no bound, and a local search estimates κ.
     - `num_starts`: the number of random starts of that search, in addition to the network's units.
     """
     X = network.make_design_matrix(rows)
     value, _ = evaluate_objective_and_score(network, rows, y, penalty, loss)
     nonzero_units = network.units[np.any(network.units != 0, axis=1)]
 
-    # The hinge loss has no unique derivative at its kink, so there are several candidates for ν.
+    # The hinge loss has no unique derivative at its kink. Each tolerance for "on the kink" gives another candidate ν.
     nu = -np.asarray(evaluate_loss_derivatives(loss, network(X), y))
     if loss == "hinge":
         nu_candidates = [_choose_hinge_dual(network, X, y, nu, penalty, tolerance) for tolerance in _KINK_TOLERANCES]
@@ -167,16 +175,16 @@ def compute_value_and_dual_bound(
 
     if all_patterns is None:
         starts = np.concatenate([nonzero_units, rng.standard_normal((num_starts, X.shape[1]))])
-        _, response = _find_strongest_unit(X, nu_candidates[0], starts)
-        return GlobalGap(value, bound=None, strength=abs(float(response)) / penalty)
+        _, signed_kappa_estimate = _find_strongest_unit(X, nu_candidates[0], starts)
+        return GlobalGap(value, bound=None, strength=abs(float(signed_kappa_estimate)) / penalty)
 
     # Each candidate gives a valid bound, and the tightest bound is returned.
     _, has_output_bias = network.has_biases
     results = []
     for candidate in nu_candidates:
-        max_response = _maximize_response(X, candidate, all_patterns, nonzero_units)
-        bound = _evaluate_dual_bound(candidate, y, max_response, penalty, loss, has_offset=has_output_bias)
-        results.append(GlobalGap(value, bound, strength=max_response / penalty))
+        kappa = _maximize_response(X, candidate, all_patterns, nonzero_units)
+        bound = _evaluate_dual_bound(candidate, y, kappa, penalty, loss, has_offset=has_output_bias)
+        results.append(GlobalGap(value, bound, strength=kappa / penalty))
     return min(results, key=lambda result: result.gap)
 
 
@@ -199,42 +207,48 @@ def _evaluate_dual_bound(
 
 
 def _maximize_response(X: np.ndarray, nu: np.ndarray, patterns: np.ndarray, known_units: np.ndarray) -> float:
-    """Compute the largest response |νᵀ max(X u, 0)| of any unit u of norm 1, given all activation `patterns`.
+    """Maximize |νᵀ max(X u, 0)| over all vectors u of norm 1, for a given vector ν with an entry for each row of X.
 
-    On the cone of the units with the pattern d the response is linear, with the gradient ±Xᵀ(d ∘ ν). Its maximum there
-    is the length of that gradient's projection on the cone. The `known_units` only give an initial lower bound, which
-    lets cones be skipped.
+    Each row d of `patterns` defines a cone: the vectors u for which X u ≥ 0 holds exactly where d is True. These cones
+    cover all u. On one cone, νᵀ max(X u, 0) = gᵀu with g = Xᵀ(d ∘ ν). So the maximum on that cone is the length of the
+    projection of g or −g onto the cone.
+
+    The rows of `known_units` are vectors u that give an initial lower bound, which lets cones be skipped.
     """
-    known_responses = np.abs(nu @ np.maximum(X @ known_units.T, 0)) / np.linalg.norm(known_units, axis=1)
-    max_response = float(np.max(known_responses, initial=0))
+    known_values = np.abs(nu @ np.maximum(X @ known_units.T, 0)) / np.linalg.norm(known_units, axis=1)
+    maximum = float(np.max(known_values, initial=0))
 
     # A projection is no longer than the gradient, so the cones with short gradients can be skipped.
     gradients = (patterns * nu) @ X
     gradient_norms = np.linalg.norm(gradients, axis=1)
     for i in np.argsort(-gradient_norms):
-        if gradient_norms[i] <= max_response:
+        if gradient_norms[i] <= maximum:
             break
-        inward_normals = (np.where(patterns[i], 1, -1)[:, None] * X).T
+        normals = (np.where(patterns[i], 1, -1)[:, None] * X).T  # The cone is the set of u with normalsᵀ u ≥ 0.
         for sign in (1, -1):
+            # By Moreau's decomposition, the projection of a vector v onto the cone has the length min ‖normals a + v‖
+            # over a ≥ 0. Here v is ±g, scaled to norm 1.
             try:
-                # By Moreau's decomposition, the projection's length is the distance from the polar cone, which the
-                # outward normals span. The gradient is normalized for the solve.
-                _, distance = nnls(inward_normals, -sign * gradients[i] / gradient_norms[i])
+                _, relative_length = nnls(normals, -sign * gradients[i] / gradient_norms[i])
             except RuntimeError:
                 # The solver ran out of iterations. The whole length of the gradient is a safe upper bound.
-                distance = 1.0
-            max_response = max(max_response, float(distance * gradient_norms[i]))
-    return max_response
+                relative_length = 1.0
+            maximum = max(maximum, float(relative_length * gradient_norms[i]))
+    return maximum
 
 
 def _choose_hinge_dual(
     network: TwoLayerNetwork, design_matrix: np.ndarray, y: np.ndarray, nu: np.ndarray, penalty: float, tolerance: float
 ) -> np.ndarray:
-    """Return a copy of the dual variables `nu` that is chosen anew for the examples on the kink of the hinge loss.
+    """Choose the dual variables of the examples that lie on the kink of the hinge loss.
 
-    An example is on the kink if its margin y f(x) is within `tolerance` of 1. Its ν may then be any t y with t in [0,
-    1]. The t are chosen to come nearest to the stationarity condition νᵀJ = ∇penalty, where J is the Jacobian of the
-    predictions by the weights. `design_matrix` are the inputs of the hidden units.
+    The dual variable ν_k is the negative derivative of the loss at example k. On the kink, where the margin y_k f(x_k)
+    is within `tolerance` of 1, the derivative is not unique:
+
+        ν_k = t_k y_k  for any t_k in [0, 1].
+
+    The t_k are chosen to come nearest to the stationarity condition νᵀJ = ∇penalty, where J is the Jacobian of the
+    predictions by the weights. Each row of `design_matrix` is one input x_k. Return `nu` with these entries replaced.
     """
     on_kink = np.flatnonzero(np.abs(y * network(design_matrix) - 1) <= tolerance)
     if not len(on_kink):
@@ -242,11 +256,13 @@ def _choose_hinge_dual(
     nu = nu.copy()
     nu[on_kink] = 0
 
-    # Minimize ‖t @ kink_jacobian − residual‖² over 0 ≤ t ≤ 1, as a quadratic program in t.
+    # Minimize ‖t @ kink_jacobian − residual‖² over 0 ≤ t ≤ 1. The solver takes this in the form ½ tᵀKt − cᵀt.
     jacobian, penalty_gradient = _stationarity_conditions(network, design_matrix, penalty)
     residual = penalty_gradient - nu @ jacobian
     kink_jacobian = y[on_kink, None] * jacobian[on_kink]
-    t, _ = bounded_quadratic(kink_jacobian @ kink_jacobian.T, kink_jacobian @ residual, 0.0, 1.0)
+    K = kink_jacobian @ kink_jacobian.T
+    c = kink_jacobian @ residual
+    t, _ = bounded_quadratic(K, c, lower=0.0, upper=1.0)
     nu[on_kink] = y[on_kink] * t
     return nu
 
@@ -254,11 +270,11 @@ def _choose_hinge_dual(
 def _stationarity_conditions(
     network: TwoLayerNetwork, design_matrix: np.ndarray, penalty: float
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return the Jacobian J of the predictions and the gradient g of the penalty; a stationary network has νᵀJ = g.
+    """Return the Jacobian J of a network's predictions and the gradient g of its penalty, both by the weights.
 
-    Here ν are the negative derivatives of the loss. J has a row for each example, and a column for each direction in
-    which a hidden unit's weights or the output's bias can move smoothly. `design_matrix` are the inputs of the hidden
-    units.
+    If ℓ′ has the derivatives of the loss by the predictions, a stationary network satisfies ℓ′ᵀJ + g = 0. J has a row
+    for each example, which is a row of `design_matrix`. J has a column for each direction in which a hidden unit's
+    weights or the output's bias can move smoothly.
     """
     example_count = len(design_matrix)
     example_norms = np.linalg.norm(design_matrix, axis=1)
@@ -266,14 +282,17 @@ def _stationarity_conditions(
     # The empty blocks let the concatenation work for a network without units.
     jacobians = [np.zeros((example_count, 0))]
     penalty_gradients = [np.zeros(0)]
-    for unit, output_weight in zip(network.units, network.output_weights, strict=True):
-        # The ReLU has a kink at the examples with a preactivation near 0. The unit is differentiable only in the
-        # directions that keep them there.
-        preactivations = design_matrix @ unit
-        on_boundary = np.abs(preactivations) <= _BOUNDARY_TOLERANCE * example_norms * np.linalg.norm(unit)
-        directions = null_space(design_matrix[on_boundary]) if on_boundary.any() else np.eye(len(unit))
-        jacobians.append(output_weight * (preactivations > 0)[:, None] * design_matrix @ directions)
-        penalty_gradients.append(penalty * unit @ directions)
+    for unit_weights, output_weight in zip(network.units, network.output_weights, strict=True):
+        preactivations = design_matrix @ unit_weights
+        is_active = preactivations > 0
+        weight_jacobian = output_weight * is_active[:, None] * design_matrix
+
+        # An example with a preactivation near 0 lies on the ReLU's kink. The weights move smoothly only in directions
+        # that are orthogonal to all such examples.
+        on_kink = np.abs(preactivations) <= _BOUNDARY_TOLERANCE * example_norms * np.linalg.norm(unit_weights)
+        directions = null_space(design_matrix[on_kink]) if on_kink.any() else np.eye(len(unit_weights))
+        jacobians.append(weight_jacobian @ directions)
+        penalty_gradients.append(penalty * unit_weights @ directions)
 
     _, has_output_bias = network.has_biases
     if has_output_bias:

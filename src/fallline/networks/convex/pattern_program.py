@@ -93,55 +93,72 @@ class _PatternProgram(NamedTuple):
     def make_initial_state(self, network: Units, patterns: Bool[Array | np.ndarray, "m n"], theta: Array) -> Split:
         """Return the initial state of ADMM for a given network.
 
-        ADMM keeps two copies: the hidden units v_j, which carry the penalty, and their margins (2 d_j − 1) ∘ X v_j,
-        which must be nonnegative. The multipliers of the units are chosen as if the network were stationary.
+        ADMM has two blocks of variables, each with a scaled multiplier and a penalty parameter ρ:
+        - The weight vectors v_j of the hidden units, whose norms the objective penalizes.
+        - Their margins (2 d_j − 1) ∘ X v_j on the inputs X, which must be nonnegative.
 
         **Arguments:**
         - `patterns`: row j is the activation pattern d_j of unit j.
         - `theta`: the derivatives of the loss at the network's predictions.
         """
-        X = self.data.inputs
-        mean_curvature = jnp.sum(self.curvatures) / X.shape[1]
-        copy_weight = _INITIAL_COPY_WEIGHT * mean_curvature
+        X, _, norm_penalty, _ = self.data
+        mean_eigenvalue = jnp.sum(self.curvatures) / X.shape[1]  # of XᵀX
+        unit_rho = _INITIAL_COPY_WEIGHT * mean_eigenvalue
+        margin_rho = _INITIAL_CONE_WEIGHT
         margins = jnp.where(patterns, 1, -1) * (network.vectors @ X.T)
 
-        # The penalty applies in the unwhitened coordinates, and `self.scales` converts to and from them.
-        loss_gradient = (self.signs[:, None] * patterns * theta) @ X / self.scales
-        unit_dual = self.scales * compute_stationary_multipliers(loss_gradient, self.data.penalty) / copy_weight
+        # At a minimum, the multipliers of the units cancel the gradient of the loss, so they start at such values. They
+        # are computed in the coordinates before whitening, in which the norms are penalized.
+        whitened_gradient = (self.signs[:, None] * patterns * theta) @ X
+        gradient = whitened_gradient / self.scales
+        multipliers = compute_stationary_multipliers(gradient, norm_penalty)
+        whitened_multipliers = self.scales * multipliers
+
+        # Besides its variables, ADMM carries the best network so far. No objective value is known yet.
+        memory = _Memory(theta, jnp.asarray(patterns), best=network, value=jnp.asarray(jnp.inf))
         return Split(
             copies=(network.vectors, jnp.maximum(margins, 0)),
-            duals=(unit_dual, jnp.zeros_like(margins)),
-            weights=(copy_weight, _INITIAL_CONE_WEIGHT),
-            memory=_Memory(theta, jnp.asarray(patterns), best=network, value=jnp.asarray(jnp.inf)),
+            duals=(whitened_multipliers / unit_rho, jnp.zeros_like(margins)),
+            weights=(unit_rho, margin_rho),
+            memory=memory,
         )
 
     def make_linear_step(self, split: Split) -> LinearStep:
-        """Factorize ADMM's first step for the current weights ρ, and return the function that takes that step.
+        """Prepare ADMM's first step for the penalty parameters in the state `split`, and return it as a function.
 
-        The step minimizes the loss plus the weighted squared distances of the units v_j and of their margins (2 d_j −
-        1) ∘ X v_j from given targets. Row j of `patterns` is the activation pattern d_j, and `signs` has the sign of
-        each unit's output weight. `data.freedom` is 1/β if the output has a bias with the penalty β, and else 0.
+        Unit j has the weight vector v_j and the activation pattern d_j. Its margins on the inputs X are
+
+            m_j = (2 d_j − 1) ∘ X v_j.
+
+        Given anchor points v̄_j and m̄_j, the step minimizes over all v_j
+
+            loss + (ρ₁/2) Σ ‖v_j − v̄_j‖² + (ρ₂/2) Σ ‖m_j − m̄_j‖².
         """
-        X = self.data.inputs
-        copy_weight, cone_weight = split.weights
+        X, y, _, output_bias_term = self.data  # This term is 1 / penalty if the output has a bias, and else 0.
+        copy_weight, cone_weight = split.weights  # ρ₁ and ρ₂
         patterns = split.memory.patterns
-        signed_patterns = self.signs[:, None] * patterns
-        sides = jnp.where(patterns, 1.0, -1.0)
+        signed_patterns = self.signs[:, None] * patterns  # d_j times the sign of the unit's output weight
+        sides = jnp.where(patterns, 1.0, -1.0)  # 2 d_j − 1
 
-        # XᵀX is diagonal here, with the entries `curvatures`, so the distances have a diagonal Hessian. The step then
-        # reduces to the equation θ ∈ ∂ℓ(p − kernel θ) for the n derivatives θ of the loss ℓ.
-        diagonal = copy_weight + cone_weight * self.curvatures
-        kernel = (X / diagonal @ X.T) * (signed_patterns.T @ signed_patterns) + self.data.freedom
-        solve_for_theta = make_loss_derivative_solver(self.loss, kernel, self.data.targets)
+        # XᵀX is diagonal in these coordinates, so the two quadratic terms have a diagonal Hessian.
+        input_eigenvalues = self.curvatures
+        diagonal = copy_weight + cone_weight * input_eigenvalues
 
-        def solve(targets: Blocks, memory: _Memory) -> tuple[Blocks, _Memory]:
-            """Return the new units and their margins, and the memory with the new θ."""
-            target_vectors, target_margins = targets
+        # Let p be the predictions of the units that minimize the quadratic terms alone. Then the derivatives θ of the
+        # loss ℓ at the solution satisfy θ ∈ ∂ℓ(p − kernel θ).
+        input_products = X / diagonal @ X.T
+        shared_active_units = signed_patterns.T @ signed_patterns
+        kernel = input_products * shared_active_units + output_bias_term
+        solve_for_theta = make_loss_derivative_solver(self.loss, kernel, y)
 
-            # Minimize the distances alone. The predictions p of these units give θ, which then corrects the units.
-            loss_free_vectors = (copy_weight * target_vectors + cone_weight * (sides * target_margins) @ X) / diagonal
-            predictions = jnp.sum(signed_patterns * (loss_free_vectors @ X.T), axis=0)
-            theta = solve_for_theta(predictions, memory.theta)
+        def solve(anchors: Blocks, memory: _Memory) -> tuple[Blocks, _Memory]:
+            """Return the new units and their margins. `memory` carries θ from step to step, as the initial guess."""
+            anchor_vectors, anchor_margins = anchors
+
+            # Minimize the quadratic terms alone, solve for θ, and correct the units by the gradient of the loss.
+            loss_free_vectors = (copy_weight * anchor_vectors + cone_weight * (sides * anchor_margins) @ X) / diagonal
+            p = jnp.sum(signed_patterns * (loss_free_vectors @ X.T), axis=0)
+            theta = solve_for_theta(p, memory.theta)
             vectors = loss_free_vectors - (signed_patterns * theta) @ X / diagonal
             return (vectors, sides * (vectors @ X.T)), memory._replace(theta=theta)
 
@@ -158,41 +175,42 @@ class _PatternProgram(NamedTuple):
         return vectors, jnp.maximum(margins, 0)
 
     def finish_round(self, split: Split) -> Split:
-        """Finish a round of ADMM: record the network in the state's memory if it is the best so far.
+        """Finish a round of ADMM steps: evaluate the current network, and record it if it is the best so far.
 
-        With `has_moving_patterns`, the nonzero units of such a network then take on the activation patterns that they
-        really have. ADMM's `copies` are the units and their signed margins at each example, and `memory.theta` has the
-        derivatives of the loss.
+        The state `split` has two blocks of variables: the weight vectors of the hidden units, and their margins at each
+        example. Its `memory` has the loss's derivatives θ, the assumed activation patterns, and the best network.
+
+        With `has_moving_patterns`, a new best network also replaces the assumed patterns by its actual patterns.
         """
-        X, y, penalty, freedom = self.data
+        X, y, penalty, inverse_bias_penalty = self.data  # The last is 1 / penalty, or 0 if the output has no bias.
         vectors, margins = split.copies
         vector_dual, margin_dual = split.duals
         memory = split.memory
 
-        # Evaluate the true ReLU network. Its optimal output bias is −Σθ/β, and `freedom` is 1/β, or 0 without a bias.
-        # `scales` undoes the whitening for the penalty on the norms of the units.
+        # Evaluate the true ReLU network with its optimal output bias.
         preactivations = vectors @ X.T
-        offset = -freedom * jnp.sum(memory.theta)
-        predictions = self.signs @ jax.nn.relu(preactivations) + offset
+        output_bias = -inverse_bias_penalty * jnp.sum(memory.theta)
+        predictions = self.signs @ jax.nn.relu(preactivations) + output_bias
         total_loss = jnp.sum(evaluate_losses(self.loss, predictions, y))
-        value = total_loss + GroupL2(penalty).value(self.scales * vectors) + penalty / 2 * offset**2
+        unwhitened_vectors = self.scales * vectors
+        value = total_loss + GroupL2(penalty).value(unwhitened_vectors) + penalty / 2 * output_bias**2
 
         # Of equal values the last one is kept, which is nearer to being stationary.
-        is_better = value <= (1 + _ROUNDING_LEVEL) * memory.value
-        network = Units(vectors, self.signs, offset)
-        best = jax.tree.map(lambda new, old: jnp.where(is_better, new, old), network, memory.best)
+        is_no_worse = value <= (1 + _ROUNDING_LEVEL) * memory.value
+        network = Units(vectors, self.signs, output_bias)
+        best = jax.tree.map(lambda new, old: jnp.where(is_no_worse, new, old), network, memory.best)
 
         patterns = memory.patterns
         if self.has_moving_patterns:
             is_nonzero = jnp.any(vectors != 0, axis=1, keepdims=True)
-            patterns = jnp.where(is_better & is_nonzero, preactivations >= 0, patterns)
+            patterns = jnp.where(is_no_worse & is_nonzero, preactivations >= 0, patterns)
 
-            # Where an entry of a pattern flips, restart its margin on the new side, with a zero multiplier.
+            # Where a unit has switched on or off, its margin restarts at |preactivation| and its multiplier at 0.
             has_changed = patterns != memory.patterns
             margins = jnp.where(has_changed, jnp.abs(preactivations), margins)
             margin_dual = jnp.where(has_changed, 0, margin_dual)
 
-        memory = _Memory(memory.theta, patterns, best, jnp.where(is_better, value, memory.value))
+        memory = _Memory(memory.theta, patterns, best, jnp.where(is_no_worse, value, memory.value))
         return Split((vectors, margins), (vector_dual, margin_dual), split.weights, memory)
 
 
@@ -209,24 +227,30 @@ def fit_with_fixed_patterns(
     moving: bool,
     whitened: bool = False,
 ) -> Units:
-    """Find the best network whose units have the given activation patterns, by ADMM up to the step `steps`.
+    """Find the best network whose hidden units have the given activation patterns, by ADMM.
 
     **Arguments:**
-    - `start`: the initial units and their signs; `theta`: the derivatives of the loss at their predictions.
-    - `resumed`: the last state of an earlier run, from which to go on.
-    - `moving`: whether units take on their actual patterns after a round, which leads to a better program.
-    - `whitened`: whether the steps are those for whitened inputs. The penalty is weighted to keep the program the same.
+    - `patterns`: row j says on which examples unit j is active.
+    - `start`: the initial network.
+    - `theta`: the derivatives of the loss at the initial network's predictions.
+    - `steps`: the step number at which ADMM stops.
+    - `resumed`: the last state of an earlier run, from which to continue.
+    - `moving`: whether the patterns are only a starting point. They are then updated whenever the network improves.
+    - `whitened`: whether ADMM works with whitened inputs. This changes its speed, but not the problem.
+
+    Return the best network, together with ADMM's step count and last state.
     """
-    # In the principal axes of the inputs XᵀX is diagonal, and the norms of the units are the same.
+    # Rotate the inputs to their principal axes, so that XᵀX is diagonal. A rotation preserves the penalized norms.
     X = program.inputs
     eigenvalues, principal_axes = jnp.linalg.eigh(X.T @ X)
     scales = jnp.ones(len(principal_axes))
 
-    # Scale each axis to a mean square of 1. The floor guards against directions that the inputs do not span.
+    # Whitening scales each axis to a mean square of 1. The floor guards against directions that the inputs do not span.
     if whitened:
         scales = jax.lax.rsqrt(jnp.maximum(eigenvalues, _ROUNDING_LEVEL * eigenvalues[-1]) / len(X))
+    rotated_inputs = X @ principal_axes * scales
     rotated_program = _PatternProgram(
-        data=program._replace(inputs=X @ principal_axes * scales),
+        data=program._replace(inputs=rotated_inputs),
         scales=scales,
         curvatures=eigenvalues * scales**2,
         signs=start.signs,
@@ -235,20 +259,20 @@ def fit_with_fixed_patterns(
         is_whitened=whitened,
     )
 
-    # The units are converted to the rotated and scaled coordinates, and the best network is converted back.
-    initial_state = rotated_program.make_initial_state(
-        start._replace(vectors=start.vectors @ principal_axes / scales), patterns, theta
-    )
+    rotated_start = start._replace(vectors=start.vectors @ principal_axes / scales)
     final_state = admm(
-        rotated_program.make_linear_step,
-        rotated_program.prox,
-        initial_state,
-        steps,
-        rotated_program.finish_round,
+        make_linear_step=rotated_program.make_linear_step,
+        prox=rotated_program.prox,
+        start=rotated_program.make_initial_state(rotated_start, patterns, theta),
+        steps=steps,
+        after_round=rotated_program.finish_round,
         resumed_state=resumed,
     )
-    best = final_state.memory.best
-    return best._replace(vectors=best.vectors * scales @ principal_axes.T, steps=final_state.taken, split=final_state)
+
+    # The state has recorded the best network of the run. Convert its weights back to the original coordinates.
+    best_network = final_state.memory.best
+    original_vectors = best_network.vectors * scales @ principal_axes.T
+    return best_network._replace(vectors=original_vectors, steps=final_state.taken, split=final_state)
 
 
 @size_aware_jit("loss")
@@ -262,45 +286,60 @@ def fit_output_weights(
     *,
     loss: str,
 ) -> Units:
-    """Find the best output weights a for fixed hidden `units` of norm 1, by ADMM up to step number `steps`.
+    """Find the best output weights a for fixed hidden units, by ADMM.
 
-    This is the LASSO min ℓ(F a + c, y) + β‖a‖₁ + βc²/2, with the features F = max(X unitsᵀ, 0). `outputs` are the
-    initial weights, and `theta` the derivatives of the loss ℓ at their predictions. `resumed` is the state of an
-    earlier run. The result has each unit multiplied by |a_j|, and the signs of the a_j.
+    With the features F = max(X unitsᵀ, 0), the output bias c and the penalty β, this is the LASSO
+
+        min ℓ(F a + c, y) + β‖a‖₁ + βc²/2.
+
+    **Arguments:**
+    - `units`: a weight vector of norm 1 in each row.
+    - `outputs`: the initial output weights a.
+    - `theta`: the derivatives θ of the loss ℓ at the initial predictions.
+    - `steps`: the step number at which ADMM stops.
+    - `resumed`: the last state of an earlier run, from which to continue.
+
+    The result has each unit multiplied by |a_j|, and the signs of the a_j.
     """
-    # `freedom` is 1/β if the output has a bias c, and else 0. The optimal c is −freedom Σθ.
-    X, y, penalty, freedom = program
+    X, y, penalty, inverse_bias_penalty = program  # The last is 1/β, or 0 if the output has no bias.
     features = jax.nn.relu(X @ units.T)
     gram = features @ features.T
 
     def prepare(split: Split) -> LinearStep:
         """Factorize ADMM's first step, which reduces to an equation for the loss's derivatives θ."""
-        (rho,) = split.weights
-        solve_for_theta = make_loss_derivative_solver(loss, gram / rho + freedom, y)
+        (rho,) = split.weights  # ADMM's penalty parameter
+        solve_for_theta = make_loss_derivative_solver(loss, gram / rho + inverse_bias_penalty, y)
 
         def solve(targets: Blocks, theta: Array) -> tuple[Blocks, Array]:
-            """Minimize the loss plus ρ/2 ‖a − target‖². Return the new a, and the new θ as ADMM's memory."""
+            """Minimize the loss plus ρ/2 ‖a − target‖². Return the new a, and the new θ for the next step."""
             (target,) = targets
             theta = solve_for_theta(features @ target, theta)
             return (target - theta @ features / rho,), theta
 
         return solve
 
-    def soft_threshold(points: Blocks, weights: PenaltyWeights) -> Blocks:
+    def soft_threshold(points: Blocks, rhos: PenaltyWeights) -> Blocks:
         """Take ADMM's second step, the proximal map of β‖a‖₁ with the step size 1/ρ."""
-        return (L1(penalty)(points[0], 1 / weights[0]),)
+        (point,), (rho,) = points, rhos
+        return (L1(penalty)(point, 1 / rho),)
 
-    # Start with the scaled multiplier that would balance the loss's gradient at a stationary point.
+    # ADMM's ρ starts at a small multiple of the mean squared norm of the features.
     initial_rho = _INITIAL_COPY_WEIGHT * jnp.trace(gram) / len(units)
-    initial_dual = compute_stationary_multipliers((theta @ features)[:, None], penalty)[:, 0] / initial_rho
-    start = Split(copies=(outputs,), duals=(initial_dual,), weights=(initial_rho,), memory=theta)
-    final_state = admm(prepare, soft_threshold, start, steps, resumed_state=resumed)
 
-    (outputs,) = final_state.copies
+    # At a minimum the multiplier cancels the gradient of the loss, so it starts at −gradient, clipped to ±β.
+    gradient_column = (theta @ features)[:, None]
+    multiplier_column = compute_stationary_multipliers(gradient_column, penalty)
+    initial_dual = multiplier_column[:, 0] / initial_rho
+
+    start = Split(copies=(outputs,), duals=(initial_dual,), weights=(initial_rho,), memory=theta)
+    final_state = admm(make_linear_step, soft_threshold, start, steps, resumed_state=resumed)
+    (output_weights,) = final_state.copies
+    final_theta = final_state.memory
+
     return Units(
-        vectors=jnp.abs(outputs)[:, None] * units,
-        signs=jnp.where(outputs < 0, -1.0, 1.0),
-        offset=-freedom * jnp.sum(final_state.memory),
+        vectors=jnp.abs(output_weights)[:, None] * units,
+        signs=jnp.where(output_weights < 0, -1.0, 1.0),
+        offset=-inverse_bias_penalty * jnp.sum(final_theta),  # the optimal output bias c = −Σθ/β
         steps=final_state.taken,
         split=final_state,
     )

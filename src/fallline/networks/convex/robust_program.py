@@ -41,45 +41,71 @@ def fit_robust_network(
     *,
     loss: str,
 ) -> Units:
-    """Find the network with the given activation `patterns` that is best for the worst inputs, by ADMM.
+    """Find the network with the given activation patterns that has the least worst-case loss, by ADMM.
 
-    Input i may change by `radius[i]`. `start` has the initial units, and `theta` the loss's derivatives at their
-    predictions. ADMM runs up to step number `steps`, from the state `resumed` if there is one. It keeps four copies, in
-    this order: the units, their signed margins at each example, the predictions, and the network's gradient by each
-    example's input. Each copy has a weight ρ and a multiplier.
+    ADMM has four blocks of variables: the weight vectors of the hidden units, their margins at each example, the
+    predictions f(x), and the gradients ∇f(x) at the examples. A margin is a preactivation, negated where the pattern
+    says that the unit is inactive.
+
+    **Arguments:**
+    - `radius`: input i may change by at most `radius[i]`.
+    - `patterns`: row j says on which examples unit j is active.
+    - `start`: the initial network.
+    - `theta`: the derivatives θ of the loss at the initial network's predictions.
+    - `steps`: the step number at which ADMM stops.
+    - `resumed`: the last state of an earlier run, from which to continue.
     """
-    X, y, penalty, freedom = program
+    _, y, penalty, inverse_bias_penalty = program  # The last is 1 / penalty, or 0 if the output has no bias.
     linear_step = _LinearStep.from_patterns(program, patterns, start.signs)
 
-    def prox(points: Blocks, weights: PenaltyWeights) -> Blocks:
-        """Take ADMM's second step. The penalty acts on the first two copies, and the worst loss on the last two."""
+    def prox(points: Blocks, rhos: PenaltyWeights) -> Blocks:
+        """Take ADMM's second step, given the point and the penalty parameter ρ of each block."""
         vectors, margins, predictions, input_gradients = points
-        vectors, margins = _prox_penalty_in_cones(vectors, margins, penalty, radius, weights[:2])
-        predictions, input_gradients = _prox_worst_loss(predictions, input_gradients, y, radius, weights[2:], loss)
+        vectors, margins = _prox_penalty_in_cones(vectors, margins, penalty, radius, rhos[:2])
+        predictions, input_gradients = _prox_worst_loss(predictions, input_gradients, y, radius, rhos[2:], loss)
         return vectors, margins, predictions, input_gradients
 
-    # Compute the four copies at the start. `sides` is +1 where a unit is active and −1 elsewhere, and `signed_patterns`
-    # has each unit's pattern times the sign of its output weight.
-    margins = linear_step.sides * (start.vectors @ X.T)
-    input_gradients = linear_step.signed_patterns.T @ start.vectors
-    predictions = jnp.sum(input_gradients * X, axis=1) + start.offset
-    copies = (start.vectors, jnp.maximum(margins, 0), predictions, input_gradients)
+    initial_state = _make_initial_state(linear_step, start, theta)
+    final_state = admm(linear_step.make_step_function, prox, initial_state, steps, resumed_state=resumed)
+    final_vectors = final_state.copies[0]
+    final_theta = final_state.memory
 
-    # Scale the initial weights by the mean eigenvalue of XᵀX. Only the units start with a nonzero multiplier, which
-    # balances the gradient of the loss.
+    # The optimal output bias c satisfies Σθ + penalty · c = 0.
+    output_bias = -inverse_bias_penalty * jnp.sum(final_theta)
+    return Units(final_vectors, start.signs, output_bias, steps=final_state.taken, split=final_state)
+
+
+def _make_initial_state(linear_step: _LinearStep, network: Units, loss_derivatives: Array) -> Split:
+    """Return ADMM's initial variables, scaled multipliers and penalty parameters ρ for a given network.
+
+    The four blocks are the units' weight vectors, their margins, the predictions f(x), and the gradients ∇f(x).
+    """
+    X, y, penalty, _ = linear_step.program
+    activity_signs = linear_step.sides  # +1 where a unit is active, and −1 elsewhere
+    signed_patterns = linear_step.signed_patterns  # each unit's pattern times the sign of its output weight
+
+    margins = activity_signs * (network.vectors @ X.T)
+    input_gradients = signed_patterns.T @ network.vectors
+    predictions = jnp.sum(input_gradients * X, axis=1) + network.offset
+    variables = (network.vectors, jnp.maximum(margins, 0), predictions, input_gradients)
+
+    # The mean eigenvalue of XᵀX adapts two of the penalty parameters to the scale of the inputs.
     input_scale = jnp.sum(linear_step.input_eigenvalues) / X.shape[1]
-    vector_weight = _INITIAL_COPY_WEIGHT * input_scale
-    weights = (vector_weight, _INITIAL_PRODUCT_WEIGHT, 1.0, _INITIAL_PRODUCT_WEIGHT * input_scale / len(y))
-    vector_dual = compute_stationary_multipliers((linear_step.signed_patterns * theta) @ X, penalty) / vector_weight
-    duals = (vector_dual, *(jnp.zeros_like(copy) for copy in copies[1:]))
+    vector_rho = _INITIAL_COPY_WEIGHT * input_scale
+    margin_rho = _INITIAL_PRODUCT_WEIGHT
+    prediction_rho = 1.0
+    gradient_rho = _INITIAL_PRODUCT_WEIGHT * input_scale / len(y)
 
-    final_state = admm(
-        linear_step.make_step_function, prox, Split(copies, duals, weights, memory=theta), steps, resumed_state=resumed
+    # At a minimum, the multipliers of the units cancel the gradient of the loss. All other multipliers start at 0.
+    loss_gradient = (signed_patterns * loss_derivatives) @ X
+    vector_dual = compute_stationary_multipliers(loss_gradient, penalty) / vector_rho
+    zero_duals = [jnp.zeros_like(block) for block in variables[1:]]
+    return Split(
+        copies=variables,
+        duals=(vector_dual, *zero_duals),
+        weights=(vector_rho, margin_rho, prediction_rho, gradient_rho),
+        memory=loss_derivatives,
     )
-
-    # The memory holds the last θ. `freedom` is 1 / penalty if the output has a bias, and else 0.
-    offset = -freedom * jnp.sum(final_state.memory)
-    return Units(final_state.copies[0], start.signs, offset, steps=final_state.taken, split=final_state)
 
 
 class _LinearStep(NamedTuple):
@@ -125,43 +151,57 @@ class _LinearStep(NamedTuple):
         )
 
     def make_step_function(self, split: Split) -> LinearStep:
-        """Factorize ADMM's first step for the current weights, and return the function that takes that step.
+        """Prepare ADMM's first step for the penalty parameters in the state `split`, and return it as a function.
 
-        The step finds the units V, one in each row, whose four images are nearest to given targets in weighted least
-        squares: V itself, the margins sides ∘ (V Xᵀ), the predictions, and the input gradients SᵀV. S has the signed
-        activation patterns. Without the predictions the Hessian is diagonal in the eigenvectors of SSᵀ and XᵀX.
-        Woodbury's identity adds the predictions, through one multiplier θ for each example.
+        Row j of V is the weight vector of hidden unit j, and X has the inputs. Row j of S is that unit's activation
+        pattern times the sign of its output weight. The step fits four linear functions of V to given targets, by least
+        squares with one penalty parameter as the weight of each function:
+
+        - V itself.
+        - The margins, which are the entries of V Xᵀ, negated where a unit is inactive.
+        - The predictions, which are the column sums of S ∘ (V Xᵀ) plus the output bias.
+        - The gradients SᵀV of the predictions by the inputs.
+
+        Without the predictions, the Hessian H is diagonal in the eigenvectors of SSᵀ and XᵀX. Woodbury's identity adds
+        the predictions, through one multiplier θ for each example.
         """
-        X, y, _, freedom = self.program
+        X, y, _, freedom = self.program  # `freedom` is 1 / penalty, or 0 if the output has no bias.
         S = self.signed_patterns
         vector_weight, margin_weight, prediction_weight, gradient_weight = split.weights
+
+        # Compute the eigenvalues of H, and factorize the small system for θ.
         diagonal = (
             vector_weight + margin_weight * self.input_eigenvalues + gradient_weight * self.pattern_eigenvalues[:, None]
         )
         factor = cho_factor(self._prediction_kernel(diagonal) + jnp.eye(len(y)) / prediction_weight)
 
         def apply_inverse_hessian(matrix: Array) -> Array:
-            """Solve with the Hessian that lacks the predictions, by dividing in its basis of eigenvectors."""
+            """Apply H⁻¹: rotate to the eigenvectors of SSᵀ and XᵀX, divide by the eigenvalues, and rotate back."""
             rotated_matrix = self.pattern_axes.T @ matrix @ self.input_axes
             return self.pattern_axes @ (rotated_matrix / diagonal) @ self.input_axes.T
 
         def solve(targets: Blocks, theta: Array) -> tuple[Blocks, Array]:
-            """Return the four images of the best units, and the new θ. The previous θ is not needed."""
+            """Return the four functions at the best V, and the new θ. The previous θ is not needed."""
             target_vectors, target_margins, target_predictions, target_gradients = targets
-            vectors = apply_inverse_hessian(
+            activity_signs = self.sides  # +1 where a unit is active, and −1 elsewhere
+
+            # First fit all targets except the predictions.
+            right_side = (
                 vector_weight * target_vectors
-                + margin_weight * (self.sides * target_margins) @ X
+                + margin_weight * (activity_signs * target_margins) @ X
                 + gradient_weight * S @ target_gradients
             )
+            first_fit = apply_inverse_hessian(right_side)
 
-            # These units ignore the targets of the predictions. Their errors there give θ, which corrects them.
-            theta = cho_solve(factor, jnp.sum(S * (vectors @ X.T), axis=0) - target_predictions)
-            vectors -= apply_inverse_hessian((S * theta) @ X)
+            # Then correct this fit for the errors of its predictions.
+            prediction_errors = jnp.sum(S * (first_fit @ X.T), axis=0) - target_predictions
+            theta = cho_solve(factor, prediction_errors)
+            V = first_fit - apply_inverse_hessian((S * theta) @ X)
 
-            # The output bias is −freedom Σθ, where `freedom` is 1 / penalty, or 0 for a network without one.
-            preactivations = vectors @ X.T
-            predictions = jnp.sum(S * preactivations, axis=0) - freedom * jnp.sum(theta)
-            return (vectors, self.sides * preactivations, predictions, S.T @ vectors), theta
+            preactivations = V @ X.T
+            negative_output_bias = freedom * jnp.sum(theta)
+            predictions = jnp.sum(S * preactivations, axis=0) - negative_output_bias
+            return (V, activity_signs * preactivations, predictions, S.T @ V), theta
 
         return solve
 
@@ -196,23 +236,29 @@ def _bisect(is_below_root: Callable[[Array], Array], high: Array) -> Array:
 
 
 def _prox_penalty_in_cones(
-    vectors: Array, margins: Array, penalty: Scalar, radius: Array | np.ndarray, weights: PenaltyWeights
+    vectors: Array, margins: Array, penalty: Scalar, radius: Array | np.ndarray, rhos: PenaltyWeights
 ) -> tuple[Array, Array]:
-    """Apply the proximal map of `penalty` ‖v‖ to each unit v and its margins, subject to margins ≥ radiusᵀ|v|.
+    """Apply the proximal map of the penalty on each hidden unit, subject to the unit's robustness constraint.
 
-    `vectors` has a row for each unit, and `margins` a row with that unit's margin at each example. `weights` are ADMM's
-    weights of the two. For a trial lower bound m on a unit's margins, the margins are clipped at m and the unit v(m)
-    has a closed form. Bisection solves radiusᵀ|v(m)| = m. Return the new units and margins.
+    A unit has a weight vector v̄, a row of `vectors`. It also has a row z̄ of `margins`, which are its signed
+    preactivations at the examples. With the ADMM penalty parameters `rhos` = (ρ₁, ρ₂), this function solves
+
+        min penalty ‖v‖ + (ρ₁/2) ‖v − v̄‖² + (ρ₂/2) ‖z − z̄‖²  subject to  z ≥ radiusᵀ|v|.
+
+    Suppose that m = radiusᵀ|v| is known. Then z = max(z̄, m), and v is a closed-form function v(m). Bisection finds the
+    m for which radiusᵀ|v(m)| = m. Return v and z for all units.
     """
-    vector_weight, margin_weight = weights
+    vector_rho, margin_rho = rhos
 
     def shrink_units(min_margin: Array) -> Array:
         """Return v(m): the units after soft thresholding for the constraint, and shrinking for the penalty."""
         # The constraint's multiplier is the weighted total by which the margins must be raised to reach m.
-        multipliers = margin_weight / vector_weight * jnp.sum(jnp.maximum(min_margin[:, None] - margins, 0), axis=1)
+        multipliers = margin_rho / vector_rho * jnp.sum(jnp.maximum(min_margin[:, None] - margins, 0), axis=1)
         units = _soft_threshold(vectors, multipliers[:, None] * radius)
         norms = jnp.linalg.norm(units, axis=1, keepdims=True)
-        return units * jnp.maximum(1 - penalty / vector_weight / jnp.where(norms > 0, norms, 1), 0)
+        safe_norms = jnp.where(norms > 0, norms, 1)
+        shrinkage = penalty / vector_rho
+        return units * jnp.maximum(1 - shrinkage / safe_norms, 0)
 
     def is_too_small(min_margin: Array) -> Array:
         return jnp.abs(shrink_units(min_margin)) @ radius >= min_margin

@@ -159,7 +159,7 @@ def _check_layers(layers: DenseNetwork, num_inputs: int) -> None:
 
 
 def write_weights_to_model(model: PyTree | None, example: npt.ArrayLike, network: TwoLayerNetwork) -> PyTree:
-    """Return a copy of `model` with the weights and the number of hidden units of `network`.
+    """Return a copy of the user's `model` that has the weights and the number of hidden units of the trained `network`.
 
     `example` is an input of the model. If `model` is None, the result is a `DenseNetwork` in JAX's default precision.
     """
@@ -168,16 +168,20 @@ def write_weights_to_model(model: PyTree | None, example: npt.ArrayLike, network
     if isinstance(model, DenseNetwork):
         return network.to_dense_network(model.weights[0].dtype)
 
-    # Bring the hidden layer to the new width by repeating its first unit, and then overwrite the weights.
+    # Bring the model's hidden layer to the new width, by filling it with copies of unit 0.
     example = jnp.asarray(example)
     params, rebuild = inputs.split_parameters(model, name="model")
-    resized = rebuild(take_units(params, unit_axes(model, example), jnp.zeros(len(network.units), int)))
-    old_layers = dense_layers(resized, example)
-    new_layers = network.to_dense_network(old_layers.weights[0].dtype)
+    axes = unit_axes(model, example)
+    source_unit_indices = jnp.zeros(len(network.units), int)
+    resized_model = rebuild(take_units(params, axes, source_unit_indices))
 
-    # Where `network` has no bias, the layer keeps the one that was read from the model.
-    biases = tuple(old if new is None else new for old, new in zip(old_layers.biases, new_layers.biases, strict=True))
-    return with_layers(resized, example, DenseNetwork(new_layers.weights, biases, new_layers.activations))
+    placeholder_layers = dense_layers(resized_model, example)
+    trained_layers = network.to_dense_network(placeholder_layers.weights[0].dtype)
+
+    # `with_layers` needs a bias array for every layer. A layer without a trained bias keeps its placeholder.
+    bias_pairs = zip(placeholder_layers.biases, trained_layers.biases, strict=True)
+    biases = tuple(placeholder if trained is None else trained for placeholder, trained in bias_pairs)
+    return with_layers(resized_model, example, DenseNetwork(trained_layers.weights, biases, trained_layers.activations))
 
 
 @size_aware_jit()

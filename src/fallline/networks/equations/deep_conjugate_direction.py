@@ -356,18 +356,22 @@ def learn_directions(
     key: Array | int = 0,
     progress: bool | str = "auto",
 ) -> UNet:
-    """Train a network to propose directions for systems like `product`; it then serves grids of other sizes too.
+    """Train a network that proposes search directions for linear systems Ax = b on a grid.
+
+    The trained network also serves similar systems, and grids of other sizes. So train it on a small grid with a plain
+    domain that has no obstacles.
 
     **Arguments:**
-    - `product`: A, a function or a sparse matrix, on grids of the given `shape` (one to three axes): take a small
-      one without obstacles.
-    - `ritz`: the number m of Ritz vectors, at most the size of the grid; `examples`: how many right sides are drawn
-      from their span; `steps`: of Adam, 16 examples each.
-    - `channels`, `levels`: of the network; each further level doubles how far it sees.
-    - `key`: for the data, the network and the minibatches.
+    - `product`: the symmetric operator A, as a function or a sparse matrix.
+    - `shape`: the shape of the grid, with one to three axes.
+    - `ritz`: the number of Ritz vectors, which are approximate eigenvectors of A. It is capped at the size of the grid.
+    - `examples`: the number of right sides b for the training. They are drawn from the span of the Ritz vectors.
+    - `steps`: the number of Adam steps, each on 16 examples.
+    - `channels`, `levels`: the width and the depth of the U-Net. Each further level doubles how far the network sees.
+    - `key`: a JAX PRNG key or an integer seed, for the data, the network and the minibatches.
     - `progress`: as for `minimize`.
 
-    **Raises:** `InputError` for numbers out of range, and an operator that is not symmetric.
+    **Raises:** `InputError` for numbers out of range, and for an operator that is not symmetric.
     """
     check_progress_option(progress)
     check_counts("shape", shape, 2)
@@ -381,13 +385,13 @@ def learn_directions(
     data_key, network_key, run_key = jax.random.split(as_random_key(key, "the training"), 3)
 
     # Rescale an operator whose norm is far from 1. That does not change the best directions.
-    product = _normalize_operator(
-        _as_symmetric_operator(product, example_grid), probe=jax.random.normal(data_key, example_grid.shape)
-    )
-    right_sides = _draw_right_sides(product, example_grid, min(ritz, example_grid.size), examples, data_key)
+    operator = _as_symmetric_operator(product, example_grid)
+    scaled_operator = _normalize_operator(operator, probe=jax.random.normal(data_key, example_grid.shape))
+    ritz_vector_count = min(ritz, example_grid.size)
+    right_sides = _draw_right_sides(scaled_operator, example_grid, ritz_vector_count, examples, data_key)
 
     # The loss is the squared residual after one exact step along the network's direction, so no solutions are needed.
-    problem = DirectionLoss(product, right_sides, min(_BATCH_SIZE, examples))
+    problem = DirectionLoss(scaled_operator, right_sides, min(_BATCH_SIZE, examples))
     network = UNet(network_key, example_grid.ndim, channels, levels)
     solver = optimizer(decaying_adam, learning_rate=_LEARNING_RATE, steps=steps)
     return loop.run(problem, network, solver, steps=steps, stop=None, key=run_key, progress=progress).x
@@ -449,7 +453,7 @@ def _draw_right_sides(product: _Product, template: Grid, num_ritz_vectors: int, 
     basis, tridiagonal = run_lanczos(start / jnp.linalg.norm(start))
 
     # The columns ascend by eigenvalue. There are fewer than `num_ritz_vectors` if the Krylov space is exhausted.
-    _, eigenvectors = tridiagonal_eigh(tridiagonal)
+    _, eigenvectors, _ = tridiagonal_eigh(tridiagonal)
     mode_count = eigenvectors.shape[1]
 
     # The paper's threshold for the low modes lies a little above the middle of the spectrum.

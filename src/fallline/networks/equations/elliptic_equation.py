@@ -114,20 +114,23 @@ class EllipticEquation:
         residual = self.evaluate_at_nodes(self.laplacian_eigenvalues * c) + self.compute_reaction_minus_source(u)
         a, b = self.bound_reaction_derivative(u)
         sigma = (a + b) / 2
-        min_eigenvalue = float(self.laplacian_eigenvalues.flat[0])
+        min_eigenvalue = float(self.laplacian_eigenvalues.flat[0])  # π²d, for the first mode (1, …, 1)
         if not np.isfinite(residual).all() or not min_eigenvalue + a > 0:
             return np.inf
 
-        # Split the residual at the K modes along each axis. On these (σ − Δ)⁻¹ is diagonal, and each mode has the
-        # squared norm 2^−d.
+        # Project the residual onto the basis of sines, which has K modes along each axis. In this basis (σ − Δ)⁻¹ is
+        # diagonal, and each mode has the squared norm 2^−d.
+        K = c.shape[0]
         squared_mode_norm = 0.5**c.ndim
         residual_modes = self.project_onto_modes(residual)
         squared_resolved_norm = squared_mode_norm * np.sum((residual_modes / (self.laplacian_eigenvalues + sigma)) ** 2)
 
-        # The rest follows from Parseval's identity. Its frequencies are at least (K + 1, 1, …, 1), which bounds the
-        # eigenvalues of σ − Δ on it from below.
+        # The tail is the part of the residual outside the basis. Parseval's identity gives its norm.
         squared_tail_norm = max(self.integrate(residual**2) - squared_mode_norm * np.sum(residual_modes**2), 0.0)
-        min_tail_eigenvalue = min_eigenvalue + np.pi**2 * ((c.shape[0] + 1) ** 2 - 1) + sigma
+
+        # The lowest frequency in the tail is (K + 1, 1, …, 1), which differs from the first mode in one entry.
+        eigenvalue_increase = np.pi**2 * ((K + 1) ** 2 - 1)
+        min_tail_eigenvalue = min_eigenvalue + eigenvalue_increase + sigma
         preconditioned_residual_norm = np.sqrt(squared_resolved_norm + squared_tail_norm / min_tail_eigenvalue**2)
         return float((1 + (b - a) / 2 / (min_eigenvalue + a)) * preconditioned_residual_norm)
 

@@ -150,19 +150,24 @@ def neural_pde(
 ) -> NeuralSolution:
     """Solve −Δu + r(u) = f on the unit cube, u = 0 on its boundary, by a network with one hidden layer.
 
+    The solution is first computed in float64 as a sum of modes, which are products of d sines. Each mode is then
+    written exactly as 2^(d−1) hidden units with cosine activations.
+
     **Arguments:**
-    - `source`: f, a function of d coordinates such as `lambda x, y: x * y`; they are arrays, and d is their number.
-    - `reaction`: r, a function of arrays that does not fall, such as `lambda u: u**3`.
-    - `width`: the most units; a mode needs 2^(d−1) of them.
-    - `modes`: K, the sines along each axis; 32 in one dimension, 16 in two, 8 in three if not given.
-    - `step_size`: η, at most 1, for the paper's steps; measured if not given.
-    - `sampled`: draw the modes at random, as the paper's theorem does, instead of taking the largest.
-    - `polish`: train all weights where the units do not suffice, by "natural" gradients, for up to 1,000 weights, or
-      by "adam". The error is then measured at random points.
-    - `key`: of `jax.random`, or a seed, for drawing and training.
+    - `source`: the function f, such as `lambda x, y: x * y`. It takes one array for each of the d coordinates.
+    - `reaction`: the nondecreasing function r, such as `lambda u: u**3`. It is applied to arrays.
+    - `width`: the maximum number of hidden units.
+    - `modes`: the number of sines along each axis. The default is 32 in one dimension, 16 in two, and 8 in three.
+    - `step_size`: a fixed step size η ≤ 1 for the descent u ← u − η (I − Δ)⁻¹ (−Δu + r(u) − f). By default the steps
+      adapt to the measured slopes of r.
+    - `sampled`: if the width does not suffice for all modes, draw them at random instead of keeping the largest. The
+      approximation theorem behind this method uses such a draw.
+    - `polish`: if the width does not suffice, train all weights afterward. "natural" uses natural gradients, for up to
+      1,000 weights, and "adam" uses Adam. The error is then measured at random points.
+    - `key`: a JAX PRNG key or an integer seed, for the drawing and the training.
     - `progress`: as for `minimize`.
 
-    It computes in float64. **Raises:** `InputError` for functions that fail or return something else.
+    **Raises:** `InputError` for functions that fail or do not return one number for each point.
 
     **Returns:** a `NeuralSolution` with the network and its error bound.
 
@@ -189,18 +194,20 @@ def neural_pde(
     rng = generator(key, "neural_pde")
 
     def discretize(extra_nodes: int) -> EllipticEquation:
-        """Return the equation on a quadrature grid with so many more nodes along each axis than are needed."""
+        """Return the equation on a quadrature grid that has `extra_nodes` additional nodes along each axis."""
         return EllipticEquation(source, reaction, dimension, modes, _count_quadrature_nodes(modes) + extra_nodes)
 
     # Solve for the coefficients of the sines. Their error is measured on other grids, so that it includes what the
     # first grid cannot see, such as jumps.
-    coefficients, steps = _run_descent(discretize(0), step_size, progress)
+    coefficients, steps = _run_descent(discretize(extra_nodes=0), step_size, progress)
     modes_error = max(discretize(extra_nodes).bound_l2_error(coefficients) for extra_nodes in _EXTRA_NODES)
 
     # Keep as many modes as the width allows, and write them as cosine units. That adds `width_error`.
-    mode_count = int(width) // units_per_mode
+    max_kept_modes = int(width) // units_per_mode
     truncated = (
-        sparsify_by_sampling(coefficients, mode_count, rng) if sampled else keep_largest_modes(coefficients, mode_count)
+        sparsify_by_sampling(coefficients, max_kept_modes, rng)
+        if sampled
+        else keep_largest_modes(coefficients, max_kept_modes)
     )
     network = sine_series_to_network(truncated)
     width_error = _l2_norm(truncated - coefficients)
@@ -256,11 +263,15 @@ def _run_descent(equation: EllipticEquation, step_size: float | None, progress: 
         changes.append(change)
         last_coefficients = coefficients
 
-        # The user's functions may compute in 32 bits, so the change may never reach float64's rounding level. The run
-        # has stalled if the change is small, yet no smaller than one from before the last `_STALL_WINDOW` steps.
-        min_earlier_change = min(changes[:-_STALL_WINDOW], default=np.inf)
-        has_stalled = min_earlier_change <= change <= _STALL_LEVEL * norm
-        if change <= _ROUNDING_LEVEL * norm or has_stalled:
+        if change <= _ROUNDING_LEVEL * norm:
+            break
+
+        # That level is out of reach if the equation's reaction or source computes in float32. So also stop when the
+        # change is small and has stopped falling, compared with the steps before a recent window.
+        is_small = change <= _STALL_LEVEL * norm
+        earlier_changes = changes[:-_STALL_WINDOW]
+        has_stopped_falling = change >= min(earlier_changes, default=np.inf)
+        if is_small and has_stopped_falling:
             break
     return last_coefficients, len(changes)
 

@@ -68,13 +68,17 @@ class _FourierSum(NamedTuple):
         """
         magnitudes = np.abs(self.c)
 
-        # Each term has a hash that is linear in k, so the two terms of a pair ±k have the same absolute hash.
+        # The integer hashes identify the frequencies, and hash(−k) = −hash(k). So |hash| identifies the pair ±k.
         pair_ids = np.abs(self.hashes)
 
         # Sort by falling magnitude, and break ties by pair. Float32 hides rounding differences within a pair.
-        by_pair = np.argsort(pair_ids, kind="stable")
-        by_magnitude = by_pair[np.argsort(-magnitudes[by_pair].astype(np.float32), kind="stable")]
-        is_in_top_pair = np.isin(pair_ids, pair_ids[by_magnitude[:max_terms]])
+        rounded_magnitudes = magnitudes.astype(np.float32)
+        order = np.lexsort((pair_ids, -rounded_magnitudes))  # The last key is the primary one.
+        largest_terms = order[:max_terms]
+
+        # Keep the largest terms and their partners, unless they are negligible.
+        top_pair_ids = pair_ids[largest_terms]
+        is_in_top_pair = np.isin(pair_ids, top_pair_ids)
         is_significant = magnitudes > _NEGLIGIBLE_COEFFICIENT * magnitudes.max()
         is_kept = is_in_top_pair & is_significant
 

@@ -90,12 +90,16 @@ class UnitPotential:
 
 
 def unit_potential(model: PyTree, X: npt.ArrayLike, y: npt.ArrayLike, *, key: Array | int = 0) -> UnitPotential:
-    """Look for a further unit that would lower the squared error of a network with ReLUs.
+    """Search for a further ReLU unit in the last hidden layer that would lower a network's squared error.
+
+    The result also has the potential of each existing unit. This term of mean-field theory means the derivative of the
+    error as the unit's contribution grows.
 
     **Arguments:**
-    - `model`: an Equinox or Flax NNX model that takes one example, or a list of `(weights, bias)` with ReLUs between.
-    - `X`, `y`: examples and targets, one in each row; `y` has the shape of the outputs. On few examples a unit can
-      also fit noise: try it on others.
+    - `model`: an Equinox or Flax NNX model that takes one example, or a list of `(weights, bias)`. In a list, a ReLU
+      follows each layer except the last.
+    - `X`, `y`: examples and targets, one in each row; `y` has the shape of the outputs. With few examples, the new unit
+      may only fit noise, so test it on other examples.
     - `key`: a JAX PRNG key or an integer seed, for the initial points of the search.
 
     **Returns:** a `UnitPotential` with the best unit and its gain.
@@ -136,42 +140,62 @@ def unit_potential(model: PyTree, X: npt.ArrayLike, y: npt.ArrayLike, *, key: Ar
             "y", got=trees.describe_array(targets), expected=f"the shape of the outputs, ({n}, {output_count})"
         )
 
-    # The search takes flat inputs and targets, and returns the fields of the result as JAX arrays.
-    fields = _search_best_new_unit(
-        layers, jnp.asarray(rows).reshape(n, -1), jnp.asarray(targets).reshape(n, -1), prng_key
+    flat_inputs = jnp.asarray(rows).reshape(n, -1)
+    flat_targets = jnp.asarray(targets).reshape(n, -1)
+    found = jax.tree.map(np.asarray, _search_best_new_unit(layers, flat_inputs, flat_targets, prng_key))
+    return UnitPotential(
+        gain=float(found.gain),
+        error=float(found.relative_error),
+        weights=found.weights,
+        bias=float(found.bias),
+        outgoing=found.outgoing_weights,
+        potentials=found.potentials,
     )
-    gain, error, weights, bias, outgoing, potentials = map(np.asarray, fields)
-    return UnitPotential(float(gain), float(error), weights, float(bias), outgoing, potentials)
+
+
+class _UnitSearchResult(NamedTuple):
+    """The fields of `UnitPotential` as arrays, which a compiled function can return."""
+
+    gain: Array
+    relative_error: Array
+    weights: Array
+    bias: Array
+    outgoing_weights: Array
+    potentials: Array
 
 
 @jax.jit
-def _search_best_new_unit(layers: DenseNetwork, rows: Array, targets: Array, key: Array) -> tuple[Array, ...]:
+def _search_best_new_unit(network: DenseNetwork, rows: Array, targets: Array, key: Array) -> _UnitSearchResult:
     """Search for the ReLU unit whose addition to the last hidden layer lowers the squared error most.
 
-    Return these arrays, in this order:
-    - the gain, which is the fraction of the error that the new unit removes;
-    - the present error divided by the variance of the targets;
-    - the weights, the bias and the outgoing weights of the new unit;
-    - the potential of each existing unit, which is positive if weakening that unit would lower the error.
+    The result has the new unit's weights, and its `gain`, which is the fraction of the error that it removes. The
+    result also has the present error relative to the variance of the targets, and the potentials of the existing units.
+    A unit's potential is the derivative of the error as the unit's contribution grows.
     """
     n = len(rows)
 
-    # Run the network in three parts: the early layers, the last hidden layer, and the output layer.
-    features = DenseNetwork(layers.weights[:-2], layers.biases[:-2], layers.activations[:-2])(rows)
-    hidden = DenseNetwork(layers.weights[-2:-1], layers.biases[-2:-1], ("relu",))(features)
-    residuals = DenseNetwork(layers.weights[-1:], layers.biases[-1:], ("identity",))(hidden) - targets
+    # Run the network in three parts.
+    early_layers = DenseNetwork(network.weights[:-2], network.biases[:-2], network.activations[:-2])
+    last_hidden_layer = DenseNetwork(network.weights[-2:-1], network.biases[-2:-1], ("relu",))
+    output_layer = DenseNetwork(network.weights[-1:], network.biases[-1:], ("identity",))
+    features = early_layers(rows)
+    hidden = last_hidden_layer(features)
+    residuals = output_layer(hidden) - targets
 
-    # The potentials follow from the gradient of the loss by the output weights, whose axis 1 runs over the units.
-    output_gradient = residuals.T @ hidden / n
-    potentials = unit_potentials(layers.weights[-1], output_gradient, Outgoing(1))
+    output_weights = network.weights[-1]
+    output_weight_gradient = residuals.T @ hidden / n  # the gradient of half the mean squared error
+    unit_axis = Outgoing(1)  # Column j of the output weights holds the outgoing weights of unit j.
+    potentials = unit_potentials(output_weights, output_weight_gradient, unit_axis)
 
+    # The new unit is fitted to residuals of norm 1, so its outgoing weights must be scaled back.
     residual_norm = _safe_norm(residuals)
     normalized_residuals = residuals / jnp.where(residual_norm > 0, residual_norm, 1)
-    gain, weights, bias, outgoing = _fit_unit_to_residuals(features, normalized_residuals, key)
+    gain, weights, bias, normalized_outgoing = _fit_unit_to_residuals(features, normalized_residuals, key)
+    outgoing_weights = residual_norm * normalized_outgoing
 
     target_deviation = _safe_norm(targets - jnp.mean(targets, axis=0))
     relative_error = jnp.where(residual_norm > 0, (residual_norm / target_deviation) ** 2, 0)
-    return gain, relative_error, weights, bias, residual_norm * outgoing, potentials
+    return _UnitSearchResult(gain, relative_error, weights, bias, outgoing_weights, potentials)
 
 
 def _fit_unit_to_residuals(features: Array, residuals: Array, key: Array) -> tuple[Array, Array, Array, Array]:
@@ -179,25 +203,30 @@ def _fit_unit_to_residuals(features: Array, residuals: Array, key: Array) -> tup
 
     Return the removed fraction of the squared error, and the unit's weights, bias and outgoing weights.
     """
-    # The search sees standardized features and a column of ones. An infinite scale gives a constant feature weight 0.
+    # Compute the standard deviation of each feature from a norm that cannot overflow.
     n = len(features)
     means = jnp.mean(features, axis=0)
-    deviations = jax.vmap(_safe_norm, in_axes=1)(features - means) / n**0.5
-    scales = jnp.where(jnp.ptp(features, axis=0) > 0, deviations, jnp.inf)
-    inputs = jnp.column_stack([(features - means) / scales, jnp.ones(n)])
+    column_norms = jax.vmap(_safe_norm, in_axes=1)(features - means)
+    deviations = column_norms / n**0.5
+
+    # The search sees standardized features and a column of ones. A constant feature is divided by infinity, so that its
+    # weight becomes 0.
+    is_varying = jnp.ptp(features, axis=0) > 0
+    scales = jnp.where(is_varying, deviations, jnp.inf)
+    design_matrix = jnp.column_stack([(features - means) / scales, jnp.ones(n)])
 
     def compute_gains(units: Array) -> Array:
-        gains, _ = _fit_each_unit_alone(inputs, residuals, units)
+        gains, _ = _fit_each_unit_alone(design_matrix, residuals, units)
         return gains
 
-    starts = jax.random.normal(key, (_NUM_SEARCH_STARTS, inputs.shape[1]), inputs.dtype)
-    unit = best_unit(compute_gains, inputs, starts)
-    (gain,), (outgoing,) = _fit_each_unit_alone(inputs, residuals, unit[None])
+    starts = jax.random.normal(key, (_NUM_SEARCH_STARTS, design_matrix.shape[1]), design_matrix.dtype)
+    unit = best_unit(compute_gains, design_matrix, starts)
+    gains, outgoing_weights = _fit_each_unit_alone(design_matrix, residuals, unit[None])  # a batch of one unit
 
     # Undo the standardization. The unit's last entry multiplies the column of ones, so it is the bias.
     weights = unit[:-1] / scales
     bias = unit[-1] - weights @ means
-    return gain, weights, bias, outgoing
+    return gains[0], weights, bias, outgoing_weights[0]
 
 
 def _safe_norm(array: Array) -> Array:
@@ -237,11 +266,19 @@ def mean_field_sgd(
 ) -> optax.GradientTransformation:
     """Build SGD whose steps are scaled so that one learning rate suits a layer of any width, with optional noise.
 
+    Let the model's output be the mean of N hidden units. The parameters θ of each unit then take the step
+
+        θ ← θ − s (N ∇loss + 2λθ) + √(4s/β) g,    g ~ N(0, I).
+
+    Arrays that belong to no unit get plain SGD.
+
     **Arguments:**
-    - `learning_rate`: s, a number or a schedule. The time of the flow is the sum of these.
-    - `units`: for each array the axis of its units, or -1, as `unit_axes` finds them. `Outgoing` axes are for outputs
-      that are sums over the units; for a mean, weights have ordinary axes. Arrays without units get plain SGD.
-    - `decay`: λ, and `temperature`: 1/β, both for the units only.
+    - `learning_rate`: the step size s, as a number or a schedule. The sum of the step sizes is the time of the
+      corresponding gradient flow.
+    - `units`: for each array, the axis along which the units lie, or -1, as `unit_axes` finds them. If the output is a
+      sum over the units instead of a mean, the axis of the output weights must be marked as `Outgoing`.
+    - `decay`: the weight decay λ.
+    - `temperature`: the strength 1/β of the noise.
     - `key`: an integer seed or a JAX PRNG key for the noise.
 
     **Raises:** `InputError` for values out of range, and for parameters that do not fit `units`.
@@ -276,10 +313,10 @@ def mean_field_sgd(
             if axis < 0:  # this array has no units
                 return (-rate * gradient).astype(gradient.dtype)
 
-            # Each unit's gradient is multiplied by the width N, since the unit has only 1/N of the output. An outgoing
-            # weight is stored as c/N, so the step for c has one factor 1/N from the chain rule, and one from converting
-            # it back.
-            scale = 1 / width if isinstance(axis, Outgoing) else 1.0
+            # A sum Σ w φ(x) over the units is a mean with θ = N w. For such a weight w, the formula is converted
+            # with the factor 1/N: twice for the gradient, by the chain rule, and once for the noise.
+            is_weight_of_sum = isinstance(axis, Outgoing)
+            scale = 1 / width if is_weight_of_sum else 1.0
             drift = width * scale**2 * gradient + 2 * decay * weights
             diffusion = jnp.sqrt(4 * rate * temperature) * scale * normal
             return (-rate * drift + diffusion).astype(gradient.dtype)

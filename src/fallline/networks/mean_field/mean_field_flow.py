@@ -164,12 +164,19 @@ def radial_risk(
     labels: Sequence[float] = (1.0, -1.0),
     ramp: tuple[float, float, float, float] = _DEFAULT_RAMP,
 ) -> Float[Array, ""]:
-    """Compute the risk of ŷ(x) = mean σ(wᵀx) in many dimensions, where the inputs with the label yₖ are N(0, τₖ² I).
+    """Compute the squared error of a wide layer that tells centered Gaussians apart, in the limit of many dimensions.
 
-    Only the lengths r of the weights count: R = meanₖ (yₖ − mean E σ(τₖ r G))², G ~ N(0, 1).
+    Class k has the label yₖ and inputs x ~ N(0, τₖ² I). The network predicts (1/N) Σᵢ σ(wᵢᵀx). In many dimensions, only
+    the norms rᵢ = ‖wᵢ‖ of its N weight vectors matter. With K classes and G ~ N(0, 1), the risk is
 
-    **Arguments:** `radii` — r, one for each unit; `spreads` τ and `labels` y, one for each class; `ramp` — (s₁, s₂, t₁,
-    t₂): σ is s₁ up to t₁, s₂ from t₂ on, and linear between.
+        R = (1/K) Σₖ (yₖ − (1/N) Σᵢ E σ(τₖ rᵢ G))².
+
+    **Arguments:**
+    - `radii`: the norms rᵢ, one for each unit.
+    - `spreads`: the standard deviations τₖ, one for each class.
+    - `labels`: the labels yₖ, one for each class.
+    - `ramp`: four numbers (s₁, s₂, t₁, t₂) that define the activation. σ(t) is s₁ for t ≤ t₁, is s₂ for t ≥ t₂, and is
+      linear in between.
 
     **Raises:** `InputError` for arguments that do not fit.
     """

@@ -228,69 +228,98 @@ def _assign_slots(
 ) -> tuple[Int[Array, " n"], Bool[Array, " n"]]:
     """Decide which old unit fills each of the layer's n slots, given those to copy (`births`) and to remove (`deaths`).
 
-    Surviving units keep their slots, and copies take the free ones. If these are more than n together, random ones are
-    dropped. If they are fewer, the slots that stay vacant get random survivors. Return the index of the old unit for
-    each slot, and a mask of the slots that stayed vacant.
+    The surviving units and the copies compete for the slots. If they number more than n, some are dropped at random.
+    Survivors keep their own slots, and copies take the free slots. Any slots that are left over get random survivors.
+
+    Return the index of the old unit for each slot, and a mask of the slots that were left over.
     """
     n = len(births)
     shuffle_key, fill_key = jax.random.split(key)
 
-    # The 2n candidates are the units and then their copies. Adding noise in [0, 1) to `exists` sorts those that exist
-    # first, in random order. The first n of these are chosen.
+    # Candidate i is unit i, and candidate n + i is its copy. Choose up to n of the existing candidates at random.
     exists = jnp.concatenate([~deaths, births])
-    candidate_order = jnp.argsort(exists + jax.random.uniform(shuffle_key, (2 * n,)), descending=True)
+    candidate_order = _shuffle_with_true_first(shuffle_key, exists)
     is_chosen = jnp.zeros(2 * n, bool).at[candidate_order[:n]].set(True) & exists
     keeps_slot = is_chosen[:n]
     is_copied = is_chosen[n:]
+    copied_unit_by_slot, gets_copy = _assign_copies_to_free_slots(is_copied, is_free=~keeps_slot)
 
-    # The k-th free slot takes the k-th copy, as long as there are copies. The sort lists the copied units first.
-    copied_units = jnp.argsort(~is_copied)
-    free_slot_rank = jnp.cumsum(~keeps_slot) - 1
-    is_filled = keeps_slot | (free_slot_rank < jnp.sum(is_copied))
+    # For the slots that are left over, draw among the existing candidates, which come first in the order.
+    random_ranks = jax.random.randint(fill_key, (n,), minval=0, maxval=jnp.sum(exists))
+    random_candidates = candidate_order[random_ranks]
+    random_units = random_candidates % n  # A copy stands for its original.
 
-    # Draw among the existing candidates. Modulo n, the index of a copy becomes that of its original.
-    random_survivors = candidate_order[jax.random.randint(fill_key, (n,), 0, jnp.sum(exists))] % n
-    replacements = jnp.where(is_filled, copied_units[free_slot_rank], random_survivors)
+    is_filled = keeps_slot | gets_copy
+    replacements = jnp.where(is_filled, copied_unit_by_slot, random_units)
     return jnp.where(keeps_slot, jnp.arange(n), replacements), ~is_filled
+
+
+def _shuffle_with_true_first(key: Array, mask: Bool[Array, " n"]) -> Int[Array, " n"]:
+    """Return the indices of a mask in random order, with all True entries before all False entries."""
+    # True entries get priorities in [1, 2), and False entries get priorities in [0, 1).
+    priorities = mask + jax.random.uniform(key, mask.shape)
+    return jnp.argsort(priorities, descending=True)
+
+
+def _assign_copies_to_free_slots(
+    is_copied: Bool[Array, " n"], is_free: Bool[Array, " n"]
+) -> tuple[Int[Array, " n"], Bool[Array, " n"]]:
+    """Give the k-th free slot the k-th unit that is to be copied, as long as there are such units.
+
+    Return for each slot the index of its unit, and whether the slot gets a copy. Both apply only to free slots.
+    """
+    copied_units = jnp.argsort(~is_copied)  # False sorts first, so this begins with the indices of the copied units.
+    free_slot_number = jnp.cumsum(is_free) - 1  # This numbers the free slots 0, 1, 2, and so on.
+    return copied_units[free_slot_number], free_slot_number < jnp.sum(is_copied)
 
 
 def _fold_rearrangement_into_steps(
     params: PyTree,
-    steps: PyTree,
+    updates: PyTree,
     unit_axes_by_leaf: PyTree,
     source_units: Int[Array, " n"],
     is_new: Bool[Array, " n"],
     prior: Callable[[Array], PyTree] | None,
     key: Array,
 ) -> PyTree:
-    """Modify an optimizer's `steps` so that adding them to `params` also copies and replaces hidden units.
+    """Modify an optimizer's `updates` so that adding them to `params` also copies and replaces hidden units.
 
     **Arguments:**
-    - `unit_axes_by_leaf`: for each array the axis of its units, or −1. The next layer's axes are marked `Outgoing`.
+    - `unit_axes_by_leaf`: for each array, the axis along which the units lie, or −1 if the array has no units.
     - `source_units`: position i of the layer gets the updated weights of unit `source_units[i]`.
     - `is_new`: marks the positions that get a newly drawn unit instead.
     - `prior`: `prior(key)` draws the new units. If it is None, they get normally distributed weights.
     """
-    updated = optax.apply_updates(params, steps)
-    draws = _draw_normal_units(key, updated, unit_axes_by_leaf) if prior is None else prior(key)
+    updated_params = optax.apply_updates(params, updates)
+    new_units = _draw_silent_units(key, updated_params, unit_axes_by_leaf, prior)
+    target_params = _rearrange_units(updated_params, unit_axes_by_leaf, source_units, is_new, new_units)
+    is_replaced = (source_units != jnp.arange(len(source_units))) | is_new
 
-    # The prior may wrap its arrays differently, so give them the structure of the parameters.
+    def redirect(update: Array, weights: Array, target: Array, axis: int) -> Array:
+        """Return the update that leads to `target` for the replaced units, and the optimizer's update for the rest."""
+        return _replace_units(update, (target - weights).astype(update.dtype), axis, is_replaced)
+
+    return jax.tree.map(redirect, updates, params, target_params, unit_axes_by_leaf)
+
+
+def _draw_silent_units(
+    key: Array, params: PyTree, unit_axes_by_leaf: PyTree, prior: Callable[[Array], PyTree] | None
+) -> PyTree:
+    """Draw a whole layer of new units with zero outgoing weights, so that they do not change the output yet.
+
+    The weights come from `prior(key)`, or from a normal distribution if `prior` is None.
+    """
+    draws = _draw_normal_units(key, params, unit_axes_by_leaf) if prior is None else prior(key)
+
+    # The prior may return the same arrays in other containers, so give them the tree structure of the parameters.
     drawn_params = jax.tree.unflatten(jax.tree.structure(unit_axes_by_leaf), jax.tree.leaves(draws))
 
     def zero_if_outgoing(weights: Array, axis: int) -> Array:
-        """Give a new unit zero outgoing weights, so that it does not change the output yet."""
+        # The type `Outgoing` marks the axis of the weights by which the next layer reads the units.
         is_incoming = not isinstance(axis, Outgoing)
-        return weights * is_incoming
+        return weights * is_incoming  # True acts as 1, and False as 0.
 
-    new_units = jax.tree.map(zero_if_outgoing, drawn_params, unit_axes_by_leaf)
-    target_params = _rearrange_units(updated, unit_axes_by_leaf, source_units, is_new, new_units)
-    is_replaced = (source_units != jnp.arange(len(source_units))) | is_new
-
-    def redirect(step: Array, weights: Array, target: Array, axis: int) -> Array:
-        """Return the step to `target` for the replaced units, and the optimizer's step for all other units."""
-        return _replace_units(step, (target - weights).astype(step.dtype), axis, is_replaced)
-
-    return jax.tree.map(redirect, steps, params, target_params, unit_axes_by_leaf)
+    return jax.tree.map(zero_if_outgoing, drawn_params, unit_axes_by_leaf)
 
 
 def _rearrange_units(

@@ -96,15 +96,15 @@ def _backward(x: np.ndarray, handle: np.ndarray, cotangent: np.ndarray) -> np.nd
 def _make_host_call(row_shape: tuple[int, ...]) -> Callable[[Array, Array], Array]:
     """Build a differentiable JAX function `(handle, x)` that calls a PyTorch function through a callback to the host.
 
-    `handle` is an array whose one entry is the function's key in `_functions_by_handle`. Each row of `x` gives a row of
-    the result, of shape `row_shape`. The wrapper is cached by that shape, so that compiled code is reused.
+    `handle` is an array whose one entry is the PyTorch function's key in `_functions_by_handle`. Each row of `x` gives
+    a row of the result, of shape `row_shape`.
     """
 
     @jax.custom_vjp
     def call(handle: Array, x: Array) -> Array:
-        """Evaluate the PyTorch function. `call_on_host` passes flat arrays of one dtype and needs the result's size."""
+        """Evaluate the PyTorch function."""
         output_size = len(x) * math.prod(row_shape)
-        flat_output = call_on_host(_forward, output_size, x.ravel(), handle.astype(x.dtype), user_functions=())
+        flat_output = _call_with_handle(_forward, output_size, handle, x)
         return flat_output.reshape(len(x), *row_shape)
 
     def forward(handle: Array, x: Array) -> tuple[Array, tuple[Array, Array]]:
@@ -114,10 +114,21 @@ def _make_host_call(row_shape: tuple[int, ...]) -> Callable[[Array, Array], Arra
     def backward(saved: tuple[Array, Array], cotangent: Array) -> tuple[Array, Array]:
         """Return the cotangents of both arguments: zero for the handle, and PyTorch's vector–Jacobian product."""
         handle, x = saved
-        gradient = call_on_host(
-            _backward, x.size, x.ravel(), handle.astype(x.dtype), cotangent.ravel(), user_functions=()
-        )
+        gradient = _call_with_handle(_backward, x.size, handle, x, cotangent)
         return jnp.zeros_like(handle), gradient.reshape(x.shape)
 
     call.defvjp(forward, backward)
+
+    # Return a plain function instead of JAX's `custom_vjp` object.
     return lambda handle, x: call(handle, x)
+
+
+def _call_with_handle(
+    host_function: Callable[..., np.ndarray], output_size: int, handle: Array, x: Array, *further_arrays: Array
+) -> Array:
+    """Call `host_function(x, handle, *further_arrays)` from compiled code, and return its `output_size` numbers."""
+    # A host call takes only vectors of one dtype.
+    vectors = [x.ravel(), handle.astype(x.dtype), *(array.ravel() for array in further_arrays)]
+
+    # `user_functions` would add functions to the fingerprint that identifies a checkpoint.
+    return call_on_host(host_function, output_size, *vectors, user_functions=())

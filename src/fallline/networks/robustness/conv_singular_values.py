@@ -73,15 +73,16 @@ def conv_singular_values(
 
     **Arguments:**
     - `kernel`: the layer's weights, or a `torch.nn.Conv2d`.
-    - `input_shape`: height and width of the maps that the layer sees, at least those of the kernel.
+    - `input_shape`: the height and width of the layer's input, at least those of the kernel.
     - `layout`: `"HWIO"`, as Flax and Keras keep kernels, or `"OIHW"`, as Equinox and PyTorch do. By default
       `"OIHW"` for a PyTorch tensor, and otherwise `"HWIO"`, with a warning if the shape suggests the other.
     - `stride`, `dilation`, `groups`: by default those of the `Conv2d`, and 1 for an array.
 
-    **Returns:** a vector of n₁n₂ min(a, b/s₁s₂) singular values.
+    **Returns:** a vector with as many singular values as the layer has input entries or output entries, whichever is
+    fewer.
 
-    **Raises:** `InputError` for a kernel without four axes or larger than the maps, for a transposed convolution, and
-    for maps whose sides are no multiples of the stride.
+    **Raises:** `InputError` for a kernel that lacks four axes or is larger than the input, for a transposed
+    convolution, and for an input whose sides are no multiples of the stride.
 
     **Example:** A 3 × 3 kernel of ones amplifies a constant image nine times, although the kernel has norm 3.
 
@@ -99,21 +100,21 @@ def conv_singular_values(
     check_count("groups", group_count, 1)
 
     # Bring the kernel to the layout HWIO: (height, width, input channels, output channels).
-    kernel, layout = _read_kernel(kernel, layout)
-    kernel = _move_spatial_axes_first(kernel, layout, input_shape)
-    if layout == "OIHW":
-        kernel = kernel.mT
-    if kernel.shape[3] % group_count:
-        raise InputError("groups", got=group_count, expected=f"a divisor of the {kernel.shape[3]} output channels")
+    weights, layout = _read_kernel(kernel, layout)
+    spatial_first = _move_spatial_axes_first(weights, layout, input_shape)
+    hwio_kernel = spatial_first.mT if layout == "OIHW" else spatial_first
+    output_channels = hwio_kernel.shape[3]
+    if output_channels % group_count:
+        raise InputError("groups", got=group_count, expected=f"a divisor of the {output_channels} output channels")
 
-    # With circular padding, the stride must divide the sides of the maps.
+    # With circular padding, the stride must divide the sides of the input.
     output_shape = tuple(math.ceil(side / step) for side, step in zip(input_shape, stride, strict=True))
-    covered_shape = tuple(side * step for side, step in zip(output_shape, stride, strict=True))
-    if covered_shape != tuple(input_shape):
+    if any(side % step for side, step in zip(input_shape, stride, strict=True)):
+        next_valid_shape = tuple(side * step for side, step in zip(output_shape, stride, strict=True))
         raise InputError(
-            "input_shape", got=input_shape, expected=f"multiples of the stride {stride}, such as {covered_shape}"
+            "input_shape", got=input_shape, expected=f"multiples of the stride {stride}, such as {next_valid_shape}"
         )
-    return _singular_values(kernel, output_shape, stride, dilation, int(group_count))
+    return _singular_values(hwio_kernel, output_shape, stride, dilation, int(group_count))
 
 
 def _read_option(layer: object, name: str, value: _Option | None) -> _Option | int:
@@ -188,14 +189,17 @@ def clip_conv_norm(
     enforce: bool = False,
     layout: str | None = None,
 ) -> Float[Array, "h w a b"]:
-    """Change a kernel so that its layer has a norm of about `bound`, or less. For PyTorch the result is a tensor.
+    """Change a kernel so that its layer has a spectral norm of about `bound`, or less.
 
-    A step clips the layer's singular values, which gives a kernel as large as the maps, and cuts that to its old size.
+    A step clips the layer's singular values at `bound`. That gives a kernel as large as the input image, which is then
+    cropped to the original kernel size. The cropping may raise the norm again.
 
     **Arguments:**
-    - `kernel`, `input_shape`, `layout`: as for `conv_singular_values`.
-    - `bound`: c, above 0; `steps`: how often to clip and cut in turn, which comes closer to it.
-    - `dykstra`: whether the steps are those of Dykstra's algorithm, which end at the nearest such kernel.
+    - `kernel`: the layer's weights, or a `torch.nn.Conv2d`. For PyTorch the result is a tensor.
+    - `input_shape`, `layout`: as for `conv_singular_values`.
+    - `bound`: the largest allowed norm, above 0.
+    - `steps`: the number of steps. More steps bring the norm closer to the bound.
+    - `dykstra`: whether to use Dykstra's algorithm, which converges to the nearest kernel that meets the bound.
     - `enforce`: whether the result is scaled down at the end, so that the bound holds.
 
     **Raises:** `InputError` as `conv_singular_values`, for values out of range, and for a layer with stride, dilation
@@ -214,35 +218,39 @@ def clip_conv_norm(
             raise InputError("kernel", got=repr(kernel)[:120], expected="a Conv2d without stride, dilation or groups")
 
     # Work with the spatial axes first. The order of the two channel axes does not affect singular values.
-    kernel, layout = _read_kernel(kernel, layout)
-    clipped = _project_alternately(
-        _move_spatial_axes_first(kernel, layout, input_shape), input_shape, bound, steps, dykstra
-    )
+    weights, layout = _read_kernel(kernel, layout)
+    spatial_first = _move_spatial_axes_first(weights, layout, input_shape)
+    clipped = _project_alternately(spatial_first, input_shape, bound, steps, dykstra)
 
-    # Cutting the kernel to its size may have raised the norm, which is the first singular value, above the bound.
+    # The cropping may have raised the norm, which is the first singular value, above the bound.
     if enforce:
         norm = conv_singular_values(clipped, input_shape, layout="HWIO")[0]
         clipped = clipped * jnp.minimum(1, bound / norm)
 
     clipped = jnp.moveaxis(clipped, (0, 1), _SPATIAL_AXES[layout])
-    return as_tensor(clipped).to(kernel, copy=True) if is_tensor(kernel) else clipped
+    return as_tensor(clipped).to(weights, copy=True) if is_tensor(weights) else clipped
 
 
 def _project_alternately(
     kernel: Float[Array, "h w a b"], input_shape: _Pair, bound: float, steps: int, dykstra: bool
 ) -> Array:
-    """Return the kernel after `steps` alternating projections onto the layers of norm ≤ `bound` and onto its own size.
+    """Bring a convolution's spectral norm toward `bound` by alternating projections, and return the new kernel.
 
-    The first projection clips the singular values of the channel matrix at each Fourier frequency, which gives a kernel
-    as large as the maps, of `input_shape`. The second cuts that back to h × w. With `dykstra`, each step adds back what
-    the previous clipping removed, so that the steps converge to the nearest kernel in both sets.
+    Each of the `steps` steps makes two projections:
+    1. Clip the singular values of the channel matrix at each Fourier frequency. This enlarges the kernel to the size
+       `input_shape` of the input image.
+    2. Crop the kernel to its original height and width.
+
+    With `dykstra`, each step first adds back what the previous clipping removed. The steps then converge to the nearest
+    kernel that meets the bound.
     """
     height, width = kernel.shape[:2]
 
     def step(_: Array, carry: tuple[Array, Array]) -> tuple[Array, Array]:
         kernel, correction = carry
 
-        # This also pads the kernel to the size of the maps. Without `dykstra` the correction stays 0.
+        # Pad the kernel to the size of the image and add Dykstra's correction, by adding the kernel to the top left
+        # corner of the image-sized correction. Without `dykstra` the correction stays 0.
         full_kernel = correction.at[:height, :width].add(kernel)
         u, singular_values, vh = jnp.linalg.svd(_fourier_transform(full_kernel, input_shape), full_matrices=False)
         clipped_spectrum = (u * jnp.minimum(singular_values, bound)[..., None, :]) @ vh
@@ -271,14 +279,20 @@ def project_conv_norm(
     enforce: bool = False,
     layout: str | None = None,
 ) -> optax.GradientTransformation:
-    """Build an Optax transformation that clips the norms of all convolutions to `bound`, once in `every` steps.
+    """Build an Optax transformation that periodically clips the spectral norms of all convolutions to `bound`.
 
     Chain it after the optimizer: `optax.chain(optax.adam(1e-3), project_conv_norm(1.0, (32, 32)))`. The convolutions
-    are the parameters with four axes.
+    are the parameters with four axes. Each is clipped by `clip_conv_norm`.
 
-    **Arguments:** as for `clip_conv_norm`. Without a `layout`, arrays that are named `weight`, as in Equinox, are
-    `"OIHW"`, and all others `"HWIO"`. `input_shape` is that of the largest maps: the bound then also holds on maps
-    whose sides divide theirs, and nearly on others.
+    **Arguments:**
+    - `input_shape`: the height and width of the largest input of any convolution. The bound then also holds for inputs
+      whose height and width divide these numbers. For other inputs it holds approximately.
+    - `every`: the number of training updates between two clippings.
+    - `steps`: the number of alternating projections in one clipping.
+    - `dykstra`: whether to use Dykstra's algorithm, which converges to the nearest kernel that meets the bound.
+    - `enforce`: whether each clipped kernel is finally scaled down, so that the bound holds exactly.
+    - `layout`: the order of a kernel's axes. By default it is `"OIHW"` for arrays that are named `weight`, as in
+      Equinox, and `"HWIO"` for all other arrays.
     """
     check_count("every", every, 1)
 
@@ -296,20 +310,22 @@ def project_conv_norm(
         return _Steps(jnp.zeros((), jnp.int32))
 
     def update(updates: PyTree, state: _Steps, params: PyTree | None = None) -> tuple[PyTree, _Steps]:
-        """Count the step, and on every `every`-th change the updates so that they lead to clipped kernels."""
+        """Count the training update. If a clipping is due, change the updates so that they lead to clipped kernels."""
         if params is None:
             raise ValueError("project_conv_norm needs the parameters: call update(updates, state, params)")
 
-        def project_leaf(path: jax.tree_util.KeyPath, step: Array, weights: Array) -> Array:
-            """Return the update that takes a kernel to the clipped `weights + step`. Other arrays keep their step."""
+        def project_leaf(path: jax.tree_util.KeyPath, change: Array, weights: Array) -> Array:
+            """Return the change that takes a kernel to the clipped `weights + change`. Other arrays keep `change`."""
             is_kernel = jnp.ndim(weights) == 4
-            return clipped(weights + step, path) - weights if is_kernel else step
+            return clipped(weights + change, path) - weights if is_kernel else change
 
         def project(updates: PyTree) -> PyTree:
             return jax.tree.map_with_path(project_leaf, updates, params)
 
-        count = state.taken + 1
-        return jax.lax.cond(count % every == 0, project, lambda updates: updates, updates), _Steps(count)
+        update_count = state.taken + 1
+        is_due = update_count % every == 0
+        new_updates = jax.lax.cond(is_due, project, lambda updates: updates, updates)
+        return new_updates, _Steps(taken=update_count)
 
     return make_transformation(init, update)
 

@@ -149,27 +149,30 @@ def _make_lipschitz_info(constant: Scalar) -> _LipschitzInfo:
 
 @jit_adaptive_effort
 def _bound_network(network: _Network, x: Array) -> Array:
-    """Return a Lipschitz constant of the network, by propagating constants through its operations.
+    """Return a Lipschitz constant of the network, by bounding one operation after the other.
 
-    Only the shape and dtype of the input `x` matter. `follow` runs the network's program and carries a `_LipschitzInfo`
-    along with each array that depends on the input: its `lipschitz_constant`, or the `failure` that prevents one.
+    Only the shape and dtype of the input `x` matter. Each array that depends on the input gets a `_LipschitzInfo`,
+    which holds either its Lipschitz constant or the reason why it has none.
     """
-    positions = itertools.count()
+    # The operations are numbered, so that an error can later be traced to its operation.
+    operation_numbers = itertools.count()
 
-    def propagate(
-        operation: Operation, operands: list[Array], values: list[_LipschitzInfo | None]
+    def bound_result(
+        operation: Operation, operands: list[Array], operand_infos: list[_LipschitzInfo | None]
     ) -> tuple[None, _LipschitzInfo]:
-        """Number the operation and bound its result. The None tells `follow` to compute the result as usual."""
-        return None, _propagate_lipschitz_bound(next(positions), operation, operands, values)
+        result_info = _propagate_lipschitz_bound(next(operation_numbers), operation, operands, operand_infos)
+        return None, result_info  # None lets the operation run as usual.
 
-    # The input itself has the constant 1. Eager evaluation makes the numbers inside an activation known.
+    # `follow` interprets the network's program, and calls `bound_result` for each operation that depends on the input.
+    # Fixed numbers, such as the coefficients in GELU, are evaluated at once, so that activations can be recognized.
     with jax.ensure_compile_time_eval():
-        _, output = follow(network, x, _make_lipschitz_info(jnp.ones(())), propagate)
-    if output is None:  # the output does not depend on the input
+        input_info = _make_lipschitz_info(jnp.ones(()))
+        _, output_info = follow(network, x, mark=input_info, rule=bound_result)
+    if output_info is None:  # the output does not depend on the input
         return jnp.zeros(())
-    if output.failure is not None:
-        _raise_at_operation(network, x, output.failure)
-    return jnp.asarray(output.lipschitz_constant)
+    if output_info.failure is not None:
+        _raise_at_operation(network, x, output_info.failure)
+    return jnp.asarray(output_info.lipschitz_constant)
 
 
 def _raise_at_operation(network: _Network, x: Array, failure: _UnsupportedOperation) -> None:
@@ -189,36 +192,46 @@ def _propagate_lipschitz_bound(
 ) -> _LipschitzInfo:
     """Bound the Lipschitz constant of one operation's result, as a function of the network's input.
 
-    If there is no bound, the returned record holds the failure. The failure is not raised yet, since the operation may
-    be one step of an activation such as GELU. Such an activation is recognized as a whole at its last step.
+    If there is no bound, the returned `_LipschitzInfo` holds the failure. The failure is not raised yet, since the
+    operation may be one step of an activation such as GELU, which is recognized as a whole at its last step.
 
     **Arguments:**
     - `position`: the index of the operation in the program.
-    - `operand_infos`: the record of each operand, or None for an operand that does not depend on the input.
+    - `operand_infos`: what is known of each operand, or None for an operand that does not depend on the input.
     """
-    # The sources are the earlier values of which this result is an elementwise function.
+    # Find the earlier arrays s for which the result is g(s), with a scalar function g applied to each entry.
     sources = _find_elementwise_sources(operation, operands, operand_infos)
 
-    # First try the operation's own rule, which needs a bound for every operand.
-    operand_failures = (info.failure for info in operand_infos if info and info.failure)
-    failure = next(operand_failures, None)
-    constant = None
-    if failure is None:
-        operand_constants = [None if info is None else info.lipschitz_constant for info in operand_infos]
-        try:
-            constant = _bound_operation(operation, operands, operand_constants)
-        except InputError as error:
-            failure = _UnsupportedOperation(position, error)
-
-    # If that fails, the result may still be a known activation of a source that has a bound.
-    if constant is None:
-        constant = _bound_known_activation(sources)
-    if constant is None:
+    # If the operation's own rule fails, g may still be a known activation.
+    bound, failure = _try_operation_rule(position, operation, operands, operand_infos)
+    if bound is None:
+        bound = _bound_known_activation(sources)
+    if bound is None:
         return _LipschitzInfo(failure=failure, elementwise_sources=sources)
 
-    result = _make_lipschitz_info(constant)
-    result.elementwise_sources |= sources
-    return result
+    # The sources are passed on, since a later operation may complete an activation that began at one of them.
+    result_info = _make_lipschitz_info(bound)
+    result_info.elementwise_sources.update(sources)
+    return result_info
+
+
+def _try_operation_rule(
+    position: int, operation: Operation, operands: list[Array], operand_infos: list[_LipschitzInfo | None]
+) -> tuple[Scalar | None, _UnsupportedOperation | None]:
+    """Bound the Lipschitz constant of an operation's result from the constants of its operands.
+
+    Return (bound, None) on success. Return (None, failure) if an operand has no bound, or if the operation at this
+    `position` of the program is not supported.
+    """
+    for info in operand_infos:
+        if info is not None and info.failure is not None:
+            return None, info.failure
+
+    operand_bounds = [None if info is None else info.lipschitz_constant for info in operand_infos]
+    try:
+        return _bound_operation(operation, operands, operand_bounds), None
+    except InputError as error:
+        return None, _UnsupportedOperation(position, error)
 
 
 def _bound_known_activation(sources: dict[_LipschitzInfo, Callable[[], np.ndarray]]) -> Scalar | None:
@@ -231,43 +244,46 @@ def _bound_known_activation(sources: dict[_LipschitzInfo, Callable[[], np.ndarra
 
 
 def _find_elementwise_sources(
-    operation: Operation, operands: list[Array], values: list[_LipschitzInfo | None]
+    operation: Operation, operands: list[Array], operand_infos: list[_LipschitzInfo | None]
 ) -> dict[_LipschitzInfo, Callable[[], np.ndarray]]:
     """Find the earlier arrays s such that an operation's result is g(s), for a scalar function g applied to each entry.
 
     Such an array s is called a source. For example, the product s · sigmoid(s) has the source s. Tracking sources lets
     the caller recognize activations that consist of several operations.
 
-    `values` has a record for each operand, with the operand's own `elementwise_sources`. The record is None for a fixed
-    operand, which does not depend on the network's input.
+    Each array that depends on the network's input is represented by its `_LipschitzInfo`, which lists its sources.
+    `operand_infos` has this object for each operand, or None for a fixed operand.
 
-    Return a map from each source to a function that computes g at `ACTIVATION_TEST_POINTS`.
+    Return a map from each source to a function without arguments, which computes g at `ACTIVATION_TEST_POINTS`. These
+    values are computed only on demand, and at most once.
     """
     if operation.name not in _ELEMENTWISE_OPS:
         return {}
 
-    # All entries get the same g only if each fixed operand is uniform, and no other operand is broadcast.
-    for operand, record in zip(operands, values, strict=True):
-        if record is None and not _is_uniform_constant(operand):
+    # All entries get the same g only if each fixed operand has equal entries, and each varying operand has the shape of
+    # the result.
+    for operand, info in zip(operands, operand_infos, strict=True):
+        if info is None and not _is_uniform_constant(operand):
             return {}
-        if record is not None and np.shape(operand) != operation.result.shape:
+        if info is not None and np.shape(operand) != operation.result.shape:
             return {}
 
-    def evaluate_at_probes(source: _LipschitzInfo) -> np.ndarray:
+    def evaluate_at_test_points(source: _LipschitzInfo) -> np.ndarray:
         """Apply the operation to the values that its operands have when `source` equals `ACTIVATION_TEST_POINTS`."""
         arguments = []
-        for operand, record in zip(operands, values, strict=True):
-            if record is None:
+        for operand, info in zip(operands, operand_infos, strict=True):
+            if info is None:
                 entries = np.full(ACTIVATION_TEST_POINTS.shape, np.ravel(operand)[0])
             else:
-                entries = record.elementwise_sources[source]()
+                evaluate_operand = info.elementwise_sources[source]
+                entries = evaluate_operand()
             arguments.append(np.asarray(entries, jnp.result_type(operand)))
         return np.asarray(operation.apply(arguments)[0])
 
     # A source of the result must be a source of every operand that depends on the input.
-    first_sources, *other_sources = [record.elementwise_sources for record in values if record is not None]
+    first_sources, *other_sources = [info.elementwise_sources for info in operand_infos if info is not None]
     common_sources = [source for source in first_sources if all(source in sources for sources in other_sources)]
-    return {source: functools.cache(functools.partial(evaluate_at_probes, source)) for source in common_sources}
+    return {source: functools.cache(functools.partial(evaluate_at_test_points, source)) for source in common_sources}
 
 
 def _is_uniform_constant(array: Array) -> bool:
@@ -275,11 +291,11 @@ def _is_uniform_constant(array: Array) -> bool:
     return not is_traced(array) and not np.any(np.asarray(array) != np.ravel(array)[0])
 
 
-def _bound_operation(operation: Operation, operands: list[Array], constants: list[Scalar | None]) -> Scalar:
-    """Return a Lipschitz constant of an operation's result as a function of the network's input, in the 2-norm.
+def _bound_operation(operation: Operation, operands: list[Array], operand_bounds: list[Scalar | None]) -> Scalar:
+    """Bound the Lipschitz constant of an operation's result as a function of the network's input, in the 2-norm.
 
-    `constants` has the Lipschitz constants of the operands, with None for those that do not depend on the input. An
-    operation without a known bound raises `InputError`.
+    `operand_bounds` has such a bound for each operand that varies with the input. It has None for each fixed operand,
+    such as a weight matrix. An operation without a known bound raises `InputError`.
     """
     name = function_name(operation)
     result = operation.result
@@ -290,24 +306,24 @@ def _bound_operation(operation: Operation, operands: list[Array], constants: lis
 
     # Broadcasting repeats each entry of an operand k times, which multiplies its norm by √k.
     if name in _BROADCASTING_OPS:
-        constants = [
-            None if constant is None else constant * math.sqrt(result.size / operand.size)
-            for operand, constant in zip(operands, constants, strict=True)
+        operand_bounds = [
+            None if bound is None else bound * math.sqrt(result.size / operand.size)
+            for operand, bound in zip(operands, operand_bounds, strict=True)
         ]
-    varying_constants = [constant for constant in constants if constant is not None]
+    known_bounds = [bound for bound in operand_bounds if bound is not None]
 
-    # Each entry of a maximum, a minimum or a fixed selection changes at most as much as that of one operand. If two
-    # operands vary, their squared changes add up at worst, which gives √2.
-    has_fixed_condition = name == "select_n" and constants[0] is None
+    # A maximum, a minimum, or a `where` with a fixed condition takes each entry from one of its operands. With one
+    # varying operand, that operand's bound holds. With two, their squared changes add up at worst, which gives √2.
+    has_fixed_condition = name == "select_n" and operand_bounds[0] is None
     if name in ("max", "min") or has_fixed_condition:
-        factor = 1.0 if len(varying_constants) == 1 else math.sqrt(2)
-        return jnp.max(jnp.stack(varying_constants)) * factor
+        factor = 1.0 if len(known_bounds) == 1 else math.sqrt(2)
+        return jnp.max(jnp.stack(known_bounds)) * factor
     if name == "concatenate":
-        return jnp.sqrt(sum(constant**2 for constant in varying_constants))
+        return jnp.sqrt(sum(bound**2 for bound in known_bounds))
 
     # Otherwise the changes of the operands add up, and the operation amplifies their sum.
-    is_fixed = [constant is None for constant in constants]
-    return sum(varying_constants) * _operator_norm(name, operation, operands, is_fixed)
+    is_fixed = [bound is None for bound in operand_bounds]
+    return sum(known_bounds) * _operator_norm(name, operation, operands, is_fixed)
 
 
 def _operator_norm(name: str, operation: Operation, operands: list[Array], is_fixed: list[bool]) -> Scalar:

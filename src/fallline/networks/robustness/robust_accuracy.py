@@ -385,7 +385,7 @@ def _certify_all_radii(
 
 @jit_adaptive_effort
 def _certify_at_radius(
-    scores: _ScoreFunction,
+    compute_scores: _ScoreFunction,
     x: ArrayLike,
     y: ArrayLike,
     radius: Float[Array, " 1"],
@@ -395,9 +395,13 @@ def _certify_at_radius(
 ) -> Bool[Array, " rows"]:
     """Return for each row of `x` whether its label `y` provably has the best score throughout a ball around it.
 
-    The ball has the `radius` in the `p`-norm. For p = ∞ it is cut to `box`, the pair of lower and upper bounds on the
-    inputs. The proof uses linear bounds on the network (CROWN). Rows that are not `is_candidate` are skipped, and get
-    False.
+    The proof uses linear bounds on the network (CROWN).
+
+    **Arguments:**
+    - `compute_scores`: the classifier, from a batch of inputs to their class scores.
+    - `radius`: an array whose one entry is the radius of the ball in the `p`-norm.
+    - `box`: the lower and upper bounds on the inputs. For p = ∞ the ball is cut to this box.
+    - `is_candidate`: the rows to try. All other rows get False.
     """
 
     def certify_row(example: Array, label: Array) -> Bool[Array, ""]:
@@ -405,12 +409,16 @@ def _certify_at_radius(
 
         def label_margins(point: Array) -> Array:
             """Subtract each score from that of the label, as one linear layer, which keeps the bounds tight."""
-            point_scores = scores(point[None])[0]
+            point_scores = compute_scores(point[None])[0]
             is_label = jnp.arange(point_scores.size) == label
-            return (is_label - jnp.eye(point_scores.size, dtype=point_scores.dtype)) @ point_scores
 
-        # `cut(...).before` has the inputs of the network's nonlinearities. Their bounds need square matrices.
-        max_width = max((layer.size for layer in cut(label_margins, example).before), default=0)
+            # Row j of this matrix is e_label − e_j, with the unit vectors e.
+            difference_matrix = is_label[None, :] - jnp.eye(point_scores.size, dtype=point_scores.dtype)
+            return difference_matrix @ point_scores
+
+        # Bounding a layer of width w takes a w × w matrix, so very wide layers are refused.
+        preactivations_by_layer = cut(label_margins, example).before
+        max_width = max((layer.size for layer in preactivations_by_layer), default=0)
         if max_width > _MAX_LAYER_WIDTH:
             raise InputError(
                 "model", got=f"a layer with {max_width:,} units", expected=f"at most {_MAX_LAYER_WIDTH:,} for bounds"

@@ -83,18 +83,22 @@ def adversarial(
 ) -> _Loss:
     """Turn a loss into that of adversarial training, which is evaluated at the worst inputs nearby.
 
+    An attack searches for these inputs by projected gradient ascent. A Flax model or a PyTorch module is attacked in
+    evaluation mode, and is trained in its current mode.
+
     **Arguments:**
-    - `loss`: `loss(model, x, y)` or `loss(model, (x, y))`, with further arguments if need be. The inputs come first. It
-      returns a mean over the rows or one number for each, and other results after it. A row may not depend on others.
-      A Flax model or a PyTorch module is attacked in evaluation mode, and trained in the mode that it has. For a module
-      the inputs are the first floating tensor, and of a mean the worst batch on the way counts, not each row's worst.
-    - `radius`: ε, by how much inputs may change in the norm `p`, 2 or infinity; `steps`: of the attack, each of which
-      costs a gradient. One step is the fast gradient sign method.
+    - `loss`: `loss(model, x, y)` or `loss(model, (x, y))`, possibly with more arguments. The inputs x come first. For
+      a PyTorch module they are the first floating tensor. The loss returns one number for each row or their mean,
+      optionally followed by other results. The loss of a row must not depend on other rows. If a PyTorch loss returns
+      a mean, the attack picks its best iterate for the whole batch instead of for each row.
+    - `radius`: the distance ε by which an input may change.
+    - `p`: the norm of that distance, 2 or infinity.
+    - `steps`: the number of attack steps, each of which costs a gradient. One step is the fast gradient sign method.
     - `lower`, `upper`: bounds on the inputs. Inputs outside are rejected, or have the loss NaN inside `jit`.
-    - `key`: of `jax.random`, for attacks that start at random points, not at the inputs. Each step of the training
-      needs another one: call `adversarial` in the function for the step, where `radius` may grow too.
-    - `random_start`: False starts at the inputs in any case. A PyTorch module needs no `key` for a random start, which
-      is followed by the paper's steps of 2.5 ε/`steps`.
+    - `key`: a JAX PRNG key, with which the attack starts at random points instead of at the inputs. Each training step
+      needs a new key, so call `adversarial` inside the training step. That also lets `radius` grow during the training.
+    - `random_start`: if False, the attack always starts at the inputs. A PyTorch module starts at random even without a
+      `key`, and then takes steps of the length 2.5 ε/`steps`, as in Madry et al. (2018).
 
     **Returns:** a function with the arguments and results of `loss`.
 
@@ -117,10 +121,9 @@ def adversarial(
     check_nonnegative("radius", radius)
     check_flag("random_start", random_start)
     key = key if random_start else None
-    low, high = box_of(*without_tensors((lower, upper)))
-
-    # Tracing a trial attack refuses bad arguments now, instead of in the middle of a training.
-    jax.eval_shape(lambda x: worst_inputs(jnp.ravel, x, radius, p, steps=steps, key=key), jnp.zeros((1, 1)))
+    numpy_bounds = without_tensors((lower, upper))  # The bounds may be PyTorch tensors.
+    low, high = box_of(*numpy_bounds)  # A missing bound becomes infinite.
+    _check_attack_settings(radius, p, steps, key)
 
     # JAX models and PyTorch modules have separate attacks. `draw_start` gives the random start of the latter.
     attack_array = functools.partial(worst_inputs, radius=radius, p=p, steps=steps, lower=low, upper=high, key=key)
@@ -136,6 +139,16 @@ def adversarial(
         return loss(model, *batch, **options)
 
     return robust_loss
+
+
+def _check_attack_settings(radius: Scalar, p: float, steps: int, key: Array | int | None) -> None:
+    """Raise `InputError` for bad settings of the attack now, instead of in the middle of a training.
+
+    The attack checks its own settings, so it is traced once on a dummy problem.
+    """
+    dummy_inputs = jnp.zeros((1, 1))
+    dummy_loss = jnp.ravel  # This gives one number for each row of the dummy inputs.
+    jax.eval_shape(lambda x: worst_inputs(dummy_loss, x, radius, p, steps=steps, key=key), dummy_inputs)
 
 
 def _perturb_jax_arguments(
@@ -173,27 +186,27 @@ def _copy_in_evaluation_mode(model: PyTree) -> PyTree:
 def _compute_row_losses(loss: _Loss, structure: PyTree, model: PyTree, other_leaves: list[PyTree], x: Array) -> Array:
     """Compute the loss of each row of the inputs `x`, even if the user's `loss` returns only their mean.
 
-    `x` and `other_leaves` are the flattened pair (positional arguments, keyword arguments) that `loss` takes after the
-    model, and `structure` is its tree definition.
+    The loss is called as `loss(model, *args, **kwargs)`. The pair (args, kwargs) has been flattened: `x` is its first
+    leaf, `other_leaves` are the rest, such as the labels, and `structure` is its tree definition.
     """
 
-    def evaluate(x: Array, other_leaves: list[PyTree]) -> Array:
-        batch, options = jax.tree.unflatten(structure, (x, *other_leaves))
-        return _drop_auxiliary(loss(model, *batch, **options))
+    def evaluate(inputs: Array, leaves: list[PyTree]) -> Array:
+        args, kwargs = jax.tree.unflatten(structure, (inputs, *leaves))
+        return _drop_auxiliary(loss(model, *args, **kwargs))
 
     n = len(x)
     losses = evaluate(x, other_leaves)
     if np.shape(losses) == (n,):
         return losses
 
-    # The loss is a mean, so evaluate it on n batches of one row. Arguments without n rows are the same for all.
-    batches_of_one = [jnp.asarray(leaf)[:, None] if np.shape(leaf)[:1] == (n,) else leaf for leaf in other_leaves]
-
-    def mapped_axis(leaf: PyTree) -> int | None:
-        """Map over an argument if it was split into n batches of one row just above."""
-        return 0 if np.shape(leaf)[:2] == (n, 1) else None
-
-    return eqx.filter_vmap(evaluate, in_axes=(0, mapped_axis))(x[:, None], batches_of_one)
+    # The loss is a mean, so evaluate it on n batches of one row. Leaves without n rows are the same for all batches.
+    split_leaves = []
+    mapped_axes = []
+    for leaf in other_leaves:
+        has_n_rows = np.shape(leaf)[:1] == (n,)
+        split_leaves.append(jnp.asarray(leaf)[:, None] if has_n_rows else leaf)
+        mapped_axes.append(0 if has_n_rows else None)
+    return eqx.filter_vmap(evaluate, in_axes=(0, mapped_axes))(x[:, None], split_leaves)
 
 
 def _drop_auxiliary(result: PyTree) -> PyTree:

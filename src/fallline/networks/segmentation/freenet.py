@@ -284,14 +284,18 @@ class FreeNetSetup:
         held_out: float,
         key: Array | int,
     ) -> FreeNetSetup:
-        """Check the arguments of `freenet`, hold out labels for the test, and draw the masks and the initial network.
+        """Check the arguments of `freenet`, hold out labels for the test, and set up the training.
 
-        `labels` has the class of each pixel from 1 on, or 0 if unknown, and up to the fraction `held_out` of them is
-        hidden from the training. Each of the `steps` steps sees `size` labels of each class. `width` is the network's
-        number of channels at full resolution.
+        **Arguments:**
+        - `labels`: the class of each pixel from 1 on, or 0 if it is unknown.
+        - `names`: the names of the classes.
+        - `size`: the number of labeled pixels of each class that one training step sees.
+        - `steps`: the number of training steps.
+        - `width`: the network's number of channels at full resolution.
+        - `held_out`: the largest fraction of the labels that is hidden from the training.
         """
         pixels = _read_pixels(image)
-        all_labels, names = read_labels_and_names(labels, names)
+        all_labels, class_names = read_labels_and_names(labels, names)
         if all_labels.shape != pixels.shape[:2]:
             raise InputError(
                 "labels", got=trees.describe_array(all_labels), expected=f"shape {pixels.shape[:2]}, as the image"
@@ -301,25 +305,28 @@ class FreeNetSetup:
         check_count("width", width, 1)
         check_fraction("held_out", held_out)
 
-        # The network sees the principal components of the bands. A held-out label is hidden by setting it to 0.
         rng = make_numpy_rng(key)
 
+        # The network's input channels are the principal components of the spectral bands.
         components = _compute_principal_components(pixels)
+        channel_count = len(components)
+
+        # A held-out label is hidden by setting it to 0.
         is_held_out = choose_held_out_mask(all_labels, held_out, rng)
         training_labels = np.where(is_held_out, 0, all_labels).astype(np.int32)
         scene = Scene(cast(Array, components), cast(Array, training_labels))
 
-        # Each step needs a mask of labeled pixels, and each epoch provides several.
+        # Each step trains on the pixels in one mask. An epoch is a list of masks that cover all training labels.
         masks: list[np.ndarray] = []
         while len(masks) < steps:
             masks.extend(draw_epoch_masks(training_labels, int(size), rng))
 
         solver = FreeNetTraining(
-            network=FreeNet(rng, len(components), len(names), int(width)),
+            network=FreeNet(rng, channel_count, len(class_names), int(width)),
             update=optimizer(_make_decaying_adam, learning_rate=_LEARNING_RATE, steps=int(steps)),
             masks=cast(Array, np.stack(masks[:steps])),
         )
-        return FreeNetSetup(scene, solver, all_labels, names)
+        return FreeNetSetup(scene, solver, all_labels, class_names)
 
     def make_land_cover(self, scores: npt.ArrayLike) -> LandCover:
         """Turn `scores` of shape (height, width, classes) into a map of classes, tested on the held-out labels.

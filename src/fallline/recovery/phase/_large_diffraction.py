@@ -5,7 +5,8 @@ is scaled so that the operator A has orthonormal columns. From the start `optima
 
     g = A*(u − √y u/|u|) with u = A z,     p ← β p − μ g,     z ← z + p.
 
-With four masks or more truncation is not needed, and it would raise the error of noisy data.
+With four masks or more truncation is not needed, and it would raise the error of noisy data. Data with gross errors
+need it, so they are left to the compiled method.
 """
 
 from __future__ import annotations
@@ -50,6 +51,11 @@ _LANCZOS_TOLERANCE = 0.05  # the eigenvector itself is off the signal by 0.3 or 
 _SETTLED_GRADIENT = 0.01  # relative to the statistical error of the signal, which further steps lower by under 0.1%
 _EXACT_GRADIENT = 1e-8  # relative to the signal, as for `recover`
 _MAX_NOISY_MISFIT = 0.2  # that of six photons a pixel; a larger one may be that of a spurious minimum
+
+# Noise has a kurtosis near 3, and a few hot pixels give thousands. Below this misfit the residuals are rounding errors.
+_MAX_NOISE_KURTOSIS = 10.0
+_EXACT_MISFIT = 1e-4
+
 _JUDGED_MEASUREMENTS = 100_000  # which tell the misfit of their mean to a fraction of a percent
 
 
@@ -129,8 +135,10 @@ def retrieve_on_host(
 
     misfit = last.residual_norm / data_norm
     is_stopped = sweeps.is_cut_short or sweeps.steps == steps
-    if not is_stopped and not (has_settled(last) and misfit <= max(noise, _MAX_NOISY_MISFIT)):
-        return None
+    if not is_stopped:
+        is_small = has_settled(last) and misfit <= max(noise, _MAX_NOISY_MISFIT)
+        if not is_small or (misfit > _EXACT_MISFIT and _measure_kurtosis(patterns, last) > _MAX_NOISE_KURTOSIS):
+            return None
     solution = sweeps.solution(patterns.signal_units * last.signal, has_settled(last), intensities.dtype)
     result = flag_unmeasured_unknowns(
         make_recovered_result(solution, misfit, _compare_with_mean(patterns, last.signal), noise), op
@@ -226,6 +234,17 @@ def _evaluate(patterns: _Patterns, signal: Signal, velocity: Signal) -> _Descent
         squared_residual += squares
         gradient += part
     return _Descent(signal, velocity, gradient, math.sqrt(squared_residual))
+
+
+def _measure_kurtosis(patterns: _Patterns, state: _Descent) -> float:
+    """Return the mean fourth power of the residuals |A z| − √y over the square of their mean square."""
+    root_mean_square = state.residual_norm / math.sqrt(patterns.magnitudes.size)
+
+    def sum_fourth_powers(index: int) -> float:
+        residuals = np.abs(patterns.measure(index, state.signal)) - patterns.magnitudes[index]
+        return _norm((residuals / root_mean_square) ** 2) ** 2
+
+    return sum(map_in_threads(sum_fourth_powers, range(len(patterns.masks)))) / patterns.magnitudes.size
 
 
 def _norm(array: np.ndarray) -> float:
