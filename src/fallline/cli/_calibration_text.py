@@ -27,7 +27,7 @@ _DOCUMENT_SIGNATURES = (
 )  # PDF, Word, RTF, Parquet, old Word
 _MAX_GARBLED_FRACTION = 0.01  # fraction of control and replacement characters; random bytes have ten times as many
 
-_TOKENS_PER_ROW = 128  # in a row of running text, and at most in an example or an answer
+_MAX_SEQUENCE_LENGTH = 128  # in a row of running text, and at most in an example or an answer
 _TOKENS_PER_BATCH = 256  # in a batch of running text, whose logits take up to 250 MB
 _EXAMPLES_PER_BATCH = 16
 _EXAMPLE_CHARACTERS = 400  # a longer line is wrapped into several examples, of about 100 tokens
@@ -77,48 +77,52 @@ def cut_into_batches(text: str, text_model: TextModel, num_tokens: int) -> tuple
         starts = np.linspace(0, len(text) - passage_length, _NUM_PASSAGES, dtype=int)
         text = "\n".join(text[start : start + passage_length] for start in starts)
 
-    context_length = getattr(text_model.model.config, "max_position_embeddings", None) or _TOKENS_PER_ROW
-    max_length = min(_TOKENS_PER_ROW, context_length)
-    total_tokens = _add_test_tokens(num_tokens)
+    context_length = getattr(text_model.model.config, "max_position_embeddings", None) or _MAX_SEQUENCE_LENGTH
+    max_length = min(_MAX_SEQUENCE_LENGTH, context_length)
+
+    # A causal model reads the text as one stream. Other models, such as encoders, read each line as an example.
+    total_tokens = _count_tokens_with_test_set(num_tokens)
     if text_model.kind is TextModelKind.CAUSAL:
-        return _cut_running_text(text, text_model, total_tokens, max_length)
-    return _cut_examples(text, text_model, total_tokens, max_length)
+        return _batch_continuous_text(text, text_model, total_tokens, max_length)
+    return _batch_separate_lines(text, text_model, total_tokens, max_length)
 
 
-def _add_test_tokens(num_tokens: int) -> int:
+def _count_tokens_with_test_set(num_tokens: int) -> int:
     return num_tokens + num_tokens // (_TEST_EVERY - 1)
 
 
 def _short_text_error(num_tokens: int) -> InputError:
     """Return the error for a text of so many tokens, too few of which are distinct."""
-    required = _add_test_tokens(MIN_TOKENS)
+    required = _count_tokens_with_test_set(MIN_TOKENS)
     got = f"{num_tokens:,} tokens that repeat themselves" if num_tokens >= required else f"{num_tokens:,} tokens"
     return InputError(
         "--text", got, expected=f"at least {required:,}, which are about 1,000 words; ten times as many are better"
     )
 
 
-def _cut_running_text(
+def _batch_continuous_text(
     text: str, text_model: TextModel, max_tokens: int, row_length: int
 ) -> tuple[list[Batch], list[Batch]]:
     """Tokenize a text for a causal language model, and return the calibration batches and the test batches.
 
-    The tokens are cut into rows of `row_length`, and duplicate rows are dropped. Rows are then drawn at random, up to a
-    total of `max_tokens`. One row in `_TEST_EVERY` goes to the test.
+    The tokens are cut into sequences of `row_length`, which become the rows of the batches. Duplicate rows are dropped.
+    Rows are then drawn at random, up to a total of `max_tokens`. One row in `_TEST_EVERY` is held out for testing.
     """
     tokenizer = text_model.tokenizer
     token_ids = tokenizer(text, add_special_tokens=False, verbose=False).input_ids
 
     # If the tokenizer puts a beginning-of-sequence token before a text, every row begins with that token.
     start_token = getattr(tokenizer, "bos_token_id", None)
-    adds_start_token = start_token in tokenizer("a").input_ids[:1]
+    sample_ids = tokenizer("a").input_ids
+    adds_start_token = len(sample_ids) > 0 and sample_ids[0] == start_token
     prefix = [start_token] if adds_start_token else []
 
     stride = row_length - len(prefix)
     starts = range(0, len(token_ids) - stride + 1, stride)
     all_rows = [(*prefix, *token_ids[start : start + stride]) for start in starts]
     rows = list(dict.fromkeys(all_rows))
-    if len(rows) < _add_test_tokens(MIN_TOKENS) // row_length:
+    min_row_count = _count_tokens_with_test_set(MIN_TOKENS) // row_length
+    if len(rows) < min_row_count:
         raise _short_text_error(len(token_ids))
 
     drawn_indices = np.random.default_rng(0).permutation(len(rows))[: max_tokens // row_length]
@@ -130,7 +134,7 @@ def _cut_running_text(
     return calibration, test
 
 
-def _cut_examples(
+def _batch_separate_lines(
     text: str, text_model: TextModel, max_tokens: int, max_length: int
 ) -> tuple[list[Batch], list[Batch]]:
     """Tokenize the lines of a text as separate examples, and return the calibration batches and the test batches.
@@ -169,7 +173,7 @@ def _draw_examples(text: str, text_model: TextModel, max_tokens: int, max_length
     lines = [part for line in text.splitlines() for part in textwrap.wrap(line, _EXAMPLE_CHARACTERS)]
     encoded = text_model.tokenizer(lines, truncation=True, max_length=max_length).input_ids
     token_counts = {line: len(tokens) for line, tokens in zip(lines, encoded, strict=True) if tokens}
-    if sum(token_counts.values()) < _add_test_tokens(MIN_TOKENS):
+    if sum(token_counts.values()) < _count_tokens_with_test_set(MIN_TOKENS):
         raise _short_text_error(sum(map(len, encoded)))
 
     distinct_lines = list(token_counts)

@@ -60,21 +60,27 @@ def fit_formula(
     progress: bool | str = "auto",
     **options: Any,
 ) -> Fit | None:
-    """Fit the parameters that `bounds` names. Those without a value in `starts` are found by a multistart search.
+    """Fit a formula to data, and prepare the result for printing. Return None if the formula is never finite.
 
-    `options` are those of `fallline.fit`. The result's `solution` is prepared for printing. The result is None if the
-    formula has no finite value at any start.
+    **Arguments:**
+    - `starts`: the initial values that the user has given. A multistart search finds the others.
+    - `bounds`: a pair (lower, upper) for every parameter, so its keys are the parameters to fit.
+    - `options`: further options of `fallline.fit`, which is imported here as `fit_model`.
     """
     start_time = time.perf_counter()
     compile_seconds_before = compile_clock.seconds
-    options |= start_and_bound_options(starts, bounds)
-    options["p0"] = dict(sorted(options["p0"].items()))  # the parameters are printed in this order
-    options |= {"sigma": data.sigma, "absolute_sigma": data.sigma is not None, "progress": progress}
+    parameter_options = options | start_and_bound_options(starts, bounds)
+    fit_options = parameter_options | {
+        "p0": dict(sorted(parameter_options["p0"].items())),  # the parameters are printed in this order
+        "sigma": data.sigma,
+        "absolute_sigma": data.sigma is not None,
+        "progress": progress,
+    }
 
     try:
-        result = fit_model(formula, y=data.targets, data=data.inputs, **options)
+        result = fit_model(formula, y=data.targets, data=data.inputs, **fit_options)
     except InputError as error:
-        # `fit` blames its argument `model` if the formula cannot be evaluated.
+        # `fit_model` blames its argument `model` if the formula cannot be evaluated.
         if error.argument == "model":
             return None
         raise
@@ -82,15 +88,18 @@ def fit_formula(
     if not np.isfinite(result.value):
         return None
 
-    metrics = {"R²": result.r2} if np.isfinite(result.r2) else {}
-    metrics["sum of squares" if data.sigma is None else "χ²"] = result.chi2
+    measures = {"R²": result.r2} if np.isfinite(result.r2) else {}
+    measures["sum of squares" if data.sigma is None else "χ²"] = result.chi2
 
-    # Without `sigma`, standard errors are estimated from the residuals. An exact fit has none, so it gets no errors.
+    # Without `sigma`, standard errors are estimated from the residuals. If the residuals vanish, that estimate is
+    # meaningless and is left out.
     is_exact_without_sigma = data.sigma is None and result.chi2 < _EXACT_FIT_RATIO * float(np.sum(data.targets**2))
+
+    # The command prints only `result.solution`, so copy everything that the user should see into it.
     result.solution = dataclasses.replace(
         result.solution,
         x=result.x,
-        measures=metrics,
+        measures=measures,
         uncertainty=None if is_exact_without_sigma else result.uncertainty,
         warnings=result.warnings,
         proof=result.proof,

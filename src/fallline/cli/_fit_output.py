@@ -69,13 +69,16 @@ def _as_json(fit: SingleFit) -> dict[str, Any]:
 
     # A fixed parameter has equal bounds.
     free_parameter_count = sum(lower < upper for lower, upper in fit.bounds.values())
+
+    # The certificate says what kind of point was reached. Without one, only the status of the run is known.
+    verdict = solution.status if solution.certificate is None else solution.certificate.verdict
     record: dict[str, Any] = {
         "rows": row_count,
         "degrees of freedom": row_count - free_parameter_count,
         "status": solution.status.name,
-        "verdict": str(solution.status if solution.certificate is None else solution.certificate.verdict),
+        "verdict": str(verdict),
         "parameters": _values_and_errors(result),
-        "measures": solution.measures,
+        "measures": solution.measures,  # the goodness of fit, such as R² and χ²
     }
 
     # Only a robust loss has a scale.
@@ -87,13 +90,16 @@ def _as_json(fit: SingleFit) -> dict[str, Any]:
         record["proved"] = solution.proof.is_complete
         record["least χ²"] = solution.lower_bound
 
+    starts_reaching_best_minimum = result.search.reached
+    input_file_summary = fit.columns.reading  # the file's format, and the rows and columns that were used
+    versions_and_device = environment()
     return {
         **record,
         "warnings": list(solution.warnings),
-        "starts": {"tried": result.search.tried, "ended here": result.search.reached},
+        "starts": {"tried": result.search.tried, "ended here": starts_reaching_best_minimum},
         "other minima": [{"R²": r2, "parameters": point} for r2, point in other_minima(result)],
-        "read": [fit.columns.reading.as_json_dict()],
-        **environment(),
+        "read": [input_file_summary.as_json_dict()],
+        **versions_and_device,
     }
 
 
@@ -104,12 +110,10 @@ def _print_fit(fit: SingleFit, record: Mapping[str, Any], report_folder: Path | 
     not converged, advice goes to stderr.
     """
     solution = fit.result.solution
-    print_file_readings([fit.columns.reading])
-    print(
-        escape_control_characters(
-            f"{record['formula']}, {record['rows']} rows, {record['degrees of freedom']} degrees of freedom"
-        )
-    )
+    input_file_summary = fit.columns.reading  # the file's format, and the rows and columns that were used
+    print_file_readings([input_file_summary])
+    title = f"{record['formula']}, {record['rows']} rows, {record['degrees of freedom']} degrees of freedom"
+    print(escape_control_characters(title))
     if fit.result.loss_scale is not None:
         print(f"{fit.loss} loss of scale {fit.result.loss_scale:.3g} (--loss-scale)")
 
@@ -119,11 +123,9 @@ def _print_fit(fit: SingleFit, record: Mapping[str, Any], report_folder: Path | 
 
     print(_describe_search(fit))
     for minimum in record["other minima"]:
-        print(
-            wrap_text(
-                f"another minimum: R² {minimum['R²']:.3g} at {format_metrics(minimum['parameters'], 3)}", "", "  "
-            )
-        )
+        parameter_text = format_metrics(minimum["parameters"], digits=3)  # formats any named numbers: "a 1.23, b 4.56"
+        line = f"another minimum: R² {minimum['R²']:.3g} at {parameter_text}"
+        print(wrap_text(line, first_indent="", later_indent="  "))
     if report_folder is not None:
         print(f"report: {report_folder / 'index.html'}")
     if not solution.status.converged:

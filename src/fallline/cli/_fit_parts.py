@@ -20,7 +20,8 @@ from .fit_data import FitColumns, input_columns, read_columns
 __all__ = ["FitRequest", "StackedDataSets", "equation_for_each", "split_by_columns", "split_by_groups"]
 
 _WELL_NAME = re.compile(r"[A-P]\d\d?")  # the name of a well of a microplate
-_MAX_LISTED_INCOMPLETE = 3  # if more columns lack values, one note covers them all
+_MAX_MISSING_VALUE_REASONS = 3  # if more columns lack values, one note covers them all
+_LEFT, _RIGHT = -1, 1  # the sides of a column in a table
 _MAX_LISTED_UNUSED = 6
 _COLUMN_PLACEHOLDER = "y"  # stands for each of the fitted columns
 
@@ -74,16 +75,20 @@ def equation_for_each(
 ) -> tuple[Formula, Formula, list[str]]:
     """Parse an equation for `--each`, in which y is a placeholder for each selected column in turn.
 
-    `items` are the values of `--each`, each a comma-separated list of column selectors. `reserved_columns` names
-    columns with another role (`--by`, `--sigma`), and `parameters` names that the user has declared to be parameters.
+    **Arguments:**
+    - `items`: the values of `--each`, each a comma-separated list of column selectors.
+    - `reserved_columns`: the columns that other flags use, such as `--by` and `--sigma`.
+    - `parameters`: the names that the user has declared as parameters.
 
     Return the left side, the model, and the selected columns without duplicates.
     """
     names = list(dict.fromkeys([*table.names, *table.aliases, _COLUMN_PLACEHOLDER]))
 
-    # Reserve columns named like microplate wells, so that the parser does not take a parameter a1 for a typo of A1.
-    wells = list(filter(_WELL_NAME.fullmatch, names))
-    left, model = parse_equation(text, names, parameters=parameters, reserved_columns=[*wells, *reserved_columns])
+    # The parser suspects a typo if a parameter, such as a1, resembles a column, such as A1. Data from laboratory
+    # microplates have many columns named A1 to H12, so tell the parser to ignore these as well.
+    microplate_columns = [name for name in names if _WELL_NAME.fullmatch(name)]
+    ignored_columns = [*microplate_columns, *reserved_columns]
+    left, model = parse_equation(text, names, parameters=parameters, reserved_columns=ignored_columns)
     if left.names != (_COLUMN_PLACEHOLDER,) or _COLUMN_PLACEHOLDER in model.names:
         raise InputError(
             FORMULA_ARGUMENT,
@@ -91,8 +96,11 @@ def equation_for_each(
             expected="y left of '=' and nowhere else: with --each it stands for each column",
         )
 
-    # A table may repeat a heading; `duplicate_column_names` lists all columns that have it.
-    used_columns = {copy for name in (*model.names, *reserved_columns) for copy in table.duplicate_column_names(name)}
+    # If a heading occurs several times in the table, all columns with that heading count as used.
+    used_columns: set[str] = set()
+    for heading in (*model.names, *reserved_columns):
+        used_columns.update(table.duplicate_column_names(heading))
+
     selected = []
     for item in items:
         for selector in item.split(","):
@@ -109,12 +117,15 @@ def _select_columns(table: Table, selector: str, used_columns: Collection[str]) 
     first, colon, last = selector.partition(":")
     is_pattern = "*" in selector or "?" in selector
 
-    # An exact heading wins, even if it contains a colon or a wildcard.
-    if selector in table.names or not (selector == "all" or colon or is_pattern):
-        return table.duplicate_column_names(table.resolve_column_name(selector, "--each"))
+    # An exact heading wins, even if it contains a colon or a wildcard. Any other text without a special form is also
+    # looked up as a name.
+    has_special_form = selector == "all" or bool(colon) or is_pattern
+    is_name = selector in table.names or not has_special_form
+    if is_name:
+        heading = table.resolve_column_name(selector, "--each")
+        return table.duplicate_column_names(heading)
 
-    # `table.duplicate_column_names` lists the columns that share a heading; take the first for each name.
-    all_columns = [table.duplicate_column_names(name)[0] for name in table.names]
+    all_columns = _list_unambiguous_names(table)
     if colon:
         first_position = table.column_position(table.resolve_column_name(first.strip(), "--each"))
         last_position = table.column_position(table.resolve_column_name(last.strip(), "--each"))
@@ -135,6 +146,18 @@ def _select_columns(table: Table, selector: str, used_columns: Collection[str]) 
             expected=f"columns that the formula does not use, of {format_name_list(all_columns)}",
         )
     return selected
+
+
+def _list_unambiguous_names(table: Table) -> list[str]:
+    """Return a name for each column of the table that refers to this column alone.
+
+    If the heading "x" occurs twice, the table calls the columns "x" and "x#2". The result has "x#1" and "x#2".
+    """
+    unambiguous_names = []
+    for name in table.names:
+        own_name, *_later_duplicates = table.duplicate_column_names(name)
+        unambiguous_names.append(own_name)
+    return unambiguous_names
 
 
 def _column_varies(table: Table, name: str) -> bool:
@@ -162,18 +185,24 @@ def split_by_columns(table: Table, request: FitRequest, fitted_columns: Sequence
 
     # Every data set is read with all date columns, so that the data sets share one origin and unit of time.
     date_columns = _find_date_columns(table, input_names)
-    empty = {name: "the column is empty" for name in fitted_columns if table.column_kind(name) == "nothing"}
-    data_sets = [_read_for_column(table, request, name, date_columns) for name in fitted_columns if name not in empty]
+    empty_columns = [name for name in fitted_columns if table.column_kind(name) == "nothing"]  # all cells are missing
+    filled_columns = [name for name in fitted_columns if name not in empty_columns]
+    data_sets = [_read_for_column(table, request, name, date_columns) for name in filled_columns]
     if not data_sets:
         raise InputError(
             "--each", got=f"only empty columns ({format_name_list(fitted_columns)})", expected="some with numbers"
         )
 
-    # The axis labels come from the first data set, with its columns renamed to the names in the formula.
+    # The axis labels come from the first data set. A label such as "t#1 in days" becomes "t in days", with the name
+    # that the formula uses.
     first_set = data_sets[0]
-    axis_labels = {
-        name: first_set.columns.labels[source].replace(source, name) for name, source in first_set.input_sources.items()
-    }
+    axis_labels = {}
+    for formula_name, column_name in first_set.input_sources.items():
+        column_label = first_set.columns.labels[column_name]
+        axis_labels[formula_name] = column_label.replace(column_name, formula_name)
+
+    # Each data set has a summary of the rows and columns that it took from the file.
+    read_summaries = [data_set.columns.reading for data_set in data_sets]
     return StackedDataSets(
         labels=_label_rows(data_sets, has_groups=bool(request.group_columns)),
         line_numbers=np.concatenate([data_set.columns.line_numbers for data_set in data_sets]),
@@ -181,8 +210,8 @@ def split_by_columns(table: Table, request: FitRequest, fitted_columns: Sequence
         targets=np.concatenate([data_set.columns.targets for data_set in data_sets]),
         sigma=_stack_standard_errors(data_sets),
         axis_labels=axis_labels,
-        reading=_merge_readings(table, [data_set.columns.reading for data_set in data_sets]),
-        empty_reasons=empty,
+        reading=_merge_read_summaries(table, read_summaries),
+        empty_reasons=dict.fromkeys(empty_columns, "the column is empty"),
     )
 
 
@@ -219,17 +248,20 @@ def _stack_standard_errors(data_sets: Sequence[_ColumnData]) -> np.ndarray | Non
 def _read_for_column(table: Table, request: FitRequest, column: str, date_columns: Sequence[str]) -> _ColumnData:
     """Read the data for the equation in which the placeholder y is replaced by `column`.
 
-    Tables that stand side by side in one file repeat their headings. An input then comes from the nearest matching
-    column to the left of `column`, and the standard errors come from the nearest matching column to the right.
+    Headings may repeat, as in a file with the columns (t, A, error, t, B, error). An input then comes from the nearest
+    matching column on the left, and the standard errors from the nearest one on the right. So B gets the second t and
+    the second error.
 
     The `date_columns` together determine the unit and the origin of time.
     """
 
     def find_to_the_left(heading: str) -> str:
-        return _nearest_column_named(table, heading, column, side=-1)
+        return _nearest_column_named(table, heading, column, side=_LEFT)
 
     input_sources = {name: find_to_the_left(name) for name in input_columns(table, request.model)}
-    sigma_source = request.sigma_column and _nearest_column_named(table, request.sigma_column, column, side=1)
+    sigma_source = request.sigma_column
+    if sigma_source:
+        sigma_source = _nearest_column_named(table, sigma_source, column, side=_RIGHT)
 
     # Rewrite the request in terms of the chosen columns.
     model = request.model
@@ -237,10 +269,10 @@ def _read_for_column(table: Table, request: FitRequest, column: str, date_column
         model = model.substitute(name, source)
     left_side = request.left_side.substitute(_COLUMN_PLACEHOLDER, column)
     ranges = [span._replace(column=find_to_the_left(span.column)) for span in request.ranges]
-    column_request = request._replace(left_side=left_side, model=model, sigma_column=sigma_source, ranges=ranges)
+    resolved_request = request._replace(left_side=left_side, model=model, sigma_column=sigma_source, ranges=ranges)
 
-    columns = _read_request_columns(table, column_request, date_columns)
-    return _ColumnData(name=column, columns=columns, input_sources=input_sources, sigma_source=sigma_source)
+    data = _read_request_columns(table, resolved_request, date_columns)
+    return _ColumnData(name=column, columns=data, input_sources=input_sources, sigma_source=sigma_source)
 
 
 def _read_request_columns(table: Table, request: FitRequest, date_columns: Sequence[str]) -> FitColumns:
@@ -267,26 +299,35 @@ def _nearest_column_named(table: Table, name: str, column: str, side: int) -> st
     return min(distances, key=lambda copy: (distances[copy] < 0, abs(distances[copy])))
 
 
-def _merge_readings(table: Table, readings: Sequence[ReadSummary]) -> ReadSummary:
+def _merge_read_summaries(table: Table, summaries: Sequence[ReadSummary]) -> ReadSummary:
     """Merge the summaries of what was read for each fitted column into one summary for the whole file."""
-    used_columns = list(dict.fromkeys(name for reading in readings for name in reading.columns))
-    skipped_lines_by_reason = {reason: lines for reading in readings for reason, lines in reading.left_out.items()}
-    notes = list(dict.fromkeys(note for reading in readings for note in reading.notes))
+    used_columns = list(dict.fromkeys(name for summary in summaries for name in summary.columns))
+    notes = list(dict.fromkeys(note for summary in summaries for note in summary.notes))
 
-    # Each column with missing values gives a separate reason. Replace a long list of such reasons by a single note.
-    gap_reasons = [reason for reason in skipped_lines_by_reason if reason.startswith("without a value")]
-    if len(gap_reasons) > _MAX_LISTED_INCOMPLETE:
-        lines = np.concatenate([skipped_lines_by_reason.pop(reason) for reason in gap_reasons])
-        notes.append(f"{format_count(len(gap_reasons), 'column')} lack values, in {format_line_ranges(lines)}")
+    # `left_out` maps a reason for skipping lines, such as "without a value ...", to the numbers of these lines.
+    skipped_lines = {}
+    for summary in summaries:
+        skipped_lines.update(summary.left_out)
 
-    row_count = max(reading.rows or 0 for reading in readings)
+    # Each column with missing values has a reason of its own. Replace a long list of such reasons by a single note.
+    missing_value_reasons = [reason for reason in skipped_lines if reason.startswith("without a value")]
+    if len(missing_value_reasons) > _MAX_MISSING_VALUE_REASONS:
+        lines = np.concatenate([skipped_lines[reason] for reason in missing_value_reasons])
+        notes.append(
+            f"{format_count(len(missing_value_reasons), 'column')} lack values, in {format_line_ranges(lines)}"
+        )
+        for reason in missing_value_reasons:
+            del skipped_lines[reason]
+
+    # The columns may have different numbers of usable rows. Report the largest number, and count an unknown one as 0.
+    row_count = max(summary.rows or 0 for summary in summaries)
     return ReadSummary(
         file=table.file,
-        format=readings[0].format,
+        format=summaries[0].format,
         content=_describe_used_columns(table, used_columns, row_count),
         columns=tuple(used_columns),
         rows=row_count,
-        left_out=skipped_lines_by_reason,
+        left_out=skipped_lines,
         notes=tuple(notes),
     )
 

@@ -44,9 +44,12 @@ def read_ranges(items: Sequence[str], table: Table, inputs: Sequence[str]) -> li
 def mask_rows_in_ranges(
     ranges: Sequence[ColumnRange], values: Mapping[str, np.ndarray], parse_time: Callable[[str], float] | None
 ) -> np.ndarray:
-    """Flag the rows that lie, for each column that has ranges, in at least one of them, endpoints included.
+    """Return a mask of the rows that lie within the ranges of `--range`, endpoints included.
 
-    `parse_time` converts a date or a time to the unit of the columns of dates, if there are any.
+    Several ranges for one column are joined by "or". The conditions on different columns are joined by "and".
+
+    `values` holds the columns as numbers. `parse_time` converts an endpoint that is a date or a time to such a number.
+    It is None if no column has dates.
     """
     masks: dict[str, np.ndarray] = {}
     for column, low_text, high_text in ranges:
@@ -59,6 +62,7 @@ def mask_rows_in_ranges(
 
     is_selected = np.all(list(masks.values()), axis=0)
     if not is_selected.any():
+        # The error says that the range contains no row, and shows the interval that the data of each column cover.
         spans = ", ".join(f"{name} is from {values[name].min():g} to {values[name].max():g}" for name in masks)
         raise InputError("--range", got="one without any row", expected=f"one that meets the data: {spans}")
     return is_selected

@@ -81,27 +81,30 @@ def _extract_independent_fit(fits: Fits, i: int, label: str, rows: np.ndarray) -
 
 
 def _extract_from_global_fit(global_fit: Fit, i: int, label: str, rows: np.ndarray) -> DataSetFit:
-    """Extract the result for data set `i` from a joint fit of all data sets, which share some parameters.
+    """Extract the result for data set `i` from a global fit, in which all data sets share some parameters.
 
     `label` is the name of the data set, and `rows` are its indices among the stacked rows of all sets.
     """
-    curve = global_fit.curves[i]
-    all_errors = np.array(list(global_fit.errors.values()))
+    data_set = global_fit.curves[i]
+    parameter_names = data_set.model.names
+    parameter_indices = data_set.places  # the positions of this data set's parameters among all parameters
 
-    # `curve.places` has the indices of this data set's parameters among the parameters of the joint fit.
-    values = dict(zip(curve.model.names, global_fit.values[curve.places].tolist(), strict=True))
-    errors = dict(zip(curve.model.names, all_errors[curve.places].tolist(), strict=True))
+    all_values = global_fit.values
+    errors_by_name = global_fit.errors
+    all_errors = np.array(list(errors_by_name.values()))
+    values = dict(zip(parameter_names, all_values[parameter_indices].tolist(), strict=True))
+    errors = dict(zip(parameter_names, all_errors[parameter_indices].tolist(), strict=True))
 
-    # `sum_of_squares` is the residual sum of squares at the given parameters, or for None that of the best constant.
-    total_squares = curve.sum_of_squares(None)
-    r2 = 1 - curve.sum_of_squares(global_fit.values) / total_squares if total_squares else np.nan
+    # R² compares the fit with the best constant, whose sum of squares is requested by passing no parameters.
+    total_squares = data_set.sum_of_squares(None)
+    r2 = 1 - data_set.sum_of_squares(all_values) / total_squares if total_squares else np.nan
 
-    warnings = list(global_fit.judgments[i].warnings)
-
-    # The warnings about the joint fit are attached to the first data set, so that they appear only once.
-    if i == 0:
-        warnings = [*global_fit.solution.warnings, *warnings]
-    return DataSetFit(label, rows, values, errors, r2, global_fit.status.name, warnings)
+    # The warnings about the global fit are attached to the first data set, so that they appear only once.
+    global_warnings = global_fit.solution.warnings if i == 0 else ()
+    residual_warnings = global_fit.judgments[i].warnings
+    return DataSetFit(
+        label, rows, values, errors, r2, status=global_fit.status.name, warnings=[*global_warnings, *residual_warnings]
+    )
 
 
 def show_data_set_fits(
@@ -120,15 +123,17 @@ def show_data_set_fits(
     **Arguments:**
     - `data_set_fits`: the result for each data set.
     - `data_sets`: the stacked rows of all data sets.
-    - `heading`: the command line and the formula, as text.
+    - `heading`: the first entries of the JSON record, which hold the command line and the formula as text.
     - `report_folder`: the folder for a report, or None for no report.
     """
+    input_file_summary = data_sets.reading  # the file's format, and the rows and columns that were used
+    versions_and_device = environment()
     record = {
         **heading,
         "rows": len(data_sets.targets),
         "fits": [_data_set_fit_as_json(one_fit) for one_fit in data_set_fits],
-        "read": [data_sets.reading.as_json_dict()],
-        **environment(),
+        "read": [input_file_summary.as_json_dict()],
+        **versions_and_device,
     }
 
     status_counts = Counter(one_fit.status for one_fit in data_set_fits)
@@ -142,12 +147,21 @@ def show_data_set_fits(
         panels = [_make_panel(one_fit, model, data_sets, fitted) for one_fit in data_set_fits if len(one_fit.rows)]
         axis_labels = (_choose_x_label(data_sets), left_side.text)
         outputs = _make_outputs(data_set_fits, left_side, data_sets, fitted)
-        write_fits(report_folder, record, summary, table, warnings, panels, axis_labels, outputs)
+        write_fits(
+            folder=report_folder,
+            record=record,
+            summary=summary,
+            parameter_table=table,
+            warnings=warnings,
+            panels=panels,
+            axis_labels=axis_labels,
+            outputs=outputs,
+        )
 
     if json:
         print_json(record)
     elif not quiet:
-        print_file_readings([data_sets.reading])
+        print_file_readings([input_file_summary])
         warning_lines = [f"warning: {text}" for text in warnings]
         lines = [f"{heading['formula']}, {summary}", *_align_columns(table), *warning_lines]
         print(escape_control_characters("\n".join(lines)))

@@ -47,7 +47,7 @@ def load_text_model(name: str, device: str) -> TextModel:
     """Load the Transformers model `name`, from a folder or the hub, onto a `device`, together with its tokenizer.
 
     A PEFT adapter is merged into its base model. Code that comes with the model is never run. Any failure is raised as
-    an `InputError` about the command's argument.
+    an `InputError` that names the command-line argument at fault, such as `MODEL` or `--device`.
     """
     try:
         torch = import_torch()
@@ -67,7 +67,9 @@ def load_text_model(name: str, device: str) -> TextModel:
         has_adapter = transformers.utils.find_adapter_config_file(name) is not None
         model = _load_with_adapter(transformers, name) if has_adapter else _load_checkpoint(transformers, name)
         tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
-        extras = _find_sentence_files(transformers, name)
+
+        # A Sentence Transformers model has further files, such as its pooling settings, which are saved with it.
+        sentence_files = _find_sentence_files(transformers, name)
     except InputError:
         raise
     except Exception as error:  # the hub, safetensors and tokenizers have errors of their own
@@ -84,7 +86,7 @@ def load_text_model(name: str, device: str) -> TextModel:
         raise InputError("MODEL", got=f"{name}, which has no tokenizer", expected=_EXPECTED_MODEL)
 
     kind = _find_kind(model)
-    return TextModel(model.to(device), tokenizer, kind, extras)
+    return TextModel(model.to(device), tokenizer, kind, extra_files=sentence_files)
 
 
 def _load_checkpoint(transformers: ModuleType, name: str) -> Module:

@@ -49,7 +49,7 @@ def claim(
     commit
         Save the evidence in the package, where `list`, `show` and the documentation find it.
     stale
-        Measure only the methods, of those named or else of all, whose code has changed since their evidence was saved.
+        Skip each method whose code is unchanged since its evidence was saved. Without names, consider all methods.
         With `--commit`, an interrupted run resumes with the next such method.
     json
         Print the evidence of each method as JSON.
@@ -64,9 +64,7 @@ def claim(
     if out is not None:
         for method in methods:
             check_report_folder(out / method.id)
-    for method in methods:
-        # `source_hash` caches its result. Call it now, so that an edit during the run cannot change the saved hash.
-        source_hash(method.claim)
+    _freeze_source_hashes(methods)
 
     def say(text: str) -> None:
         if not (json or quiet):
@@ -77,7 +75,8 @@ def claim(
         record = _run_method_claims(method, claims[method.id], Scale(scale), quiet, say)
         evidence_by_method[method.id] = record
         if stale:
-            jax.clear_caches()  # a run over all methods would keep thousands of compiled programs
+            # `--stale` may select every method, and their compiled programs would pile up in memory.
+            jax.clear_caches()
         if commit:
             evidence_folder().mkdir(exist_ok=True)
             write_json(evidence_folder() / f"{method.id}.json", record)
@@ -89,6 +88,13 @@ def claim(
         print_json(evidence_by_method)
     are_reproduced = all(record["verdict"] == Verdict.REPRODUCED for record in evidence_by_method.values())
     return 0 if are_reproduced else NOT_REPRODUCED
+
+
+def _freeze_source_hashes(methods: Iterable[Entry]) -> None:
+    """Hash the source code of the methods' experiments now, so that later edits cannot change the saved hashes."""
+    for method in methods:
+        experiment_module_name = method.claim
+        source_hash(experiment_module_name)  # the function caches its result
 
 
 def _select_methods(names: tuple[str, ...], *, only_stale: bool) -> list[Entry]:
@@ -103,26 +109,29 @@ def _select_methods(names: tuple[str, ...], *, only_stale: bool) -> list[Entry]:
 def _run_method_claims(
     method: Entry, claims: tuple[Claim, ...], scale: Scale, quiet: bool, print_progress: Callable[[str], None]
 ) -> dict[str, Any]:
-    """Run the experiments for the claims of a method, and return the method's evidence as a JSON record.
+    """Run the experiment for each claim of a method, print the results, and return them as a JSON record.
 
-    `print_progress` prints a line of progress. A claim in `method.revised` was reworded after its results had been
-    seen, so it is confirmed on fresh seeds, except at the smoke scale.
+    A claim that was reworded after its results had been seen could be tailored to these results. Its experiment is
+    therefore repeated with fresh random seeds. The quick scale `SMOKE` skips this repetition.
     """
-    measure = functools.partial(_run_claim, scale=scale, quiet=quiet)
-    findings: list[Finding] = []
-    confirmations: list[Finding] = []
+    run_experiment = functools.partial(_run_claim, scale=scale, quiet=quiet)
+    results: list[Finding] = []
+    repeated_results: list[Finding] = []
     for method_claim in claims:
-        finding = measure(method_claim)
-        findings.append(finding)
-        print_progress(f"{method.id}: {finding}")
+        result = run_experiment(method_claim)
+        results.append(result)
+        print_progress(f"{method.id}: {result}")
 
-        needs_confirmation = method_claim.name in method.revised and scale != Scale.SMOKE
-        confirmation = confirm(method, method_claim.name, measure) if needs_confirmation else None
-        if confirmation:
-            confirmations.append(confirmation)
-            print_progress(f"{method.id}, on fresh seeds: {confirmation}")
+        was_reworded = method_claim.name in method.revised
+        needs_repetition = was_reworded and scale != Scale.SMOKE
+        repeated_result = confirm(method, method_claim.name, run_experiment) if needs_repetition else None
+        if repeated_result:
+            repeated_results.append(repeated_result)
+            print_progress(f"{method.id}, on fresh seeds: {repeated_result}")
 
-    record = evidence(method, findings, confirmations)
+    # Convert the results to JSON. An effect is a measured difference with a confidence interval, and the label says
+    # whether the main result of the method's paper was reproduced.
+    record = evidence(method, findings=results, confirmations=repeated_results)
     for claim_record in record["claims"]:
         for effect in claim_record["effects"]:
             print_progress(f"  {describe_effect(effect)}")

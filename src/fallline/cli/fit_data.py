@@ -70,21 +70,26 @@ def read_equation(
 ) -> tuple[Formula, Formula]:
     """Parse an equation over the columns of a table, and return its left side and its model.
 
-    `sigma_column` and `group_columns` name the columns of standard errors and of group labels, and `parameters` the
-    names declared to be parameters. If parsing fails and the table's header came from a comment line, the columns are
-    renamed in place to their positional names (x, y, column3, …), and parsing is tried again.
+    Column names that were taken from a comment line in the file are only a guess. If parsing fails with such names, the
+    columns are renamed in place to x, y, column3, and so on, and parsing is tried again.
+
+    **Arguments:**
+    - `sigma_column`, `group_columns`: the columns of standard errors and of group labels.
+    - `parameters`: the names that the user has declared as parameters.
     """
     try:
         return _parse_for_table(text, table, sigma_column, parameters, group_columns)
     except InputError as error:
         positional_names = table.positional_names()
 
-        # Renaming is unsafe if a column already has the positional name of another one, such as y in first place.
+        # Renaming must not move a name to another column. For example, columns named (y, x) would be swapped.
         would_change_meaning = any(
             name in positional_names and name != positional_name
             for name, positional_name in zip(table.names, positional_names, strict=True)
         )
-        if not table.layout.header_in_comment or table.options.columns or would_change_meaning:
+        has_user_named_columns = bool(table.options.columns)
+        are_names_guessed = table.layout.header_in_comment and not has_user_named_columns
+        if would_change_meaning or not are_names_guessed:
             raise
 
         table.rename_columns(positional_names)
@@ -100,30 +105,41 @@ def _parse_for_table(
 ) -> tuple[Formula, Formula]:
     """Parse an equation into its left side and its model, and choose the fitted column if the text has no left side.
 
-    The fitted column is the first column of measurements, as opposed to text, dates or row numbers. If there is no such
-    column, the parser's first choice is kept. `sigma_column` and the `group_columns` are never chosen.
+    The fitted column is the first column of measurements, as opposed to text, dates or row numbers. `sigma_column` and
+    the `group_columns` are never chosen.
+
+    If no column holds measurements, the first candidate is fitted anyway. If that candidate is the table's index, an
+    `InputError` is raised instead.
     """
     names = [*table.names, *table.aliases]
     sigma_columns = [table.resolve_column_name(sigma_column, "--sigma")] if sigma_column else []
-    reserved = [*sigma_columns, *group_columns]
-    first_left_side, first_model = parse_equation(text, names, parameters=parameters, reserved_columns=reserved)
+    excluded_columns = [*sigma_columns, *group_columns]
 
-    # The parser fits the first column that is not reserved. Reserving an unsuitable column makes it take the next one.
-    # An explicit left side comes back although it is reserved, which ends the loop.
-    left_side, model = first_left_side, first_model
-    while left_side.names[0] not in reserved:
-        fitted_column = left_side.names[0]
-        if _holds_measurements(table, fitted_column):
+    def parse() -> tuple[Formula, Formula]:
+        """Parse the text. A missing left side becomes the first column that is not in `excluded_columns`."""
+        return parse_equation(text, names, parameters=parameters, reserved_columns=excluded_columns)
+
+    default_left_side, default_model = parse()
+    left_side, model = default_left_side, default_model
+
+    # Exclude one unsuitable candidate after another, until the parser chooses a column of measurements.
+    while True:
+        candidate = left_side.names[0]
+
+        # The parser never chooses an excluded column, so the user must have written this left side.
+        is_written_by_user = candidate in excluded_columns
+        if is_written_by_user:
+            return default_left_side, default_model
+        if _holds_measurements(table, candidate):
             return left_side, model
-        reserved.append(fitted_column)
+
+        excluded_columns.append(candidate)
         try:
-            left_side, model = parse_equation(text, names, parameters=parameters, reserved_columns=reserved)
-        except InputError:  # no column is left
-            would_fit_index = first_left_side.names[0] == table.index_column
-            if would_fit_index:
-                raise
-            break
-    return first_left_side, first_model
+            left_side, model = parse()
+        except InputError:  # no candidate is left
+            if default_left_side.names[0] == table.index_column:
+                raise  # fitting the row numbers would be meaningless
+            return default_left_side, default_model
 
 
 def _holds_measurements(table: Table, name: str) -> bool:
@@ -160,33 +176,59 @@ def read_columns(
     names = list(dict.fromkeys([*input_columns(table, model), *left_side.names, *sigma_names, *range_names]))
     date_names = [name for name in names if table.column_kind(name) == "dates"]
     row_labels = _read_row_labels(table, group_columns)
-    columns = _read_complete_rows(table, names, date_names, group_columns, row_labels)
+    raw_columns = _read_complete_rows(table, names, date_names, group_columns, row_labels)
 
     # Convert dates and durations to numbers.
-    parse_time = None
     duration_names = [name for name in names if table.is_duration(name)]
     if date_names:
         are_times_of_day = _are_times_of_day(table, date_names)
-        own_times = [columns.values[name] for name in date_names]
-        shared_times = [
-            table.select(dates=[name], series_labels=row_labels).columns[name] for name in shared_time_columns
-        ]
-        times = np.concatenate(shared_times or own_times)
-        time_axis = _choose_time_axis(times, unit, origin, is_time_of_day=are_times_of_day)
-        columns = _convert_dates(columns, date_names, time_axis)
+        if shared_time_columns:
+            times = [_read_dates(table, name, row_labels) for name in shared_time_columns]
+        else:
+            times = [raw_columns.values[name] for name in date_names]
+        time_axis = _choose_time_axis(np.concatenate(times), unit, origin, is_time_of_day=are_times_of_day)
+        dated_columns = _convert_dates(raw_columns, date_names, time_axis)
         parse_time = time_axis.parse
-    elif origin or (unit and not duration_names):
-        flag = "--time-origin" if origin else "--time-unit"
-        raise InputError(flag, got=origin or unit, expected="a formula with a column of dates")
-    columns = _convert_durations(columns, duration_names, unit or "seconds")
+    else:
+        _reject_unused_time_flags(unit, origin, has_durations=bool(duration_names))
+        dated_columns = raw_columns
+        parse_time = None
+    columns = _convert_durations(dated_columns, duration_names, unit or "seconds")
 
     # Ranges are in the converted units, so they are applied only now.
     if ranges:
         is_in_ranges = mask_rows_in_ranges(ranges, columns.values, parse_time)
         columns = _keep_rows(columns, is_in_ranges)
-    columns = _note_large_offsets(columns, model)
-    columns = columns._replace(targets=_compute_targets(columns, left_side))
-    return columns if sigma_column is None else _prepare_errors(columns, left_side, model, sigma_column)
+    return _add_targets_and_errors(columns, left_side, model, sigma_column)
+
+
+def _read_dates(table: Table, name: str, row_labels: np.ndarray | None) -> np.ndarray:
+    """Read the column `name` as dates. `row_labels` has the group of each row of the table, or is None."""
+    selection = table.select(dates=[name], series_labels=row_labels)
+    return selection.columns[name]
+
+
+def _reject_unused_time_flags(unit: str | None, origin: str | None, *, has_durations: bool) -> None:
+    """Raise an `InputError` if a formula without dates cannot use the given `--time-origin` or `--time-unit`."""
+    expected = "a formula with a column of dates"
+    if origin:
+        raise InputError("--time-origin", got=origin, expected=expected)
+    if unit and not has_durations:  # a unit also applies to durations
+        raise InputError("--time-unit", got=unit, expected=expected)
+
+
+def _add_targets_and_errors(
+    columns: FitColumns, left_side: Formula, model: Formula, sigma_column: str | None
+) -> FitColumns:
+    """Complete the data of a fit with the values of the equation's left side, and with their standard errors.
+
+    An input that lies far from 0, such as a year, also gets a note that advises the user to center it.
+    """
+    with_notes = _advise_centering_of_inputs(columns, model)
+    with_targets = with_notes._replace(targets=_compute_targets(with_notes, left_side))
+    if sigma_column is None:
+        return with_targets
+    return _prepare_errors(with_targets, left_side, model, sigma_column)
 
 
 def _read_row_labels(table: Table, group_columns: Sequence[str]) -> np.ndarray | None:
@@ -203,18 +245,20 @@ def _read_complete_rows(
     """Read the columns `names`, from the rows that have a value in all of them and in the `group_columns`.
 
     The columns `date_names` are read as dates, and the others as numbers. `row_labels` has the group of each row of the
-    table, or is None. The result's `targets` are left empty, to be computed later.
+    table, or is None. Later steps complete the result: they compute the `targets`, and convert the dates to numbers.
     """
     number_names = [name for name in names if name not in date_names]
     text_names = [name for name in group_columns if name not in names]
-    values, kept_rows, reading = table.select(number_names, date_names, text_names, series_labels=row_labels)
+
+    # The table's reader calls a group of rows a series.
+    values, kept_rows, read_summary = table.select(number_names, date_names, text_names, series_labels=row_labels)
     return FitColumns(
         values={name: values[name] for name in names},
         targets=np.zeros(0),
         line_numbers=table.lines[kept_rows],
-        labels={name: name for name in names},
-        dates={},
-        reading=reading,
+        labels={name: name for name in names},  # the axis labels, so far without units
+        dates={},  # the dates as text, which their conversion fills in
+        reading=read_summary,  # which rows and columns were used or skipped
         group_labels=() if row_labels is None else row_labels[kept_rows].tolist(),
     )
 
@@ -288,7 +332,7 @@ def _keep_rows(columns: FitColumns, is_in_range: np.ndarray) -> FitColumns:
     )
 
 
-def _note_large_offsets(columns: FitColumns, model: Formula) -> FitColumns:
+def _advise_centering_of_inputs(columns: FitColumns, model: Formula) -> FitColumns:
     """Advise to subtract an origin from each input that is far from 0, such as a year, unless the model does so."""
     reading = columns.reading
     for name in model.names:
@@ -351,18 +395,23 @@ def _propagate_errors(
     `values` holds the columns by name, `sigma_column` names the column of σ_y, and `line_numbers` has each row's line
     in the file, for error messages.
     """
+    # The left side must depend on a single column y, or else it is unclear to which column the errors belong.
     fitted_column, *other_columns = left_side.names
     if other_columns:
         got = f"{sigma_column} for {left_side.text!r}, which has the columns {', '.join(left_side.names)}"
         raise InputError(
             "--sigma", got, expected="one column left of =, whose standard errors they are; move the others right"
         )
+
+    # The column of standard errors must not also be a variable of the equation.
     if sigma_column in (fitted_column, *model.names):
         got = f"{sigma_column} for {left_side.text!r}, a column that the formula also uses"
         raise InputError("--sigma", got, expected=f"a column of its own with the standard errors of {fitted_column}")
 
     derivatives = differentiate_left_side(left_side, values[fitted_column])
     errors = np.abs(derivatives) * values[sigma_column]
+
+    # The fit divides by the propagated errors, so they must be positive and finite.
     is_usable = np.isfinite(errors) & (errors > 0)
     if not is_usable.all():
         first_bad_line = line_numbers[np.argmin(is_usable)]

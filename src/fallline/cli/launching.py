@@ -22,6 +22,7 @@ from .processes import Processes
 __all__ = ["launch"]
 
 _CHECK_SECONDS = 0.5  # between two checks of what the processes do
+_MAX_SECONDS_PER_CHECK = 2 * _CHECK_SECONDS  # a longer gap may mean that the launcher itself was suspended
 _IDLE_SECONDS = 2.0  # without work after which a process may be waiting for another one
 _MAX_TEMPORARY_PATH = 70  # characters; the whole path of a socket can have only about 100
 _PORT_IN_USE = re.compile(r"No address added out of total \d+ resolved for '\S*:(\d+)'")  # JAX's error message
@@ -145,6 +146,8 @@ class _LaunchSupervisor:
         if not failed_ranks:
             return None
 
+        # The culprit need not be among the failed processes: it may have exited with code 0, but too early for the
+        # others.
         rank = self._choose_rank_to_blame(failed_ranks)
         code = exits[rank].exit_code
         if code < 0:  # a negative code is the number of a signal
@@ -174,24 +177,24 @@ class _LaunchSupervisor:
     def _find_blocking_process(self) -> _Failure | None:
         """Return a failure if a process holds up the run, and None otherwise.
 
-        Such a process has been suspended by a signal for `heartbeat_seconds` seconds, has exited without connecting to
+        Such a process has been stopped by a signal for `heartbeat_seconds` seconds, has exited without connecting to
         the others, or keeps the others waiting.
         """
         idle_times = self.processes.idle_times
-        idle_times.update(2 * _CHECK_SECONDS)
+        idle_times.update(max_seconds=_MAX_SECONDS_PER_CHECK)  # adds the time since the last check
         living = self.processes.living_ranks()
         for rank in living:
             if idle_times.stopped_seconds[rank] >= self.heartbeat_seconds:
-                return self._make_failure(rank, f"{self._frozen_text}, stopped by a signal")
+                return self._make_failure(rank, f"{self._no_heartbeat_message}, stopped by a signal")
 
-        # While a process is suspended, the others may be idle only because of it. Judge them later.
+        # While a process is stopped, the others may be idle only because of it. Judge them later.
         if any(idle_times.stopped_seconds[rank] for rank in living):
             return None
 
         # A process creates its `.joined` file when it connects to the others.
         joined = {rank for rank in range(self.num_processes) if (self.processes.folder / f"{rank}.joined").exists()}
-        for rank, end in self.processes.script_exits.items():
-            if end.exit_code == 0 and joined and rank not in joined:
+        for rank, script_exit in self.processes.script_exits.items():
+            if script_exit.exit_code == 0 and joined and rank not in joined:
                 return self._make_failure(rank, "ended with exit code 0 before it joined the others")
 
         if self.num_processes == 1 or not self.on_cpu:  # with GPUs, a process that computes looks idle
@@ -201,8 +204,8 @@ class _LaunchSupervisor:
     def _check_waiting(self, idle_seconds: dict[int, float], joined_ranks: set[int]) -> _Failure | None:
         """Return a failure if processes have waited too long for another process, and None otherwise.
 
-        The time limit is `self.patience_seconds` while some process is busy, and `self.heartbeat_seconds` if all
-        processes are idle.
+        A process counts as idle after `_IDLE_SECONDS` without work. The idle processes may wait for a busy process for
+        `self.patience_seconds`. If all processes are idle, the limit is `self.heartbeat_seconds`.
 
         **Arguments:**
         - `idle_seconds`: how long each living process has been idle, by rank.
@@ -216,35 +219,42 @@ class _LaunchSupervisor:
         if not (is_out_of_patience or are_all_idle_too_long):
             return None
 
-        # Ask all processes where they are. A process that waits for another is blocked inside JAX, and cannot answer.
+        # Ask all processes where they are. This handles incoming messages for up to a second, which records both the
+        # answers and any script that ends meanwhile.
         ended_count_before = len(self.processes.script_exits)
         self.processes.request_locations()
+        has_script_just_ended = len(self.processes.script_exits) > ended_count_before
+
+        # A process that waits for another is blocked inside JAX, and cannot answer.
         waiting_ranks = (idle_ranks & joined_ranks) - self.processes.answering_ranks
-        has_progressed = len(self.processes.script_exits) > ended_count_before
-        if has_progressed or not waiting_ranks:
+        if has_script_just_ended or not waiting_ranks:
             self.processes.idle_times.reset()
             return None
 
         if not busy_ranks:
             return self._explain_deadlock(idle_seconds)
+
+        # The idle processes wait for the busy ones. The message names only one of these, the lowest rank.
         rank = min(busy_ranks)
         event = f"lets others wait for more than {self.patience_seconds:g} s{self._describe_location(rank)}"
         return self._make_failure(rank, event)
 
     def _explain_deadlock(self, idle_seconds: dict[int, float]) -> _Failure | None:
-        """Return the failure that explains why all living processes are idle, or None if it is too early to tell.
+        """Decide how the run ends when all living processes are idle. Return None if it is too early to tell.
 
-        `idle_seconds` maps the rank of each living process to how long the process has been idle.
+        `idle_seconds` maps the rank of each living process to how long the process has been idle. The result holds the
+        launcher's message and exit code. That code is 0 in the one case in which the run has succeeded.
         """
-        # A process that has answered the launcher's query is not waiting inside JAX, so it is itself frozen.
+        # A process that waits for another is blocked inside JAX, and cannot answer the launcher. So an idle process
+        # that does answer is stuck in the user's own code, and is to blame.
         for rank in self.processes.answering_ranks:
             if idle_seconds[rank] >= self.heartbeat_seconds:
-                return self._make_failure(rank, f"{self._frozen_text}{self._describe_location(rank)}")
+                return self._make_failure(rank, f"{self._no_heartbeat_message}{self._describe_location(rank)}")
         if min(idle_seconds.values()) < self.heartbeat_seconds:
             return None
 
-        # If all scripts have finished, the processes only wait for one that has exited without telling JAX. The exit
-        # code 0 then ends the run as a success.
+        # If all scripts have finished, the work is done. JAX's shutdown merely waits for a process that has already
+        # exited.
         finished_ranks = list(self.processes.script_exits)
         if len(finished_ranks) == self.num_processes:
             return _Failure(message="", exit_code=0)
@@ -255,7 +265,7 @@ class _LaunchSupervisor:
         return _Failure(f"all processes wait for one another and are stopped: {locations}", exit_code=WORKER_LOST)
 
     @property
-    def _frozen_text(self) -> str:
+    def _no_heartbeat_message(self) -> str:
         return f"is frozen: no sign of life for {self.heartbeat_seconds:g} s"
 
     def _describe_location(self, rank: int) -> str:

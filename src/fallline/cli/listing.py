@@ -10,7 +10,8 @@ from typing import Any
 
 from .._deprecated import old_method_keys
 from ..claims._standing import standing
-from ..claims.evidence import claims_of, committed, is_stale
+from ..claims.evidence import claims_of, is_stale
+from ..claims.evidence import committed as load_saved_evidence
 from ..claims.labels import Label, label, outcome
 from ..claims.registry import Entry, catalog, entry
 from ..core.errors import InputError, check_choice
@@ -24,7 +25,10 @@ _NO_EVIDENCE = str(Label.NO_EVIDENCE)
 
 @app.command(name="list")
 def list_(*, json: Flag = False) -> int:
-    """List the built-in problems, and the methods by subpackage: their use, largest run and headline result.
+    """List the built-in problems, and the methods by subpackage.
+
+    For each method, the list says what it is for, the largest problem on which it was run, and whether the main result
+    of its paper was reproduced.
 
     Parameters
     ----------
@@ -33,17 +37,13 @@ def list_(*, json: Flag = False) -> int:
     """
     problems = {name: (inspect.getdoc(build) or "").splitlines()[0] for name, build in PROBLEMS.items()}
 
-    # A method's `room` is its subpackage, and `committed` loads the evidence saved with the package. Only the JSON
-    # output says whether that evidence is stale.
-    methods = {
-        method.id: {
-            "title": method.title,
-            "kind": method.kind,
-            "room": method.room,
-            **_summarize_method(method, committed(method.id), checks_staleness=json),
-        }
-        for method in catalog().values()
-    }
+    methods: dict[str, dict[str, Any]] = {}
+    for method in catalog().values():
+        subpackage = method.room
+
+        # Only the JSON output says whether the method's code has changed since its evidence was saved.
+        summary = _summarize_method(method, load_saved_evidence(method.id), checks_staleness=json)
+        methods[method.id] = {"title": method.title, "kind": method.kind, "room": subpackage, **summary}
 
     optax_names = sorted(name.replace("_", "-") for name in optax_factories())
     if json:
@@ -51,7 +51,7 @@ def list_(*, json: Flag = False) -> int:
 
     _print_groups({"problems": problems, **_group_by_subpackage(methods)})
     print("optimizers of Optax, by their own names")
-    print(wrap_text(", ".join(optax_names), "  ", "  "))
+    print(wrap_text(", ".join(optax_names), first_indent="  ", later_indent="  "))
     return 0
 
 
@@ -140,49 +140,65 @@ def _describe_interface(method: Entry) -> dict[str, Any]:
 def _method_as_json(method: Entry) -> dict[str, Any]:
     """Return the JSON record of a method for `show --json`: its interface, its source paper, and its tested claims."""
     # The results of the claims' experiments as saved with the package, or None.
-    evidence = committed(method.id)
+    evidence = load_saved_evidence(method.id)
 
-    # `old_method_keys` adds deprecated keys, for scripts that still read them.
+    # The summary also says whether the method's code has changed since these results were saved.
+    summary = _summarize_method(method, evidence, checks_staleness=True)
+    reference_for_comparison = method.checked_against
+    main_result_of_paper = dataclasses.asdict(method.headline)
+    deprecated_keys = old_method_keys(method)  # for scripts that still read them
     return {
         **_describe_interface(method),
         "description": method.description(),
         "source": str(method.source),
         "bibtex": method.source.bibtex(),
-        "checked_against": method.checked_against,
-        "headline": dataclasses.asdict(method.headline),
-        **_summarize_method(method, evidence, checks_staleness=True),
+        "checked_against": reference_for_comparison,
+        "headline": main_result_of_paper,
+        **summary,
         "claims": _claims_with_evidence(method, evidence),
-        **old_method_keys(method),
+        **deprecated_keys,
     }
 
 
 def _print_method(method: Entry) -> None:
-    """Print a method's interface, its description, its headline result, and its claims."""
+    """Print a method's interface, its description, the main result of its paper, and its tested claims."""
     # The results of the claims' experiments as saved with the package, or None.
-    evidence = committed(method.id)
+    evidence = load_saved_evidence(method.id)
+
+    # These rows say what the method is for, the largest problem that it was run on, and what it was compared with.
     usage_rows = {"use": method.use, "largest run": method.largest_run, "checked against": method.checked_against}
     _print_table({**_describe_interface(method), **usage_rows})
 
     for paragraph in method.description().split("\n\n"):
         is_preformatted = paragraph.startswith((" ", "|", "- "))  # formulas, tables and lists
         print()
-        print(paragraph if is_preformatted else wrap_text(paragraph, "", ""))
+        print(paragraph if is_preformatted else wrap_text(paragraph, first_indent="", later_indent=""))
 
-    # The headline is the main result of the method's paper; "result" says how well our experiments reproduce it.
-    headline_rows = {
-        "headline": method.headline.statement,
-        "result": _format_label(_summarize_method(method, evidence, checks_staleness=False)),
-        "paper's scale": method.headline.paper_scale,
-        "our scale": method.headline.our_scale,
-    }
-    if method.headline.full_data:
-        headline_rows["on a full data set"] = method.headline.full_data
     print()
-    _print_table(headline_rows)
+    _print_table(_describe_main_result(method, evidence))
 
     print("\nclaims:")
     for claim in _claims_with_evidence(method, evidence):
         _print_claim(method, claim)
+
+
+def _describe_main_result(method: Entry, evidence: Mapping[str, Any] | None) -> dict[str, str]:
+    """Return table rows that state the main result of a method's paper, and how well our experiments reproduce it.
+
+    `evidence` holds the saved results of these experiments, or is None.
+    """
+    main_result = method.headline
+    summary = _summarize_method(method, evidence, checks_staleness=False)  # does not look for changes of the code
+    rows = {
+        "headline": main_result.statement,
+        "result": _format_label(summary),  # such as "reproduced"
+        "paper's scale": main_result.paper_scale,
+        "our scale": main_result.our_scale,
+    }
+    benchmark_result = main_result.full_data
+    if benchmark_result:
+        rows["on a full data set"] = benchmark_result
+    return rows
 
 
 def _print_claim(method: Entry, claim: Mapping[str, Any]) -> None:
@@ -222,30 +238,31 @@ def _claims_with_evidence(method: Entry, evidence: Mapping[str, Any] | None) -> 
     """Return a JSON record for each claim of a method: its statement, and the results of its experiment.
 
     `evidence` holds the method's saved results, or is None. A claim without results gets empty values and the verdict
-    "no evidence". `claim.differs` says how the claim's negative control differs from the method.
+    "no evidence".
     """
-    records = {record["name"]: record for record in evidence["claims"]} if evidence else {}
-    descriptions = []
+    saved_results = {saved["name"]: saved for saved in evidence["claims"]} if evidence else {}
+    records = []
     for claim in claims_of(method):
-        record = records.get(claim.name, {})
-        description = {
+        saved = saved_results.get(claim.name, {})
+        record = {
             "name": claim.name,
             "statement": claim.statement,
             "kind": claim.kind,
             "source": claim.source,
-            "finding": claim.finding,
-            "control": claim.differs,
-            "role": method.role(claim.name),
-            "outcome": str(outcome(method, record)) if record else _NO_EVIDENCE,
-            "verdict": record.get("verdict", _NO_EVIDENCE),
-            "reason": record.get("reason", ""),
-            "checks": record.get("checks", []),
-            "control_checks": record.get("control_checks", []),
-            "effects": record.get("effects", []),
-            "confirmation": record.get("confirmation"),
+            "finding": claim.finding,  # what we found instead, if the claim did not reproduce
+            "control": claim.differs,  # how the negative control differs from the method
+            "role": method.role(claim.name),  # why the claim is tested, for example as a regression test
+            # The verdict judges one run of the experiment. The outcome also takes any repetition into account.
+            "outcome": str(outcome(method, saved)) if saved else _NO_EVIDENCE,
+            "verdict": saved.get("verdict", _NO_EVIDENCE),
+            "reason": saved.get("reason", ""),
+            "checks": saved.get("checks", []),
+            "control_checks": saved.get("control_checks", []),
+            "effects": saved.get("effects", []),  # measured differences, with confidence intervals
+            "confirmation": saved.get("confirmation"),  # the repetition with fresh random seeds
         }
-        descriptions.append(description)
-    return descriptions
+        records.append(record)
+    return records
 
 
 def _print_table(rows: Mapping[str, object]) -> None:

@@ -72,7 +72,7 @@ class Processes:
 
         # This shell reads the ids of process groups from its stdin. If the launcher dies, the pipe closes, and the
         # shell kills those groups and removes the folder.
-        self._cleaner = subprocess.Popen(
+        self._watchdog_shell = subprocess.Popen(
             ["/bin/sh", "-c", _CLEAN_UP_SCRIPT, str(folder)],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
@@ -87,15 +87,15 @@ class Processes:
             self._start_process(LaunchSettings(str(folder), count, rank), command)
         self.idle_times = IdleTimes([child.pid for child in self._children])
 
-    def _start_process(self, invitation: LaunchSettings, command: list[str]) -> None:
+    def _start_process(self, settings: LaunchSettings, command: list[str]) -> None:
         """Start one process in a process group of its own, with threads that follow its exit and its output.
 
-        `invitation` holds the rank, the number of processes and the shared folder, which are passed on as environment
-        variables. The wrapper `launched.py` runs the script in `command`, and reports how it ends.
+        The process gets its `settings`, such as its rank, as environment variables.
+        The wrapper `launched.py` runs the script in `command`, and reports how it ends.
         """
         child = subprocess.Popen(
             [sys.executable, "-u", launched.__file__, *command],
-            env={**self._environment, **invitation.to_environment()},
+            env={**self._environment, **settings.to_environment()},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
@@ -103,24 +103,20 @@ class Processes:
         )
         self._children.append(child)
 
-        # Register the group with the clean-up shell, which kills it if the launcher dies.
-        assert self._cleaner.stdin is not None
-        self._cleaner.stdin.write(b"%d\n" % child.pid)
-        self._cleaner.stdin.flush()
+        # The watchdog is a shell that reads process group ids from its input, and kills these groups if the launcher
+        # dies.
+        assert self._watchdog_shell.stdin is not None
+        self._watchdog_shell.stdin.write(b"%d\n" % child.pid)
+        self._watchdog_shell.stdin.flush()
 
-        _start_thread(self._report_when_exited, invitation.rank)
-        self._output_readers.append(_start_thread(self._pass_on_output, invitation.rank))
-        self._error_readers.append(_start_thread(self._pass_on_errors, invitation.rank))
+        _start_thread(self._report_when_exited, settings.rank)
+        self._output_readers.append(_start_thread(self._pass_on_output, settings.rank))
+        self._error_readers.append(_start_thread(self._pass_on_errors, settings.rank))
 
     # Messages
 
     def handle_next_message(self, seconds: float) -> None:
-        """Handle the next message, if one arrives within `seconds`.
-
-        A message is a JSON object with a "rank", and is one of three kinds: a reply to `request_locations` (the key
-        "answers"), the exit code of a process that has exited ("gone"), or the end of its script (the exit "code", and
-        the error message in "words").
-        """
+        """Handle the next message about a launched process, if one arrives within `seconds`."""
         # A timeout of 0 would make the socket non-blocking, and a negative one is an error.
         self._socket.settimeout(max(seconds, 1e-3))
         try:
@@ -128,15 +124,23 @@ class Processes:
         except TimeoutError:
             return
 
+        # The keys of the message tell its kind.
         rank = message["rank"]
-        if "answers" in message:
+        is_reply_to_location_request = "answers" in message
+        has_process_exited = "gone" in message
+        if is_reply_to_location_request:
             self.answering_ranks.add(rank)
-        elif "gone" in message:
-            self._record_exit(rank, message["gone"])
+        elif has_process_exited:
+            process_exit_code = message["gone"]
+            self._record_process_exit(rank, process_exit_code)
         else:
-            # Recognize JAX's errors that only say that another process has disappeared.
-            lost_another = bool(_LOST_PEER_PATTERN.search(message["words"]))
-            self._record_script_exit(rank, ScriptExit(message["code"], message["words"], lost_another))
+            # The user's script has ended, although its process may still be running.
+            error_message = message["words"]
+            has_lost_peer = bool(_LOST_PEER_PATTERN.search(error_message))  # JAX reports that another process is gone
+            script_exit = ScriptExit(
+                exit_code=message["code"], error_message=error_message, has_lost_peer=has_lost_peer
+            )
+            self._record_script_exit(rank, script_exit)
 
     def handle_messages_until(self, is_done: Callable[[], bool], seconds: float) -> None:
         """Handle messages until `is_done()` is true, for at most `seconds`."""
@@ -176,7 +180,7 @@ class Processes:
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as out:
             out.sendto(json.dumps({"rank": rank, "gone": code}).encode(), str(self.folder / "launcher"))
 
-    def _record_exit(self, rank: int, code: int) -> None:
+    def _record_process_exit(self, rank: int, code: int) -> None:
         """Note that a process has exited. Its code replaces what its script has reported only if it adds a failure."""
         if code:
             self.send_signal(signal.SIGTERM, [rank])  # to the processes that it started
@@ -265,8 +269,8 @@ class Processes:
             reader.join()
 
         # The clean-up shell, a safeguard against a crash of the launcher, is no longer needed.
-        self._cleaner.kill()
-        self._cleaner.communicate()
+        self._watchdog_shell.kill()
+        self._watchdog_shell.communicate()
         self._socket.close()
 
 

@@ -115,7 +115,7 @@ def solve(
     ----------
     problem
         A built-in problem, or `file.py:function` for your own function. The initial point is `x0` in the same file:
-        an array, a pytree of arrays, or a function of a key.
+        an array, a pytree of arrays, or a function that draws one from a JAX random key.
     with_
         A method that `list` shows, or an optimizer of Optax: `adam`, `lbfgs`, … Some built-in problems have a default.
     set_
@@ -135,7 +135,7 @@ def solve(
     precision
         Floating-point precision in bits.
     out
-        A new folder for the report: the answer, page, figures, arrays, and the command that repeats the run.
+        A new folder for the report: the solution, a web page, figures, arrays, and the command that repeats the run.
     checkpoint
         A new folder where the run is saved every few seconds, for `fallline resume`.
     json
@@ -145,19 +145,22 @@ def solve(
     """
     check_seed(seed)
 
-    # `--data` and the flags of the table reader are shorthands for options of the problem.
+    # `--option` configures the problem, and `--set` configures the solver. `--data` is short for `--option data=FILE`.
+    problem_options = option
     if data is not None:
         is_piped = str(data) == "-" or data.is_fifo()
-        if is_piped and checkpoint is not None:
+        if is_piped and checkpoint is not None:  # `resume` must read the data again, which a pipe does not allow
             raise InputError("--data", got=data, expected="a file, which `resume` can read again, with --checkpoint")
-        option = (*option, f"data={data if is_piped else data.resolve()}")
-    option = add_reader_options(option, reader, problem)
+        problem_options = (*problem_options, f"data={data if is_piped else data.resolve()}")
+
+    # `reader` collects the flags that say how to parse the data file. They become options of the problem too.
+    problem_options = add_reader_options(problem_options, reader, problem)
 
     call = _SolveCall(
         problem=problem,
         solver=with_,
         set=set_,
-        option=option,
+        option=problem_options,
         steps=steps,
         tolerance=tolerance,
         init=None if init is None else str(init),
@@ -193,11 +196,11 @@ def resume(
     Parameters
     ----------
     folder
-        The folder of `solve --checkpoint`.
+        The checkpoint folder that was given to `solve --checkpoint`.
     steps
         A new step limit, for a run that has reached its limit.
     out
-        A new folder for the report, instead of the one of `solve --out`.
+        A new folder for the report, instead of the folder that was given to `solve --out`.
     trust
         Run a Python file that came with the folder without asking.
     json
@@ -206,34 +209,36 @@ def resume(
         Print nothing but errors.
     """
     working_directory, call = _read_saved_call(folder)
-    folder = folder.resolve()
+    checkpoint_folder = folder.resolve()
     if not os.path.isdir(working_directory):
         raise InputError(
-            "FOLDER", got=folder, expected=f"a run whose working directory still exists, {working_directory}"
+            "FOLDER", got=checkpoint_folder, expected=f"a run whose working directory still exists, {working_directory}"
         )
 
     # If the problem is a Python file that may come from somebody else, ask the user before running it.
-    confirm_foreign_code(call.problem, folder / _CALL_FILE, working_directory, trust=trust)
+    confirm_foreign_code(call.problem, checkpoint_folder / _CALL_FILE, working_directory, trust=trust)
 
-    # The run's own folder may already hold its report from before the interruption. A new one must be empty.
     if out is not None:
+        # A new report folder must be empty.
         reports.check_report_folder(out)
         call = dataclasses.replace(call, out=str(out.resolve()))
     elif call.out is not None:
-        out = working_directory / call.out
-        call = dataclasses.replace(call, out=str(out))
-        reports.check_report_folder(out, checkpoint=folder)
+        # The original report folder may already hold an earlier report, but only one of the run in this checkpoint.
+        original_report_folder = working_directory / call.out
+        call = dataclasses.replace(call, out=str(original_report_folder))
+        reports.check_report_folder(original_report_folder, checkpoint=checkpoint_folder)
     if steps is not None:
         call = dataclasses.replace(call, steps=steps)
 
     with contextlib.chdir(working_directory):  # relative paths in the call refer to this folder
-        return _run_call(call, folder, json, quiet)
+        return _run_call(call, checkpoint_folder, json, quiet)
 
 
 def _read_saved_call(folder: Path) -> tuple[Path, _SolveCall]:
-    """Read the saved call of `solve` from a checkpoint folder. Return its working directory and its arguments.
+    """Read the command line that `solve` has saved in a checkpoint `folder`, as the JSON file `_CALL_FILE`.
 
-    Raise `InputError` if the folder has no such file, and `CheckpointError` if the file is damaged.
+    Return the working directory of that command, and its arguments. Raise `InputError` if the file cannot be read, and
+    `CheckpointError` if it is damaged.
     """
     file = folder / _CALL_FILE
     expected = f"a folder with the {_CALL_FILE} that `fallline solve --checkpoint` wrote"
@@ -253,19 +258,29 @@ def _read_saved_call(folder: Path) -> tuple[Path, _SolveCall]:
     if not matches_schema(saved, {"format": int, "folder": str, "call": _CALL_FIELD_TYPES}):
         raise damage_error
 
-    # JSON has turned the tuples into lists. Files of older releases lack "may_use_driver".
-    fields: dict[str, Any] = {name: saved["call"][name] for name in _CALL_FIELD_TYPES}
-    fields |= {"set": tuple(fields["set"]), "option": tuple(fields["option"])}
-    call = _SolveCall(**fields, may_use_driver=saved["call"].get("may_use_driver") is True)
+    working_directory = saved["folder"]
+    call = _call_from_json(saved["call"])
 
-    paths = (saved["folder"], call.problem, call.init, call.out)
+    paths = (working_directory, call.problem, call.init, call.out)
     if any(path and "\0" in path for path in paths):  # no file system takes this character
         raise damage_error
     try:
         check_seed(call.seed)
     except InputError as error:
         raise damage_error from error
-    return Path(saved["folder"]), call
+    return Path(working_directory), call
+
+
+def _call_from_json(saved_call: dict[str, Any]) -> _SolveCall:
+    """Rebuild the arguments of `solve` from their JSON form."""
+    fields: dict[str, Any] = {name: saved_call[name] for name in _CALL_FIELD_TYPES}
+
+    # JSON has turned the repeated flags `--set` and `--option` from tuples into lists.
+    fields |= {"set": tuple(fields["set"]), "option": tuple(fields["option"])}
+
+    # A driver is a problem's own routine for solving it. Runs of older releases had none, and lack this key.
+    may_use_driver = saved_call.get("may_use_driver") is True
+    return _SolveCall(**fields, may_use_driver=may_use_driver)
 
 
 def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool) -> int:
@@ -276,42 +291,41 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
     use_precision(call.precision)
     target = find_problem(call.problem, parse_settings("--option", call.option))
     solver_options = parse_settings("--set", call.set)
-    solver, stop = _choose_method(call, target, solver_options)
+    solver, stopping_rule = _choose_method(call, target, solver_options)
 
     # A built-in problem may have a driver, a function that chooses the start and the method and then runs the method.
     leaves_choices_open = call.solver is None and call.init is None
-    if target.driver is not None and call.may_use_driver and leaves_choices_open:
+    driver = target.driver if call.may_use_driver and leaves_choices_open else None
+    if driver is not None:
         start = None
-        run = target.driver
+        run = driver
         if call.tolerance is None:
-            stop = "auto"
+            stopping_rule = "auto"  # the driver also chooses when to stop
     else:
         draw_start = target.initial_point_function(call.init)
         start = draw_start(jax.random.key(call.seed))
         run = functools.partial(loop.run, target.problem, start, solver)
 
     if not (json or quiet):
-        print_file_readings(target.readings)
+        input_file_summaries = target.readings
+        print_file_readings(input_file_summaries)
     progress = False if quiet else "auto"
 
-    with (
-        _restart_advice(checkpoint),
-        _save_call_for_resume(checkpoint, call),
-        translate_optax_errors(solver.name, call.set),
-        suppress_divergence_warnings(),
-        deferring_interrupts(may_raise=False),
-    ):
-        raw_solution = run(steps=call.steps, stop=stop, key=call.seed, checkpoint=checkpoint, progress=progress)
+    with _supervise_run(call, solver.name, checkpoint):
+        raw_solution = run(
+            steps=call.steps, stop=stopping_rule, key=call.seed, checkpoint=checkpoint, progress=progress
+        )
     solution = target.review_solution(raw_solution)
 
-    solver_name = call.solver or (solution.status.solver if start is None else solver.name)
+    solver_name = call.solver or (solver.name if driver is None else solution.status.solver)
     record = _describe_run(call, target, solution, {"name": solver_name, "options": solver_options}, checkpoint)
 
-    # The reported work weights each kind of evaluation by its cost. A plain function has the default costs.
+    # The reported work weights values, gradients and so on by their costs, which a problem may declare as `prices`.
     oracle_costs = getattr(target.problem, "prices", DEFAULT_ORACLE_COSTS)
     if call.out is not None:
-        initial_point = _start_of_driver(run, call.seed) if start is None else start
-        pictures = {} if target.view is None else target.view(initial_point, solution.x)
+        initial_point = start if driver is None else _find_initial_point_of_driver(driver, call.seed)
+        draw_pictures = target.view
+        pictures = {} if draw_pictures is None else draw_pictures(initial_point, solution.x)
         with staged_folder(Path(call.out)) as folder:
             record |= _write_outputs(folder, target, solution)
             reports.write_run(folder, solution, initial_point, record, pictures, oracle_costs)
@@ -321,6 +335,19 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
     elif not quiet:
         _print_run(solution, record, call.out, checkpoint)
     return EXIT_CODES.get(solution.status.ending, NOT_CONVERGED)
+
+
+@contextlib.contextmanager
+def _supervise_run(call: _SolveCall, solver_name: str, checkpoint: Path | None) -> Generator[None]:
+    """Prepare a run for `fallline resume`, and adapt its errors, warnings and interrupts to the command line."""
+    with (
+        _restart_advice(checkpoint),
+        _save_call_for_resume(checkpoint, call),
+        translate_optax_errors(solver_name, call.set),
+        suppress_divergence_warnings(),
+        deferring_interrupts(may_raise=False),  # Ctrl-C ends the run with its result so far, not with an exception
+    ):
+        yield
 
 
 @contextlib.contextmanager
@@ -335,7 +362,7 @@ def _restart_advice(checkpoint: Path | None) -> Generator[None]:
         raise CheckpointError(f"{error}; remove it to start again from the beginning") from None
 
 
-def _start_of_driver(driver: Callable[..., Solution], seed: int) -> PyTree:
+def _find_initial_point_of_driver(driver: Callable[..., Solution], seed: int) -> PyTree:
     """Return the initial point that a problem's driver chooses, by a run of no steps."""
     with warnings.catch_warnings(action="ignore"):  # the run itself has given them
         return driver(steps=0, key=seed, progress=False).x

@@ -21,7 +21,7 @@ from jaxtyping import Array, PyTree
 from optax import contrib
 
 from .._deprecated import current_options, current_solver_name, serve_old_names
-from ..claims.registry import catalog
+from ..claims.registry import Entry, catalog
 from ..core.algorithms.optimizer import optimizer
 from ..core.algorithms.solver import Solver
 from ..core.errors import InputError, check_choice
@@ -31,7 +31,9 @@ from ..core.running.stopping import StoppingRule
 from ..core.running.sweep import is_start_sampler
 from ..data.options import TableOptions
 from ..data.reading import ReadSummary
-from ..problems import PROBLEMS, Instance, instance, options
+from ..problems import PROBLEMS, Instance
+from ..problems import instance as build_instance
+from ..problems import options as default_problem_options
 from ..problems.instance import OutputFile
 from ..report.points import load_point
 
@@ -153,22 +155,25 @@ def _parse_value(text: str) -> object:
 
 
 def add_reader_options(option: tuple[str, ...], reader: TableOptions | None, problem: str) -> tuple[str, ...]:
-    """Append the flags of the table reader to the items of `--option`, as the problem's option `read`.
+    """Append the flags that say how to parse a data file to the NAME=VALUE items of `--option`.
 
-    **Raises:** `InputError` for such flags where the problem reads no table.
+    `option` holds these items, and `reader` holds the flags. All given flags become one new item, `read={...}`, since a
+    built-in problem takes them as its option `read`.
+
+    **Raises:** `InputError` if such flags are given for a problem that reads no table.
     """
-    reader_options = {} if reader is None else reader.explicit_options()
-    if not reader_options:
+    given_flags = {} if reader is None else reader.explicit_options()
+    if not given_flags:
         return option
 
-    reads_table = is_built_in(problem) and "read" in options(problem.replace("_", "-"))
+    reads_table = is_built_in(problem) and "read" in default_problem_options(problem.replace("_", "-"))
     if not reads_table:
-        first_flag = "--" + next(iter(reader_options)).replace("_", "-")
-        tabular_problems = ", ".join(name for name in PROBLEMS if "read" in options(name))
+        first_flag = "--" + next(iter(given_flags)).replace("_", "-")
+        tabular_problems = ", ".join(name for name in PROBLEMS if "read" in default_problem_options(name))
         raise InputError(
             first_flag, got=f"the problem {problem}", expected=f"one that reads a table: {tabular_problems}"
         )
-    return (*option, f"read={reader_options!r}")
+    return (*option, f"read={given_flags!r}")
 
 
 def is_built_in(name: str) -> bool:
@@ -177,7 +182,7 @@ def is_built_in(name: str) -> bool:
 
 
 def find_problem(name: str, chosen_options: Mapping[str, Any]) -> CommandProblem:
-    """A built-in problem with its options, or `file.py:function`.
+    """Load the problem that the command line names: a built-in problem, or the user's `file.py:function`.
 
     **Raises:** `InputError` where there is no such problem, file or function, or the file fails.
     """
@@ -189,30 +194,34 @@ def find_problem(name: str, chosen_options: Mapping[str, Any]) -> CommandProblem
         return _problem_from_file(name)
 
     if not is_built_in(name):
+        # This raises an `InputError` that lists the valid names.
         check_choice("PROBLEM", name, [*PROBLEMS, "file.py:function"])
-    built_in = instance(name, **chosen_options)
-    hyphenated_name = name.replace("_", "-")
-    return _problem_from_instance(hyphenated_name, {**options(hyphenated_name), **chosen_options}, built_in)
+    problem_instance = build_instance(name, **chosen_options)
+
+    # The user may write underscores or hyphens. The table of problems and the reports use hyphens.
+    canonical_name = name.replace("_", "-")
+    all_options = {**default_problem_options(canonical_name), **chosen_options}
+    return _problem_from_instance(canonical_name, all_options, problem_instance)
 
 
-def _problem_from_instance(name: str, chosen_options: Mapping[str, Any], source: Instance) -> CommandProblem:
-    """Add the name and the chosen options of the command line to an instance of a problem."""
+def _problem_from_instance(name: str, chosen_options: Mapping[str, Any], instance: Instance) -> CommandProblem:
+    """Combine a built-in problem `instance` with the name and the options that the command line has given."""
     return CommandProblem(
         name=name,
         chosen_options=chosen_options,
-        problem=source.problem,
-        initial_point_source=source.start,
-        description=source.description,
-        answer=source.answer,
-        compute_metrics=source.measure,
-        draw_point=source.draw,
-        view=source.view,
-        solver=source.solver,
-        stop=source.stop,
-        review_solution=source.judge,
-        readings=source.readings,
-        outputs=source.outputs,
-        driver=source.driver,
+        problem=instance.problem,
+        initial_point_source=instance.start,  # draws x0 from a random key
+        description=instance.description,
+        answer=instance.answer,  # what is known about the solution, in words
+        compute_metrics=instance.measure,  # such as the accuracy at a point
+        draw_point=instance.draw,  # turns a direction into images
+        view=instance.view,  # turns the initial and the final point into images
+        solver=instance.solver,  # the default method
+        stop=instance.stop,  # the default stopping rule
+        review_solution=instance.judge,  # changes the status if the solution does not explain the data
+        readings=instance.readings,  # summaries of the user's input files
+        outputs=instance.outputs,  # turns the solution into output files
+        driver=instance.driver,  # the problem's own solution routine, or None
     )
 
 
@@ -355,18 +364,24 @@ def _find_factory(name: str) -> tuple[Callable[..., Any], bool]:
     if function_name in optax_optimizers:
         return optax_optimizers[function_name], True
 
-    # `method.kinds` maps each function that a catalog entry exports to its kind. Only some kinds can be run as solvers.
-    methods = {
-        solver_name: method
-        for method in catalog().values()
-        for solver_name, kind in method.kinds.items()
-        if kind in _SOLVER_KINDS
-    }
-    if function_name not in methods:
+    methods_by_function = _find_solver_functions()
+    if function_name not in methods_by_function:
         # This raises an `InputError` that lists the valid names.
-        check_choice("--with", name, [known.replace("_", "-") for known in (*methods, *optax_optimizers)])
-    method = methods[function_name]
-    return method.load(function_name), method.kinds[function_name] == "transformation"
+        check_choice("--with", name, [known.replace("_", "-") for known in (*methods_by_function, *optax_optimizers)])
+    method = methods_by_function[function_name]
+    is_transformation = method.kinds[function_name] == "transformation"
+    return method.load(function_name), is_transformation
+
+
+def _find_solver_functions() -> dict[str, Entry]:
+    """Map the name of each function that can build a solver to the catalog entry of its method."""
+    methods_by_function = {}
+    for method in catalog().values():
+        # A method may export several functions, each of a kind such as "transformation".
+        for function_name, kind in method.kinds.items():
+            if kind in _SOLVER_KINDS:
+                methods_by_function[function_name] = method
+    return methods_by_function
 
 
 def _check_solver_options(
@@ -394,11 +409,13 @@ def translate_optax_errors(name: str, settings: Sequence[str]) -> Generator[None
     """
     try:
         yield
-    except (TypeError, ValueError, AttributeError) as error:
-        # The optimization loop may have wrapped Optax's error in an `InputError`. Unwrap it if `--set` could be to
-        # blame.
-        cause = error.__cause__ if isinstance(error, InputError) and settings else error
-        if cause is None or isinstance(cause, InputError):
+    except (TypeError, ValueError, AttributeError) as error:  # this includes `InputError`, which is a `ValueError`
+        # The optimization loop may have wrapped Optax's error in an `InputError`. Unwrap it if `--set` was used.
+        should_unwrap = isinstance(error, InputError) and len(settings) > 0
+        cause = error.__cause__ if should_unwrap else error
+        if cause is None:  # the `InputError` wraps nothing
+            raise
+        if isinstance(cause, InputError):  # this library's own errors are clear already
             raise
 
         # Blame the options only if the traceback passes through Optax's source files.

@@ -27,6 +27,7 @@ _POINTS_PER_CELL = 250  # enough for fast matrix products
 _SEARCHED_CELLS = 10  # on images they hold about 99% of the ten nearest neighbors
 _LLOYD_STEPS = 1  # the cells need to be compact, not optimal
 _BLOCK_SIZE = 2**18  # distances, which stay in the processor's cache
+_MIN_BLOCK_LENGTH = 64  # queries; shorter blocks make slow matrix products
 
 
 class _Pairs(NamedTuple):
@@ -52,25 +53,41 @@ def find_neighbors_in_cells(
     `_SEARCHED_CELLS` cells with the nearest centers. A distance is infinite where these have too few points.
     """
     cell_count = len(points) // _POINTS_PER_CELL
-    cells = run_large_k_means(points, None, cell_count, None, 1.0, _LLOYD_STEPS, np.random.RandomState(0))
+    cells = run_large_k_means(
+        points,
+        masses=None,
+        cluster_count=cell_count,
+        s0=None,
+        eta=1.0,
+        max_steps=_LLOYD_STEPS,
+        generator=np.random.RandomState(0),
+    )
     centers = cells.centers.astype(np.float32)
     members = _group_by(cells.labels, cell_count)
-    _, searched_cells = find_nearest(points, centers, _SEARCHED_CELLS)
-    searches = _group_by(searched_cells.ravel(), cell_count)
 
-    # Each point first searches its own cell. Only points that are nearer than those found there can be neighbors.
+    # For each cell, list the points that search it. Row p of `searched_cells` has the cells that point p searches.
+    _, searched_cells = find_nearest(points, centers, _SEARCHED_CELLS)
+    cells_per_point = searched_cells.shape[1]
+    flat_positions = _group_by(searched_cells.ravel(), cell_count)
+    searchers = [positions // cells_per_point for positions in flat_positions]
+
+    # Each point first searches its own cell, which sets its bound: the squared distance of its `count`-th neighbor
+    # there. The second search, in the other cells, keeps only candidates below that bound.
     bounds = np.full(len(points), np.inf, np.float32)
 
     def search_from_inside(cell: int) -> _Pairs:
+        """Find the neighbors of the cell's points among each other, and set their entries of `bounds`."""
         rows = members[cell]
         shifted = points[rows] - centers[cell]  # distances from near the origin lose fewer digits
-        distances, nearest = find_nearest(shifted, shifted, min(count, len(rows) - 1), np.arange(len(rows)))
+        own_indices = np.arange(len(rows))  # a point is not its own neighbor
+        distances, nearest = find_nearest(shifted, shifted, min(count, len(rows) - 1), excluded=own_indices)
         if len(rows) > count:
             bounds[rows] = distances.max(axis=1)
         return _Pairs(np.repeat(rows, nearest.shape[1]), rows[nearest.ravel()], distances.ravel())
 
     def search_from_outside(cell: int) -> list[_Pairs]:
-        queries = searches[cell] // searched_cells.shape[1]
+        """Find candidates in this cell for the points of other cells that search it."""
+        queries = searchers[cell]
         queries = queries[cells.labels[queries] != cell]
         return list(_find_within_bounds(points, queries, members[cell], centers[cell], bounds))
 
@@ -89,19 +106,27 @@ def _group_by(labels: Indices, label_count: int) -> list[Indices]:
 def _find_within_bounds(
     points: Points, queries: Indices, members: Indices, center: np.ndarray, bounds: Float[np.ndarray, " n"]
 ) -> Iterator[_Pairs]:
-    """Yield the pairs of a query and a member of a cell whose squared distance is below the query's bound."""
+    """Yield the pairs of a query and a member of a cell whose squared distance is below the query's bound.
+
+    `queries` and `members` are indices of `points`. The cell's `center` is subtracted from all points, because
+    distances near the origin lose fewer digits.
+    """
     shifted_members = points[members] - center
-    member_norms = np.einsum("nd,nd->n", shifted_members, shifted_members)
-    block_length = max(_BLOCK_SIZE // max(len(members), 1), 64)
+    squared_member_norms = np.einsum("nd,nd->n", shifted_members, shifted_members)
+    block_length = max(_BLOCK_SIZE // max(len(members), 1), _MIN_BLOCK_LENGTH)
     for start in range(0, len(queries), block_length):
         block = queries[start : start + block_length]
-        shifted = points[block] - center
-        query_norms = np.einsum("md,md->m", shifted, shifted)
-        partial_distances = shifted @ (-2 * shifted_members.T)
-        partial_distances += member_norms
-        is_near = partial_distances < (bounds[block] - query_norms)[:, None]
+        shifted_queries = points[block] - center
+        squared_query_norms = np.einsum("md,md->m", shifted_queries, shifted_queries)
+
+        # ‖q − m‖² = (‖m‖² − 2 q·m) + ‖q‖². The last term is subtracted from the bound instead, which is cheaper.
+        partial_distances = shifted_queries @ (-2 * shifted_members.T)
+        partial_distances += squared_member_norms
+        is_near = partial_distances < (bounds[block] - squared_query_norms)[:, None]
+
+        # This is a faster form of `np.nonzero(is_near)`.
         i, j = np.divmod(np.flatnonzero(is_near), max(len(members), 1))
-        yield _Pairs(block[i], members[j], partial_distances[i, j] + query_norms[i])
+        yield _Pairs(block[i], members[j], partial_distances[i, j] + squared_query_norms[i])
 
 
 def _keep_nearest(pairs: _Pairs, point_count: int, count: int) -> tuple[np.ndarray, np.ndarray]:

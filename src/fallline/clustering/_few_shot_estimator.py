@@ -117,33 +117,36 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
     def _fit_prototypes(self, points: Points, labels: Int[np.ndarray, " n"]) -> None:
         """Label the points by `transductive_few_shot`, and store what `predict_proba` needs for new points.
 
-        `labels` has class indices, or −1. `_middle` is the points' center, and `_spread` their root mean square
-        distance from it.
+        `labels` has class indices, or −1 for an unlabeled point.
         """
-        # Pass on the estimator's parameters. The points are centered here, so the function gets the center 0.
+        data_center = self._middle
+        rms_distance_from_center = self._spread
+        scaled_points = (points - data_center) / rms_distance_from_center
+
+        # Pass on the estimator's parameters. The points are centered already, so the function gets the center 0.
         options = self.get_params()
         del options["standardize"], options["propagate"]
         options["center"] = np.zeros(points.shape[1], np.float32)
-        scaled_points = (points - self._middle) / self._spread
         jax_dtype = jax.dtypes.canonicalize_dtype(np.float64)
         result = transductive_few_shot(scaled_points.astype(jax_dtype), labels, len(self.classes_), **options)
 
         if not result.success:
             warn_user(f"the prototypes have not come to rest ({result.status})")
 
-        # `result.replaced` is the notice that another labeling was used instead of the prototypes. It is handled below,
-        # and not passed on as a warning.
+        # If prototypes do not suit the points, the function falls back to another labeling and leaves a notice. The
+        # estimator handles that case below, so the notice is not passed on as a warning.
+        fallback_notice = result.replaced
+        has_fallen_back = bool(fallback_notice)
         for message in result.warnings:
-            if message != result.replaced:
+            if message != fallback_notice:
                 warn_user(message)
         self.transduction_ = self.classes_[np.asarray(result.labels)]
         self.label_distributions_ = np.asarray(result.scores, np.float64)
 
-        if result.replaced:
-            # The prototypes did not suit the points, so new points get the labels of their neighbors in a graph. That
-            # graph is built on the scaled points themselves, not on their directions.
+        if has_fallen_back:
+            # New points get the labels of their neighbors in a graph of the scaled points.
             self.propagates_ = True
-            self._links_directions = False
+            self._links_directions = False  # the points of this graph are not normalized to unit length
             self._graph = Propagation(scaled_points)
         else:
             self._prototypes = np.asarray(result.prototypes, np.float64)
@@ -163,31 +166,39 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
     def _try_propagation(self, points: Points, labels: Int[np.ndarray, " n"]) -> bool:
         """Label the points by propagation on a neighbor graph if that is chosen, and return whether it was.
 
-        `propagate=True` forces it and False forbids it. For None it is used if all options of the prototypes have their
-        defaults, cross-validation does not favor class means, and it does not lose to the nearest labeled point. On
-        success, `_graph`, `label_distributions_` and `transduction_` are set. `labels` has class indices, or −1.
+        `propagate=True` forces propagation, and False forbids it. With None, propagation is used under three
+        conditions:
+
+        - All options of the prototypes have their defaults.
+        - In cross-validation, propagation is about as good as class means, or better.
+        - Propagation is at least as good as copying the class of the nearest labeled point.
+
+        On success, `_graph`, `label_distributions_` and `transduction_` are set. `labels` has class indices, or −1.
         """
-        check_flag("directions", self.directions)
+        check_flag("directions", self.directions)  # the features below depend on it
         if self.propagate is not None:
             check_flag("propagate", self.propagate)
 
-        is_option_changed = {
+        is_forced = bool(self.propagate)
+        is_forbidden = self.propagate is not None and not is_forced
+        changed_by_option = {
             name: not np.array_equal(getattr(self, name), default) for name, default in _PROTOTYPE_DEFAULTS.items()
         }
-        if self.propagate:
-            warn_of_ignored_options("with propagate=True", **is_option_changed)
-        elif self.propagate is not None or any(is_option_changed.values()):
+        if is_forced:
+            warn_of_ignored_options("with propagate=True", **changed_by_option)
+        elif is_forbidden or any(changed_by_option.values()):
             return False
 
         features = self._graph_features(points)
         graph = Propagation(features)
-        if not (self.propagate or prefers_propagation(graph, self._prototype_features(points), labels)):
+        is_chosen = is_forced or prefers_propagation(graph, self._prototype_features(points), labels)
+        if not is_chosen:
             return False
 
         distributions = graph.distributions(labels)
         predictions = np.argmax(distributions, axis=1)
         if is_graph_worse_than_baseline(graph, predictions, features, labels):
-            if not self.propagate:
+            if not is_forced:
                 return False
             warn_user("propagate: the graph labels these points worse than the nearest labeled point does; pass None")
         warning = unchecked_labels_warning(predictions, features, labels)
@@ -202,23 +213,31 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
     def predict_proba(self, X: ArrayLike) -> Float[np.ndarray, "n classes"]:
         """Return the class probabilities of new points `X`, of shape (n, classes).
 
-        After label propagation they are a weighted mean over the nearest training points. With prototypes they are one
-        assignment update: softmax(smoothness × the summed probabilities of the neighbors − the cost of each prototype).
+        After label propagation, they are a weighted mean over the nearest training points. Otherwise each class has a
+        prototype, a typical point, and a new point pays a cost that grows with its distance from that prototype:
+
+            probabilities = softmax(smoothness × summed probabilities of the nearest training points − costs).
         """
         check_is_fitted(self)
         points = prepare_new_points(self, X)
         if self.propagates_:
             return self._graph.interpolate(self._graph_features(points), self.label_distributions_)
 
-        # `_shift` is the correction that `fit` applied to unlabeled points, or zero.
-        features = self._prototype_features(points) + self._shift
-        costs = cdist(features, self._prototypes, "sqeuclidean")
+        unlabeled_bias_correction = self._shift  # as `fit` added it to the unlabeled points, or zero
+        features = self._prototype_features(points) + unlabeled_bias_correction
+        prototype_points = self._prototypes
+        squared_distances = cdist(features, prototype_points, "sqeuclidean")
 
-        # Prototypes that are modes use the negative Gaussian kernel as the cost, instead of the squared distance.
-        if self.prototypes != "means":
-            costs = -np.exp(-costs / self._width)
+        # For class means the cost is the squared distance. For other prototypes it is minus a Gaussian kernel.
+        prototype_kind = self.prototypes
+        if prototype_kind == "means":
+            costs = squared_distances
+        else:
+            kernel_width = self._width
+            costs = -np.exp(-squared_distances / kernel_width)
 
-        neighbors = self._near.kneighbors(features, return_distance=False)
+        neighbor_index = self._near
+        neighbors = neighbor_index.kneighbors(features, return_distance=False)
         neighbor_votes = self.label_distributions_[neighbors].sum(axis=1)
         return softmax(self.smoothness * neighbor_votes - costs, axis=1)
 

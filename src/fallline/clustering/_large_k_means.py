@@ -44,6 +44,7 @@ _LAST_POWER = -30.0  # from here on the steps are nearly Lloyd's
 
 _SAMPLE_STEPS = 30  # of Lloyd's, at most
 _FLOAT32_INERTIA = 1e-4  # of the total variance: below it, rounding in float32 changes a distance by a thousandth
+_FINEST_EXPONENT_FACTOR = 1.05  # by default the exponent grows by about this factor in a step, or faster
 
 
 def is_large(shape: tuple[int, ...], cluster_count: int) -> bool:
@@ -164,21 +165,13 @@ def _start_on_sample(
         return points[rows], weights
 
     # Seed on a small sample, and do the rest on a larger one.
-    sample, weights = draw(_SEEDING_ROWS_PER_CLUSTER)
-    seeds = draw_seeds(sample, weights, cluster_count, generator)
+    seeding_sample, seeding_weights = draw(_SEEDING_ROWS_PER_CLUSTER)
+    seeds = draw_seeds(seeding_sample, seeding_weights, cluster_count, generator)
     sample, weights = draw(_SAMPLE_ROWS_PER_CLUSTER)
     sample_norms = np.einsum("nd,nd->n", sample, sample)
     starts: list[Centers] = [seeds]
 
-    if s0 is None:
-        step_count = int(annealing_work / (len(sample) * cluster_count * _POWER_WORK))
-
-        # Take no more steps than a factor of 1.05 per step would need.
-        step_count = min(step_count, math.ceil(math.log(_LAST_POWER / _FIRST_POWER, 1.05)))
-        exponents = np.geomspace(_FIRST_POWER, _LAST_POWER, step_count if step_count >= _MIN_ANNEALING_STEPS else 0)
-    else:
-        step_count = math.ceil(math.log(_LAST_POWER / s0, eta)) if eta > 1 else 1
-        exponents = s0 * eta ** np.arange(max(step_count, 1))
+    exponents = _choose_exponents(s0, eta, annealing_work, distances_per_step=len(sample) * cluster_count)
 
     if len(exponents):
         centers = seeds.astype(np.float32)
@@ -191,6 +184,28 @@ def _start_on_sample(
     centers = min(runs, key=lambda run: run.inertia).centers
 
     # With very many points for each cluster, a still larger sample saves most of the steps on all of them.
-    if _MAX_SAMPLE_FRACTION * len(points) >= 2 * len(sample):
-        centers = run_lloyd(*draw(_REFINING_ROWS_PER_CLUSTER), centers, _SAMPLE_STEPS).centers
+    max_sample_size = _MAX_SAMPLE_FRACTION * len(points)
+    can_double_sample = max_sample_size >= 2 * len(sample)
+    if can_double_sample:
+        large_sample, large_weights = draw(_REFINING_ROWS_PER_CLUSTER)
+        centers = run_lloyd(large_sample, large_weights, centers, _SAMPLE_STEPS).centers
     return centers
+
+
+def _choose_exponents(s0: float | None, eta: float, work: float, distances_per_step: int) -> np.ndarray:
+    """Return the negative exponent of each step of power k-means, in a geometric sequence down to `_LAST_POWER`.
+
+    The sequence starts at `s0` and has the factor `eta`. For `s0=None`, it has as many steps as a budget of `work`
+    multiply-adds allows. It is empty if those are too few to be useful.
+    """
+    if s0 is not None:
+        step_count = math.ceil(math.log(_LAST_POWER / s0, eta)) if eta > 1 else 1
+        return s0 * eta ** np.arange(max(step_count, 1))
+
+    work_per_step = distances_per_step * _POWER_WORK
+    affordable_steps = int(work / work_per_step)
+    useful_steps = math.ceil(math.log(_LAST_POWER / _FIRST_POWER, _FINEST_EXPONENT_FACTOR))
+    step_count = min(affordable_steps, useful_steps)
+    if step_count < _MIN_ANNEALING_STEPS:
+        return np.empty(0)
+    return np.geomspace(_FIRST_POWER, _LAST_POWER, step_count)

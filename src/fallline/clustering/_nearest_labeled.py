@@ -172,11 +172,11 @@ def unchecked_labels_warning(predictions: Labels, points: Points, labels: Labels
 def find_better_labeling(predictions: Labels, points: Points, labels: Labels, features: Points) -> Replacement | None:
     """Return a better labeling than the `predictions` of class prototypes, or None if these are good enough.
 
-    The candidates are label propagation on a graph of neighbors, and then the baseline, which gives each point the
-    class of the nearest labeled point. Labelings are compared by their errors on held-out labels and by their cut, the
-    fraction of neighboring pairs with different labels.
+    The first candidate is label propagation on a graph of neighbors. The second is the baseline, which gives each point
+    the class of the nearest labeled point. Labelings are compared by their errors on held-out labels and by their cut,
+    the fraction of neighboring pairs with different labels.
 
-    `labels` is −1 for an unlabeled point. `features` are the points as they were compared with the prototypes.
+    `labels` is −1 for an unlabeled point. `features` are the normalized points from which the prototypes were computed.
     """
     class_count = labels.max() + 1
 
@@ -184,6 +184,7 @@ def find_better_labeling(predictions: Labels, points: Points, labels: Labels, fe
     if class_count < 2 or labels.min() >= 0:
         return None
 
+    # The baseline also holds the held-out labels and the neighboring pairs, by which all labelings are scored.
     baseline = _NearestLabelBaseline(points, labels)
     held_out_rows = baseline.held_out_rows
     prototype_errors = 0
@@ -191,25 +192,27 @@ def find_better_labeling(predictions: Labels, points: Points, labels: Labels, fe
         prototype_errors = baseline.count_errors(
             _predict_leaving_out(features, predictions, held_out_rows, class_count)
         )
-    prototypes_lose = baseline.beats(predictions, prototype_errors)
+    baseline_beats_prototypes = baseline.beats(predictions, prototype_errors)
 
     # In low dimension the graph is tried even if the prototypes beat the baseline, since normalizing the points for the
     # prototypes loses much information there.
     is_low_dimensional = points.shape[1] <= _MAX_LOW_DIMENSION
-    if has_enough_points(len(points), class_count) and (prototypes_lose or is_low_dimensional):
+    is_graph_worth_trying = baseline_beats_prototypes or is_low_dimensional
+    if has_enough_points(len(points), class_count) and is_graph_worth_trying:
         graph = Propagation(points)
         graph_scores = graph.distributions(labels)
         graph_predictions = np.argmax(graph_scores, axis=1)
         graph_errors = baseline.count_errors(graph.held_out_labels(labels)[held_out_rows])
 
         graph_halves_cut = baseline.cut_fraction(graph_predictions) < baseline.cut_fraction(predictions) / 2
-        is_clearly_better = graph_errors <= prototype_errors and graph_halves_cut
-        if (prototypes_lose or is_clearly_better) and not baseline.beats(graph_predictions, graph_errors):
+        graph_beats_prototypes = graph_errors <= prototype_errors and graph_halves_cut
+        should_replace_prototypes = baseline_beats_prototypes or graph_beats_prototypes
+        if should_replace_prototypes and not baseline.beats(graph_predictions, graph_errors):
             return Replacement(
                 graph_scores, f"{_REPLACEMENT_REASON}, so the labels were spread along a graph of nearest neighbors"
             )
 
-    if prototypes_lose:
+    if baseline_beats_prototypes:
         return Replacement(
             baseline.scores(), f"{_REPLACEMENT_REASON}, so each has the class of the nearest labeled point"
         )

@@ -53,18 +53,15 @@ class Propagation:
     """
 
     def __init__(self, points: Points):
-        """Build the nearest-neighbor graph of the points, with symmetric Gaussian weights W and degrees D.
-
-        Store the neighbor index as `_near`, √D as the column `_roots`, the normalized matrix D^(−1/2) W D^(−1/2) as
-        `_links`, and the connected component of each point as `_parts`.
-        """
+        """Build the nearest-neighbor graph of the points, with symmetric Gaussian weights W and the degrees D."""
         from sklearn.neighbors import NearestNeighbors  # here, because the import takes a second
 
         point_count = len(points)
         neighbor_count = min(_NEIGHBOR_COUNT, point_count - 1)
         self._points = points
         rounded_points = points.astype(np.float32)
-        self._near = NearestNeighbors(n_neighbors=neighbor_count).fit(rounded_points)
+        neighbor_index = NearestNeighbors(n_neighbors=neighbor_count).fit(rounded_points)
+        self._near = neighbor_index
         distances, neighbors = self._find_neighbors(rounded_points, neighbor_count)
 
         # Each row of the sparse matrix has exactly `neighbor_count` entries.
@@ -73,11 +70,16 @@ class Propagation:
         weights = sparse.csr_array((entries, neighbors.ravel(), row_starts), (point_count, point_count))
         weights = (weights + weights.T) / 2
 
-        self._roots = np.sqrt(weights.sum(axis=1))[:, None]  # the square roots of the degrees
-        self._links = sparse.csr_array(weights / self._roots / self._roots.T)
+        # Normalize the weights to D^(−1/2) W D^(−1/2). A large graph is stored in float32 for speed.
+        root_degrees = np.sqrt(weights.sum(axis=1))[:, None]
+        normalized_weights = sparse.csr_array(weights / root_degrees / root_degrees.T)
         if point_count >= _MIN_FLOAT32_POINTS:
-            self._links = self._links.astype(np.float32)
-        self._parts = connected_components(weights, directed=False)[1]  # the component of each point
+            normalized_weights = normalized_weights.astype(np.float32)
+        _, component_of_point = connected_components(weights, directed=False)
+
+        self._roots = root_degrees
+        self._links = normalized_weights
+        self._parts = component_of_point
 
         # The cache of `held_out_labels`: its last argument and its result.
         self._held_out: tuple[Labels, Labels] | None = None
@@ -97,24 +99,33 @@ class Propagation:
         return distances, neighbors
 
     def _score(self, labelings: list[Labels], class_count: int, reduction: float) -> list[Scores]:
-        """Propagate each labeling, in which −1 marks an unlabeled point: solve (D − αW) F = Y for the scores F.
+        """Propagate each labeling along the graph, and return the score of each class at each point.
 
-        W has the weights of the graph and D its degrees. Y has the centered class indicators of the labeled points,
-        each class with the same total. The equivalent system is (I − αS) Z = D^(−1/2) Y, where S = D^(−1/2) W D^(−1/2)
-        is `_links`, √D is `_roots`, and F = D^(−1/2) Z.
+        In a labeling, −1 marks an unlabeled point. With the graph's weights W, its degrees D, and the class indicators
+        Y of the labeled points, the scores F solve (D − αW) F = Y. This is solved in the normalized form
+
+            (I − α D^(−1/2) W D^(−1/2)) Z = D^(−1/2) Y,      F = D^(−1/2) Z.
+
+        Conjugate gradients run until the squared residual has fallen by the factor `reduction`.
         """
-        right_sides = np.zeros((len(self._points), len(labelings), class_count), self._links.dtype)
+        root_degrees = self._roots
+        dtype = self._links.dtype
+        right_sides = np.zeros((len(self._points), len(labelings), class_count), dtype)
         for index, labels in enumerate(labelings):
             rows = np.flatnonzero(labels >= 0)
             indicators = (labels[rows, None] == np.arange(class_count)).astype(float)
-            indicators /= np.maximum(indicators.sum(axis=0), 1)
-            right_sides[rows, index] = (indicators - indicators.mean(axis=1, keepdims=True)) / self._roots[rows]
+
+            # Give each class the total 1, and then center each point's indicators across the classes.
+            class_sizes = np.maximum(indicators.sum(axis=0), 1)
+            balanced = indicators / class_sizes
+            centered = balanced - balanced.mean(axis=1, keepdims=True)
+            right_sides[rows, index] = centered / root_degrees[rows]
 
         solutions = self._solve(right_sides.reshape(len(right_sides), -1), reduction).reshape(right_sides.shape)
 
         # Components of the graph without a labeled point get no score from the solve, and are filled in separately.
         return [
-            self._fill_unlabeled_components(solutions[:, index] / self._roots, labels)
+            self._fill_unlabeled_components(solutions[:, index] / root_degrees, labels)
             for index, labels in enumerate(labelings)
         ]
 
@@ -181,12 +192,19 @@ class Propagation:
         folds = assign_folds(labels)
         predictions = np.full(len(labels), -1)
         class_count = labels.max() + 1
-        reduction = _HELD_OUT_REDUCTION[self._links.dtype.itemsize]
-        batch_length = max(_COLUMNS_AT_ONCE // class_count, 1)
-        for first in range(0, folds.max() + 1, batch_length):
-            masks = [folds == fold for fold in range(first, min(first + batch_length, folds.max() + 1))]
-            batch = self._score([np.where(is_hidden, -1, labels) for is_hidden in masks], class_count, reduction)
-            for is_hidden, scores in zip(masks, batch, strict=True):
+        fold_count = folds.max() + 1
+
+        # The solver ends when its squared residual has fallen by this factor, which depends on the precision.
+        bytes_per_number = self._links.dtype.itemsize
+        residual_reduction = _HELD_OUT_REDUCTION[bytes_per_number]
+
+        # Solving for several folds at once is faster. Each fold needs one right-hand side for each class.
+        folds_per_batch = max(_COLUMNS_AT_ONCE // class_count, 1)
+        for first_fold in range(0, fold_count, folds_per_batch):
+            masks = [folds == fold for fold in range(first_fold, min(first_fold + folds_per_batch, fold_count))]
+            labelings = [np.where(is_hidden, -1, labels) for is_hidden in masks]
+            scores_by_fold = self._score(labelings, class_count, residual_reduction)
+            for is_hidden, scores in zip(masks, scores_by_fold, strict=True):
                 predictions[is_hidden] = np.argmax(scores[is_hidden], axis=1)
         self._held_out = labels, predictions
         return predictions
@@ -233,22 +251,21 @@ def prefers_propagation(graph: Propagation, points: Points, labels: Labels) -> b
     if not has_enough_points(len(points), class_count):
         return False
 
-    # `graph_lead` counts how many more points the graph gets right than k-means does, and `disagreements` the points
-    # that exactly one of the two gets right.
-    folds = assign_folds(labels)
-    graph_is_right = graph.held_out_labels(labels) == labels
+    # To save time, k-means sees all labeled points but only a random sample of the others, one in `thinning`.
+    thinning = max(len(points) // (_K_MEANS_POINTS_PER_CLASS * class_count), 1)
+    is_drawn = np.random.default_rng(0).integers(thinning, size=len(points)) == 0
+    rows = np.flatnonzero((labels >= 0) | is_drawn)
+    sample_points = points[rows]
+    sample_labels = labels[rows]
+    folds = assign_folds(labels)[rows]
+    graph_is_right = graph.held_out_labels(labels)[rows] == sample_labels
 
-    # Of many unlabeled points, a sample places the means as well as all do.
-    stride = max(len(points) // (_K_MEANS_POINTS_PER_CLASS * class_count), 1)
-    rows = np.flatnonzero((labels >= 0) | (np.random.default_rng(0).integers(stride, size=len(points)) == 0))
-    points, labels, folds, graph_is_right = (array[rows] for array in (points, labels, folds, graph_is_right))
-
-    graph_lead = 0
-    disagreements = 0
+    graph_lead = 0  # how many more points the graph gets right than k-means does
+    disagreements = 0  # how many points exactly one of the two gets right
     for fold in range(folds.max() + 1):
         is_hidden = folds == fold
-        predictions = _label_by_k_means(points, np.where(is_hidden, -1, labels), class_count)
-        means_are_right = predictions[is_hidden] == labels[is_hidden]
+        predictions = _label_by_k_means(sample_points, np.where(is_hidden, -1, sample_labels), class_count)
+        means_are_right = predictions[is_hidden] == sample_labels[is_hidden]
         graph_lead += int(graph_is_right[is_hidden].sum() - means_are_right.sum())
         disagreements += int(np.sum(graph_is_right[is_hidden] != means_are_right))
 

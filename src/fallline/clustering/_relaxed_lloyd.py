@@ -59,15 +59,21 @@ def draw_seeds(points: Points, masses: Masses, count: int, generator: np.random.
 
 
 def run_lloyd(points: Points, masses: Masses, centers: Centers, max_steps: int) -> Clustering:
-    """Run Lloyd's algorithm from `centers`, until a step gains less than a small fraction of the inertia."""
+    """Run Lloyd's algorithm from `centers`, until a step gains less than a small fraction of the inertia.
+
+    The steps are over-relaxed for speed: each center moves past the mean of its cluster, by the factor `_RELAXATION` of
+    the distance. The result has the last means as its centers. `masses` are the weights of the points.
+    """
     squared_norms = np.einsum("nd,nd->n", points, points)
     previous_inertia = math.inf
     means = centers
     step = 0
     while step < max_steps:
         step += 1
-        labels, offsets = _assign(points, centers)
-        squared_distances = np.maximum(squared_norms + offsets, 0)
+
+        # `_assign` returns ‖point − center‖² − ‖point‖² for each point's nearest center.
+        labels, distances_minus_norms = _assign(points, centers)
+        squared_distances = np.maximum(squared_norms + distances_minus_norms, 0)
         cluster_masses = np.bincount(labels, masses, len(centers))
         means = average_clusters(points, masses, labels, len(centers))
 
@@ -84,28 +90,32 @@ def run_lloyd(points: Points, masses: Masses, centers: Centers, max_steps: int) 
             break
         previous_inertia = inertia
 
-    labels, offsets = _assign(points, means)
-    return Clustering(means, labels, float(masses @ np.maximum(squared_norms + offsets, 0)), step)
+    labels, distances_minus_norms = _assign(points, means)
+    return Clustering(means, labels, float(masses @ np.maximum(squared_norms + distances_minus_norms, 0)), step)
 
 
 def _assign(points: Points, centers: Centers) -> tuple[Labels, Float[np.ndarray, " n"]]:
-    """Return the nearest center of each point, and its squared distance minus the point's squared norm."""
-    # The last row adds ‖center‖² in the product with points that end in 1. That pays unless the points are wide.
-    coefficients = np.vstack([-2 * centers.T, np.sum(centers**2, axis=1)]).astype(points.dtype, order="C")
-    is_wide = points.shape[1] > len(centers)
+    """Return the nearest center c of each point x, and ‖x − c‖² − ‖x‖², which equals ‖c‖² − 2 x·c."""
+    # Each column of this matrix is (−2c, ‖c‖²), so its product with (x, 1) is the quantity to minimize.
+    extended_centers = np.vstack([-2 * centers.T, np.sum(centers**2, axis=1)]).astype(points.dtype, order="C")
+
+    # Appending the 1 copies the points. With more coordinates than centers, adding ‖c‖² afterward is cheaper.
+    adds_norms_afterward = points.shape[1] > len(centers)
     block_length = max(_BLOCK_SIZE // len(centers), 256)  # shorter blocks make slow matrix products
 
     def assign_block(start: int) -> tuple[Labels, np.ndarray]:
         rows = points[start : start + block_length]
-        if is_wide:
-            scores = rows @ coefficients[:-1] + coefficients[-1]
+        if adds_norms_afterward:
+            partial_distances = rows @ extended_centers[:-1] + extended_centers[-1]
         else:
-            scores = np.hstack([rows, np.ones_like(rows[:, :1])]) @ coefficients
-        labels = scores.argmin(axis=1)
-        return labels, scores[np.arange(len(scores)), labels]
+            partial_distances = np.hstack([rows, np.ones_like(rows[:, :1])]) @ extended_centers
+        labels = partial_distances.argmin(axis=1)
+        return labels, partial_distances[np.arange(len(partial_distances)), labels]
 
-    labels, offsets = zip(*map_in_threads(assign_block, range(0, len(points), block_length)), strict=True)
-    return np.concatenate(labels, dtype=np.int32), np.concatenate(offsets)
+    labels, least_partial_distances = zip(
+        *map_in_threads(assign_block, range(0, len(points), block_length)), strict=True
+    )
+    return np.concatenate(labels, dtype=np.int32), np.concatenate(least_partial_distances)
 
 
 def average_clusters(points: Points, masses: Masses, labels: Labels, cluster_count: int) -> Centers:

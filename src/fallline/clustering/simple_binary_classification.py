@@ -65,12 +65,14 @@ def simple_binary_classification(
 
     **Arguments:**
     - `X`, of shape (n, d), and `y`, of shape (n,): the training points and their labels of any kind.
-    - `measurements`: m, the bits of a point; `levels`: L ≤ m, the largest number of bits that are looked at together.
+    - `measurements`: m, the number of random hyperplanes. A point is reduced to one bit for each, its side of the
+      plane.
+    - `levels`: L ≤ m, the largest number of bits that are looked at together.
     - `offsets`: whether hyperplanes go through random points; by default all go through the mean of the data.
-    - `class_weight`: "balanced" counts relative to the sizes of the classes; or a dictionary of weights.
+    - `class_weight`: a dictionary of weights, or "balanced" to divide each class's counts by the size of the class.
     - `stages`: with more than one, the scores of each stage are the data of the next.
-    - `standardize`: whether each column counts in units of its own standard deviation; by default if their units seem
-      to differ. Outliers do not move the center.
+    - `standardize`: whether to divide each column by its standard deviation. By default this is done if the columns
+      seem to have different units. In either case the data are centered, in a way that outliers do not affect.
     - `random_state`: a seed, or a `RandomState` of NumPy.
 
     **Returns:** a fitted `SimpleBinaryClassifier`, an estimator of scikit-learn: `predict`, `transform`, `score`.
@@ -101,15 +103,18 @@ def simple_binary_classification(
         measurements, levels, offsets=offsets, class_weight=class_weight, stages=stages, random_state=random_state
     )
 
-    # `scaling` maps a point x to (x − scaling.center) · scaling.stretch. The model is trained on the scaled points.
+    # `balance` returns the map x ↦ (x − center) · column_factors. The model is trained on the scaled points.
     scaling = balance(points, standardize)
+    column_factors = scaling.stretch
     model.fit(scaling(points), labels)
     validate_data(model, cast(Any, X))  # records the names of the columns
 
     # A bit is (x − center) · direction ≥ threshold. Fold the scaling into the first stage's centers and directions, so
     # that the model takes points in the units of X.
     center, directions, thresholds = model.projections_[0]
-    model.projections_[0] = scaling.center + center / scaling.stretch, directions * scaling.stretch, thresholds
+    unscaled_center = scaling.center + center / column_factors
+    unscaled_directions = directions * column_factors
+    model.projections_[0] = unscaled_center, unscaled_directions, thresholds
     return model
 
 

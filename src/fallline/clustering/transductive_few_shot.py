@@ -252,11 +252,15 @@ def _center_points(
     if standardize is not None:
         check_flag("standardize", standardize)
 
-    # With concrete arrays, `balance` estimates a center and column scales in NumPy.
-    if not is_traced((X, center)) and (center is None or standardize):
-        # Work in 64 bits, so that subtracting a large center costs no digits.
+    # Estimating a robust center, or the scales of the columns, is done in NumPy and needs concrete arrays.
+    needs_estimates = center is None or bool(standardize)
+    if needs_estimates and not is_traced((X, center)):
+        # Work in 64 bits, so that subtracting a large center costs no digits. In half precision, `X` has no more digits
+        # than `points`.
         is_half_precision = points.itemsize < 4
         exact_points = np.asarray(points, float) if is_half_precision else as_float64("X", X, _EXPECTED_POINTS)
+
+        # `balance` returns the map that subtracts the center and scales the columns.
         scaling = balance(exact_points, standardize)
         if center is not None:
             scaling = dataclasses.replace(scaling, center=np.asarray(center, float))
@@ -407,16 +411,22 @@ def _solve(
 ) -> _SoFar:
     """Move the class prototypes and update the soft assignments in turn, until the energy settles or `max_steps`.
 
-    `labels` is −1 for an unlabeled point. `kind` is "means", "shifts" or "modes". `directions` scales each point to
-    unit length, and `corrected` shifts the unlabeled points to the mean of the labeled ones. Return the result with the
-    neighbor graph; passing that as `previous` continues the run, and `max_steps` counts from its beginning.
+    **Arguments:**
+    - `labels`: the class of each point, or −1 for an unlabeled point.
+    - `kind`: what a prototype is. It is the class's mean ("means"), the peak of its density that mean shift finds
+      ("shifts"), or its point with the highest soft assignment ("modes").
+    - `directions`: whether each point is scaled to unit length.
+    - `corrected`: whether the unlabeled points are shifted to the mean of the labeled ones.
+    - `previous`: the return value of an earlier call to continue, or None. `max_steps` includes its steps.
+
+    Return the result together with the neighbor graph.
     """
     is_labeled = labels >= 0
     features = _normalize_features(points, is_labeled, directions, corrected)
     graph = _find_neighbors(features, neighbor_count) if previous is None else previous.graph
     neighbors, neighbor_squared_distances = graph
 
-    # The Gaussian kernel is exp(−distance² / width). The floor is for data in which all points have copies.
+    # The Gaussian kernel is exp(−distance² / width). The width must stay positive even if all distances are 0.
     width = jnp.maximum(2 * jnp.mean(neighbor_squared_distances), jnp.finfo(points.dtype).tiny)
 
     one_hot_labels = jax.nn.one_hot(labels, classes, dtype=features.dtype)
@@ -426,32 +436,33 @@ def _solve(
     damping = smoothness * (neighbor_count + jnp.max(incoming_links)) / 2
     problem = _AssignmentProblem(is_labeled, one_hot_labels, neighbors, smoothness, damping)
 
-    def assign(prototypes: Float[Array, "classes d"]) -> _Assignments:
-        """Solve for the soft assignments, with costs that grow with the distance from each prototype."""
-        squares = jnp.sum((features[:, None] - prototypes) ** 2, axis=2)
-        costs = squares if kind == "means" else -jnp.exp(-squares / width)
-        return problem.solve(costs)
+    def assign(prototypes: Float[Array, "classes d"]) -> tuple[Float[Array, "n classes"], Array]:
+        """Return the soft assignments and their energy, for costs that grow with the distance from each prototype."""
+        squared_distances = jnp.sum((features[:, None] - prototypes) ** 2, axis=2)
+        costs = squared_distances if kind == "means" else -jnp.exp(-squared_distances / width)
+        solution = problem.solve(costs)
+        return solution.s, solution.energy
 
     def step(loop: _PrototypeLoop) -> _PrototypeLoop:
         """Move the prototypes, reassign the points, and go on if the energy has changed noticeably."""
         prototypes = _move_prototypes(kind, features, is_labeled, loop.prototypes, loop.scores, width)
-        assignments = assign(prototypes)
-        is_changing = jnp.abs(assignments.energy - loop.energy) > _PROTOTYPE_TOLERANCE * jnp.abs(assignments.energy)
-        return _PrototypeLoop(prototypes, assignments.s, assignments.energy, is_changing, loop.steps + 1)
+        scores, energy = assign(prototypes)
+        is_changing = jnp.abs(energy - loop.energy) > _PROTOTYPE_TOLERANCE * jnp.abs(energy)
+        return _PrototypeLoop(prototypes, scores, energy, is_changing, loop.steps + 1)
 
     if previous is None:
         # Start from the means of the labeled points. Without labels, start from points that are far apart.
         prototypes = _class_means(features, one_hot_labels, fallback=_farthest_points(features, classes))
-        assignments = assign(prototypes)
-        start = _PrototypeLoop(prototypes, assignments.s, assignments.energy, jnp.bool_(True), jnp.int32(0))
+        scores, energy = assign(prototypes)
+        start = _PrototypeLoop(prototypes, scores, energy, is_running=jnp.bool_(True), steps=jnp.int32(0))
     else:
-        previous_result = previous.found
+        last_result, _ = previous
         start = _PrototypeLoop(
-            previous_result.prototypes,
-            previous_result.scores,
-            previous_result.energy,
-            jnp.bool_(True),
-            previous_result.steps,
+            last_result.prototypes,
+            last_result.scores,
+            last_result.energy,
+            is_running=jnp.bool_(True),
+            steps=last_result.steps,
         )
 
     end = jax.lax.while_loop(lambda loop: loop.is_running & (loop.steps < max_steps), step, start)
@@ -463,7 +474,7 @@ def _solve(
         steps=end.steps,
         is_settled=~end.is_running,
     )
-    return _SoFar(result, graph)
+    return _SoFar(found=result, graph=graph)
 
 
 def _normalize_features(

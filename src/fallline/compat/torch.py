@@ -145,8 +145,8 @@ def assign(module: Module, x: Mapping[str, npt.ArrayLike]) -> None:
 def keep_pruned(optimizer: Optimizer, pruned: PrunedModel | Pruned) -> RemovableHandle:
     """Set the pruned weights back to 0 after each step of an optimizer, so that a pruned module can train on.
 
-    A warning is issued if a pruned layer has an adapter such as LoRA. Merging that adapter into the layer would make the
-    pruned weights nonzero again.
+    A warning is issued if a pruned layer has an adapter such as LoRA. Merging that adapter into the layer would make
+    the pruned weights nonzero again.
 
     **Arguments:**
     - `optimizer`: any `torch.optim.Optimizer` of the pruned module.

@@ -240,21 +240,23 @@ class LayerwisePruner:
         block_size = min(self._block_size or _BLOCK_WEIGHTS_PER_GRADIENT * m, length)
         lam = self._choose_damping(gradients, block_size)
 
-        # G has the axes (block, gradient, weight in the block). `_solve_damped_gram(G)` is (I + G Gᵀ)⁻¹ G by block.
-        G = _split_into_blocks(gradients, block_size).transpose(0, 1).contiguous().div_((m * lam) ** 0.5)
+        # G has the axes (block, gradient, weight in the block). It is scaled in place to save memory.
+        G = _split_into_blocks(gradients, block_size).transpose(0, 1).contiguous()
+        G.div_((m * lam) ** 0.5)
 
-        # The diagonal of λ F⁻¹, by Woodbury's identity. Rounding must not take it below its bound λ / F_pp.
-        inverse_diagonal = 1 - _solve_damped_gram(G).mul_(G).sum(1)
-        inverse_diagonal = torch.maximum(inverse_diagonal, 1 / (1 + G.square().sum(1)))
+        scaled_inverse_diagonal = _compute_inverse_diagonal(G).flatten()[:length]  # λ [F⁻¹]_pp
 
-        saliency = weights.square() / inverse_diagonal.flatten()[:length]
+        saliency = weights.square() / scaled_inverse_diagonal
         is_kept = torch.zeros_like(weights, dtype=torch.bool)
         is_kept[saliency.topk(num_kept, sorted=False).indices] = True
 
-        # The kept weights (k) make up for the removed ones (r) by moving G_kᵀ (I + G_k G_kᵀ)⁻¹ G_r w_r.
-        removed_image = G @ _split_into_blocks(weights * ~is_kept, block_size)[..., None]
-        G_kept = G.mul_(_split_into_blocks(is_kept, block_size)[:, None])
-        correction = removed_image.mT @ _solve_damped_gram(G_kept)
+        # The kept weights (k) make up for the removed weights (r). As a row vector, their correction is
+        #     (G_r w_r)ᵀ (I + G_k G_kᵀ)⁻¹ G_k.
+        removed_product = G @ _split_into_blocks(weights * ~is_kept, block_size)[..., None]  # G_r w_r
+        kept_columns = _split_into_blocks(is_kept, block_size)[:, None]
+        G_kept = G.mul_(kept_columns)  # This overwrites G, which is no longer needed.
+        solution = _solve_damped_gram(G_kept)  # (I + G_k G_kᵀ)⁻¹ G_k
+        correction = removed_product.mT @ solution
         return (weights + correction.flatten()[:length]) * is_kept, is_kept
 
     def _choose_damping(self, gradients: Tensor, block_size: int) -> float:
@@ -314,6 +316,20 @@ def _split_into_blocks(array: Tensor, block_size: int) -> Tensor:
     """Split the last axis into blocks, and pad the last block with zeros."""
     padding = -array.shape[-1] % block_size
     return import_torch().nn.functional.pad(array, (0, padding)).unflatten(-1, (-1, block_size))
+
+
+def _compute_inverse_diagonal(G: Tensor) -> Tensor:
+    """Compute the diagonal of (I + Gᵀ G)⁻¹ for each matrix G in a stack, by Woodbury's identity.
+
+        (I + Gᵀ G)⁻¹ = I − Gᵀ (I + G Gᵀ)⁻¹ G
+    """
+    solution = _solve_damped_gram(G)  # (I + G Gᵀ)⁻¹ G
+    diagonal = 1 - solution.mul_(G).sum(1)  # The product overwrites the solution, to save memory.
+    del solution
+
+    # Rounding must not take an entry below its bound 1 / (I + Gᵀ G)_pp.
+    lower_bound = 1 / (1 + G.square().sum(1))
+    return import_torch().maximum(diagonal, lower_bound)
 
 
 def _solve_damped_gram(G: Tensor) -> Tensor:

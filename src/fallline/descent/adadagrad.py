@@ -256,43 +256,42 @@ class AdAdaGrad(Solver):
         return in_suitable_variables(_ASSUMED_SCALES, self, problem, x)
 
     def init(self, problem: EmpiricalRisk, x: PyTree, *, key: Array | None) -> AdAdaGradState:  # type: ignore[override]
-        """Choose the size of the first batch, and shuffle the examples if batches are drawn without replacement.
-
-        In the state, `order` is the permutation of the examples, and `cursor` is the position of the next batch.
-        `candidate` is the batch size that the last batch-size test asked for, or 0 before the first test.
-        """
-        zero_count = jnp.int32(0)
-        zero = jnp.zeros((), trees.real_dtype(x))
-
-        # A sweep does not call `check`, so the size may still exceed the number of examples.
+        """Choose the size of the first batch, and shuffle the examples if batches are drawn without replacement."""
+        # A batch cannot have more examples than the problem.
         batch_size = jnp.minimum(jnp.asarray(self._initial_batch_size(), jnp.int32), problem.size)
-        optimizer_state = trees.drop_weak_types(self.update.init_optax_state(x))  # `update` is the Optax optimizer
 
-        order = None
-        cursor = None
-        if not self.replace:
+        optimizer = self.update
+        optimizer_state = trees.drop_weak_types(optimizer.init_optax_state(x))
+
+        # Without replacement, batches are consecutive slices of a random permutation of the examples.
+        draws_with_replacement = self.replace
+        permutation = None
+        next_batch_start = None
+        if not draws_with_replacement:
             assert key is not None
-            order = _draw_permutation(key, problem.size)
-            cursor = zero_count
+            permutation = _draw_permutation(key, problem.size)
+            next_batch_start = jnp.int32(0)
 
+        dtype = trees.real_dtype(x)
+        requested_batch_size = jnp.zeros((), dtype)  # No batch-size test has run yet.
         return AdAdaGradState(
             x=x,
             calls=counts_as_int32(Calls()),
             inner=optimizer_state,
             batch_size=batch_size,
-            samples=zero_count,
-            steps=zero_count,
-            candidate=zero,
-            order=order,
-            cursor=cursor,
-            batch_value=zero,
+            samples=jnp.int32(0),
+            steps=jnp.int32(0),
+            candidate=requested_batch_size,
+            order=permutation,
+            cursor=next_batch_start,
+            batch_value=jnp.zeros((), dtype),
         )
 
     def step(self, problem: EmpiricalRisk, state: AdAdaGradState, *, key: Array | None) -> AdAdaGradState:  # type: ignore[override]
         """Update x with the gradient of one batch. If a test is due, grow the batch to the size that the test asks for.
 
-        The test compares the variance of the examples' gradients with their mean. It is due every `test_interval`
-        steps, until the batch has its maximal size.
+        The test asks for a batch so large that the noise of the batch's gradient is small relative to that gradient.
+        The test is due every `test_interval` steps, until the batch has its maximal size.
         """
         assert key is not None
         batch_size = state.batch_size
@@ -306,19 +305,24 @@ class AdAdaGrad(Solver):
         order, cursor = _locate_next_batch(state, problem.size, key)
         batch = Batch(problem, batch_size, key, order, cursor)
         value, gradient, statistics = self._evaluate_batch(batch, state.x, is_test_due)
-        x, optimizer_state = self._apply_optimizer(state.x, state.inner, gradient, value, batch_size, key)
+        old_optimizer_state = state.inner
+        x, optimizer_state = self._apply_optimizer(state.x, old_optimizer_state, gradient, value, batch_size, key)
 
-        requested_size = jnp.where(is_test_due, self.test.candidate(statistics), state.candidate)
+        # The requested size changes only when a test is due.
+        last_requested_size = state.candidate
+        requested_size = jnp.where(is_test_due, self.test.candidate(statistics), last_requested_size)
+        grown_size = grow_batch_size(requested_size, batch_size, max_batch_size)
 
-        # Count one call for each micro-batch (`batch.num_micro_batches`), twice if the test needed a second pass over
-        # them.
-        passes_over_batch = 1 + is_test_due * self._needs_second_pass
+        # Each pass over the batch costs one oracle call for each micro-batch. Some tests need a second pass.
+        extra_passes = is_test_due * self._needs_second_pass  # 0 or 1
+        passes_over_batch = 1 + extra_passes
+        total_examples_seen = add_samples(state.samples, batch_size)
         return AdAdaGradState(
             x=x,
             calls=state.calls + Calls(minibatch=batch.num_micro_batches * passes_over_batch),
             inner=optimizer_state,
-            batch_size=jnp.where(is_test_due, grow_batch_size(requested_size, batch_size, max_batch_size), batch_size),
-            samples=add_samples(state.samples, batch_size),
+            batch_size=jnp.where(is_test_due, grown_size, batch_size),
+            samples=total_examples_seen,
             steps=steps,
             candidate=requested_size,
             order=order,
@@ -341,22 +345,30 @@ class AdAdaGrad(Solver):
     def _evaluate_batch(self, batch: Batch, x: PyTree, is_test_due: Array) -> tuple[Array, PyTree, Statistics]:
         """Compute the mean loss and gradient of a batch, and the statistics for the batch-size test.
 
-        The statistics hold only the variances that the test needs. These variances are valid only if `is_test_due`.
+        The statistics have three kinds of variance of the examples' gradients: for each coordinate, summed over all
+        coordinates, and along the mean gradient. A kind that the test does not need is None. The variances are valid
+        only if `is_test_due`.
         """
         value, gradient, variance = self._accumulate_micro_batches(batch, x, is_test_due)
         gradient_norm = trees.norm(gradient)
 
+        # `test.needs` names the fields of `Statistics` that the test reads, and `variance` has the matching form.
+        summed_variance = variance if "total" in self.test.needs else None
+        variance_by_coordinate = variance if "variances" in self.test.needs else None
+
         # The variance in the direction of the mean gradient takes a second pass over the batch.
-        variance_along = None
+        variance_along_gradient = None
         if self._needs_second_pass:
-            variance_along = _measure_variance_along(batch, x, unit_direction(gradient, gradient_norm), is_test_due)
+            variance_along_gradient = _measure_variance_along(
+                batch, x, unit_direction(gradient, gradient_norm), is_test_due
+            )
 
         statistics = Statistics(
             gradient=gradient,
             squared_norm=gradient_norm**2,
-            total=variance if "total" in self.test.needs else None,
-            along=variance_along,
-            variances=variance if "variances" in self.test.needs else None,
+            total=summed_variance,
+            along=variance_along_gradient,
+            variances=variance_by_coordinate,
         )
         return value, gradient, statistics
 
@@ -365,11 +377,17 @@ class AdAdaGrad(Solver):
     ) -> tuple[Array, PyTree, PyTree | None]:
         """Return the mean loss, the mean gradient and the variance of the examples' gradients in a batch.
 
-        The variance is by coordinate, summed over all coordinates, or None, as the batch-size test requires.
-        It is valid only if `is_test_due`.
+        The form of the variance depends on what the batch-size test needs:
+        - a pytree with the variance of each coordinate,
+        - a scalar, which is the sum of these variances,
+        - or None if the test needs neither.
+
+        The variance is valid only if `is_test_due`.
         """
-        by_coordinate = "variances" in self.test.needs
-        needs_variance = "total" in self.test.needs or by_coordinate
+        needed_statistics = self.test.needs  # names of fields of `Statistics`
+        by_coordinate = "variances" in needed_statistics
+        needs_summed_variance = "total" in needed_statistics
+        needs_variance = needs_summed_variance or by_coordinate
         value = jnp.zeros((), trees.real_dtype(x))
         moments = batch.empty_moments(x, by_coordinate)
 
@@ -389,9 +407,11 @@ class AdAdaGrad(Solver):
             value, moments = jax.lax.fori_loop(zero, per_example_iterations, add_example_gradients, (value, moments))
             variance = moments.variance()
 
-        # The second loop is cheaper, since it computes only the mean gradient.
+        # The second loop is cheaper, since it computes only the mean gradient. If the first loop ran, its sums are
+        # complete and pass through unchanged. Otherwise the sums are still 0.
+        sums_so_far = (value, moments.mean)
         mean_only_iterations = jnp.where(per_example_iterations > 0, zero, batch.num_micro_batches)
-        value, gradient = jax.lax.fori_loop(zero, mean_only_iterations, add_mean_gradient, (value, moments.mean))
+        value, gradient = jax.lax.fori_loop(zero, mean_only_iterations, add_mean_gradient, sums_so_far)
         return value, gradient, variance
 
     def _apply_optimizer(
@@ -501,13 +521,14 @@ def adadagrad(
 ) -> AdAdaGrad:
     """AdAdaGrad(Norm) (Lau, Liu and Kolar 2024), or any optimizer with adaptive batches; needs a PRNG `key`.
 
-    The problem is a `FiniteSum` with `batch_size=m`, the number of examples in a micro-batch.
+    The problem is a `FiniteSum` of n examples. Each batch is processed in micro-batches of m examples, where m is the
+    `batch_size` that was given to the `FiniteSum`. The batch grows when a test finds its gradient too noisy.
 
     **Arguments:**
     - `step_size`: α of AdaGradNorm, 1 by default: a number, or a function of the number of examples so far.
     - `test`: `NormTest(eta)`, `InnerProductTest(theta, nu)` or `CoordinateTest(eta)`; by default the first, η = 0.5.
-    - `batch_size`: b₀, at least 2, by default 32 or all examples; `max_batch_size`: b_max, by default all examples.
-      With b_max there are no further tests.
+    - `batch_size`: the size b₀ of the first batch, at least 2. The default is 32, or n if that is smaller.
+    - `max_batch_size`: the largest batch size b_max, by default n. The tests stop once the batch has reached this size.
     - `test_interval`: steps from one test to the next.
     - `replace`: whether batches are drawn with replacement. If not, they are consecutive parts of a random permutation,
       with a new permutation when less than a batch is left; a batch of all examples gives the exact gradient.
@@ -515,12 +536,14 @@ def adadagrad(
       learning_rate=0.05)`, `optax.adam(1e-3)`, `optax.chain(optax.scale_by_adam(), by_samples(schedule))`.
     - `initial_accumulator`: s₀ of AdaGradNorm.
 
-    Without `step_size`, `update` and `initial_accumulator`, `minimize` changes the variables of a small problem so
-    that the defaults suit it. From 1,000 parameters on it takes AdaGrad by coordinates instead, with the rate 0.1 and
-    a momentum of 0.9, and the default test has η = 2. For AdaGradNorm there, pass `step_size=1.0`.
+    If you give none of `step_size`, `update` and `initial_accumulator`, `minimize` adapts the method to the problem:
+    - With few parameters, it rescales the variables so that the curvature matches the default step size.
+    - With 1,000 parameters or more, it replaces AdaGradNorm by coordinate-wise AdaGrad with the learning rate 0.1 and
+      the momentum 0.9, and the default test has η = 2. To keep AdaGradNorm, pass `step_size=1.0`.
 
-    The state has `batch_size`, `samples` and `candidate`, which can be recorded. The default interval between records
-    is n/m steps. With growing batches a run may take fewer steps than that, so set `every`.
+    You can record `batch_size`, `samples` (the examples seen so far) and `candidate` (the batch size that the last test
+    asked for). By default `minimize` records once in n/m steps, and a run with growing batches may be shorter than
+    that. Pass `every` to `minimize` to record more often.
 
     **Returns:** a solver for `minimize`.
 

@@ -176,7 +176,8 @@ def scale_by_full_matrix_rms(
     - `blocks`: `"full"`, one matrix on all parameters; `"leaf"`, one for each array; `"diag"`, squares only.
     - `bias_correction`: whether Ĝ is divided by 1 − βᵗ in step t.
 
-    Ĝ is held in at least float32. `eps` is inside the root: `optax.scale_by_rms` with `bias_correction` is `"diag"`.
+    Ĝ is held in at least float32. With `blocks="diag"` this is `optax.scale_by_rms` with bias correction, which also
+    adds `eps` inside the square root.
 
     **Raises:** `InputError` for values out of range; in `init`, for parameters that are not real, and where the
     matrices would take more than 2 GiB.
@@ -207,9 +208,10 @@ def scale_by_full_matrix_rms(
         gradients = _split_into_blocks(updates, blocks)
         second_moment = jax.tree.map(lambda G, g: _update_second_moment(G, g, beta), state.second_moment, gradients)
 
-        bias = _compute_bias(beta, count) if bias_correction else jnp.ones(())
+        # The average starts at 0, and dividing it by 1 − βᵗ removes that bias.
+        bias_divisor = _compute_bias(beta, count) if bias_correction else jnp.ones(())
         is_warmed_up = count > burn_in
-        whitened = jax.tree.map(lambda G, g: _whiten(G, g, bias, eps, is_warmed_up), second_moment, gradients)
+        whitened = jax.tree.map(lambda G, g: _whiten(G, g, bias_divisor, eps, is_warmed_up), second_moment, gradients)
         return _join_blocks(whitened, updates, blocks), FullMatrixRmsState(count, second_moment)
 
     return make_transformation(init, update)
@@ -318,10 +320,12 @@ def adaptive_saddle_escape(
 
     **Arguments:** `eps`, `blocks` and `bias_correction` as for `scale_by_full_matrix_rms`, and
     - `learning_rate`: η; `big_learning_rate`: r, above η. Numbers, or schedules of the steps after the burn-in.
-    - `t_thresh`: steps from one big step to the next, of order ln(…)/(η |λ_min|) at a saddle.
+    - `t_thresh`: the number of steps from one big step to the next. It should be about the time to escape a saddle,
+      which is 1/(η |λ_min|) up to a logarithmic factor, for the most negative curvature λ_min.
     - `beta`: by default 1 − η^(2/3); `burn_in`: by default ⌈ln 100 / (1 − β)⌉, at most 10,000.
 
-    Without learning rates and `eps`, `minimize` changes the variables of a small problem so that the defaults suit it.
+    If you give neither a learning rate nor `eps`, and the problem has few variables, `minimize` measures the curvature
+    and rescales the variables to match the default learning rate.
 
     **Returns:** an Optax transformation.
 
@@ -342,16 +346,15 @@ def adaptive_saddle_escape(
     1.0
     ```
     """
-    # Default values are marked numbers, which `plain` turns into ordinary ones. If the user has kept the defaults,
-    # `tunable` below lets `minimize` rescale the variables to suit them.
-    has_default_units = are_defaults(learning_rate, eps)
+    # Default arguments have a marker type, which `are_defaults` detects and `plain` converts to float.
+    may_rescale_variables = are_defaults(learning_rate, eps)
     learning_rate = plain(learning_rate)
     _check_step_sizes("learning_rate", learning_rate, "big_learning_rate", big_learning_rate, t_thresh)
 
     if beta is None:
         beta = _choose_beta(learning_rate)
     check_fraction("beta", beta)
-    wait = cast(int, balanced_burn_in(beta)) if burn_in is None else burn_in  # steps before x moves
+    wait = cast(int, balanced_burn_in(beta)) if burn_in is None else burn_in  # the number of burn-in steps
     whitening = scale_by_full_matrix_rms(beta, plain(eps), wait, blocks, bias_correction=bias_correction)
 
     has_constant_steps = big_learning_rate is None and not callable(learning_rate)
@@ -360,16 +363,20 @@ def adaptive_saddle_escape(
             "without `big_learning_rate`", t_thresh=differs_from_default(t_thresh, _DEFAULT_T_THRESH)
         )
         transformation = optax.chain(whitening, optax.scale_by_learning_rate(learning_rate))
-        return tunable(transformation, _ASSUMED_SCALES) if has_default_units else transformation
+        if may_rescale_variables:
+            # This mark asks `minimize` to rescale the problem to the scales for which the defaults were chosen.
+            return tunable(transformation, _ASSUMED_SCALES)
+        return transformation
 
-    # Take a big step once in `t_thresh` steps. A schedule without big steps serves for both sizes.
-    if big_learning_rate is None:
-        big_learning_rate = learning_rate
-    steps = _alternate_step_sizes(learning_rate, big_learning_rate, t_thresh)
+    # The schedule `steps` gives the big learning rate once in `t_thresh` steps, and otherwise the ordinary rate.
+    # If the user gave no big learning rate, the two rates are equal.
+    big_rate = learning_rate if big_learning_rate is None else big_learning_rate
+    steps = _alternate_step_sizes(learning_rate, big_rate, t_thresh)
 
     def after_burn_in(count: ArrayLike) -> ArrayLike:
         """Evaluate the schedule of step sizes, whose count starts when the burn-in ends."""
-        return steps(jnp.maximum(count - jnp.asarray(wait, jnp.int32), 0))
+        count_since_burn_in = jnp.maximum(count - jnp.asarray(wait, jnp.int32), 0)
+        return steps(count_since_burn_in)
 
     return optax.chain(whitening, optax.scale_by_learning_rate(after_burn_in))
 
@@ -410,9 +417,14 @@ def noise_isotropy(
 
     **Arguments:**
     - `gradients`: a pytree like the parameters with a leading axis of samples: `FiniteSum.per_example_gradients`, or
-      many minibatch gradients. With fewer samples than variables ν is 0.
+      many minibatch gradients.
     - `preconditioner`: A at this point, in a form that `scale_by_preconditioner` accepts; None for plain SGD.
     - `direction`: v, a pytree like the parameters, such as `Certificate.direction` at a saddle.
+
+    **Returns:** an `Isotropy` with three measures of the preconditioned gradients A g:
+    - `nu`: the smallest eigenvalue ν of their second moment A E[ggᵀ] Aᵀ. It is 0 with fewer samples than variables.
+    - `gamma`: their mean squared norm E|Ag|².
+    - `along`: their mean squared component E⟨v, Ag⟩² along the direction, or None without a direction.
 
     **Raises:** `InputError` for shapes that do not fit, a direction of norm zero, and where the matrix of all variables
     would take more than 2 GiB.
@@ -421,10 +433,11 @@ def noise_isotropy(
     check_real_arrays("gradients", gradients)
     _check_sample_axis(gradients)
 
-    # The result needs the d × d second moment of the flattened gradients, so check by their shapes that it fits.
+    # For d variables the second moment is a full d × d matrix. Check from the shapes alone that it fits in memory.
     one_gradient = jax.tree.map(lambda leaf: jax.ShapeDtypeStruct(leaf.shape[1:], leaf.dtype), gradients)
     flat_gradient = jax.eval_shape(trees.flatten, one_gradient)
-    _check_memory(flat_gradient, "full", argument="gradients", remedy="of fewer variables")
+    error_advice = "of fewer variables"  # the end of the error message
+    _check_memory(flat_gradient, blocks="full", argument="gradients", remedy=error_advice)
 
     check_real_arrays("preconditioner", preconditioner)
     check_real_arrays("direction", direction)

@@ -140,8 +140,9 @@ class Statistics(NamedTuple):
 def statistics(per_example_gradients: PyTree, *, rows: Scalar = 1) -> Statistics:
     """Compute the mean and all variances of a batch's gradients, which are stacked on a leading axis.
 
-    **Arguments:** `rows` — use it if each entry is the mean gradient of an independent micro-batch of that many
-    examples. The variance of a single example is then `rows` times that of the entries.
+    **Arguments:**
+    - `rows`: the number of examples behind each stacked gradient. Set it if the stacked gradients are the means of
+      independent micro-batches of that size. The returned variances are always those of a single example's gradient.
 
     **Raises:** `InputError` if there is no leading axis, or if it has fewer than two entries.
     """
@@ -152,18 +153,21 @@ def statistics(per_example_gradients: PyTree, *, rows: Scalar = 1) -> Statistics
     gradient = batch_moments.mean
     dtype = trees.real_dtype(gradient)
 
-    # Each stacked gradient may be a mean over `rows` examples, whose own variance is then `rows` times larger.
-    variances = jax.tree.map(lambda variance: rows * variance, batch_moments.variance())
+    # A mean of k examples has 1/k of the variance of one example, so multiply the measured variances by k.
+    examples_per_gradient = rows
+    variances = jax.tree.map(lambda variance: examples_per_gradient * variance, batch_moments.variance())
     squared_norm = _sum_entries(jax.tree.map(_squared_magnitude, gradient), dtype)
 
-    # `along` is the variance of the gradients' components in the direction of their mean.
+    # Project the gradients on the direction of their mean, to get the variance in that direction.
     direction = unit_direction(gradient, jnp.sqrt(squared_norm))
     projections = _project_rows(per_example_gradients, direction).astype(dtype)
+    variance_along_mean = examples_per_gradient * moments(projections).variance()
+    total_variance = _sum_entries(variances, dtype)
     return Statistics(
         gradient=gradient,
         squared_norm=squared_norm,
-        along=rows * moments(projections).variance(),
-        total=_sum_entries(variances, dtype),
+        along=variance_along_mean,
+        total=total_variance,
         variances=variances,
     )
 

@@ -162,11 +162,14 @@ def batch_size_learning_rates(
     It is 2/λ′, where λ′ is the largest eigenvalue of a batch's Hessian, modeled as the full Hessian plus noise.
 
     **Arguments:**
-    - `batch_sizes`: B, a number or an array; `examples`: N, None for batches drawn with replacement or a stream.
-    - `largest`: λ₁ of the full Hessian; `variance`: σ², that of an entry of one example's Hessian; `parameters`: their
-      number P. `noise_variance` measures all three.
-    - `along`: s₁, the noise that acts on the eigenvector of λ₁. If given, it replaces Pσ² in λ′, overlap and threshold;
-      the edge remains that of σ².
+    - `batch_sizes`: the batch size B, a number or an array.
+    - `largest`: the largest eigenvalue λ₁ of the full Hessian.
+    - `variance`: the variance σ² of one entry of one example's Hessian.
+    - `parameters`: the number P of the model's parameters. `noise_variance` measures λ₁, σ² and P.
+    - `examples`: the number N of examples, or None for batches drawn with replacement or from a stream.
+    - `along`: the strength s₁ of the noise that acts on the eigenvector of λ₁. The default is Pσ², as for isotropic
+      noise. It affects the results `largest`, `overlap` and `threshold`. The result `edge`, which is the largest
+      eigenvalue of the noise alone, always uses Pσ².
 
     All numbers but `parameters` and `examples` may be traced.
 
@@ -198,12 +201,14 @@ def batch_size_learning_rates(
     example_noise = isotropic_noise if along is None else jnp.asarray(along, dtype)
 
     # Noise of strength s moves the largest eigenvalue λ₁ to λ₁ + s/λ₁, or hides it below the noise's edge 2√s.
-    largest = jnp.asarray(largest, dtype)
-    batch_eigenvalue = _spike(*jnp.broadcast_arrays(largest, example_noise / effective_sizes))
+    full_eigenvalue = jnp.asarray(largest, dtype)
+    batch_noise = example_noise / effective_sizes
+    batch_eigenvalue = _spike(*jnp.broadcast_arrays(full_eigenvalue, batch_noise))  # the spiked random matrix model
+    is_above_noise = batch_eigenvalue.outside
 
     # λ₁ stands out from the noise above the effective batch size b̃ = example_noise / λ₁².
     # With N examples, this corresponds to the actual batch size b̃ / (1 + b̃/N).
-    threshold = example_noise / largest**2
+    threshold = example_noise / full_eigenvalue**2
     if examples is not None:
         threshold = threshold / (1 + threshold / examples)
 
@@ -213,7 +218,7 @@ def batch_size_learning_rates(
         edge=2 * jnp.sqrt(isotropic_noise / effective_sizes),
         largest=batch_eigenvalue.value,
         overlap=batch_eigenvalue.overlap,
-        outside=batch_eigenvalue.outside,
+        outside=is_above_noise,
         learning_rate=2 / batch_eigenvalue.value,
         threshold=threshold,
     )
@@ -307,38 +312,45 @@ def _check_loss(loss: Loss, x: PyTree, data: PyTree, examples: int) -> None:
 
 @eqx.filter_jit
 def _measure_noise(
-    loss: Loss, x: PyTree, data: PyTree, key: Array, probes: int, steps: int
+    loss: Loss, x: PyTree, data: PyTree, key: Array, num_probes: int, lanczos_steps: int
 ) -> tuple[Estimate, Array, PyTree, Array]:
     """Measure how the Hessians H_i of the examples scatter around their mean H.
 
-    Return the variance of their entries, the largest eigenvalue of H, its eigenvector u, and the scatter
-    E_i |(I − uuᵀ)(H_i − H) u|². The variance comes from `probes` random sign vectors, and u from `steps` Lanczos steps.
+    Return four results:
+    - the variance of the entries of the H_i, estimated from `num_probes` random sign vectors,
+    - the largest eigenvalue of H, from `lanczos_steps` Lanczos steps,
+    - its eigenvector u,
+    - the scatter that acts on u, which is E_i |(I − uuᵀ)(H_i − H) u|².
     """
-    probe_key, lanczos_key = jax.random.split(key)
+    signs_key, lanczos_key = jax.random.split(key)
     mean_hessian = hessian(lambda x: jnp.mean(loss(x, data)), x)
 
     def apply_mean_hessian(v: Array) -> Array:
         return trees.flatten(mean_hessian(trees.unflatten(v, x))).astype(v.dtype)
 
-    start = trees.flatten(probe(lanczos_key, x, "normal"))
-    eigenvalue, u = leading_eigenvector(apply_mean_hessian, start / jnp.linalg.norm(start), steps)
+    random_vector = trees.flatten(probe(lanczos_key, x, "normal"))  # `probe` draws a random pytree shaped like x
+    eigenvalue, u = leading_eigenvector(
+        apply_mean_hessian, random_vector / jnp.linalg.norm(random_vector), lanczos_steps
+    )
 
-    # One loop handles the random probes and then u, so that the products are compiled only once.
-    def measure_one(inputs: tuple[Array, Array]) -> Array:
-        """Compute E_i |(H_i − H) v|² for a random sign vector v, or for v = u without the component along u."""
+    # Both results are scatters E_i |(I − wwᵀ)(H_i − H) v|², so one loop computes them and is compiled only once.
+    # The variance needs random signs v with w = 0. The scatter that acts on u needs v = w = u.
+    def measure_scatter(inputs: tuple[Array, Array]) -> Array:
         key, is_eigenvector = inputs
         signs = trees.flatten(probe(key, x))
         v = jnp.where(is_eigenvector, u, signs)
-        excluded = jnp.where(is_eigenvector, u, 0)
-        return _measure_scatter(loss, x, data, v, apply_mean_hessian(v), excluded)
+        w = jnp.where(is_eigenvector, u, 0)
+        return _measure_scatter(loss, x, data, v, mean_product=apply_mean_hessian(v), excluded=w)
 
-    is_eigenvector = jnp.arange(probes + 1) == probes
-    scatters = jax.lax.map(measure_one, (jax.random.split(probe_key, probes + 1), is_eigenvector))
+    is_last_iteration = jnp.arange(num_probes + 1) == num_probes
+    scatters = jax.lax.map(measure_scatter, (jax.random.split(signs_key, num_probes + 1), is_last_iteration))
+    sign_scatters = scatters[:num_probes]
+    eigenvector_scatter = scatters[num_probes]
 
-    # For a sign vector v, that scatter estimates the sum of the variances of all P² entries, for P parameters.
-    variances = scatters[:probes] / float(trees.flat_size(x)) ** 2
-    variance = Estimate(jnp.mean(variances), jnp.std(variances, ddof=1) / jnp.sqrt(probes))
-    return variance, eigenvalue, trees.unflatten(u, x), scatters[probes]
+    # The scatter of a sign vector estimates the sum of the variances of all P² entries, for P parameters.
+    variances = sign_scatters / float(trees.flat_size(x)) ** 2
+    variance = Estimate(jnp.mean(variances), jnp.std(variances, ddof=1) / jnp.sqrt(num_probes))
+    return variance, eigenvalue, trees.unflatten(u, x), eigenvector_scatter
 
 
 def _measure_scatter(loss: Loss, x: PyTree, data: PyTree, v: Array, mean_product: Array, excluded: Array) -> Array:
@@ -364,9 +376,9 @@ def scale_learning_rate(
     **Arguments:**
     - `learning_rate`: α, which works well at `batch_size` B₀; `new_batch_size`: B.
     - `kind`: `"sgd"`, with or without momentum, or `"adaptive"` (Adam and similar methods with a small eps).
-    - `cap`: the batch size B* above which the rate stays constant, such as `BatchSizeLearningRates.threshold`. From
-      B₀ < B* the rate of SGD then grows by at most 2√(B*/B₀). If α was stable at B₀, this keeps it below 2/λ₁, where
-      λ₁ is the largest eigenvalue of the full Hessian.
+    - `cap`: the critical batch size B*, above which the rate stays constant, such as
+      `BatchSizeLearningRates.threshold`. With a cap, B also counts as at most 2√(B* B₀). If α was stable at B₀, this
+      limit keeps the rate of SGD below 2/λ₁, where λ₁ is the largest eigenvalue of the full Hessian.
 
     **Raises:** `InputError` for a rate that is negative, a batch size or cap below 1, or another kind.
     """
@@ -375,18 +387,23 @@ def scale_learning_rate(
     check_count("batch_size", batch_size, 1)
     check_count("new_batch_size", new_batch_size, 1)
 
-    if cap is not None:
-        check_positive("cap", cap)
-        if not is_traced(cap) and cap < 1:
-            raise InputError("cap", got=cap, expected="a batch size of at least 1")
+    exponent = _EXPONENTS[kind]
+    if cap is None:
+        return learning_rate * (new_batch_size / batch_size) ** exponent
 
-        # Beyond the critical batch size B* = `cap`, a larger batch does not allow a larger learning rate.
-        batch_size = jnp.minimum(batch_size, cap)
-        new_batch_size = jnp.minimum(new_batch_size, cap)
-        # Below B* the largest eigenvalue of a batch is 2λ₁ √(B*/B₀), so a stable α is at most √(B₀/B*)/λ₁.
-        new_batch_size = jnp.minimum(new_batch_size, 2 * jnp.sqrt(cap * batch_size))
+    check_positive("cap", cap)
+    if not is_traced(cap) and cap < 1:
+        raise InputError("cap", got=cap, expected="a batch size of at least 1")
 
-    return learning_rate * (new_batch_size / batch_size) ** _EXPONENTS[kind]
+    # Beyond the critical batch size B* = `cap`, a larger batch does not allow a larger learning rate.
+    capped_old_size = jnp.minimum(batch_size, cap)
+    capped_new_size = jnp.minimum(new_batch_size, cap)
+
+    # A rate that is stable at B₀ < B* is at most √(B₀/B*)/λ₁. Multiplying that rate by B/B₀ gives at most the
+    # stability limit 2/λ₁ as long as B ≤ 2√(B* B₀).
+    max_stable_size = 2 * jnp.sqrt(cap * capped_old_size)
+    size_ratio = jnp.minimum(capped_new_size, max_stable_size) / capped_old_size
+    return learning_rate * size_ratio**exponent
 
 
 def scale_damping(

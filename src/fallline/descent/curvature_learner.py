@@ -100,31 +100,38 @@ def _compute_polyak_pair(largest: Array, bulk: Array, safety: Scalar) -> PolyakP
 def edge_and_bulk(
     found: Quadrature, kappa_max: Scalar = 100.0, *, smallest: bool = False
 ) -> tuple[Float[Array, ""], Float[Array, ""]]:
-    """Estimate the largest eigenvalue λ₁ and a typical one λ_b from a Lanczos quadrature `found`, over all its probes.
+    """Estimate the Hessian's largest eigenvalue λ₁ (the edge of the spectrum) and a typical one λ_b (the bulk).
 
-    λ_b is the positive node of largest weight. With `smallest` it is the paper's choice instead: the smallest positive
-    node that has at most half of the weight. It is at least λ₁ / `kappa_max`, and NaN if no node is positive.
+    **Arguments:**
+    - `found`: a Lanczos quadrature of the spectrum. The nodes of all its probe vectors are pooled.
+    - `kappa_max`: the largest allowed ratio λ₁/λ_b. A smaller λ_b is raised to λ₁ / `kappa_max`.
+    - `smallest`: how λ_b is chosen. If False, λ_b is the positive node of largest weight. If True, λ_b is the smallest
+      positive node that has at most half of the weight, as in the paper.
+
+    **Returns:** λ₁ and λ_b. λ_b is NaN if no node is positive.
     """
     _check_kappa_max(kappa_max)
 
     # The nodes approximate eigenvalues, and each weight is the fraction of the spectrum that its node stands for.
-    nodes = found.nodes.ravel()
-    weights = (found.weights / jnp.sum(found.weights, axis=-1, keepdims=True)).ravel()
-    largest = jnp.max(nodes)
+    quadrature = found
+    nodes = quadrature.nodes.ravel()
+    weights = (quadrature.weights / jnp.sum(quadrature.weights, axis=-1, keepdims=True)).ravel()
+    edge = jnp.max(nodes)
 
     is_candidate = nodes > 0
-    if smallest:
+    prefers_smallest_node = smallest
+    if prefers_smallest_node:
         # The paper takes a node with most of the weight to be the Hessian's null space, and skips it. The largest node
         # is never skipped.
-        is_curvature = (weights <= _MAJORITY_WEIGHT) | (nodes == largest)
-        is_candidate &= (weights > 0) & is_curvature
+        is_outside_null_space = (weights <= _MAJORITY_WEIGHT) | (nodes == edge)
+        is_candidate &= (weights > 0) & is_outside_null_space
         scores = -nodes
     else:
         scores = weights
 
     best_node = nodes[jnp.argmax(jnp.where(is_candidate, scores, -jnp.inf))]
     bulk = jnp.where(best_node > 0, best_node, jnp.nan)
-    return largest, jnp.maximum(bulk, largest / kappa_max)
+    return edge, jnp.maximum(bulk, edge / kappa_max)
 
 
 class CurvatureLearnerState(NamedTuple):
@@ -147,16 +154,18 @@ def curvature_learner(
 
         from fallline.parts.curvature import hessian
 
-        update = curvature_learner()
-        state = update.init(params)
+        optimizer = curvature_learner()
+        state = optimizer.init(params)
         for batch in batches:
             if step % every == 0:  # also before the first step
                 state = refresh(state, hessian(loss, params, batch), key, params)
-            updates, state = update.update(grad(loss)(params, batch), state)
+            updates, state = optimizer.update(grad(loss)(params, batch), state)
 
     **Arguments:** `learning_rate`, `momentum`: used until the first `refresh` (our choice, not the paper's). Only
-    `init` reads them, so changing them later by `optax.inject_hyperparams` has no effect. `minimize` does not call
-    `refresh`; without `learning_rate` it changes the variables of a small problem so that the default suits it.
+    `init` reads them, so changing them later by `optax.inject_hyperparams` has no effect.
+
+    `minimize` does not call `refresh`. If you give no `learning_rate` and the problem has few variables, `minimize`
+    measures the curvature and rescales the variables to match the default learning rate.
 
     **Raises:** `InputError` for a negative rate, or a momentum outside [0, 1); in `init`, for parameters not real.
     """
@@ -167,10 +176,10 @@ def curvature_learner(
         check_real_arrays("params", params)
         dtype = trees.real_dtype(params)
         return CurvatureLearnerState(
-            learning_rate=jnp.asarray(plain(learning_rate), dtype),
+            learning_rate=jnp.asarray(plain(learning_rate), dtype),  # `plain` converts a default value to float
             momentum=jnp.asarray(momentum, dtype),
-            largest=jnp.zeros((), dtype),
-            bulk=jnp.zeros((), dtype),
+            largest=jnp.zeros((), dtype),  # the Hessian's largest eigenvalue, which `refresh` measures
+            bulk=jnp.zeros((), dtype),  # a typical eigenvalue, which `refresh` measures
             trace=jax.tree.map(lambda leaf: jnp.zeros_like(leaf, at_least_float32_dtype(leaf)), params),
         )
 
@@ -183,9 +192,11 @@ def curvature_learner(
         steps = jax.tree.map(lambda buffer: -state.learning_rate * buffer, trace)
         return trees.cast_like(steps, updates), state._replace(trace=trace)
 
-    # With the default learning rate, `tunable` lets `minimize` rescale the variables to suit it.
     transformation = make_transformation(init, update)
-    return tunable(transformation, _ASSUMED_SCALES) if are_defaults(learning_rate) else transformation
+    if are_defaults(learning_rate):
+        # This mark asks `minimize` to rescale the problem to the scales for which the default was chosen.
+        return tunable(transformation, _ASSUMED_SCALES)
+    return transformation
 
 
 def refresh(
@@ -201,17 +212,22 @@ def refresh(
 ) -> PyTree:
     """Measure the Hessian's spectrum, and return the state with a learning rate and a momentum that suit it.
 
-    They follow from the largest eigenvalue λ₁ and a typical one λ_b, by `edge_and_bulk` and `polyak_pair`. The momentum
-    buffer is kept. The function can be used inside `jit`.
+    The largest eigenvalue λ₁ and a typical eigenvalue λ_b give Polyak's optimal settings for the heavy-ball method:
+
+        learning rate = safety · (2 / (√λ₁ + √λ_b))²,   momentum = ((√λ₁ − √λ_b) / (√λ₁ + √λ_b))²
+
+    The momentum buffer is kept. The function can be used inside `jit`.
 
     **Arguments:**
     - `state`: of `curvature_learner`, or of a chain that contains it; `key`: a new one for every call.
     - `product`: `v -> H v` on the current batch, with the batch size of the training: `hessian(loss, params, batch)`.
-    - `params`: an example of the shapes and dtypes of v; by default the buffer.
-    - `steps` m: the number of products, at most the number of parameters; `kappa_max`: the largest λ₁/λ_b, at least 1.
+    - `params`: a pytree with the shapes and dtypes of v. By default these are taken from the momentum buffer.
+    - `steps`: the number of Hessian–vector products, which is limited to the number of parameters.
+    - `kappa_max`: the largest allowed ratio λ₁/λ_b, at least 1.
     - `safety`: a factor for the learning rate, in (0, 1].
-    - `rule`: `"polyak"`; `"smallest"`, the same with the paper's λ_b; or
-      `"inverse"`: the learning rate is 1/λ₁, without `safety`, and the momentum is kept.
+    - `rule`: `"polyak"` takes as λ_b the positive eigenvalue of largest weight in a Lanczos quadrature. `"smallest"`
+      takes the smallest positive eigenvalue outside the null space, as the paper does. `"inverse"` sets the learning
+      rate to 1/λ₁, without `safety`, and keeps the momentum.
 
     **Raises:** `InputError` for `steps` below 1, `kappa_max` below 1, `safety` outside (0, 1], another rule, or a
     state that holds no learner, or several.
@@ -228,20 +244,21 @@ def refresh(
     # Run Lanczos' method on vectors shaped like the parameters, as the momentum buffer `trace` is.
     template = learner.trace if params is None else params
     quadrature = lanczos_quadrature(product, template, key, min(steps, trees.flat_size(template)))
-    largest, bulk = edge_and_bulk(quadrature, kappa_max, smallest=rule == "smallest")
+    uses_smallest_eigenvalue = rule == "smallest"
+    largest_eigenvalue, typical_eigenvalue = edge_and_bulk(quadrature, kappa_max, smallest=uses_smallest_eigenvalue)
     if rule == "inverse":
-        pair = PolyakPair(1 / largest, learner.momentum)
+        pair = PolyakPair(learning_rate=1 / largest_eigenvalue, momentum=learner.momentum)
     else:
-        pair = _compute_polyak_pair(largest, bulk, safety)
+        pair = _compute_polyak_pair(largest_eigenvalue, typical_eigenvalue, safety)
 
     # Without a finite, positive curvature the previous pair is kept.
-    is_usable = jnp.isfinite(largest) & (largest > 0)
+    is_usable = jnp.isfinite(largest_eigenvalue) & (largest_eigenvalue > 0)
     dtype = learner.learning_rate.dtype
     leaves[index] = learner._replace(
         learning_rate=jnp.where(is_usable, pair.learning_rate, learner.learning_rate).astype(dtype),
         momentum=jnp.where(is_usable, pair.momentum, learner.momentum).astype(dtype),
-        largest=largest.astype(dtype),
-        bulk=bulk.astype(dtype),
+        largest=largest_eigenvalue.astype(dtype),
+        bulk=typical_eigenvalue.astype(dtype),
     )
     return jax.tree.unflatten(structure, leaves)
 

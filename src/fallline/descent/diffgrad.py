@@ -148,8 +148,8 @@ def diffgrad(
     schedule; `weight_decay` adds that multiple of the parameters to the gradient, as the official code does. For
     decoupled decay chain `optax.add_decayed_weights` after `scale_by_diffgrad`.
 
-    Without `learning_rate`, `eps`, `weight_decay` and `friction`, `minimize` changes the variables of a small problem
-    so that the defaults suit it.
+    If you keep the defaults of `learning_rate`, `eps`, `weight_decay` and `friction`, and the problem has few
+    variables, `minimize` measures the curvature and rescales the variables to match the default learning rate.
 
     **Returns:** an Optax transformation.
 
@@ -169,6 +169,9 @@ def diffgrad(
     check_rate_or_schedule("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)
 
+    # Default arguments have a marker type, which `are_defaults` detects and `plain` converts to float.
+    has_default_rate_and_eps = are_defaults(learning_rate, eps)
+
     # Without weight decay, `update` can be called without the parameters.
     has_weight_decay = may_be_positive(weight_decay)
     transformation = optax.chain(
@@ -177,6 +180,7 @@ def diffgrad(
         optax.scale_by_learning_rate(plain(learning_rate)),
     )
 
-    # With the default settings, `tunable` lets `minimize` rescale the variables to suit them.
-    has_only_defaults = are_defaults(learning_rate, eps) and not has_weight_decay and friction is None
-    return tunable(transformation, _ASSUMED_SCALES) if has_only_defaults else transformation
+    if has_default_rate_and_eps and not has_weight_decay and friction is None:
+        # This mark asks `minimize` to rescale the problem to the scales for which the defaults were chosen.
+        return tunable(transformation, _ASSUMED_SCALES)
+    return transformation

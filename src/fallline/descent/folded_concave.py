@@ -83,7 +83,9 @@ class _Folded(Prox):
         return jax.tree.map(lambda leaf: self.slope(promote_to_float32(leaf)).astype(jnp.result_type(leaf)), x)
 
     def __call__(self, v: PyTree, step: ArrayLike) -> PyTree:
-        """Apply the proximal map: minimize p(t) + (t − v)² / (2 step) in each entry, where p is the penalty.
+        """Apply the proximal map of the penalty p, multiplied by its `weight`, to each entry of v.
+
+            result = argmin_t  weight · p(t) + (t − v)² / (2 step)
 
         **Raises:** `InputError` for a step that is too large for a unique result. If the step is traced, the result is
         NaN instead.
@@ -91,7 +93,8 @@ class _Folded(Prox):
         _check_real(v)
         step = cast(Scalar, step)
 
-        # The penalty plus weak_convexity · t²/2 is convex, so the subproblem is strongly convex if this is below 1.
+        # The curvature of weight · p is at least −`weak_convexity`, and the quadratic term adds the curvature 1/step.
+        # So the subproblem is strongly convex if step · weak_convexity < 1.
         relative_step = step * self.weak_convexity
         if not is_traced(relative_step):
             check_positive("step", step)
@@ -103,8 +106,10 @@ class _Folded(Prox):
         is_valid = (relative_step < 1) & (step > 0)
 
         def shrink(leaf: Array) -> Array:
-            minimizer = self.minimizer(promote_to_float32(leaf), step * self.weight)
-            return jnp.where(is_valid, minimizer, jnp.nan).astype(jnp.result_type(leaf))
+            """Solve the subproblem in closed form for each entry. The solution depends only on step · weight."""
+            weighted_step = step * self.weight
+            proximal_point = self.minimizer(promote_to_float32(leaf), weighted_step)
+            return jnp.where(is_valid, proximal_point, jnp.nan).astype(jnp.result_type(leaf))
 
         return jax.tree.map(shrink, v)
 

@@ -37,6 +37,9 @@ __all__ = [
 
 _FULL_PRECISION = jax.lax.Precision.HIGHEST  # accelerators would round the factors of a product to fewer bits
 
+_DAMPING_GROWTH = 4  # the factor by which each retry of a failed factorization raises the extra damping
+_ROUNDING_EPSILONS = 4  # the rounding error that is assumed for a Gram matrix K, in units of ε tr K
+
 
 class GramWindow(NamedTuple):
     """The last m vectors as rows, their Gram matrix K, and the index of the oldest row, which is replaced next."""
@@ -62,8 +65,11 @@ def write(window: GramWindow, vector: Float[Array, " d"]) -> GramWindow:
 def damped_cholesky(gram: Float[Array, "m m"], damping: Scalar) -> Float[Array, "m m"]:
     """Compute the lower Cholesky factor of K + `damping` I, where K is a Gram matrix.
 
-    If rounding makes the factorization fail, it is repeated with an extra damping of 16 ε tr K, where ε is the machine
-    precision, and then with four times as much each time.
+    If rounding makes the factorization fail, it is repeated with extra damping. Retry k = 1, 2, … adds
+
+        _DAMPING_GROWTH^k · rounding error,
+
+    where the rounding error of K is a small multiple of the machine precision times the trace of K.
     """
     identity = jnp.eye(len(gram), dtype=gram.dtype)
     trace = jnp.trace(gram)
@@ -79,12 +85,14 @@ def damped_cholesky(gram: Float[Array, "m m"], damping: Scalar) -> Float[Array, 
 
     def retry(carry: tuple[Array, Array]) -> tuple[Array, Array]:
         previous_damping, _ = carry
-        extra_damping = 4 * previous_damping
+        extra_damping = _DAMPING_GROWTH * previous_damping
         return extra_damping, factorize(extra_damping)
 
-    # The first attempt has no extra damping. Each retry begins by multiplying this level by 4.
-    rounding_level = 4 * jnp.finfo(gram.dtype).eps * trace
-    _, factor = jax.lax.while_loop(should_retry, retry, (rounding_level, factorize(0)))
+    first_factor = factorize(extra_damping=0)
+
+    # The rounding error is the term k = 0 of the geometric sequence of dampings, from which the retries continue.
+    rounding_error = _ROUNDING_EPSILONS * jnp.finfo(gram.dtype).eps * trace
+    _, factor = jax.lax.while_loop(should_retry, retry, (rounding_error, first_factor))
     return factor
 
 

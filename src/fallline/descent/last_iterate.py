@@ -153,18 +153,25 @@ def last_iterate_schedule(
     strong_part: Literal["f", "h"] = "f",
     moment: float = 2.0,
 ) -> optax.Schedule:
-    """Build an Optax schedule of step sizes η_t for minimizing f + h. Its count is t − 1.
+    """Build an Optax schedule of the step sizes η_1, η_2, … for minimizing f + h. Optax's count 0 gives η_1.
 
-    The module's docstring has the formula of each kind.
+    Three kinds of schedule are for convex objectives. With noise of finite variance, their step sizes are
+
+        "decreasing": η / √t,   "constant": η / √T,   "linear": η (T − t + 1) / T^1.5.
+
+    The kinds "strong", "strong_twice" and "strong_two_phase" are for strongly convex objectives, and fall like 1/(μt).
+    The module's docstring has the exact formulas.
 
     **Arguments:**
-    - `learning_rate`: η > 0, about √(D₁ / (M² + σ²)), for the convex kinds "decreasing", "constant" and "linear".
+    - `learning_rate`: η > 0, for a convex objective. A good value is √(D₁ / (M² + σ²)). Here D₁ is the Bregman distance
+      from the start to the solution, M bounds the jumps of the subgradient, and σ² is the variance of the noise.
     - `steps`: the total number T ≥ 1, which "constant", "linear" and "strong_two_phase" need.
     - `kind`: by default "strong" if `strong_convexity` is given, else "linear" if `steps` is, and else "decreasing".
-    - `smoothness`: L ≥ 0; 0 if f is not smooth or L is unknown: then nothing limits the steps.
-    - `strong_convexity`: μ > 0 relative to the mirror map, for "strong", "strong_twice" and "strong_two_phase".
+    - `smoothness`: the Lipschitz constant L ≥ 0 of ∇f, which gives an upper limit for the step sizes. Pass 0, for no
+      limit, if f is not smooth or L is unknown.
+    - `strong_convexity`: μ > 0 relative to the mirror map, for a strongly convex objective.
     - `strong_part`: which part is strongly convex, "f" or "h".
-    - `moment`: the order p in (1, 2] of the noise's finite moment, for the convex kinds.
+    - `moment`: the order p in (1, 2] of the noise's finite moment, for a convex objective.
 
     **Raises:** `InputError` for what is missing, not used by that kind, or out of range.
     """
@@ -204,12 +211,20 @@ def prox_mirror(
 ) -> optax.GradientTransformation:
     """Take composite mirror descent steps, with the mirror map ψ, the regularizer h and step sizes from `schedule`.
 
-    The update is the whole step including its sign, so put nothing after it in a chain; and it needs the parameters.
-    `mirror` is ψ, by default `Euclidean()`, and `prox` is h, by default `Zero()`. Other mirror maps store the dual
-    point ∇ψ(x) in the state, so that changes of the parameters by other code between two steps are undone.
+    The update is the whole step including its sign, so this must be the last transformation of a chain. `update` needs
+    the parameters.
 
-    **Raises:** `InputError` where `mirror` has no closed step with `prox`, or a constant step size is negative; in
-    `init`, for parameters that are not floating or where ψ has no gradient; in `update`, without parameters.
+    **Arguments:**
+    - `mirror`: the mirror map ψ, by default `Euclidean()`.
+    - `prox`: the regularizer h, by default `Zero()`.
+
+    With a mirror map other than `Euclidean()`, each step continues from the dual point ∇ψ(x) in the state. So do not
+    change the parameters between two steps: the next step would discard that change.
+
+    **Raises:** `InputError`
+    - here, if the step has no closed form for this ψ and h, or if a constant step size is negative,
+    - in `init`, if the parameters are not floating-point numbers, or ψ has no gradient at them,
+    - in `update`, if the parameters are missing.
     """
     check_rate_or_schedule("schedule", schedule)
     if not isinstance(mirror, Mirror | None):
@@ -217,27 +232,28 @@ def prox_mirror(
         raise InputError("mirror", got, expected="a mirror map such as Euclidean(), from fallline.parts.mirror")
     psi = Euclidean() if mirror is None else mirror
     h = Zero() if prox is None else prox
-    psi.check(h)
+    psi.check(h)  # Refuse a regularizer for which the mirror step has no closed form.
 
     def init(params: PyTree) -> ProxMirrorState:
         psi.check_start(params)
-        stores_dual = psi.dual
-        return ProxMirrorState(count=jnp.zeros((), jnp.int32), dual=psi.gradient(params) if stores_dual else None)
+        should_store_dual_point = psi.dual
+        dual_point = psi.gradient(params) if should_store_dual_point else None
+        return ProxMirrorState(count=jnp.zeros((), jnp.int32), dual=dual_point)
 
     def update(updates: PyTree, state: ProxMirrorState, params: PyTree | None = None) -> tuple[PyTree, ProxMirrorState]:
         """Step in the dual space, map the result back by (∇ψ)⁻¹, and return the change of the parameters."""
         if params is None:
             raise InputError("params", got=None, expected="the parameters: update(updates, state, params)")
 
-        stores_dual = psi.dual
+        should_store_dual_point = psi.dual
         step_size = schedule(state.count) if callable(schedule) else schedule
-        dual = state.dual if stores_dual else psi.gradient(params)
-        new_dual = psi.step(dual, updates, step_size, h)
-        new_params = psi.inverse(new_dual)
+        dual_point = state.dual if should_store_dual_point else psi.gradient(params)
+        new_dual_point = psi.step(dual_point, updates, step_size, h)
+        new_params = psi.inverse(new_dual_point)
 
         steps = jax.tree.map(lambda new, old, g: (new - old).astype(g.dtype), new_params, params, updates)
         count = jnp.asarray(optax.safe_increment(state.count))
-        return steps, ProxMirrorState(count=count, dual=new_dual if stores_dual else None)
+        return steps, ProxMirrorState(count=count, dual=new_dual_point if should_store_dual_point else None)
 
     return make_transformation(init, update)
 

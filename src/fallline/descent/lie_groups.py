@@ -245,7 +245,7 @@ class LowRank(_Ranked):
         return x - U @ jnp.linalg.solve(capacitance, V.T @ x)
 
     def update(self, fit: Fit, v: Array, h: Array, step: Scalar, normalizer: Normalizer, key: Array) -> Fit:
-        """Take one gradient step that fits a low-rank preconditioner to a random vector v and its image h.
+        """Take one gradient step that fits a low-rank preconditioner to a random vector v and a product h such as Hv.
 
         The preconditioner is P = QᵀQ with Q = (I + UVᵀ) diag(d), and `fit` is the triple (U, V, d). The step reduces
 
@@ -257,21 +257,27 @@ class LowRank(_Ranked):
         """
         U, V, d = fit
         rule = _StepRule(step, normalizer)
-        a = self.times(fit, h)
-        b = self._solve(V, U, v / d)  # `_solve(V, U, x)` is (I + VUᵀ)⁻¹ x
+        a = self.times(fit, h)  # Q h
+        b = self._solve(V, U, v / d)  # Q⁻ᵀ v = (I + VUᵀ)⁻¹ (v / d)
 
-        # d follows the diagonal of the right relative gradient P h hᵀ − v (P⁻¹v)ᵀ.
-        h_term = d * (a + V @ (U.T @ a)) * h  # (P h) ⊙ h
-        v_term = v * self._solve(U, V, b) / d  # v ⊙ (P⁻¹ v)
+        # The gradient with respect to log d is (P h) ⊙ h − v ⊙ (P⁻¹ v), where P h = Qᵀ a and P⁻¹ v = Q⁻¹ b.
+        P_h = d * (a + V @ (U.T @ a))
+        d_times_P_inverse_v = self._solve(U, V, b)  # (I + UVᵀ)⁻¹ b
+        h_term = P_h * h
+        v_term = v * d_times_P_inverse_v / d
         d_gradient = h_term - v_term
-        d_rate = rule.normalize_diagonal(d_gradient, jnp.max(jnp.abs(h_term) + jnp.abs(v_term)))
+        d_gradient_bound = jnp.max(jnp.abs(h_term) + jnp.abs(v_term))
+        d_rate = rule.normalize_diagonal(d_gradient, d_gradient_bound)
         new_d = d - d_rate * d_gradient * d
 
-        # U and V follow the left relative gradient aaᵀ − bbᵀ, each applied to the other factor.
-        U_gradient, U_rate = _project_gradient(a, b, V, rule)
-        new_U = U - U_rate * U_gradient @ (jnp.eye(self.rank, dtype=new_d.dtype) + V.T @ U)
-        V_gradient, V_rate = _project_gradient(a, b, U, rule)
-        new_V = V - V_rate * (V_gradient + V @ (U.T @ V_gradient))
+        # For a change Q ← (I + E) Q, the gradient with respect to E is G = aaᵀ − bbᵀ.
+        # The choice E = −rate · G V Vᵀ changes only U, by −rate · G V (I + VᵀU).
+        G_V, U_rate = _project_gradient(a, b, V, rule)
+        new_U = U - U_rate * G_V @ (jnp.eye(self.rank, dtype=new_d.dtype) + V.T @ U)
+
+        # The choice E = −rate · U Uᵀ G changes only V, by −rate · (I + VUᵀ) G U.
+        G_U, V_rate = _project_gradient(a, b, U, rule)
+        new_V = V - V_rate * (G_U + V @ (U.T @ G_U))
 
         # Each of these two steps assumes that the other factor is fixed.
         moves_U = jax.random.bernoulli(key)
@@ -346,14 +352,14 @@ class SparseLU(_Ranked):
         x1 = solve_triangular(u1, w1 - u2 @ x2)
         return jnp.concatenate([x1, x2])
 
-    def _update_lower(self, fit: Fit, a: Array, b: Array, rule: _StepRule) -> Fit:
+    def _update_lower(self, factors: Fit, a: Array, b: Array, rule: _StepRule) -> Fit:
         """Take one gradient step L ← L − rate · G L on the lower factor of Q = LU, and return its new blocks.
 
-        L = [L₁ 0; L₂ diag(l₃)], and (L₁, L₂, l₃) are the first three arrays of `fit`. G is aaᵀ − bbᵀ restricted to the
-        same blocks, where a = Q h and b = Q⁻ᵀ v for a random vector v and its image h. `rule` turns measures of the
-        size of G into the rate.
+        `factors` holds the blocks of L = [L₁ 0; L₂ diag(l₃)], followed by the blocks of U. G is aaᵀ − bbᵀ restricted to
+        the nonzero pattern of L. Here a = Q h and b = Q⁻ᵀ v, for a random vector v and a product h such as the
+        Hessian–vector product Hv. `rule` computes the rate from the size of G.
         """
-        l1, l2, l3 = fit[:3]
+        l1, l2, l3, _u1, _u2, _u3 = factors
         a1, a2 = self._split(a)
         b1, b2 = self._split(b)
 
@@ -363,22 +369,23 @@ class SparseLU(_Ranked):
         diagonal = a2**2 - b2**2
 
         max_entry, spectral_norm = _measure_bordered_matrix(corner, border, diagonal)
-        rate = rule.normalize(max_entry, spectral_norm, a @ a + b @ b)
+        norm_bound = a @ a + b @ b  # ‖aaᵀ − bbᵀ‖ ≤ ‖a‖² + ‖b‖²
+        rate = rule.normalize(max_entry=max_entry, spectral_norm=spectral_norm, upper_bound=norm_bound)
         return (
             l1 - rate * corner @ l1,
             l2 - rate * (border @ l1 + diagonal[:, None] * l2),
             l3 - rate * diagonal * l3,
         )
 
-    def _update_upper(self, fit: Fit, v: Array, h: Array, w: Array, rule: _StepRule) -> Fit:
+    def _update_upper(self, factors: Fit, v: Array, h: Array, w: Array, rule: _StepRule) -> Fit:
         """Take one gradient step U ← U − rate · U G on the upper factor of Q = LU, and return its new blocks.
 
-        U = [U₁ U₂; 0 diag(u₃)], and (U₁, U₂, u₃) are the last three arrays of `fit`. G is p hᵀ − v wᵀ restricted to the
-        same blocks, where v is a random vector, h its image, p = P h and w = P⁻¹ v for the preconditioner P = QᵀQ.
-        `rule` turns measures of the size of G into the rate.
+        `factors` holds the blocks of L, followed by the blocks of U = [U₁ U₂; 0 diag(u₃)]. G is p hᵀ − v wᵀ restricted
+        to the nonzero pattern of U. Here v is a random vector, and h is a product such as the Hessian–vector product
+        Hv. For the preconditioner P = QᵀQ, p = P h and w = P⁻¹ v. `rule` computes the rate from the size of G.
         """
-        u1, u2, u3 = fit[3:]
-        p = self.precondition(fit, h)
+        _l1, _l2, _l3, u1, u2, u3 = factors
+        p = self.precondition(factors, h)
         p1, p2 = self._split(p)
         h1, h2 = self._split(h)
         v1, v2 = self._split(v)
@@ -389,9 +396,12 @@ class SparseLU(_Ranked):
         border = jnp.outer(p1, h2) - jnp.outer(v1, w2)
         diagonal = p2 * h2 - v2 * w2
 
-        norm = jnp.linalg.norm
+        # The function that measures G expects the border below the corner, so the border is transposed.
         max_entry, spectral_norm = _measure_bordered_matrix(corner, border.T, diagonal)
-        rate = rule.normalize(max_entry, spectral_norm, norm(p) * norm(h) + norm(v) * norm(w))
+        norm = jnp.linalg.norm
+        norm_bound = norm(p) * norm(h) + norm(v) * norm(w)  # an upper bound on ‖p hᵀ − v wᵀ‖
+        rate = rule.normalize(max_entry=max_entry, spectral_norm=spectral_norm, upper_bound=norm_bound)
+
         return (
             u1 - rate * u1 @ corner,
             u2 - rate * (u1 @ border + u2 * diagonal),
@@ -562,33 +572,36 @@ def _right_solve(side: Side, q: Array, x: Array) -> Array:
     return _left_solve_transposed(side, q, x.T).T
 
 
-def _update_factor(side: Side, q: Array, a: Array, b: Array, rule: _StepRule) -> Array:
+def _update_factor(pattern: Side, q: Array, a: Array, b: Array, rule: _StepRule) -> Array:
     """Take one gradient step on a Kronecker factor Q of a preconditioner, and return the new factor.
 
         Q ← Q − rate · G Q, where G is AAᵀ − BBᵀ restricted to the nonzero pattern of Q.
 
     **Arguments:**
-    - `side`: the pattern of Q: upper triangular ("dense"), "diagonal", or a diagonal and a last column ("normalize").
-    - `a`: A, the image of a random matrix, multiplied by the factors.
-    - `b`: B, the random matrix, multiplied by the inverse transposed factors.
+    - `pattern`: the nonzero pattern of Q. "dense" is a full upper triangle, "diagonal" is a diagonal, and "normalize"
+      is a diagonal plus a last column.
+    - `a`: A = Q Y Rᵀ, where R is the other Kronecker factor, and Y is a Hessian–vector product in matrix shape.
+    - `b`: B = Q⁻ᵀ V R⁻¹, where V is the random vector of that product in matrix shape.
     - `rule`: computes the rate from the size of G.
     """
-    if side == "dense":
+    if pattern == "dense":
         a_gram = upper_gram(a)  # the upper triangle of AAᵀ
         b_gram = upper_gram(b)
         gradient = a_gram - b_gram
         rate = rule.normalize(
             max_entry=jnp.max(jnp.abs(gradient)),
             spectral_norm=_estimate_spectral_norm(gradient),
-            upper_bound=_estimate_symmetric_spectral_norm(a_gram + b_gram),
+            upper_bound=_estimate_symmetric_spectral_norm(a_gram + b_gram),  # ‖AAᵀ − BBᵀ‖ ≤ ‖AAᵀ + BBᵀ‖
         )
         return q - rate * upper_product(gradient, q)
 
-    if side == "diagonal":
+    if pattern == "diagonal":
         a_squares = jnp.sum(a**2, axis=1)
         b_squares = jnp.sum(b**2, axis=1)
         gradient = a_squares - b_squares
-        return q - rule.normalize_diagonal(gradient, jnp.max(a_squares + b_squares)) * gradient * q
+        gradient_bound = jnp.max(a_squares + b_squares)
+        rate = rule.normalize_diagonal(gradient, gradient_bound)
+        return q - rate * gradient * q
 
     return _update_normalizing_factor(q, a, b, rule)
 
@@ -596,21 +609,33 @@ def _update_factor(side: Side, q: Array, a: Array, b: Array, rule: _StepRule) ->
 def _update_normalizing_factor(q: Array, a: Array, b: Array, rule: _StepRule) -> Array:
     """Take one gradient step Q ← Q − rate · G Q on a factor that has only a diagonal and a last column.
 
-    G is AAᵀ − BBᵀ restricted to these entries, and `rule` turns measures of its size into the rate. Row 0 of `q` and of
-    the result holds the diagonal, and row 1 the last column, with 0 in place of the entry on the diagonal.
+    G is AAᵀ − BBᵀ restricted to these entries.
+
+    **Arguments:**
+    - `q`: Q in two rows, the diagonal and the last column. The corner entry belongs to the diagonal, so the stored
+      column ends with 0. The result has the same layout.
+    - `a`: A = Q Y Rᵀ, where R is the other Kronecker factor, and Y is a Hessian–vector product in matrix shape.
+    - `b`: B = Q⁻ᵀ V R⁻¹, where V is the random vector of that product in matrix shape.
+    - `rule`: computes the rate from the size of G.
     """
     a_squares = jnp.sum(a**2, axis=1)
     b_squares = jnp.sum(b**2, axis=1)
     diagonal_gradient = a_squares - b_squares
-    column_gradient = (a @ a[-1] - b @ b[-1]).at[-1].set(0)
+    a_column = a @ a[-1]  # the last column of AAᵀ
+    b_column = b @ b[-1]
+    column_gradient = (a_column - b_column).at[-1].set(0)  # without the corner entry, as in `q`
 
     # The spectral norm of the gradient is at least the norm of any row, and that of the last column.
     max_row_norm = jnp.sqrt(jnp.max(diagonal_gradient**2 + column_gradient**2))
-    column_norm = jnp.linalg.norm(column_gradient.at[-1].set(diagonal_gradient[-1]))
+    column_with_corner = column_gradient.at[-1].set(diagonal_gradient[-1])
+    column_norm = jnp.linalg.norm(column_with_corner)
+
+    # By the triangle inequality, ‖G‖ is at most the norm of its diagonal part plus the norms of the two columns.
+    norm_bound = jnp.max(a_squares + b_squares) + jnp.linalg.norm(a_column) + jnp.linalg.norm(b_column)
     rate = rule.normalize(
         max_entry=jnp.maximum(jnp.max(jnp.abs(diagonal_gradient)), jnp.max(jnp.abs(column_gradient))),
         spectral_norm=jnp.maximum(max_row_norm, column_norm),
-        upper_bound=jnp.max(a_squares + b_squares) + jnp.linalg.norm(a @ a[-1]) + jnp.linalg.norm(b @ b[-1]),
+        upper_bound=norm_bound,
     )
 
     diagonal = q[0]

@@ -176,11 +176,18 @@ def m_fac(
 ) -> optax.GradientTransformation:
     """M-FAC (Frantar, Kurtic and Alistarh 2021). The official code's defaults are m = 1024 and λ = 1e-5.
 
-    **Arguments:** `m`, `lam`, `momentum` and `sparse` as for `scale_by_m_fac`; `learning_rate` η, a number or a
-    schedule; `weight_decay` adds that multiple of the parameters to the gradient before it enters the window, as the
-    official code does. From 10,000 parameters on, the default `lam` falls with a constant η, from a tenth of the first
-    gradient's squared norm at η = 1e-2 to 1e-4 of it at η = 1e-3. Without `learning_rate`, `lam`, `weight_decay` and
-    `sparse`, `minimize` changes the variables of a small problem so that the defaults suit it.
+    **Arguments:**
+    - `learning_rate`: η, a number or a schedule.
+    - `m`, `lam`, `momentum`, `sparse`: as for `scale_by_m_fac`. `m` is the number of stored gradients, and `lam` is the
+      damping λ.
+    - `weight_decay`: this multiple of the parameters is added to the gradient before the gradient is stored, as in the
+      official code.
+
+    With 10,000 parameters or more and a constant η, the default damping depends on η. For the first gradient g it is
+    0.1 ‖g‖² at η = 1e-2, and falls to 1e-4 ‖g‖² at η = 1e-3.
+
+    If you keep the defaults of `learning_rate`, `lam`, `weight_decay` and `sparse`, and the problem has few variables,
+    `minimize` measures the curvature and rescales the variables to match the default learning rate.
 
     **Returns:** an Optax transformation.
 
@@ -201,18 +208,22 @@ def m_fac(
     check_rate_or_schedule("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)
 
+    # A default argument has a marker type, which `are_defaults` detects and `plain` converts to float.
+    has_default_rate = are_defaults(learning_rate)
+    constant_rate = None if callable(learning_rate) else plain(learning_rate)
+
     # Without weight decay, `update` can be called without the parameters.
     has_weight_decay = may_be_positive(weight_decay)
-    constant_rate = None if callable(learning_rate) else plain(learning_rate)
     transformation = optax.chain(
         optax.add_decayed_weights(weight_decay) if has_weight_decay else optax.identity(),
         _make_scaling(m, lam, momentum, sparse, learning_rate=constant_rate),
         optax.scale_by_learning_rate(plain(learning_rate)),
     )
 
-    # With the default settings, `tunable` lets `minimize` rescale the variables to suit them.
-    has_only_defaults = are_defaults(learning_rate) and lam is None and not has_weight_decay and not sparse
-    return tunable(transformation, _ASSUMED_SCALES) if has_only_defaults else transformation
+    if has_default_rate and lam is None and not has_weight_decay and not sparse:
+        # This mark asks `minimize` to rescale the problem to the scales for which the defaults were chosen.
+        return tunable(transformation, _ASSUMED_SCALES)
+    return transformation
 
 
 def resolve_window_size(m: int | None, d: int, bytes_per_entry: int) -> int:

@@ -122,21 +122,22 @@ class InverseFisher(eqx.Module):
             if not is_traced(index) and index >= self.d:
                 raise InputError(name, got=index, expected=f"below the number of variables, {self.d}")
 
-        # `least` has the shape (blocks, block size). If `dense`, `factors` holds the inverses of the blocks themselves.
-        block_size = self.least.shape[1]
+        min_diagonal = self.least  # the lower bounds 1 / F_kk on the diagonal of F⁻¹, with one row for each block
+        _num_blocks, block_size = min_diagonal.shape
         block = k // block_size
         row = k % block_size
         column = l % block_size
         is_diagonal = k == l
         if self.dense:
-            value = self.factors[block, row, column]
+            inverse_blocks = self.factors  # Dense storage holds the inverse of each block itself.
+            value = inverse_blocks[block, row, column]
         else:
-            V = self.factors[block]  # the inverse of the block is (I − Vᵀ V)/λ
-            value = (is_diagonal - jnp.dot(V[:, row], V[:, column], precision=_FULL_PRECISION)) / self.lam
+            V = self.factors[block]  # Low-rank storage holds V, and the inverse of the block is (I − Vᵀ V)/λ.
+            identity_entry = is_diagonal  # 1 on the diagonal, and 0 elsewhere
+            value = (identity_entry - jnp.dot(V[:, row], V[:, column], precision=_FULL_PRECISION)) / self.lam
 
-        # Rounding must not take a diagonal entry below its bound 1 / F_kk, which `least` holds.
-        lower_bound = self.least[block, row]
-        value = jnp.where(is_diagonal, jnp.maximum(value, lower_bound), value)
+        # Rounding must not take a diagonal entry below its bound.
+        value = jnp.where(is_diagonal, jnp.maximum(value, min_diagonal[block, row]), value)
         return jnp.where(block == l // block_size, value, 0)
 
     def diagonal(self) -> Float[Array, " d"]:
@@ -253,26 +254,36 @@ def m_fac_prune(
 ) -> Pruned:
     """Prune by M-FAC's optimal brain surgeon (Frantar, Kurtic and Alistarh 2021), without training between the steps.
 
+    Each pruning step estimates the curvature by the damped Fisher matrix λI + (1/m) Σ g gᵀ of m gradients g. It then
+    removes the least important weights, and adjusts the remaining weights to make up for them.
+
     **Arguments:**
-    - `params`: the parameters of a trained model; or a `torch.nn.Module`, of which the result has a pruned copy.
-    - `gradients`: a traceable function `(params, j) -> gradients`: like the parameters with a leading axis of m, for
-      single examples or minibatches. It is called once for each pruning step j = 0, 1, …. For a module it
-      returns the m losses instead, as scalar tensors: best from a generator, so that one graph exists at a time.
-    - `sparsity`: the fraction of the prunable weights to remove, in [0, 1); `recomputations`: n, by default 16.
-    - `lam`, `block`: as for `inverse_fisher`; blocks consist of the weights that are left.
-    - `mask`: booleans like `params`, True for weights that are left so far; by default all.
-    - `prunable`: a boolean for each leaf; by default True for those with two axes or more: biases are not pruned.
-    - `layerwise`: whether a module is pruned a few layers at a time, each to the same sparsity, in bounded memory; by
-      default above 2²² parameters. `gradients` is then called for each 2²⁶ weights in each step, and their gradients
-      go to a temporary file. The defaults change to n = 2, blocks of 8m, and half the mean squared gradient for λ;
-      embeddings and the head of a language model stay.
+    - `params`: the parameters of a trained model, or a `torch.nn.Module`. The result has a pruned copy of a module.
+    - `gradients`: a traceable function `(params, j) -> gradients`, which is called once for each pruning step
+      j = 0, 1, …. It returns m gradients of single examples or minibatches, stacked on a leading axis.
+    - `sparsity`: the fraction of the prunable weights to remove, in [0, 1).
+    - `recomputations`: the number of pruning steps, by default 16.
+    - `lam`, `block`: the damping λ and the size of the Fisher matrix's diagonal blocks, as for `inverse_fisher`. The
+      blocks are formed from the weights that have not been pruned yet.
+    - `mask`: booleans like `params`, True for the weights that have not been pruned yet. By default all are True.
+    - `prunable`: a boolean for each leaf. By default it is True for leaves with two axes or more, which spares biases.
+    - `layerwise`: whether a module is pruned a few layers at a time. The default is True above 2²² parameters.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, which act between the pruning steps.
 
-    For a module `mask` and `prunable` are dictionaries by name. Otherwise `gradients` is compiled once for each
-    call, and the function can be used inside `jit` and `vmap` too.
+    With a pytree, `gradients` is compiled once for each call, and `m_fac_prune` also works inside `jit` and `vmap`.
+
+    With a PyTorch module, `mask` and `prunable` are dictionaries by parameter name. `gradients` then returns the m
+    losses as scalar tensors, and `m_fac_prune` differentiates them. A generator keeps only one graph in memory.
+
+    Layerwise pruning needs only bounded memory, and differs in these ways:
+    - Each layer gets the same sparsity.
+    - The weights are processed in groups of 2²⁶. Each step calls `gradients` once for each group, and keeps the
+      group's gradients in a temporary file.
+    - The defaults are 2 pruning steps, blocks of 8m weights, and half the mean squared gradient for λ.
+    - By default, embeddings and the output layer of a language model are not pruned.
 
     **Raises:** `InputError` for values out of range, for a `sparsity` below that of `mask`, for pytrees and gradients
-    that do not fit, and where the gradients and their factors are larger than memory.
+    that do not fit, and if the gradients and the factorization of their Fisher matrix do not fit in memory.
     """
     check_fraction("sparsity", sparsity)
     check_options(options, WatchOptions)
@@ -349,17 +360,18 @@ class _PrunableModel:
         """
         model = self.torch_model
         assert model is not None
+        generate_losses = self.gradients  # For a PyTorch module, the user's function yields losses.
+
+        # Combine the prunable weights with the other parameters, in the order of the module's layers.
         params = self.unflatten(weights)
-        flat_params = np.concatenate([np.ravel(params[layer.name]) for layer in model.layers])
+        all_parameters = model.point(np.concatenate([np.ravel(params[layer.name]) for layer in model.layers]))
 
         rows: list[np.ndarray] = []
-
-        # `using_parameters` loads the parameters into the module, `flat_gradient_of` differentiates a loss, and
-        # `split_by_name` splits the flat gradient by parameter. The graph is retained, since the losses may share it.
-        with model.using_parameters(model.point(flat_params), j):
-            for loss in iterate_losses(self.gradients(model.module, j)):
-                gradient = model.split_by_name(model.flat_gradient_of(loss, retain=True))
-                prunable_leaves = jax.tree.leaves(eqx.filter(gradient, self.is_prunable))
+        with model.using_parameters(all_parameters, j):
+            for loss in iterate_losses(generate_losses(model.module, j)):
+                full_gradient = model.flat_gradient_of(loss, retain=True)  # The losses may share one graph.
+                gradient_by_name = model.split_by_name(full_gradient)
+                prunable_leaves = jax.tree.leaves(eqx.filter(gradient_by_name, self.is_prunable))
                 rows.append(np.concatenate([leaf.ravel() for leaf in prunable_leaves]))
                 _check_memory(len(rows), rows[0].size, block_size, rows[0].dtype)
         return np.stack(rows).astype(weights.dtype, copy=False)
@@ -420,14 +432,22 @@ def _run_traced(
 
 
 def _run_host_loop(
-    model: _PrunableModel, weights: Array, mask: np.ndarray, kept_counts: np.ndarray, lam: float, block: int | None
+    model: _PrunableModel,
+    weights: Array,
+    mask: np.ndarray,
+    kept_counts: np.ndarray,
+    damping: float,
+    requested_block_size: int | None,
 ) -> tuple[Array, Array, int]:
     """Take the pruning steps in a Python loop that can be interrupted. Step j leaves `kept_counts[j]` weights.
 
+    `damping` is added to the diagonal of the Fisher matrix. `requested_block_size` is the size of that matrix's
+    diagonal blocks as the user gave it, which may be None.
+
     Return the flat weights, their mask, and the number of steps that were completed.
     """
-    compiled_gradients = AdaptiveEffortJit(model.jax_gradients)
-    block_size = _resolve_block_size(block, mask.size)
+    compiled_gradients = AdaptiveEffortJit(model.jax_gradients)  # a variant of `jax.jit`
+    block_size = _resolve_block_size(requested_block_size, mask.size)
 
     def step(state: tuple[Array, Array], number: int) -> tuple[Array, Array]:
         """Compute gradients at the current weights, and prune once with the Fisher matrix that they define."""
@@ -437,13 +457,15 @@ def _run_host_loop(
             gradients = compiled_gradients(weights, np.int32(j))
         else:
             gradients = model.torch_gradients(weights, j, block_size)
-        return _run_pruning_step(weights, mask, gradients, kept_counts[j], lam, block)
+        return _run_pruning_step(weights, mask, gradients, kept_counts[j], damping, requested_block_size)
 
-    # The loop's state is (weights, mask). `point` converts it to the parameters that the user's callbacks see.
+    def to_params(state: tuple[Array, Array]) -> PyTree:
+        """Return the parameters that the user's callback sees."""
+        weights, _ = state
+        return model.unflatten(weights)
+
     start = (jnp.where(mask, weights, 0), jnp.asarray(mask))
-    loop = run_host_loop(
-        "m_fac_prune", start, step, len(kept_counts), get_point=lambda state: model.unflatten(state[0])
-    )
+    loop = run_host_loop("m_fac_prune", start, step, steps=len(kept_counts), get_point=to_params)
     weights, final_mask = loop.state
     return weights, final_mask, loop.step
 

@@ -88,33 +88,36 @@ class Batch(NamedTuple):
     def accumulate_moments(
         self, j: Array, x: PyTree, value: Array, running_moments: Moments, *, by_coordinate: bool
     ) -> tuple[Array, Moments]:
-        """Add micro-batch j to the running sum `value` for the mean loss, and its gradients to `running_moments`.
+        """Add micro-batch j to the batch's mean loss and to the moments of its gradients, and return both.
 
-        Return the new sum and moments. The moments are the count, the mean and the squared deviations of the
-        per-example gradients, which are kept for each coordinate if `by_coordinate`, and else summed. The examples are
-        taken in chunks, so that their gradients stay in the processor's cache.
+        `value` is the sum of the losses so far, divided by the size of the whole batch. `running_moments` holds the
+        count, the mean and the squared deviations of the per-example gradients so far. The squared deviations are kept
+        for each coordinate if `by_coordinate`, and are otherwise summed.
         """
         rows, is_example = self.micro_batch(j)  # the mask is False for padding
 
-        # A dense layer's gradient is an outer product, and the total variance needs only its two factors. `factored`
-        # computes gradients in that form, or is None if full gradients are to be used.
-        factored = None if by_coordinate else _factor_gradient(self.problem, x, rows)
-        entries_per_example = trees.flat_size(x) if factored is None else factored.size
+        # A dense layer's gradient is an outer product u vᵀ, and summed deviations can be computed from u and v alone.
+        # If `factored_gradient` is None, full gradients are used instead.
+        factored_gradient = None if by_coordinate else _factor_gradient(self.problem, x, rows)
+        entries_per_example = trees.flat_size(x) if factored_gradient is None else factored_gradient.size
+
+        # The examples are taken in chunks, so that their gradients stay in the processor's cache.
         chunk_size = _choose_chunk_size(self._micro_batch_size, entries_per_example)
         chunks = jax.tree.map(lambda leaf: leaf.reshape(-1, chunk_size, *leaf.shape[1:]), (rows, is_example))
 
         def add_chunk(sums: tuple[Array, Moments], chunk: tuple[PyTree, Array]) -> tuple[tuple[Array, Moments], None]:
-            value, total_moments = sums
-            rows, is_example = chunk
-            if factored is None:
-                losses, gradients = _compute_losses_and_gradients(self.problem, x, rows)
-                chunk_moments = moments(gradients, is_example, by_coordinate=by_coordinate)
+            old_value, old_moments = sums
+            chunk_rows, chunk_mask = chunk
+            if factored_gradient is None:
+                losses, gradients = _compute_losses_and_gradients(self.problem, x, chunk_rows)
+                chunk_moments = moments(gradients, chunk_mask, by_coordinate=by_coordinate)
             else:
-                losses, chunk_moments = _compute_factored_moments(factored, x, rows, is_example)
+                losses, chunk_moments = _compute_factored_moments(factored_gradient, x, chunk_rows, chunk_mask)
 
-            value = value + jnp.sum(is_example * losses.astype(value.dtype)) / self.size
-            total_moments = trees.cast_like(merge(total_moments, chunk_moments), total_moments)
-            return (value, total_moments), None
+            whole_batch_size = self.size
+            new_value = old_value + jnp.sum(chunk_mask * losses.astype(old_value.dtype)) / whole_batch_size
+            new_moments = trees.cast_like(merge(old_moments, chunk_moments), old_moments)
+            return (new_value, new_moments), None
 
         sums, _ = jax.lax.scan(add_chunk, (value, running_moments), chunks)
         return sums
@@ -157,32 +160,36 @@ def _factor_gradient(problem: EmpiricalRisk, x: PyTree, rows: PyTree) -> Factore
 
 
 def _compute_factored_moments(
-    factored: FactoredGradient, x: PyTree, rows: PyTree, is_example: Array
+    factored_gradient: FactoredGradient, x: PyTree, rows: PyTree, is_example: Array
 ) -> tuple[Array, Moments]:
     """Compute the losses of the rows and the moments of their gradients, without forming the outer products.
 
-    `factored(x, row)` returns one example's loss, followed by the leaves of its gradient. Each leaf is either an array,
-    or the two `OuterProductFactors` of an outer product. The moments are the count, the mean and the total of the
-    squared deviations, over the rows that `is_example` marks as not being padding.
+    `factored_gradient(x, row)` returns one example's loss, followed by the leaves of its gradient. Each leaf is either
+    an array, or the two `OuterProductFactors` of an outer product. `is_example` is False for rows that are padding.
+
+    Return the losses, and the `Moments` of the real examples: their count, their mean gradient, and the sum of the
+    squared deviations from that mean.
     """
-    losses, *leaves = jax.vmap(factored, (None, 0))(x, rows)
+    losses, *leaves = jax.vmap(factored_gradient, (None, 0))(x, rows)
     weights = is_example.astype(trees.real_dtype(x))
     count = jnp.sum(weights)
 
     means = []
-    squares = jnp.zeros((), weights.dtype)
+    squared_deviations = jnp.zeros((), weights.dtype)
     for output_index, leaf in enumerate(leaves, start=1):  # output 0 is the loss
         if isinstance(leaf, OuterProductFactors):
-            mean, leaf_squares = _compute_outer_product_moments(leaf, weights, count)
-            means.append(factored.as_leaf(output_index, mean))  # in the layout of the parameter
+            mean, leaf_squared_deviations = _compute_outer_product_moments(leaf, weights, count)
+            mean_in_parameter_shape = factored_gradient.as_leaf(output_index, mean)
+            means.append(mean_in_parameter_shape)
         else:
-            # For complex parameters, JAX returns the conjugate of the direction of steepest ascent.
-            _, mean, leaf_squares = moments(jnp.conj(leaf), weights)
+            # An array leaf may be complex, and JAX then returns the conjugate of the direction of steepest ascent.
+            gradients = jnp.conj(leaf)
+            _count, mean, leaf_squared_deviations = moments(gradients, weights)
             means.append(mean)
-        squares += leaf_squares
+        squared_deviations += leaf_squared_deviations
 
     mean_gradient = jax.tree.unflatten(jax.tree.structure(x), means)
-    return jnp.asarray(losses), Moments(count, mean_gradient, squares)
+    return jnp.asarray(losses), Moments(count, mean_gradient, squared_deviations)
 
 
 def _compute_outer_product_moments(factors: OuterProductFactors, weights: Array, count: Array) -> tuple[Array, Array]:

@@ -111,7 +111,15 @@ class MultiBlock(Problem):
         A_last: _Matrices | None = None,
         lower_bound: float | None = None,
     ):
-        """Check the arguments, and bring the constraint to the form Σ_i A_i x_i + x_m = b."""
+        """Check the arguments, and bring the constraint to the form Σ_i A_i x_i + x_m = b.
+
+        **Arguments:**
+        - `block`: the function of each of the K blocks x_i, given by its proximal map.
+        - `last`: the smooth function of the last block x_m.
+        - `A`: the K matrices A_i, stacked to the shape (K, len(b), size of a block).
+        - `A_last`: the matrix in front of x_m, or None for the identity.
+        - `lower_bound`: a known lower bound on the objective.
+        """
         if not isinstance(block, Prox):
             raise InputError("block", got=type(block).__name__, expected="a Prox, such as SCAD(0.1)")
         if not isinstance(last, Problem) and not callable(last):
@@ -130,11 +138,12 @@ class MultiBlock(Problem):
 
         # The step sizes depend on the spectral norms of the single matrices, and of all of them side by side.
         xp = cast(ModuleType, jnp if isinstance(matrices, jax.Array) else np)
-        self.block_norm = xp.max(xp.linalg.norm(matrices, 2, axis=(1, 2)))
-        self.norm = xp.linalg.norm(xp.moveaxis(matrices, 1, 0).reshape(len(b), -1), 2)
+        single_norms = xp.linalg.norm(matrices, 2, axis=(1, 2))
+        self.block_norm = xp.max(single_norms)
+        side_by_side = xp.moveaxis(matrices, 1, 0).reshape(len(b), -1)  # [A_1 … A_K]
+        self.norm = xp.linalg.norm(side_by_side, 2)
 
-        # A dummy `Objective` is built only to check and convert the lower bound.
-        self.declared_bound = Objective(_zero, lower_bound=lower_bound).declared_bound
+        self.declared_bound = _check_lower_bound(lower_bound)
 
     @property
     def prices(self) -> Mapping[str, float]:
@@ -206,6 +215,11 @@ def _check_finite(argument: str, array: _Matrices) -> None:
         )
 
 
+def _check_lower_bound(lower_bound: float | None) -> Scalar | None:
+    """Check and convert the user's lower bound in the same way as `Objective` does."""
+    return Objective(_zero, lower_bound=lower_bound).declared_bound
+
+
 def _check_constraint(A: _Matrices, b: _Matrices) -> None:
     """Require finite arrays of the shapes (K, n, p) and (n,), none of them empty."""
     shape = np.shape(A)
@@ -267,7 +281,8 @@ class RaDual(eqx.Module):
     def check(self, problem: MultiBlock, x: Blocks) -> None:
         """Refuse a μ below the weak convexity of the blocks, and fewer inner steps than there are blocks.
 
-        Warn if the inner steps are fewer than a quarter of the default, with which the inner loop may stall or diverge.
+        Also warn if `inner_steps` is below a quarter of its default. With so few steps the inner loop may stall or
+        diverge.
         """
         weak_convexity = getattr(problem.block, "weak_convexity", 0.0)
         if self.mu is not None and float(weak_convexity) > float(self.mu) * (1 + _ROUNDING_SLACK):
@@ -284,6 +299,8 @@ class RaDual(eqx.Module):
             return
         steps = self.count_inner_steps(problem)
         default_steps = self.default_inner_steps(problem)
+
+        # Each inner step multiplies the error by a factor α < 1, so the default of 4/(1 − α) steps leaves about e⁻⁴.
         if steps < default_steps // 4:
             warn_user(
                 f"inner_steps: {int(steps)} may stall or diverge; {default_steps} = 4 / (1 − α) reduce the error to e⁻⁴"
@@ -362,21 +379,25 @@ class RaDual(eqx.Module):
     ) -> _InnerState:
         """Take primal–dual steps on the proximal model around `center`, and return the final state.
 
-        The constraint is Σ A_i x_i + x_m = b, where x_m is the last block. The state holds the multiplier of the
-        constraint as `dual`, and Σ A_i x_i as `coupling`. The coefficient α extrapolates the multiplier, τ is the
-        proximal weight of the blocks x_i, and η is the proximal weight of x_m.
+        The model is Σ f_i(x_i) + f_m(x_m) + μ ‖x − center‖², subject to Σ A_i x_i + x_m = b. Here x_m is the last
+        block, and its function f_m is smooth. In the state, `last` is x_m, `coupling` is Σ A_i x_i, and `dual` is the
+        multiplier of the constraint.
+
+        The coefficient α extrapolates the multiplier. τ and η are the proximal weights of the x_i and of x_m.
         """
         block_count = self.count_blocks(problem)
         mu, _ = require_moduli(self.mu, self.smoothness)
-        one_minus_alpha, tau, eta = self.coefficients(problem)
+        alpha_complement, tau, eta = self.coefficients(problem)  # α is near 1, so it is stored as 1 − α.
+        updates_all_blocks = self.merged
         dtype = trees.real_dtype(center)
         center_blocks = center.blocks.astype(dtype)
         center_last = center.last.astype(dtype)
 
         def update_blocks(state: _InnerState) -> tuple[Array, Array]:
             """Update all blocks or a random one, and return the blocks and the change of Σ A_i x_i."""
-            extrapolated_dual = state.dual + (1 - one_minus_alpha) * (state.dual - state.previous_dual)
-            if self.merged:
+            alpha = 1 - alpha_complement
+            extrapolated_dual = state.dual + alpha * (state.dual - state.previous_dual)
+            if updates_all_blocks:
                 return self._update_all_blocks(problem, extrapolated_dual, state.blocks, center_blocks, tau)
             i = jax.random.randint(jax.random.fold_in(key, state.t), (), 0, block_count, jnp.int32)
             return self._update_block(problem, i, extrapolated_dual, state.blocks, center_blocks, tau)
@@ -384,14 +405,15 @@ class RaDual(eqx.Module):
         def step(state: _InnerState) -> _InnerState:
             blocks, change = update_blocks(state)
 
-            # Move x_m toward the constraint. The change of one random block counts once for each block.
-            last = (eta * state.last + problem.b - self._extrapolate(state.coupling, change, block_count)) / (1 + eta)
+            # Estimate what Σ A_i x_i would be if all blocks had moved. Then move x_m toward b − Σ A_i x_i.
+            estimated_coupling = self._extrapolate(state.coupling, change, block_count)
+            x_m = (eta * state.last + problem.b - estimated_coupling) / (1 + eta)
 
             # The new multiplier is the negative gradient of f_m + μ ‖x_m − center‖².
-            _, last_gradient = problem.last_gradient(last.astype(center.last.dtype))
-            dual = -(last_gradient + 2 * mu * (last - center_last))
+            _, last_gradient = problem.last_gradient(x_m.astype(center.last.dtype))
+            dual = -(last_gradient + 2 * mu * (x_m - center_last))
             new_state = _InnerState(
-                state.t + 1, blocks, last, dual, previous_dual=state.dual, coupling=state.coupling + change
+                state.t + 1, blocks, x_m, dual, previous_dual=state.dual, coupling=state.coupling + change
             )
             return trees.cast_like(new_state, state)
 

@@ -58,6 +58,8 @@ _COMPONENTS_AT_ONCE = 128  # limits the memory while curvatures are measured
 POWER_ITERATIONS = 5  # Hessian–vector products for each end of the spectrum
 _CURVATURE_MARGIN = 2  # a safety factor, since curvature may be larger elsewhere than at the start
 
+_MAX_CONDITION_PER_COMPONENT = 16  # limits L/μ to 16 m for m components, and so an outer step to about 20 passes
+
 
 class Center(NamedTuple):
     """Value and gradient norm at a center (None if not computed), and the data from which the inner loop starts."""
@@ -142,22 +144,25 @@ def estimate_moduli(
 ) -> Moduli:
     """Estimate the weak convexity μ and the smoothness L of a finite sum, unless they are given.
 
-    `largest` is the largest absolute curvature of any component, and `smallest` is the smallest signed curvature.
+    **Arguments:**
+    - `largest`: the largest absolute curvature of any component.
+    - `smallest`: the smallest signed curvature of any component.
+    - `mu`, `smoothness`: the user's μ and L, or None.
     """
     if smoothness is None:
         estimated_smoothness = _CURVATURE_MARGIN * largest
-        # Without curvature, any positive number is valid.
-        smoothness_bound = jnp.where(estimated_smoothness > 0, estimated_smoothness, 1)
+        # Linear components have no curvature. Any positive L is a valid bound for them, so take 1.
+        L = jnp.where(estimated_smoothness > 0, estimated_smoothness, 1)
     else:
-        smoothness_bound = jnp.asarray(smoothness, largest.dtype)
-    L = smoothness_bound
+        L = jnp.asarray(smoothness, largest.dtype)
 
     if mu is not None:
         return Moduli(jnp.asarray(mu, L.dtype), jnp.maximum(L, mu))
 
-    # The lower limit of μ keeps an outer step within about 20 passes over the components.
+    # The number of inner steps grows with the condition number L/μ, so μ must not be too small.
     estimated_mu = -_CURVATURE_MARGIN * smallest
-    min_mu = L / (16 * num_components)
+    max_condition_number = _MAX_CONDITION_PER_COMPONENT * num_components
+    min_mu = L / max_condition_number
     return Moduli(jnp.clip(estimated_mu, min_mu, L), L)
 
 
@@ -289,25 +294,22 @@ class RaGrad(eqx.Module):
     def solve(
         self, problem: EmpiricalRisk, center: PyTree, memory: PyTree, *, key: Array
     ) -> tuple[PyTree, Center, Calls]:
-        """Minimize the proximal model around `center`. Return the next center, its evaluation, and the oracle calls.
+        """Minimize the proximal model around `center`, and return the minimizer as the next center.
 
         The model adds a proximal term to each component f_i of the finite sum:
 
             ψ_i(x) = f_i(x) + μ ‖x − center‖²
 
-        `memory` holds the gradients of all components at `center`. With a warm start, `memory` is instead the pair of
-        tables (points, gradients) that the previous inner loop left.
+        `memory` initializes the inner loop's table of the gradients ∇ψ_i:
+        - Without a warm start, it holds the gradients at `center`.
+        - With a warm start, it is the pair of tables (points, gradients) that the previous inner loop left.
+
+        Also return a `Center`, which holds the `memory` for the next call, and the count of oracle calls.
         """
         mu, smoothness = require_moduli(self.mu, self.smoothness)
         steps = self.count_inner_steps(problem)
         coefficients = compute_coefficients(problem.size, mu, smoothness)
-        promoted_center = promote_to_float32(center)
-
-        # Points are stored as offsets from the center, since adding a short step to x would round the step away.
-        # With a prox they are offsets from zero, since the result of a prox must stay exactly in its set.
-        origin = promoted_center if self.prox is None else jax.tree.map(jnp.zeros_like, promoted_center)
-        center_offset = jax.tree.map(jnp.subtract, promoted_center, origin)
-        subproblem = _Subproblem(problem, center, origin, center_offset=center_offset)
+        subproblem = self._make_subproblem(problem, center)
 
         def inner_step(state: _InnerState) -> _InnerState:
             return self._inner_step(subproblem, coefficients, state, key)
@@ -322,9 +324,20 @@ class RaGrad(eqx.Module):
         def recenter(gradients: Array, old: Array, new: Array) -> Array:
             return gradients + 2 * mu * (old - new.astype(old.dtype))
 
-        gradients = jax.tree.map(recenter, final_state.gradients, promoted_center, new_center)
-        points = jax.tree.map(jnp.add, final_state.points, origin)
+        gradients = jax.tree.map(recenter, final_state.gradients, promote_to_float32(center), new_center)
+        points = jax.tree.map(jnp.add, final_state.points, subproblem.origin)  # The loop stored offsets from `origin`.
         return new_center, Center(value=None, gradient_norm=None, memory=(points, gradients)), Calls(component=steps)
+
+    def _make_subproblem(self, problem: EmpiricalRisk, center: PyTree) -> _Subproblem:
+        """Describe the proximal model around `center`, and choose the origin from which its points are measured.
+
+        Points are stored as offsets from the center, since adding a short step to x would round the step away.
+        With a prox they are offsets from zero, since the result of a prox must stay exactly in its set.
+        """
+        promoted_center = promote_to_float32(center)
+        origin = promoted_center if self.prox is None else jax.tree.map(jnp.zeros_like, promoted_center)
+        center_offset = jax.tree.map(jnp.subtract, promoted_center, origin)
+        return _Subproblem(problem, center, origin, center_offset=center_offset)
 
     def _start_inner_loop(self, subproblem: _Subproblem, memory: PyTree, key: Array) -> _InnerState:
         """Build the inner loop's first state, at the center, with a table of each component's last point and gradient.
@@ -354,7 +367,7 @@ class RaGrad(eqx.Module):
         )
 
     def _inner_step(
-        self, subproblem: _Subproblem, parameters: Coefficients, state: _InnerState, key: Array
+        self, subproblem: _Subproblem, coefficients: Coefficients, state: _InnerState, key: Array
     ) -> _InnerState:
         """Update the point and the gradient of one random component i, and then take a proximal gradient step in x.
 
@@ -362,8 +375,10 @@ class RaGrad(eqx.Module):
         extrapolates x, and τ and η are the proximal weights of the component's point and of x.
         """
         m = subproblem.problem.size
-        one_minus_alpha, tau, eta = parameters
-        alpha = 1 - one_minus_alpha
+        alpha_complement, tau, eta = coefficients  # α is near 1, so it is stored as 1 − α.
+        alpha = 1 - alpha_complement
+
+        # The previous step has already drawn the index i, and read its rows of the two tables.
         i, old_point, old_gradient = state.component
 
         # The component's point moves toward an extrapolation of x.
@@ -372,13 +387,11 @@ class RaGrad(eqx.Module):
         gradient = self._component_gradient(subproblem, i, point)
         gradient_change = jax.tree.map(jnp.subtract, gradient, old_gradient)
 
-        # The mean gradient changes by change / m. Adding the whole change instead gives an unbiased estimate of the
-        # mean that updating all m components would give.
+        # Step along the SAGA-like estimate of the gradient: the table's mean plus the change of component i.
         gradient_estimate = jax.tree.map(jnp.add, state.mean_gradient, gradient_change)
         x = self._proximal_step(gradient_estimate, state.x, subproblem.center_offset, eta)
         mean_gradient = jax.tree.map(lambda mean, delta: mean + delta / m, state.mean_gradient, gradient_change)
 
-        # The next component is read after the tables are written. In the other order the compiler copies the tables.
         points = _write_row(state.points, i, point)
         gradients = _write_row(state.gradients, i, gradient)
 
@@ -386,10 +399,13 @@ class RaGrad(eqx.Module):
         t = state.t + 1
         position = t % _INDICES_PER_DRAW
         indices = jax.lax.cond(position == 0, lambda: _draw_indices(key, t, m), lambda: state.indices)
+
+        # Read the next component only now that the tables are written. In the other order the compiler copies them.
+        next_component = _read_component(indices[position], points, gradients)
         new_state = _InnerState(
             t=t,
             indices=indices,
-            component=_read_component(indices[position], points, gradients),
+            component=next_component,
             x=x,
             previous_x=state.x,
             points=points,

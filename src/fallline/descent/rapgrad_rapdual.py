@@ -206,16 +206,24 @@ def rapgrad_rapdual(
 ) -> ProximalPoint:
     """RapGrad for a `FiniteSum`, RapDual for a `MultiBlock` (Lan and Yang 2019); needs a PRNG `key`.
 
+    RapGrad minimizes a mean of components f_i(x). RapDual minimizes a sum of functions f_i(x_i) of separate blocks,
+    which a linear constraint couples. Each outer step approximately minimizes the objective plus a proximal term
+    around the current point.
+
     **Arguments:**
     - `problem`: the problem to solve, or another one of its kind, which selects the method; None means a `FiniteSum`.
-    - `mu`: μ such that every part is μ-weakly convex: the largest negative curvature of any part.
-    - `smoothness`: L ≥ μ, the Lipschitz constant of the gradient of each component, or of f_m. If μ or L is None, it is
-      measured at the start, and `state.moduli` has the result. Without both and `prox`, `minimize` changes the
-      variables of a small `FiniteSum`, and the moduli refer to the new ones.
+    - `mu`: the weak convexity μ, which is the largest negative curvature of any f_i.
+    - `smoothness`: L ≥ μ, the Lipschitz constant of the gradient of each component, or of the last block's function.
     - `inner_steps`: s, at least the number of components or blocks; the module's docstring has the default.
-    - `prox`: for RapGrad, the set X as a `Prox`, or a convex function to add; the initial point must be in its domain.
-    - `warm_start`: RapGrad computes no gradients at new centers, and so does not know the value there.
+    - `prox`: for RapGrad, a constraint set or a convex function to add, as a `Prox`. The initial point must be in its
+      domain. A `MultiBlock` takes none, since it already has a `Prox` for its blocks.
+    - `warm_start`: whether RapGrad reuses the stored gradients after an outer step, instead of computing all of them
+      again. It then does not know the objective's value at the new point.
     - `merged`: RapDual updates all blocks in each inner step; this variant is deterministic.
+
+    If μ or L is None, it is measured at the start, and `state.moduli` has the result. If `mu`, `smoothness` and `prox`
+    are all None, `minimize` first rescales the variables of a small `FiniteSum`. The measured μ and L are then those of
+    the rescaled problem.
 
     One step of the solver is an outer step. The run ends when the gradient norm is at most 1e-6. With a `prox` it is
     the norm of the gradient mapping; for a `MultiBlock` it includes the error of the constraint.

@@ -308,19 +308,24 @@ class TargetSurrogate(Solver):
         return TargetState(x, calls, steps, seen=evaluation, value=value, gradient_norm=trees.norm(evaluation.gradient))
 
     def step(self, problem: Problem, state: TargetState, *, key: Array | None) -> TargetState:
-        """Minimize one surrogate, which costs one gradient of the loss with respect to the model's outputs."""
+        """Minimize one surrogate, which costs one gradient of the loss with respect to the model's outputs.
+
+        The model's outputs are called targets. A surrogate is built from an evaluation, which consists of the targets
+        and the gradient of the loss with respect to them.
+        """
         problem = cast(TargetLoss, problem)
         step_number = state.steps + 1
-        calls = state.calls + _TARGET_GRADIENT_CALL
+        calls = state.calls + _TARGET_GRADIENT_CALL  # the count of oracle calls
 
-        # A surrogate is built from an evaluation: the model's outputs, and the gradients of the loss at these outputs.
-        # With minibatches no evaluation is stored, and each step evaluates a new batch.
+        # Only full-batch runs store an evaluation. With minibatches each step evaluates a new batch.
         stored_evaluation = state.seen
         if stored_evaluation is None:
             assert key is not None
             inputs, labels = problem.sample(key)
             value, evaluation = evaluate_targets(problem, state.x, (inputs, labels))
             x, inner_calls = self._minimize_surrogate(problem, inputs, evaluation, state.x, step_number)
+
+            # The evaluation and each inner call are one pass of the model over the minibatch.
             calls += ONE_MINIBATCH_CALL + Calls(minibatch=inner_calls.gradient + inner_calls.value)
             return TargetState(x, calls, steps=step_number, seen=None, batch_value=value)
 
@@ -328,7 +333,7 @@ class TargetSurrogate(Solver):
         inputs, _ = problem.data
         x, inner_calls = self._minimize_surrogate(problem, inputs, stored_evaluation, state.x, step_number)
         value, evaluation = evaluate_targets(problem, x, problem.data)
-        calls += inner_calls + ONE_GRADIENT_CALL
+        calls += inner_calls + ONE_GRADIENT_CALL  # The evaluation is one more pass over all examples.
         return TargetState(
             x, calls, steps=step_number, seen=evaluation, value=value, gradient_norm=trees.norm(evaluation.gradient)
         )
@@ -366,13 +371,16 @@ class TargetSurrogate(Solver):
             value, gradient = surrogate.value_and_gradient(state.x)
             counted_state = state._replace(calls=counts_as_int32(state.calls + ONE_GRADIENT_CALL))
 
-            def descend(state: _InnerState) -> _InnerState:
-                return _descend_surrogate(surrogate, inner, state, value, gradient)
+            def descend(old_state: _InnerState) -> _InnerState:
+                return _descend_surrogate(surrogate, inner, old_state, value, gradient)
 
-            # At a small gradient the step is skipped, and the count jumps to its limit to end the loop.
-            should_continue = trees.norm(gradient) > self.tolerance
-            new_state = in_place(should_continue, descend, counted_state)
-            return jnp.where(should_continue, count + 1, self.inner_steps), new_state
+            # This is `descend(counted_state) if is_gradient_large else counted_state`, without copying arrays.
+            is_gradient_large = trees.norm(gradient) > self.tolerance
+            new_state = in_place(flag=is_gradient_large, change=descend, state=counted_state)
+
+            # At a small gradient the count jumps to its limit, which ends the loop.
+            new_count = jnp.where(is_gradient_large, count + 1, self.inner_steps)
+            return new_count, new_state
 
         _, final_state = jax.lax.while_loop(has_steps_left, inner_step, (jnp.int32(1), start))
         return final_state
@@ -434,14 +442,23 @@ def target_surrogate(
     tolerance: float = 1e-6,
     mirror: str = "euclidean",
 ) -> TargetSurrogate:
-    """Target-based surrogates (Lavington et al. 2023) for a `TargetLoss`; with minibatches this is SSO.
+    """Target-based surrogates (Lavington et al. 2023) for a `TargetLoss`.
+
+    The targets are the outputs z = f(θ) of a model. Step t computes the gradient G of the loss with respect to the
+    current targets z_t. An inner optimizer then minimizes a surrogate, which needs only the model:
+
+        ⟨G, f(θ) − z_t⟩ + ‖f(θ) − z_t‖² / (2η)
+
+    With minibatches this is the paper's stochastic surrogate optimization (SSO).
 
     **Arguments:**
     - `step_size`: η, at most 1/L for a loss that is L-smooth in the targets of each example.
     - `inner_steps`: m, the largest number of inner steps on a surrogate; the authors' experiments have 1 to 100.
-    - `inner`: `optimizer(…)` with any Optax factory, or `armijo(…)`; by default `armijo` with the authors' numbers,
-      whose step may grow by 1.8 in an epoch. Its state is reset for each surrogate.
-    - `schedule`: of η: `"constant"`, `"inverse_sqrt"` (η/√t) or `"exponential"` (η T^{−t/T}).
+    - `inner`: the inner optimizer, which is `optimizer(…)` with any Optax factory, or the line search `armijo(…)`. Its
+      state is reset for each surrogate. The default is `armijo` with the authors' settings, which let the step size
+      grow by a factor of 1.8 in each epoch.
+    - `schedule`: the step size in step t, which is η for `"constant"`, η/√t for `"inverse_sqrt"`, and η T^{−t/T} for
+      `"exponential"`.
     - `horizon`: T, the number of steps, for the exponential schedule.
     - `tolerance`: no further inner step where the surrogate's gradient norm is at most this.
     - `mirror`: how the change of the targets is measured: `"euclidean"`, or the divergence of `"probabilities"` or

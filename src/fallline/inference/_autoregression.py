@@ -39,6 +39,10 @@ _NEGLIGIBLE_NOISE = 1e-14  # Noise below this, relative to the largest value of 
 _CLEAR_TREND_P_VALUE = 0.002  # Below this a trend is fitted.
 _POSSIBLE_TREND_P_VALUE = 0.02  # Below this a note suggests one.
 
+_EXTRA_VALUES_FOR_TESTS = 3  # The F tests for a trend and a season need this many values more than the fit.
+_MIN_RELATIVE_SIGMA = 1e-6  # A bootstrap refit whose σ is a smaller fraction of the original σ counts as exact.
+_SUGGESTED_LAG_LIMIT = 60  # Only shorter lags are tested for autocorrelation.
+
 Lags = Int[np.ndarray, " lags"]
 
 
@@ -163,35 +167,38 @@ def choose_trend_and_season(
 
     Return the chosen terms, and a list of notes for the user.
     """
-    finds_trend = is_auto(trend)
-    finds_season = is_auto(season)
-    if not finds_trend:
+    should_test_trend = is_auto(trend)
+    should_test_season = is_auto(season)
+    if not should_test_trend:
         check_flag("trend", trend)
-    period = None
-    if not finds_season and season is not None:
+    given_trend = False if should_test_trend else bool(trend)
+    given_period = None
+    if not should_test_season and season is not None:
         check_count("season", season, 2)
-        period = int(season)
-    terms = Terms(trend=not finds_trend and bool(trend), season=period)
+        given_period = int(season)
+    terms = Terms(trend=given_trend, season=given_period)
 
-    # The tests need a few values more than the fit, and residual noise above the rounding errors.
     min_length = min_series_length(lags) + terms.num_coefficients
     if len(y) < min_length:
         raise InputError("y", got=f"{len(y)} values", expected=f"at least {min_length} for these lags and {terms}")
-    if len(y) < min_length + 3:
+
+    # Skip the tests if the series is too short for them, or if its noise is only rounding error.
+    if len(y) < min_length + _EXTRA_VALUES_FOR_TESTS:
         return terms, []
     fit = _regress_on_past(y, lags, terms)
-    if not fit.sigma > _NEGLIGIBLE_NOISE * np.abs(y).max():
+    has_noise = fit.sigma > _NEGLIGIBLE_NOISE * np.abs(y).max()
+    if not has_noise:
         return terms, []
 
-    if finds_season:
-        period = find_season_in_residuals(fit)
+    if should_test_season:
+        found_period = find_season_in_residuals(fit)
 
         # If the period is among the lags, the autoregression already models the season.
-        if period and period not in lags:
-            terms = terms._replace(season=period)
+        if found_period and found_period not in lags:
+            terms = terms._replace(season=found_period)
             fit = _regress_on_past(y, lags, terms)
 
-    if not finds_trend:
+    if not should_test_trend:
         return terms, []
     return _add_trend_if_significant(y, lags, terms, fit)
 
@@ -235,26 +242,36 @@ def bootstrap_parameters(
     residual_count = len(fit.residuals)
 
     # Residuals are smaller than the true errors, so scale them up according to their degrees of freedom.
-    noise = rng.choice(fit.residuals, (num_draws, residual_count)) * np.sqrt(residual_count / fit.freedom)
-    forcing = model.deterministic_part(fit.beta[None], np.arange(order, len(y))) + noise
-    lag_coefficients = np.tile(fit.beta[model.phi_slice], (num_draws, 1))
+    degrees_of_freedom = fit.freedom
+    errors = rng.choice(fit.residuals, (num_draws, residual_count)) * np.sqrt(residual_count / degrees_of_freedom)
+
+    # A simulated series follows yₜ = Σₖ φₖ yₜ₋ₖ + forcingₜ, where the forcing is intercept + trend + season + error.
+    forcing = model.deterministic_part(fit.beta[None], np.arange(order, len(y))) + errors
+    phis = np.tile(fit.beta[model.phi_slice], (num_draws, 1))
 
     betas = []
     sigmas = []
 
     # Each simulated series begins with the same first values as the real one.
-    for simulated in _simulate_recurrence(y[:order], lags, lag_coefficients, forcing):
+    for simulated in _simulate_recurrence(y[:order], lags, phis, forcing):
         refit = _regress_on_past(np.append(y[:order], simulated), lags, terms)
 
-        # A refit has no noise if the same residual was drawn every time. It is skipped.
-        has_noise = refit.sigma > 1e-6 * fit.sigma
-        if has_noise:
-            # Each regression centers its columns, so evaluate the refit's intercept at the center of the original fit.
-            intercept = refit.build_design_matrix(fit.center[None]) @ refit.beta
-            error = np.append(intercept, refit.beta[1:]) - fit.beta
-            betas.append(fit.beta - error * fit.sigma / refit.sigma)
+        # A refit has σ* = 0 if the same residual was drawn every time. Such a refit is skipped.
+        if refit.sigma > _MIN_RELATIVE_SIGMA * fit.sigma:
+            beta_error = _recenter_coefficients(refit, fit.center) - fit.beta
+            betas.append(fit.beta - beta_error * fit.sigma / refit.sigma)
             sigmas.append(fit.sigma**2 / refit.sigma)
     return np.reshape(betas, (-1, len(fit.beta))), np.reshape(sigmas, (-1, 1))
+
+
+def _recenter_coefficients(fit: Regression, center: np.ndarray) -> np.ndarray:
+    """Express the coefficients of a regression y = intercept + (x − fit.center)·slopes for another `center`.
+
+    The slopes stay the same. The new intercept is the prediction at x = `center`.
+    """
+    intercept = fit.build_design_matrix(center[None]) @ fit.beta
+    slopes = fit.beta[1:]
+    return np.append(intercept, slopes)
 
 
 def check_explosion(model: Autoregression, steps: int) -> list[str]:
@@ -301,14 +318,15 @@ def may_be_random_walk(model: Autoregression) -> bool:
 def suggest_lags(model: Autoregression) -> list[str]:
     """Suggest further lags if the residuals of the autoregression are autocorrelated.
 
-    The strongest correlation at a missing lag must reach 3.5 standard errors, which is 3.5/√n for n residuals.
+    Only lags that the model does not have yet are tested. The strongest autocorrelation must reach 3.5 standard errors,
+    which is 3.5/√n for n residuals.
 
     Return a list with the suggestion, or an empty list.
     """
     lags = model.lags
     unit_residuals = model.fit.residuals / np.linalg.norm(model.fit.residuals)
     count = len(unit_residuals)
-    candidates = [lag for lag in range(1, min(count // 2, 60)) if lag not in lags]
+    candidates = [lag for lag in range(1, min(count // 2, _SUGGESTED_LAG_LIMIT)) if lag not in lags]
     if not candidates:
         return []
 
@@ -318,8 +336,8 @@ def suggest_lags(model: Autoregression) -> list[str]:
     if abs(correlation) < 3.5 / math.sqrt(count):
         return []
 
-    # The residual `strongest_lag` steps ago depends on the values before it, so the shifted lags are needed too.
-    shifted_lags = lags + strongest_lag
+    # The residual at the time t − k is yₜ₋ₖ − Σⱼ φⱼ yₜ₋ₖ₋ⱼ. To account for it, the model needs the lags k and k + j.
+    shifted_lags = [lag + strongest_lag for lag in lags]
     better_lags = ",".join(str(lag) for lag in sorted({*lags, strongest_lag, *shifted_lags}))
     return [f"Errors {strongest_lag} steps apart have correlation {correlation:.2f}: try the lags {better_lags}."]
 

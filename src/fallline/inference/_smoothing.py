@@ -43,6 +43,14 @@ _NEGLIGIBLE_LOG_EVIDENCE = 15.0  # A model that is this far below the best would
 _FORGETTING_FACTORS = (1.0, 0.97, 0.93, 0.87)  # factors by which a squared residual may lose weight in each step
 _VARIANCE_PRIOR_WEIGHT = 4.0  # At the start of the series, the overall variance counts as this many residuals.
 
+# These grids of parameters define the ARMA processes that the errors of a regression may follow.
+_AR1_COEFFICIENTS = (-0.6, -0.3, 0.0, 0.3, 0.5, 0.7, 0.85)
+_ARMA11_COEFFICIENTS = ((0.9, 0.3), (0.9, 0.6))  # pairs (φ, θ)
+_LEVEL_RATES = (0.05, 0.1, 0.2, 0.3, 0.45, 0.6, 0.8, 1.0, 1.25)  # α of exponential smoothing
+_HOLT_LEVEL_RATES = _LEVEL_RATES[1::2]  # a coarser grid, since Holt's method has two more parameters
+_HOLT_DAMPINGS_AND_SLOPE_RATES = ((0.95, 0.05), (0.9, 0.2), (0.8, 0.6))
+_SEASONAL_MA_COEFFICIENTS = (0.85, 0.6)
+
 
 class Smoothing(NamedTuple):
     """One model of the average: a regression on a trend and a season, whose errors u follow a(B) u = m(B) noise.
@@ -81,7 +89,7 @@ class _ErrorModel(NamedTuple):
 
 @functools.cache
 def _list_error_models(period: int) -> list[_ErrorModel]:
-    """List the processes of the errors that are averaged over, each with its AR and MA polynomial and a prior weight.
+    """List the candidate ARMA models for the errors of a regression, each with a prior weight.
 
     A polynomial is the list of its coefficients in rising powers of the backshift B. There are three groups of equal
     prior weight: stationary errors, a level that wanders as in simple exponential smoothing with the rate α, and a
@@ -89,16 +97,15 @@ def _list_error_models(period: int) -> list[_ErrorModel]:
     season that wanders.
     """
     # These are AR(1) and ARMA(1, 1) processes.
-    stationary = [([1, -phi], [1, 0]) for phi in (-0.6, -0.3, 0.0, 0.3, 0.5, 0.7, 0.85)]
-    stationary += [([1, -0.9], [1, -theta]) for theta in (0.3, 0.6)]
+    stationary = [([1, -phi], [1, 0]) for phi in _AR1_COEFFICIENTS]
+    stationary += [([1, -phi], [1, -theta]) for phi, theta in _ARMA11_COEFFICIENTS]
 
-    # Simple exponential smoothing is an ARIMA(0, 1, 1) process, and the damped trend an ARIMA(1, 1, 2) process.
-    rates = (0.05, 0.1, 0.2, 0.3, 0.45, 0.6, 0.8, 1.0, 1.25)
-    wandering_levels = [([1, -1], [1, alpha - 1]) for alpha in rates]
+    # Simple exponential smoothing is an ARIMA(0, 1, 1) process.
+    wandering_levels = [([1, -1], [1, alpha - 1]) for alpha in _LEVEL_RATES]
     wandering_slopes = [
-        (np.convolve([1, -1], [1, -phi]), [1, alpha + phi * alpha * slope_rate - 1 - phi, phi * (1 - alpha)])
-        for alpha in rates[1::2]
-        for phi, slope_rate in ((0.95, 0.05), (0.9, 0.2), (0.8, 0.6))
+        _compute_holt_polynomials(alpha, beta, phi)
+        for alpha in _HOLT_LEVEL_RATES
+        for phi, beta in _HOLT_DAMPINGS_AND_SLOPE_RATES
     ]
     models = [
         _ErrorModel(np.asarray(ar_polynomial, float), np.asarray(ma_polynomial, float), prior_weight=1 / len(group))
@@ -112,9 +119,20 @@ def _list_error_models(period: int) -> list[_ErrorModel]:
     seasonal_models = [
         _add_wandering_season(model, period, theta, prior_weight=model.prior_weight / 2)
         for model in models
-        for theta in (0.85, 0.6)
+        for theta in _SEASONAL_MA_COEFFICIENTS
     ]
     return models + seasonal_models
+
+
+def _compute_holt_polynomials(alpha: float, beta: float, phi: float) -> tuple[np.ndarray, list[float]]:
+    """Return the AR and MA polynomials of the ARIMA(1, 1, 2) process that equals Holt's damped trend method.
+
+    α is the smoothing rate of the level, β is the smoothing rate of the slope, and φ is the damping of the slope. The
+    coefficients are in rising powers of the backshift B.
+    """
+    ar_polynomial = np.convolve([1, -1], [1, -phi])  # (1 − B)(1 − φB)
+    ma_polynomial = [1, alpha + phi * alpha * beta - 1 - phi, phi * (1 - alpha)]
+    return ar_polynomial, ma_polynomial
 
 
 def _add_wandering_season(model: _ErrorModel, period: int, theta: float, prior_weight: float) -> _ErrorModel:
@@ -214,30 +232,49 @@ def compute_model_posterior(
     **Arguments:**
     - `trend`: whether the models have a trend, or None to try both.
     - `periods`: the periods of the seasons to try, where 1 stands for no season.
-    - `is_season_given`: whether every model must have a season.
+    - `is_season_given`: whether the user has specified the season. If so, models that omit it are not tried.
     """
     models = []
-    log_evidences = []
+    log_posteriors = []
     for period in periods:
-        # A season's amplitude may grow with the level of the series. `season_ratio` is the amplitude at the highest
-        # level over the amplitude at the lowest. Try growing ratios until the evidence has clearly passed its maximum.
-        level_range = max(np.ptp(_local_levels(y, period)), y.std())
-        best_log_total = -np.inf
-        for season_ratio in _SEASON_RATIOS:
-            growth = (season_ratio - 1) / level_range
-            new_models, log_evidence = _compute_model_evidences(y, trend, period, is_season_given, growth)
-            models += new_models
-            log_evidences.append(log_evidence)
-            log_total_evidence = float(scipy.special.logsumexp(log_evidence))
-            if log_total_evidence < best_log_total - _MAX_LOG_EVIDENCE_DROP:
-                break
-            best_log_total = max(best_log_total, log_total_evidence)
-    weights = scipy.special.softmax(np.concatenate(log_evidences))
+        period_models, period_log_posteriors = _search_season_growth(y, trend, period, is_season_given)
+        models += period_models
+        log_posteriors += period_log_posteriors
+    weights = scipy.special.softmax(np.concatenate(log_posteriors))
 
-    # Old residuals count less when the noise is estimated. The best model chooses this discount for all models.
+    # The forgetting factor makes old residuals count less in the estimate of the noise. It is chosen with the best
+    # model, and stored in the field `memory` of all models.
     best_model = models[int(np.argmax(weights))]
     forgetting_factor = _choose_forgetting_factor(_fit_model(y, best_model, steps=0).residuals)
     return [model._replace(memory=forgetting_factor) for model in models], weights
+
+
+def _search_season_growth(
+    y: Series, trend: bool | None, period: int, is_season_given: bool
+) -> tuple[list[Smoothing], list[np.ndarray]]:
+    """List models of the series y in which the amplitude of the season increases with the level of the series.
+
+    The amplitude ratio is the amplitude at the highest level divided by the amplitude at the lowest level. Larger and
+    larger ratios are tried until the evidence has clearly passed its maximum. The arguments restrict the models as in
+    `compute_model_posterior`.
+
+    Return the models, and for each ratio an array with the unnormalized log posteriors of its models.
+    """
+    level_range = max(np.ptp(_local_levels(y, period)), y.std())
+    models = []
+    log_posteriors_by_ratio = []
+    best_log_evidence = -np.inf
+    for amplitude_ratio in _SEASON_RATIOS:
+        amplitude_slope = (amplitude_ratio - 1) / level_range
+        new_models, log_posteriors = _compute_model_evidences(y, trend, period, is_season_given, amplitude_slope)
+        models += new_models
+        log_posteriors_by_ratio.append(log_posteriors)
+
+        log_evidence = float(scipy.special.logsumexp(log_posteriors))
+        if log_evidence < best_log_evidence - _MAX_LOG_EVIDENCE_DROP:
+            break
+        best_log_evidence = max(best_log_evidence, log_evidence)
+    return models, log_posteriors_by_ratio
 
 
 def _choose_forgetting_factor(residuals: Series) -> float:
@@ -248,16 +285,19 @@ def _choose_forgetting_factor(residuals: Series) -> float:
     """
     squares = residuals**2 / np.mean(residuals**2)
 
-    # Row t holds what the residual before time t adds to the count and to the sum of squares. The first row is the
-    # prior, which is worth a few residuals of average size.
-    increments = np.column_stack([np.ones(len(squares)), squares])
-    increments = np.vstack([np.full(2, _VARIANCE_PRIOR_WEIGHT), increments[:-1]])
+    # Each residual adds 1 to the degrees of freedom of later predictions, and its square to their sum of squares.
+    # The prior acts like a few residuals of average size before the series begins.
+    earlier_squares = np.append(_VARIANCE_PRIOR_WEIGHT, squares[:-1])
+    earlier_counts = np.append(_VARIANCE_PRIOR_WEIGHT, np.ones(len(squares) - 1))
+
+    def discounted_sums(values: np.ndarray, factor: float) -> np.ndarray:
+        """Compute the running sums sₜ = factor · (sₜ₋₁ + valuesₜ)."""
+        return factor * np.asarray(scipy.signal.lfilter([1], [1, -factor], values))
 
     def log_posterior(factor: float) -> float:
         """Return the log posterior of a forgetting factor, up to a constant."""
-        # The filter sums the increments up to each time, and discounts each increment by its age.
-        discounted_sums = factor * scipy.signal.lfilter([1], [1, -factor], increments, axis=0)
-        degrees_of_freedom, sum_of_squares = discounted_sums.T
+        degrees_of_freedom = discounted_sums(earlier_counts, factor)
+        sum_of_squares = discounted_sums(earlier_squares, factor)
         log_densities = _compute_student_log_density(squares, degrees_of_freedom, sum_of_squares)
 
         # In the prior, a constant variance (the factor 1) is as likely as all other factors together.
@@ -282,34 +322,36 @@ def _compute_student_log_density(
 def _compute_model_evidences(
     y: Series, trend: bool | None, period: int, is_season_given: bool, growth: float
 ) -> tuple[list[Smoothing], np.ndarray]:
-    """List the models with a given period and growth of the season, and compute their unnormalized log posteriors.
+    """List the regression models with a given season, and compute their log evidences plus their log priors.
 
-    `growth` is the slope of the season's amplitude against the level of the series. The models form a grid. Each row
-    of the grid is a process of the errors, and each column is a pair of prior standard deviations for the trend and
-    the season. Models with a negligible posterior are left out.
+    The season has the given `period`, and its amplitude rises with the level of the series at the slope `growth`.
+    The models form a grid. Each row is an ARMA model of the errors. Each column is a pair of prior scales (standard
+    deviations), one for the trend and one for the season. Models with a negligible posterior are left out.
     """
-    size_pairs, log_size_priors = _list_prior_scales(trend, period, is_season_given)
-    prior_deviations = np.array([_prior_deviations(*pair, period) for pair in size_pairs])
+    scale_pairs, log_scale_weights = _list_prior_scales(trend, period, is_season_given)
+
+    # Expand each pair into one prior scale for each coefficient of the regression.
+    coefficient_scales = np.array([_prior_deviations(*pair, period) for pair in scale_pairs])
     error_models = _list_error_models(period)
-    log_priors = np.log([model.prior_weight for model in error_models])[:, None] + log_size_priors
+    log_priors = np.log([model.prior_weight for model in error_models])[:, None] + log_scale_weights
 
-    log_evidence = _compute_log_marginal_likelihoods(y, error_models, prior_deviations, period, growth)
-    log_evidence += log_priors - scipy.special.logsumexp(log_priors)
+    log_posteriors = _compute_log_marginal_likelihoods(y, error_models, coefficient_scales, period, growth)
+    log_posteriors += log_priors - scipy.special.logsumexp(log_priors)
 
-    is_plausible = log_evidence >= log_evidence.max() - _NEGLIGIBLE_LOG_EVIDENCE
+    is_plausible = log_posteriors >= log_posteriors.max() - _NEGLIGIBLE_LOG_EVIDENCE
     models = []
     for row, column in np.argwhere(is_plausible).tolist():
-        trend_size, season_size = size_pairs[column]
+        trend_scale, season_scale = scale_pairs[column]
         model = Smoothing(
             a=error_models[row].ar_polynomial,
             m=error_models[row].ma_polynomial,
-            trend_size=trend_size,
-            season_size=season_size,
+            trend_size=trend_scale,
+            season_size=season_scale,
             period=period,
             growth=growth,
         )
         models.append(model)
-    return models, log_evidence[is_plausible]
+    return models, log_posteriors[is_plausible]
 
 
 def _compute_log_marginal_likelihoods(
@@ -318,9 +360,12 @@ def _compute_log_marginal_likelihoods(
     """Compute the log marginal likelihood of a regression of y on a trend and a season, up to a constant.
 
     The result has a row for each ARMA process in `error_models`. It has a column for each row of `prior_deviations`,
-    which holds the prior standard deviations of the coefficients. `period` and `growth` describe the season.
+    which holds the prior standard deviations of the coefficients. The season has the given `period`, and its
+    amplitude rises with the level of the series at the slope `growth`.
     """
     amplitudes = _compute_season_amplitudes(y, period, growth)
+
+    # The model takes the variance of the noise to be proportional to the season's amplitude.
     noise_scales = np.sqrt(amplitudes[:, None])
     regressors_and_y = np.column_stack([_build_design_matrix(amplitudes, period), _standardize(y)])
 
@@ -334,33 +379,46 @@ def _compute_log_marginal_likelihoods(
 
     # The last diagonal entry of a Cholesky factor is the norm of the regression's penalized residuals. The product
     # of the other diagonal entries is the square root of the determinant of the posterior precision.
-    cholesky_factors = _factor_ridge_systems(np.array(grams)[:, None], prior_deviations)
-    log_diagonals = np.log(np.diagonal(cholesky_factors, axis1=2, axis2=3))
-    log_determinants = log_diagonals[..., :-1].sum(axis=2)
+    grams_by_model = np.array(grams)[:, None]  # The new axis broadcasts over the priors.
+    cholesky_factors = _factor_ridge_systems(grams_by_model, prior_deviations)
+    log_diagonals = np.log(np.diagonal(cholesky_factors, axis1=-2, axis2=-1))
+    half_log_determinants = log_diagonals[..., :-1].sum(axis=-1)
     log_residual_norms = log_diagonals[..., -1]
-    return -log_determinants - (len(y) - 1) * log_residual_norms - np.log(noise_scales).sum()
+
+    degrees_of_freedom = len(y) - 1  # The intercept takes one.
+    return -half_log_determinants - degrees_of_freedom * log_residual_norms - np.log(noise_scales).sum()
 
 
 def _list_prior_scales(
     trend: bool | None, period: int, is_season_given: bool
 ) -> tuple[list[tuple[float, float]], np.ndarray]:
-    """List the pairs of prior sizes of the trend and the season, with the logarithms of their unnormalized weights.
+    """List the candidate pairs (prior scale of the trend, prior scale of the season), and their log prior weights.
 
-    A size is the prior standard deviation of a term's coefficients, and 0 leaves the term out. `trend` None tries
-    several sizes, and True takes a flat prior. A `period` of 1 means no season, and `is_season_given` requires one.
+    A scale is the prior standard deviation of a term's coefficients. The scale 0 leaves the term out.
+
+    **Arguments:**
+    - `trend`: whether the model has a trend, or None if that is unknown.
+    - `period`: the period of the season, or 1 for no season.
+    - `is_season_given`: whether the season is known to exist.
     """
-    trend_sizes = {None: _TREND_PRIOR_SCALES, True: (_FLAT_PRIOR_SCALE,), False: (0.0,)}[trend]
-    if period == 1:
-        season_sizes = (0.0,)
-    elif is_season_given:
-        season_sizes = _SEASON_PRIOR_SCALES[1:]  # without the size 0
+    if trend is None:
+        trend_scales = _TREND_PRIOR_SCALES
+    elif trend:
+        trend_scales = (_FLAT_PRIOR_SCALE,)
     else:
-        season_sizes = _SEASON_PRIOR_SCALES
-    pairs = list(itertools.product(trend_sizes, season_sizes))
+        trend_scales = (0.0,)
 
-    # In the prior, having no season is as likely as all sizes of a season together.
-    weight_without_season = max(len(season_sizes) - 1, 1)
-    return pairs, np.log([weight_without_season if season_size == 0 else 1 for _, season_size in pairs])
+    if period == 1:
+        season_scales = (0.0,)
+    elif is_season_given:
+        season_scales = _SEASON_PRIOR_SCALES[1:]  # without the scale 0
+    else:
+        season_scales = _SEASON_PRIOR_SCALES
+    pairs = list(itertools.product(trend_scales, season_scales))
+
+    # In the prior, having no season is as likely as all scales of a season together.
+    weight_without_season = max(len(season_scales) - 1, 1)
+    return pairs, np.log([weight_without_season if season_scale == 0 else 1 for _, season_scale in pairs])
 
 
 class _RidgeFit(NamedTuple):
@@ -388,9 +446,11 @@ def _fit_model(y: Series, model: Smoothing, steps: int) -> _RidgeFit:
     The fit is a ridge regression of the standardized series on a constant, the time and the season.
     """
     n = len(y)
-    season_sizes = _compute_season_amplitudes(y, model.period, model.growth, steps)
-    noise_scales = np.sqrt(season_sizes)
-    design = _build_design_matrix(season_sizes, model.period)
+    season_amplitudes = _compute_season_amplitudes(y, model.period, model.growth, steps)
+    design = _build_design_matrix(season_amplitudes, model.period)
+
+    # The model takes the variance of the noise to be proportional to the season's amplitude.
+    noise_scales = np.sqrt(season_amplitudes)
 
     # Inverting the ARMA filter and dividing by the scale of the noise makes the errors white.
     ar_polynomial, ma_polynomial = model.a, model.m
@@ -398,11 +458,13 @@ def _fit_model(y: Series, model: Smoothing, steps: int) -> _RidgeFit:
     innovations = scipy.signal.lfilter(ar_polynomial, ma_polynomial, regressors_and_y, axis=0)
     whitened = innovations / noise_scales[:n, None]
 
-    # The Cholesky factor is [[L, 0], [cᵀ, ρ]]. The coefficients, divided by their prior deviations, solve Lᵀβ = c.
+    # With the regressors scaled by their prior deviations, the normal equations of the ridge regression are LLᵀu = Lc.
+    # The Cholesky factor of the system that includes y has L as its leading block, and c in its last row.
     prior_deviations = _prior_deviations(model.trend_size, model.season_size, model.period)
     cholesky_factor = _factor_ridge_systems(whitened.T @ whitened, prior_deviations)
     L, c = cholesky_factor[:-1, :-1], cholesky_factor[-1, :-1]
-    beta = np.linalg.solve(L.T, c) * prior_deviations
+    u = np.linalg.solve(L.T, c)
+    beta = u * prior_deviations
 
     whitened_regressors, whitened_y = whitened[:, :-1], whitened[:, -1]
     return _RidgeFit(
@@ -461,19 +523,26 @@ def _continue_arma_filter(
 def _draw_parameters(
     fit: _RidgeFit, forgetting_factor: float, num_draws: int, rng: np.random.Generator
 ) -> tuple[Float[np.ndarray, "1+draws k"], Float[np.ndarray, " 1+draws"]]:
-    """Return the estimate of the coefficients β and the noise σ of a fit, followed by draws from their posterior.
+    """Draw the coefficients β and the noise level σ of a ridge regression from their posterior.
 
     For σ, a residual counts less by the factor `forgetting_factor` for each step of its age.
+
+    Return the β and the σ, each with 1 + `num_draws` rows. Row 0 is the point estimate, and the other rows are draws.
     """
-    # The Cholesky factor is [[L, 0], [cᵀ, ρ]], where ρ is the norm of the penalized residuals.
+    # The fit holds the Cholesky factor [[L, 0], [cᵀ, ρ]] of the penalized Gram matrix of [regressors, y]. LLᵀ is the
+    # posterior precision for σ = 1, and ρ is the norm of the residuals including the penalty.
     L, c, rho = fit.cholesky_factor[:-1, :-1], fit.cholesky_factor[-1, :-1], fit.cholesky_factor[-1, -1]
 
-    # A draw of σ is the discounted residual norm over the root of a χ² variable. The estimate uses the mean of χ².
+    # Without forgetting there are n − 1 degrees of freedom. Forgetting shrinks them and ρ² in proportion.
     n = len(fit.residuals)
     weights = forgetting_factor ** np.arange(n)[::-1]
     degrees_of_freedom = weights.sum() * (n - 1) / n
-    discounted_norm = rho * np.sqrt(weights @ fit.residuals**2 / (fit.residuals @ fit.residuals))
-    chi_squares = np.append(degrees_of_freedom, rng.chisquare(degrees_of_freedom, num_draws))
+    kept_fraction_of_squares = weights @ fit.residuals**2 / (fit.residuals @ fit.residuals)
+    discounted_norm = rho * np.sqrt(kept_fraction_of_squares)
+
+    # A draw of σ is the discounted norm over the root of a χ² variable. The point estimate uses the mean of χ².
+    mean_chi_square = degrees_of_freedom
+    chi_squares = np.append(mean_chi_square, rng.chisquare(degrees_of_freedom, num_draws))
     sigmas = discounted_norm / np.sqrt(chi_squares)
 
     # In units of the prior deviations, a draw of β solves Lᵀβ = c + σξ for a standard normal ξ. The estimate has ξ = 0.

@@ -58,6 +58,8 @@ __all__ = ["alice", "gan", "symmetric_vae"]
 _TERM_FORMS = ("explicit", "implicit")
 _MAX_STORED_EXAMPLES = 1000  # training samples that a model keeps, to measure its own quality
 
+_INITIAL_LOG_DEVIATION = -1  # of the Gaussian decoder and encoder of a symmetric VAE
+
 
 class TrainingOptions(WatchOptions, total=False):
     """The options for the training of the networks, which `alice` describes."""
@@ -110,16 +112,21 @@ def alice(
     - `cycle`: "explicit" for squared errors of the reconstructions, "implicit" for critics of them, None for ALI.
     - `pairs`: some samples and the latent variables that they should have, of shapes (m, ...) and (m, latent). Latent
       variables are standard normal, so choose them in that range. `pairing`: "explicit" or "implicit", as for `cycle`.
-    - `weight_x`, `weight_z`: the weights of the cycle and pair losses that compare samples, and that compare latent
-      vectors.
+    - `weight_x`, `weight_z`: the weights of the cycle loss and the pair loss. `weight_x` applies to errors in x, and
+      `weight_z` to errors in z.
     - `loss`: a name of `adversarial_loss`.
-    - `decoder`, `encoder`: your own modules, in place of `hidden` layers of `width` ReLUs. Each takes one vector: its
+    - `width`, `hidden`: the default networks have `hidden` hidden layers, each of `width` ReLUs.
+    - `decoder`, `encoder`: your own modules, in place of the default networks. Each module takes one vector: its
       input, followed by `latent` normal numbers. They see flat samples with mean 0 and standard deviation 1.
     - `key`: the PRNG key or seed for all random choices.
-    - `training`: `steps` (2,000), each with `critic_steps` (1) and then `generator_steps` (5) steps of Adam;
-      `batch_size` (128); `learning_rate` (0.001); `critic`, as for `log_ratio`, of a sample followed by its latent
-      vector; `noise` (0), the standard deviation of noise on all that critics see, which keeps the ratio of disjoint
-      distributions finite; and `callback`, `checkpoint` and `progress` of `minimize`.
+    - `training`: further options, here with their defaults.
+        - `steps` (2,000): the number of rounds.
+        - `critic_steps` (1), `generator_steps` (5): the steps of Adam in each round, taken in this order.
+        - `batch_size` (128), `learning_rate` (0.001): the settings of Adam.
+        - `critic`: the kind of critic, as for `log_ratio`. Its input is the concatenation of x and z.
+        - `noise` (0): the standard deviation of noise that is added to the critics' inputs. The noise keeps the density
+          ratio of disjoint distributions finite.
+        - `callback`, `checkpoint`, `progress`: as for `minimize`.
 
     **Returns:** an `AdversarialModel`, which samples, encodes and decodes.
 
@@ -136,13 +143,14 @@ def alice(
     [ 3. -2.]
     ```
     """
-    samples, features, latent, networks = _read_shared_arguments(x, latent, width, hidden, key)
+    samples, sample_size, latent_size, network_factory = _read_shared_arguments(x, latent, width, hidden, key)
     check_nonnegative("weight_x", weight_x)
     check_nonnegative("weight_z", weight_z)
     check_choice("pairing", pairing, _TERM_FORMS)
     if cycle is not None:
         check_choice("cycle", cycle, _TERM_FORMS)
-    warn_of_ignored_options("without `pairs`", pairing=pairs is None and pairing != "explicit")
+    is_pairing_ignored = pairs is None and pairing != "explicit"
+    warn_of_ignored_options("without `pairs`", pairing=is_pairing_ignored)
     if cycle is None and pairs is None:
         warn_of_ignored_options(
             "without `cycle` or `pairs`",
@@ -152,19 +160,24 @@ def alice(
 
     # Each further term of the loss has a form, a weight, and the input size of its critic if the form is "implicit".
     terms = {
-        "cycle_x": _ExtraLossTerm(form=cycle, weight=weight_x, num_critic_inputs=2 * features),
-        "cycle_z": _ExtraLossTerm(form=cycle, weight=weight_z, num_critic_inputs=2 * latent),
+        "cycle_x": _ExtraLossTerm(form=cycle, weight=weight_x, num_critic_inputs=2 * sample_size),
+        "cycle_z": _ExtraLossTerm(form=cycle, weight=weight_z, num_critic_inputs=2 * latent_size),
     }
     known_pairs = None
     if pairs is not None:
-        known_pairs = _check_pairs(pairs, features, latent)
-        terms["paired_x"] = _ExtraLossTerm(form=pairing, weight=weight_x, num_critic_inputs=features + latent)
-        terms["paired_z"] = _ExtraLossTerm(form=pairing, weight=weight_z, num_critic_inputs=features + latent)
+        known_pairs = _check_pairs(pairs, sample_size, latent_size)
+        terms["paired_x"] = _ExtraLossTerm(form=pairing, weight=weight_x, num_critic_inputs=sample_size + latent_size)
+        terms["paired_z"] = _ExtraLossTerm(form=pairing, weight=weight_z, num_critic_inputs=sample_size + latent_size)
 
-    # Each network takes its input followed by `latent` normal numbers.
-    decoding = Implicit(networks.make_dense_network("decoder", decoder, latent + latent, features), noises=latent)
-    encoding = Implicit(networks.make_dense_network("encoder", encoder, features + latent, latent), noises=latent)
-    return _train_adversarially(samples, latent, networks, (decoding, encoding), loss, terms, known_pairs, **training)
+    # `Implicit` turns a network into a sampler, by appending `noise_size` normal random numbers to the network's input.
+    noise_size = latent_size
+    decoder_network = network_factory.make_dense_network("decoder", decoder, latent_size + noise_size, sample_size)
+    decoding = Implicit(decoder_network, noises=noise_size)
+    encoder_network = network_factory.make_dense_network("encoder", encoder, sample_size + noise_size, latent_size)
+    encoding = Implicit(encoder_network, noises=noise_size)
+    return _train_adversarially(
+        samples, latent_size, network_factory, (decoding, encoding), loss, terms, known_pairs, **training
+    )
 
 
 def symmetric_vae(
@@ -185,26 +198,33 @@ def symmetric_vae(
     - `likelihood`: the weight λ of the log likelihoods of the reconstructions. A larger weight gives closer
       reconstructions, and standard deviations that are too small. Take 0 to estimate the standard deviations: in a
       linear model even 0.1 drives the smallest one to 0.
-    - `decoder`, `encoder`: your own modules, which give the means from their input alone.
-    - The others are those of `alice`, but `critic_steps` is 5 and `generator_steps` is 1, because this loss has no
-      lower bound if the critic does not keep up.
+    - `decoder`, `encoder`: your own modules, which map their input to the mean of the Gaussian. Unlike in `alice`, they
+      receive no random numbers.
+    - `x`, `latent`: the samples, and the size of a latent vector.
+    - `width`, `hidden`: the default networks have `hidden` hidden layers, each of `width` ReLUs.
+    - `key`: the PRNG key or seed for all random choices.
+    - `training`: the same options as for `alice`. Here `critic_steps` defaults to 5 and `generator_steps` to 1, because
+      this loss has no lower bound if the critic does not keep up.
 
     **Raises:** the same errors as `alice`.
     """
-    samples, features, latent, networks = _read_shared_arguments(x, latent, width, hidden, key)
+    samples, sample_size, latent_size, network_factory = _read_shared_arguments(x, latent, width, hidden, key)
     check_nonnegative("likelihood", likelihood)
     decoding = Gaussian(
-        network=networks.make_dense_network("decoder", decoder, latent, features),
-        log_spread=np.full(features, -1, samples.dtype),
+        network=network_factory.make_dense_network("decoder", decoder, latent_size, sample_size),
+        log_spread=np.full(sample_size, _INITIAL_LOG_DEVIATION, samples.dtype),
     )
     encoding = Gaussian(
-        network=networks.make_dense_network("encoder", encoder, features, latent),
-        log_spread=np.full(latent, -1, samples.dtype),
+        network=network_factory.make_dense_network("encoder", encoder, sample_size, latent_size),
+        log_spread=np.full(latent_size, _INITIAL_LOG_DEVIATION, samples.dtype),
     )
-    terms = {"likelihood": _ExtraLossTerm("explicit", likelihood, num_critic_inputs=0)}
+
+    # The likelihood is an "explicit" term: it is computed by a formula, and needs no critic.
+    terms = {"likelihood": _ExtraLossTerm(form="explicit", weight=likelihood, num_critic_inputs=0)}
     training = {"critic_steps": 5, "generator_steps": 1, **training}
+    no_known_pairs = None
     return _train_adversarially(
-        samples, latent, networks, (decoding, encoding), "symmetric-kl", terms, None, **training
+        samples, latent_size, network_factory, (decoding, encoding), "symmetric-kl", terms, no_known_pairs, **training
     )
 
 
@@ -290,7 +310,8 @@ def _train_adversarially(
     - `loss`: the name of the adversarial loss.
     - `extra_terms`: further terms of the loss, by name.
     - `pairs`: samples with their known latent vectors, or None.
-    - The keywords are the options that `alice` describes under `training`.
+    - `noise`: the standard deviation of noise that is added to the critics' inputs.
+    - `steps`: the number of rounds. Each round has `critic_steps` and then `generator_steps` steps of Adam.
     """
     check_choice("loss", loss, LOSSES)
     check_nonnegative("noise", noise)
@@ -300,30 +321,30 @@ def _train_adversarially(
     )
     batch_size = check_integer_in_range("batch_size", batch_size)
 
-    # The networks see standardized rows. Known pairs form a second data set, with each code beside its sample.
+    # The networks see standardized rows. Known pairs form a second data set, with rows (sample, latent vector).
     rows = x.reshape(len(x), -1)
-    standardize = Units.from_rows_with_shared_scale(rows)
+    standardization = Units.from_rows_with_shared_scale(rows)
     warnings = issue_warnings(*outlier_warnings("x", rows))
-    datasets = [standardize(rows)]
+    datasets = [standardization(rows)]
     if pairs is not None:
-        paired_samples, paired_codes = pairs
-        datasets.append(np.hstack([standardize(paired_samples), paired_codes], dtype=x.dtype))
+        paired_samples, paired_latents = pairs
+        datasets.append(np.hstack([standardization(paired_samples), paired_latents], dtype=x.dtype))
 
     _, initial_encoder = conditionals
     joint_size = rows.shape[1] + (0 if initial_encoder is None else latent_size)
     critics = _make_critics(network_factory, critic, joint_size, extra_terms)
-    weights = {name: np.asarray(term.weight, x.dtype) for name, term in extra_terms.items() if term.form is not None}
-
-    # Count the normal random numbers that one example needs. Each network is sampled once for the main term, once for
-    # the pairs, and once for the cycles.
-    draws_per_network = 1 + (pairs is not None) + ("cycle_x" in weights)
-    noises_per_draw = sum(conditional.noises for conditional in conditionals if conditional is not None)
+    used_terms = {name: term for name, term in extra_terms.items() if term.form is not None}  # None switches it off.
+    weights = {name: np.asarray(term.weight, x.dtype) for name, term in used_terms.items()}
+    network_random_count = _count_network_random_numbers(
+        conditionals, has_pairs=pairs is not None, has_cycles="cycle_x" in weights
+    )
+    random_numbers_per_example = latent_size + network_random_count
     game = JointMatching(
         samples=tuple(datasets),
         weights=weights,
         noise=np.asarray(noise, x.dtype) if noise else None,
         latent=latent_size,
-        normals=latent_size + draws_per_network * noises_per_draw,
+        normals=random_numbers_per_example,
         divergence=loss,
         batch_size=batch_size,
     )
@@ -338,13 +359,26 @@ def _train_adversarially(
     return AdversarialModel(
         decoder=decoder,
         encoder=encoder,
-        units=standardize,
+        units=standardization,
         latent=latent_size,
         examples=examples,
         status=run.status,
         history=run.history,
         doubts=warnings,
     )
+
+
+def _count_network_random_numbers(
+    conditionals: tuple[Conditional, Conditional | None], *, has_pairs: bool, has_cycles: bool
+) -> int:
+    """Count the normal random numbers that a stochastic decoder and encoder consume for one training example.
+
+    Each network is sampled once for the main term of the loss. It is sampled again for the term of the known pairs and
+    for the term of the reconstructions (cycles), if the loss has these terms.
+    """
+    samples_per_network = 1 + int(has_pairs) + int(has_cycles)
+    noise_sizes = [conditional.noises for conditional in conditionals if conditional is not None]
+    return samples_per_network * sum(noise_sizes)
 
 
 def _make_critics(

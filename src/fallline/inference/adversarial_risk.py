@@ -145,11 +145,15 @@ def from_mlp(model: eqx.nn.MLP) -> MonotoneNetwork:
 def interval(
     network: MonotoneNetwork, x: Float[Array, "*rows d"], radius: float | Scalar, p: float = math.inf
 ) -> tuple[Float[Array, "*rows"], Float[Array, "*rows"]]:
-    """Return a lower and an upper bound on the scores in the ball ‖w‖_p ≤ ε around x, by interval propagation.
+    """Compute an interval that contains the network's score for every input within a distance ε of x.
 
-    These are the tree transforms Tf(x, +1) and Tf(x, −1). The function can be used inside `jit`.
+    The bounds come from interval propagation through the layers. The function can be used inside `jit`.
 
-    **Arguments:** `radius` — ε, at least 0; `p` — 1, 2 or infinity.
+    **Arguments:**
+    - `radius`: ε, at least 0.
+    - `p`: the order of the norm that measures the distance: 1, 2 or infinity.
+
+    **Returns:** the lower and the upper bound, for each row of x.
 
     **Raises:** `InputError` for values out of range, and for x of another length.
     """
@@ -176,6 +180,8 @@ def interval(
         half_width = affine((high - low) / 2, jnp.abs(weight), None)
         low = ACTIVATIONS[activation](center - half_width)
         high = ACTIVATIONS[activation](center + half_width)
+
+    # The last layer has a single output, the score.
     return low[..., 0], high[..., 0]
 
 
@@ -316,19 +322,25 @@ def adversarial_risk(
 ) -> AdversarialRisk:
     """Compute an upper bound on the adversarial risk, from held-out examples or from the training data.
 
-    The adversarial risk is the probability that some change w of an input with ‖w‖_p ≤ `radius` causes an error. The
-    certified error is the fraction of the n examples for which interval propagation cannot rule that out.
+    The adversarial risk is the probability that some perturbation Δx of an input with ‖Δx‖_p ≤ `radius` causes an
+    error. The certified error is the fraction of the n examples for which interval propagation cannot rule that out.
 
-    **Arguments:** as for `tree_transform`, and one of these three:
+    **Arguments:**
+    - `network`: the classifier, whose score has the sign of the predicted label.
+    - `x`, `y`: the inputs as rows, and their labels −1 and 1.
+    - `radius`, `p`: the size of the perturbations, and the order of their norm: 1, 2 or infinity.
+    - `failure_probability`: δ. The bound holds with a probability of at least 1 − δ.
+    - `margin`: the width of the ramp loss clip(1 − y · score / `margin`, 0, 1), whose Lipschitz constant is 1/margin.
+      On training data, the bound uses this loss in place of the error.
+
+    Give exactly one of these three arguments:
     - `held_out`: True if the examples were not used for training. The bound is the certified error + √(log(1/δ)/(2n)),
       by Hoeffding's inequality.
-    - `norm_bound`: M, for linear classifiers with ‖(θ, b)‖₂ ≤ M. It must be chosen before seeing the data.
-    - `rademacher`: the Rademacher complexity Rad_n(T F), where F is the class of networks among which the training
-      chose, and T is the `tree_transform`.
+    - `norm_bound`: a bound on ‖(θ, b)‖₂ for a linear classifier θᵀx + b. It must be chosen before seeing the data.
+    - `rademacher`: the Rademacher complexity of the worst-case scores (see `tree_transform`), over the class of
+      networks among which the training chose.
 
-    `margin` belongs to the ramp loss, whose Lipschitz constant is 1/margin; `failure_probability` is δ.
-
-    **Raises:** `InputError` as `tree_transform`, and for values out of range or a network outside of the class.
+    **Raises:** `InputError` for data that cannot be used, values out of range, or a network outside of the class.
     """
     check_flag("held_out", held_out)
     if sum((held_out, norm_bound is not None, rademacher is not None)) != 1:
@@ -340,7 +352,7 @@ def adversarial_risk(
     x = as_floats("x", x, _EXPECTED_INPUTS, requires_finite=False)
     y = as_floats("y", y, _EXPECTED_LABELS)
 
-    # The tree transform gives a lower bound on each example's margin under any change within the radius.
+    # `tree_transform` bounds each example's worst score within the radius. Times the label, that bounds its margin.
     certified_margins = np.asarray(y * tree_transform(network, x, y, radius, p), np.float64)
     n = certified_margins.size
     if certified_margins.ndim != 1 or n == 0:
@@ -354,7 +366,8 @@ def adversarial_risk(
     # Held-out examples need only Hoeffding's inequality. On training data, the bound is the mean ramp loss plus a
     # Rademacher term and a deviation term.
     if held_out:
-        warn_of_ignored_options("with held_out=True", margin=margin != 1.0)
+        is_margin_given = margin != 1.0
+        warn_of_ignored_options("with held_out=True", margin=is_margin_given)
         certified_loss = certified_error
         complexity = 0.0
         deviation = math.sqrt(math.log(1 / failure_probability) / (2 * n))

@@ -77,19 +77,21 @@ def diversity(
 
     Two generated samples count as duplicates if their Euclidean distance is below 0.9 times the smallest distance
     between different real samples. Copies with more noise than that count as different. To catch such copies, raise
-    `quantile`, or pass features of the samples. Up to a tenth of the real samples may be near-duplicates themselves,
-    if they are twice as close as any other pair.
+    `quantile`, or pass features of the samples. The real samples may contain near-duplicates too, up to a tenth of
+    them. These are ignored if their distances are at most half of all other distances.
 
     **Arguments:**
-    - `generated`, `real`: independent samples, of shapes (n, ...) and (m, ...). To count N takes about 15 √N of each.
-    - `quantile`: take this quantile of the distances from real samples to their nearest neighbor, not the least.
-    - `batch_size`: generated samples are compared within batches of at most this size, so that the time is linear in
-      n; and at most so many real ones set the threshold. `key` is for the batches.
-    - `standardize`: whether each column counts in units of its own standard deviation; by default if their units seem
-      to differ.
+    - `generated`, `real`: independent samples, of shapes (n, ...) and (m, ...). For a generator with N different
+      samples, n and m should be about 15 √N.
+    - `quantile`: the quantile of the real samples' nearest-neighbor distances that replaces the smallest distance.
+    - `batch_size`: generated samples are compared only within random batches of at most this size, so that the time is
+      linear in n. At most this many real samples are used to set the threshold.
+    - `standardize`: whether each column is measured in its own standard deviations. By default this is done if the
+      units of the columns seem to differ.
+    - `key`: the PRNG key or seed that chooses the batches.
 
-    **Returns:** a `Diversity`. It has a lower bound and no `count` if there is no near-duplicate, or if there are no
-    more than real data might have.
+    **Returns:** a `Diversity`. If near-duplicates are not significantly more frequent than they could be in real data,
+    the result has only a lower bound, and its `count` is None.
 
     **Raises:** `InputError` for samples that cannot be used, such as fewer than 10 different real ones.
 
@@ -105,11 +107,12 @@ def diversity(
     463 to 525 different samples
     ```
     """
-    generated, real = read_two_samples(2, as_float64=True, generated=generated, real=real)
+    generated, real = read_two_samples(min_rows=2, as_float64=True, generated=generated, real=real)
     check_fraction("quantile", quantile)
     if standardize is not None:
         check_flag("standardize", standardize)
 
+    # `balance` returns a function that makes the scales of the columns comparable.
     rescale = balance(real, standardize)
     generated_rows = rescale(generated)
     real_rows = rescale(real)
@@ -150,15 +153,17 @@ def _warn_if_dispersed(generated: np.ndarray, real: np.ndarray) -> None:
 def _count_collisions(
     rows: np.ndarray, batches: list[np.ndarray], threshold: float
 ) -> tuple[int, int, float, Int[np.ndarray, "pairs 2"]]:
-    """Count the pairs of rows that are in one batch and closer than `threshold`. A batch is an array of row numbers.
+    """Count the collisions, which are pairs of rows closer than `threshold`, within each batch of rows.
 
-    Return that count, the number of pairs that were compared, an estimate of the variance of the count, and the row
-    numbers of the closest pairs.
+    Each entry of `batches` is an array of indices into `rows`.
+
+    Return the number of collisions, the number of compared pairs, an estimate of the variance of the number of
+    collisions, and the indices of the closest pairs.
     """
     collisions = 0
     compared_pairs = 0
     variance = 0.0
-    close_pairs = {}
+    distance_by_pair: dict[tuple[int, int], float] = {}
     for batch in batches:
         # The diagonal is infinite, so a row is not its own duplicate. Each pair is counted from both of its rows.
         distances = _pairwise_distances(rows[batch])
@@ -166,12 +171,13 @@ def _count_collisions(
         collisions += int(duplicates_per_row.sum()) // 2
         compared_pairs += math.comb(len(batch), 2)
 
-        # Pairs that share a row are dependent. Hoeffding's decomposition gives the variance of their sum.
+        # Pairs that share a row are dependent. For m rows, Hoeffding's decomposition gives the estimate
+        # Var(collisions) ≈ m Var(duplicates of a row) − collisions. The subtraction undoes counting each pair twice.
         variance += len(batch) * duplicates_per_row.var() - duplicates_per_row.sum() / 2
 
-        close_pairs |= _find_closest_pairs(distances, batch)
+        distance_by_pair |= _find_closest_pairs(distances, batch)
 
-    closest = sorted(close_pairs, key=lambda pair: close_pairs[pair])[:_NUM_PAIRS_SHOWN]
+    closest = sorted(distance_by_pair, key=lambda pair: distance_by_pair[pair])[:_NUM_PAIRS_SHOWN]
     return collisions, compared_pairs, variance, np.array(closest)
 
 

@@ -198,20 +198,33 @@ class ProgramRun:
 
     def __post_init__(self) -> None:
         """Set up the records that the run fills."""
-        self.choices: dict[int, Choice] = {}  # the draws without a derivative, by number
-        self.repetitions_by_draw: dict[int, int] = {}  # how often each averaged draw is to be repeated, by number
-        self.drawn_sites: set[str] = set()
-        self.values: dict[str, Array] = {}  # of the sites so far
-        self.added_costs: list[Array] = []  # from `add_cost`
-        self.particle: tuple[Array, ...] = ()  # the current index in each enclosing `repeat_for_particles`
+        # The random draws are numbered in their order. A draw through which no derivative flows gets a `Choice`.
+        self.choices: dict[int, Choice] = {}
 
-        self.minibatches: dict[str, Array] = {}  # the rows that were drawn for each plate
-        self.minibatch_scales: dict[str, float] = {}  # for each of those plates, all its rows over those drawn
-        self.weighted_plates: set[str | None] = set()  # those whose rows have importance weights of their own
+        # Some draws are repeated and averaged to reduce the variance. This maps their numbers to the repetition counts.
+        self.repetitions_by_draw: dict[int, int] = {}
+
+        self.drawn_sites: set[str] = set()
+        self.values: dict[str, Array] = {}  # the value of each site so far
+        self.added_costs: list[Array] = []  # the arguments of `add_cost`
+
+        # Calls of `repeat_for_particles` can be nested. This tuple has the current particle index of each level.
+        self.particle: tuple[Array, ...] = ()
+
+        # A subsampled plate has the row indices of its minibatch, and the scale (number of rows) / (minibatch size).
+        self.minibatches: dict[str, Array] = {}
+        self.minibatch_scales: dict[str, float] = {}
+
+        # In these plates, each row has a separate importance weight.
+        self.weighted_plates: set[str | None] = set()
 
         self._root_key = self.key
         self._key_count = 0
-        self._substituted_sites: set[str] = set()  # those that the current `scan` or `cond` has values for
+
+        # Inside the current `scan` or `cond`, these sites take given values instead of being drawn.
+        self._substituted_sites: set[str] = set()
+
+        # `sum_terms` stores its latest sum and the summands here, so that the sum can be split up again.
         self._last_total: tuple[Array | None, Sequence[Term]] = (None, ())
 
     def __call__(self, program: Callable[[], PyTree]) -> PyTree:
@@ -254,20 +267,25 @@ class ProgramRun:
             vars(self).update(previous)
 
     def repeat_for_particles(self, program: Callable[[], PyTree], particles: int) -> PyTree:
-        """Run a part of the program independently for each of the `particles`, and stack the results on a leading axis.
+        """Run `program` independently `particles` times, and stack the results on a leading axis.
 
         The draws that the particles record in `choices` are stacked in the same way, and added to those of this run.
         """
 
         def run_particle(key: Array, index: Array) -> tuple[PyTree, dict[int, Choice]]:
-            """Run the program with its own key and records. `particle` has its index in each enclosing repetition."""
-            with self.override_fields(key=key, particle=(*self.particle, index), values=dict(self.values), choices={}):
-                return program(), self.choices
+            """Run the program for one particle. Return its result, and only the choices that this particle made."""
+            nested_indices = (*self.particle, index)  # Calls can be nested, and each level adds an index.
+            particle_choices: dict[int, Choice] = {}
+            with self.override_fields(
+                key=key, particle=nested_indices, values=dict(self.values), choices=particle_choices
+            ):
+                return program(), particle_choices
 
         keys = jax.random.split(self._next_key(), particles)
         indices = jnp.arange(particles)
 
-        # A run that only looks for parameters repeats one particle, since parameters made in `vmap` could not leave it.
+        # A preliminary run only collects the parameters. Parameters that are created inside `vmap` cannot be used
+        # outside it, so such a run evaluates one particle and copies the result.
         if self.finds_parameters:
             first_particle = run_particle(keys[0], indices[0])
             results, choices = jax.tree.map(lambda leaf: jnp.repeat(leaf[None], particles, 0), first_particle)
@@ -282,15 +300,15 @@ class ProgramRun:
         return jax.random.fold_in(self._root_key if is_shared else self.key, self._key_count)
 
     def _process_site(self, site: Site) -> None:
-        """Handle one statement of the NumPyro program, by filling in its record."""
+        """Handle one statement of the program, by changing NumPyro's message `site` in place."""
         if site["type"] == "sample":
             self._process_sample(site)
         elif site["type"] == "plate":
             self._process_plate(site)
         elif site["type"] in ("prng_key", "control_flow"):
+            # These statements need a key. A `scan` or `cond` may also have given values for the sites inside it.
             site["kwargs"]["rng_key"] = self._next_key()
-            substitutions = [values for _, values in site["kwargs"].get("substitute_stack", ())]
-            self._substituted_sites = {name for values in substitutions if isinstance(values, dict) for name in values}
+            self._substituted_sites = _find_substituted_sites(site)
         elif site["type"] == "mutable":
             raise InputError(
                 "program", got=f"the mutable site {site['name']!r}", expected="a program without mutable state"
@@ -353,15 +371,20 @@ class ProgramRun:
         site_strategy = self.strategies.get(site["name"], default_strategy)
         _check_strategy(site["name"], site_strategy.name, distribution)
 
-        # Draws are numbered by the count of keys so far, which is the same in every run of the program.
+        # Each draw takes a new key, so the counter of keys identifies the draw in every run of the program.
         key = self._next_key()
         draw_number = self._key_count
 
-        # A draw that is averaged is repeated in further runs. Each repetition gets other keys, for this draw and for
-        # all later ones.
-        if site_strategy.average > 1:
-            self.repetitions_by_draw[draw_number] = site_strategy.average
-            self.key, key = jax.random.split(jax.random.fold_in(key, self.repetitions.get(draw_number, 0)))
+        # To reduce the variance, a strategy may ask for the mean over several runs that repeat this draw.
+        repetition_count = site_strategy.average
+        if repetition_count > 1:
+            self.repetitions_by_draw[draw_number] = repetition_count
+
+            # Each repetition needs different keys, both for this draw and for all later draws.
+            current_repetition = self.repetitions.get(draw_number, 0)
+            repetition_key = jax.random.fold_in(key, current_repetition)
+            key_for_later_draws, key = jax.random.split(repetition_key)
+            self.key = key_for_later_draws
         value, intermediates = site["fn"].sample_with_intermediates(key, site["kwargs"]["sample_shape"])
 
         if self.stops_gradients:
@@ -374,22 +397,24 @@ class ProgramRun:
     def _record_choice(self, site: Site, site_strategy: Strategy, draw_number: int, value: Array) -> Array:
         """Record in `choices` what the gradient estimator needs to know about a random draw.
 
-        Some estimators run the program again with entries of the draw changed to alternative values, the options. Such
-        a run finds the indices of the options in `overrides`, under the number of the draw.
+        Some estimators run the program again with entries of the draw replaced by alternative values. In such a run,
+        `overrides[draw_number]` says for each particle which alternative each entry takes.
 
         Return the value of the draw, after any such change.
         """
         distribution = _base_distribution(site["fn"])
-        options, weights = self._list_alternative_values(site_strategy.name, distribution, value)
+        alternatives, derivative_weights = self._list_alternative_values(site_strategy.name, distribution, value)
         if draw_number in self.overrides:
-            option_indices = self.overrides[draw_number][self.particle]
-            value = self._select_options(value, options, option_indices, distribution.event_dim)
+            alternative_indices = self.overrides[draw_number][self.particle]
+            value = self._select_options(value, alternatives, alternative_indices, distribution.event_dim)
 
-        # The base distribution has one log probability per entry, so the plates' axes move left by those of `to_event`.
-        plates = list_site_plates(site, site["fn"].event_dim - distribution.event_dim)
+        # `to_event` turns batch axes into event axes. The base distribution keeps these axes in its log probability,
+        # to the right of the plates' axes.
+        reinterpreted_axis_count = site["fn"].event_dim - distribution.event_dim
+        plates = list_site_plates(site, inner_axes=reinterpreted_axis_count)
         log_probability = Term(jnp.asarray(distribution.log_prob(value)), plates)
 
-        # Only the score-function estimator has a control variate. It has the value 0, and matters by its derivative.
+        # Only the score-function estimator has a control variate. It equals 0, and changes only the gradient.
         control = None
         if site_strategy.name == "reinforce":
             baseline = self._evaluate_baseline(site["name"], site_strategy)
@@ -398,10 +423,10 @@ class ProgramRun:
         self.choices[draw_number] = Choice(
             site=site["name"],
             strategy=site_strategy.name,
-            options=len(options),
+            options=len(alternatives),
             log_probability=log_probability,
             control=control,
-            weights=tuple(weights),
+            weights=tuple(derivative_weights),
         )
         return value
 
@@ -459,6 +484,19 @@ def _base_distribution(distribution: PyTree) -> Distribution:
     while isinstance(distribution, (dist.ExpandedDistribution, dist.Independent, dist.MaskedDistribution)):
         distribution = distribution.base_dist
     return distribution
+
+
+def _find_substituted_sites(site: Site) -> set[str]:
+    """Return the names of the sites whose values are fixed inside a NumPyro `scan` or `cond`.
+
+    Each enclosing `substitute` or `condition` handler adds a pair (kind of handler, values) to the "substitute_stack"
+    of the statement `site`. The names can be read only where the values are a dictionary by name.
+    """
+    names: set[str] = set()
+    for _handler_kind, values in site["kwargs"].get("substitute_stack", ()):
+        if isinstance(values, dict):
+            names.update(values)
+    return names
 
 
 def _check_strategy(site_name: str, strategy_name: str, distribution: PyTree) -> None:

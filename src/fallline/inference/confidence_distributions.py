@@ -90,7 +90,8 @@ def confidence_distributions(
     **Arguments:**
     - `y`: the sample, of shape (n,), or many samples, of shape (…, n).
     - `family`: `"normal"`, `"exponential"` (waiting times), `"uniform"` (from 0), `"poisson"` or `"binomial"`.
-    - `futures`: the number of next observations. They get a new last axis, for their `total` or for joint samples.
+    - `futures`: how many future observations to predict. If given, the result gets a last axis of this length. Use
+      `total` on the result for the sum of these observations, or `rvs` for joint samples.
     - `sigma`: the standard deviation of normal observations, if it is known.
     - `trials`: the number of trials behind each binomial count; 1 by default.
     - `draws`, `key`: the number of random draws of the parameter, and their key or seed. Only `total` and `rvs` use
@@ -99,7 +100,8 @@ def confidence_distributions(
     **Returns:** a `Predictive` of shape (…) or (…, futures). A warning says so if a single sample is plainly not of its
     family, or not independent.
 
-    **Raises:** `InputError` for observations that the family cannot have, or a sample that leaves its scale unknown.
+    **Raises:** `InputError` for observations that the family cannot have, or for a sample from which no scale can
+    be estimated.
 
     **Example:** A 90% prediction interval for the next of five measurements.
 
@@ -120,16 +122,21 @@ def confidence_distributions(
         check_count("futures", futures, 1)
     check_num_draws("draws", draws, y[..., 0].size * (futures or 1))
 
-    # The family's function draws its parameter `draws` times for each sample, which lies along the last axis.
+    # Each sample in y gets `draws` random values of the unknown parameter.
     rng = generator(key, "confidence_distributions")
-    distributions = _PREDICTOR_BY_FAMILY[family](y, rng, (int(draws), *y.shape[:-1]), **known_parameters)
+    draws_shape = (int(draws), *y.shape[:-1])
+    distributions = _PREDICTOR_BY_FAMILY[family](y, rng, draws_shape, **known_parameters)
     if y.ndim == 1:
         _warn_if_family_rejected(y, family, distributions.plug_in, rng)
     if futures is not None:
         distributions = _NextObservationDistributions(
             *(_repeat_parameters(distribution, int(futures)) for distribution in distributions)
         )
-    return Predictive(distributions.conditional, exact=distributions.exact, plug_in=Predictive(distributions.plug_in))
+
+    # The prediction is the mixture of the distributions at the drawn parameters, and has a closed form. The plug-in
+    # prediction treats the estimated parameter as exact, and is kept for comparison.
+    at_drawn_parameters, closed_form, at_estimate = distributions
+    return Predictive(at_drawn_parameters, exact=closed_form, plug_in=Predictive(at_estimate))
 
 
 def _read_known_parameters(family: str, *, sigma: float | None, trials: int | None) -> dict[str, float]:

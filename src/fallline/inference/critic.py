@@ -151,56 +151,60 @@ class Turns(Solver):
     turns: tuple[int, ...] = eqx.field(static=True)
 
     def init(self, problem: Problem, x: Players, *, key: Array | None) -> TurnsState:
-        """Initialize Adam for each player of the game. `x` holds the weights of all players.
+        """Initialize Adam for each player, such as a critic and a generator. `x` has the weights of each player.
 
         If the game has validation rows, the initial weights count as the best so far.
         """
         assert isinstance(problem, Game)
         adam_states = tuple(optax.scale_by_adam().init(player) for player in x)
-        validation_loss = problem.compute_validation_loss(problem.rebuild(x))
-        best_weights = None if validation_loss is None else x
+        networks = problem.rebuild(x)  # This turns the arrays of weights back into callable modules.
+        best_validation_loss = problem.compute_validation_loss(networks)
+        best_weights = None if best_validation_loss is None else x
         return TurnsState(
             x=x,
             calls=Calls(),
             moments=adam_states,
             count=jnp.zeros((), jnp.int32),
             kept=best_weights,
-            least=validation_loss,
+            least=best_validation_loss,
             batch_value=jnp.zeros((), trees.real_dtype(x)),
         )
 
     def step(self, problem: Problem, state: TurnsState, *, key: Array | None) -> TurnsState:
-        """Let each player take its steps of Adam, and every few steps check the result on the validation rows.
+        """Train each player (a critic or a generator) in turn by Adam, and validate the result every few steps.
 
-        Player i takes `turns[i]` steps. `state.least` is the lowest validation loss so far, or None without validation
-        rows, and `state.kept` holds the last players whose validation loss was close to it.
+        Player i takes `turns[i]` steps of Adam.
         """
         assert isinstance(problem, Game) and key is not None
 
         # The learning rate is constant in the first half of the steps, and then falls linearly to 0.
         learning_rate = self.learning_rate * jnp.minimum(1, 2 * (1 - state.count / self.steps))
 
-        x, adam_states, total_loss = self._play_round(problem, state, learning_rate, key)
+        weights, adam_states, total_loss = self._play_round(problem, state, learning_rate, key)
 
         count = state.count + 1
         calls = Calls(minibatch=sum(self.turns))
 
-        kept_players, least_loss = state.kept, state.least
-        if least_loss is not None:
+        # For early stopping, the state holds the lowest validation loss so far, and the last weights that came close to
+        # that loss. Both are None if the game has no validation rows.
+        best_weights, best_loss = state.kept, state.least
+        if best_loss is not None:
             # Counting from the end makes sure that the last step is validated.
             is_validation_due = (self.steps - count) % _STEPS_BETWEEN_VALIDATIONS == 0
-            kept_players, least_loss = jax.lax.cond(
-                is_validation_due, lambda: _validate_and_keep_best(problem, x, state), lambda: (state.kept, state.least)
+            previous_best = (best_weights, best_loss)
+            best_weights, best_loss = jax.lax.cond(
+                is_validation_due, lambda: _validate_and_keep_best(problem, weights, state), lambda: previous_best
             )
-            calls += Calls(value=is_validation_due.astype(jnp.int32))
+            validation_count = is_validation_due.astype(jnp.int32)
+            calls += Calls(value=validation_count)
 
         return TurnsState(
-            x=x,
+            x=weights,
             calls=state.calls + calls,
             moments=tuple(adam_states),
             count=count,
-            kept=kept_players,
-            least=least_loss,
+            kept=best_weights,
+            least=best_loss,
             batch_value=total_loss,
         )
 
@@ -417,10 +421,16 @@ class Units(eqx.Module):
 def read_sample_matrix(
     name: str, sample: ArrayLike, min_rows: int = 1, num_columns: int | None = None, as_float64: bool = False
 ) -> Float[np.ndarray, "n d"]:
-    """Return a sample of shape (n, ...) as a matrix with one flat row for each of its n members.
+    """Convert an array of shape (n, ...) to a matrix with n flattened rows.
 
-    The sample must be finite and have at least `min_rows` rows, each of `num_columns` numbers if that is given. With
-    `as_float64` the matrix is of float64. Otherwise an `InputError` is raised for the argument `name`.
+    **Arguments:**
+    - `name`: the name of the user's argument, for error messages.
+    - `sample`: the array, with one observation for each index of its first axis.
+    - `min_rows`: the smallest allowed n.
+    - `num_columns`: the required size of each row, or None for any size.
+    - `as_float64`: whether to convert the numbers to float64.
+
+    **Raises:** `InputError` if the array is traced, is not finite, or has the wrong shape.
     """
     if is_traced(sample):
         raise InputError(name, got="a traced array", expected="samples outside jit")

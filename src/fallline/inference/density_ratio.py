@@ -57,6 +57,10 @@ _MAX_LOG_RATIO = 15
 # Above this held-out accuracy the samples overlap too little to determine a ratio.
 _MAX_ACCURACY = 0.98
 
+_MIN_ROWS = 16  # of each sample, so that the eighth for validation has two rows
+_QUADRATIC_RATE_SCALE = 0.3  # Divided by the number of columns, this is a learning rate for a quadratic critic.
+_SIGNIFICANT_Z_SCORE = 5  # standard errors by which a steeper critic must fit better to cause a warning
+
 
 def _clipped_exp(log_ratio: Array) -> Array:
     """Return the density ratio for this log ratio, cut off at three million."""
@@ -275,41 +279,43 @@ def log_ratio(
     - `x`, `y`: of shapes (n, ...) and (m, ...); n and m may differ.
     - `critic`: "network", of `hidden` layers of `width` ReLUs; "quadratic", which is exact for normal distributions; or
       an Equinox module from one row, with standardized columns, to a scalar.
-    - `fit`: the divergence whose bound the critic makes large. "js" is logistic regression; "kl", "reverse-kl" and
-      "pearson" have the same optimum, and more noise.
-    - `learning_rate`, `steps`: of Adam. The rate is 0.005 by default; the few weights of "quadratic" have farther to
-      go, and for d columns its rate is 0.3/d if that is more.
+    - `fit`: the training objective. The critic maximizes a lower bound on the divergence of this name. "js" gives
+      logistic regression. "kl", "reverse-kl" and "pearson" have the same optimum, but more noise.
+    - `learning_rate`, `steps`: the settings of Adam. The default rate is 0.005. For a "quadratic" critic of d columns
+      it is max(0.005, 0.3/d), because the few weights of that critic must change more.
     - `key`: the PRNG key or seed for all random choices.
     - `options`: `callback`, `checkpoint` and `progress` of `minimize`.
 
-    **Returns:** a `LogRatio`. A warning says if the samples overlap too little to determine a ratio, if outliers
-    hide the other rows, or if the held-out rows show that the ratio is too flat.
+    **Returns:** a `LogRatio`. A warning says if the samples overlap too little to determine a ratio, if the data
+    have extreme outliers, or if the held-out rows show that the ratio is too flat.
 
     **Raises:** `InputError` for samples and numbers that cannot be used; `RunError` if the training diverges.
     """
     names = column_names(x)
-    x, y = read_two_samples(16, x=x, y=y)
+    x, y = read_two_samples(min_rows=_MIN_ROWS, x=x, y=y)
     check_choice("fit", fit, _VARIATIONAL_BOUNDS)
     if learning_rate is None:
         is_quadratic = isinstance(critic, str) and critic == "quadratic"
-        learning_rate = max(_LEARNING_RATE, 0.3 / x.shape[1]) if is_quadratic else _LEARNING_RATE
+        learning_rate = max(_LEARNING_RATE, _QUADRATIC_RATE_SCALE / x.shape[1]) if is_quadratic else _LEARNING_RATE
 
     # Standardize the columns, and split each sample into rows for the divergences, for validation and for training.
     rng = generator(key, "log_ratio")
     all_rows = np.concatenate([x, y])
-    standardize = Units.from_rows(all_rows, by_column=True)
+    standardization = Units.from_rows(all_rows, by_column=True)
     warnings = issue_warnings(*outlier_warnings("x, y", all_rows))
     initial_critic = NetworkFactory(rng, x.dtype, width, hidden).make_critic(critic, x.shape[1])
-    x_held_out, x_validation, x_training = _split_rows(standardize(x), rng)
-    y_held_out, y_validation, y_training = _split_rows(standardize(y), rng)
+    x_held_out, x_validation, x_training = _split_rows(standardization(x), rng)
+    y_held_out, y_validation, y_training = _split_rows(standardization(y), rng)
 
-    # The critic maximizes the lower bound on the divergence named by `fit`.
-    game = Contrast(x_training, y_training, _CRITIC_OBJECTIVES[fit], _BATCH_SIZE, guard=(x_validation, y_validation))
-    run = train_players(game, (initial_critic,), learning_rate, steps, rng, options)
+    # `Contrast` is the problem of telling two samples apart, with validation rows for early stopping. The training
+    # routine takes a tuple of networks, and here the critic is the only one.
+    validation_rows = (x_validation, y_validation)
+    problem = Contrast(x_training, y_training, _CRITIC_OBJECTIVES[fit], _BATCH_SIZE, guard=validation_rows)
+    run = train_players(problem, (initial_critic,), learning_rate, steps, rng, options)
     (trained_critic,) = run.x
     ratio = LogRatio(
         critic=trained_critic,
-        units=standardize,
+        units=standardization,
         held_out=tuple(np.asarray(apply_to_rows(trained_critic, rows)) for rows in (x_held_out, y_held_out)),
         training=tuple(np.asarray(apply_to_rows(trained_critic, rows)) for rows in (x_training, y_training)),
         status=run.status,
@@ -328,20 +334,20 @@ def _split_rows(rows: np.ndarray, rng: np.random.Generator) -> list[np.ndarray]:
 def _warn_of_poor_fit(ratio: LogRatio) -> tuple[str, ...]:
     """Warn if the held-out rows show that the samples hardly overlap or the ratio is too flat.
 
-    Return a tuple with the warning, or an empty one. `ratio.held_out` has the critic's values on the held-out rows of
-    the two samples.
+    Return a tuple with the warning, or an empty one.
     """
-    if ratio.accuracy > _MAX_ACCURACY:
+    classification_accuracy = ratio.accuracy  # of telling the two samples apart by the sign of the critic
+    if classification_accuracy > _MAX_ACCURACY:
         return issue_warnings(
-            f"x, y: {ratio.accuracy:.0%} of the held-out rows are told apart, so the samples hardly overlap. "
+            f"x, y: {classification_accuracy:.0%} of the held-out rows are told apart, so the samples hardly overlap. "
             "The size of the ratio, and all divergences but 'js', depend on the training and not on the data"
         )
 
-    # Test whether a steeper critic would fit better. The logistic log likelihood of c times the critic has this
-    # derivative at c = 1, a difference of two means. It must be positive by five standard errors.
-    on_x, on_y = ratio.held_out
-    derivative, standard_error = estimate_mean_difference(on_x * expit(-on_x), on_y * expit(on_y))
-    if derivative > 5 * standard_error:
+    # Test whether a steeper critic c·f would fit better than the critic f. With the logistic function σ, the log
+    # likelihood is E log σ(c f(x)) + E log σ(−c f(y)). Its derivative at c = 1 is E[f(x) σ(−f(x))] − E[f(y) σ(f(y))].
+    f_x, f_y = ratio.held_out
+    derivative, standard_error = estimate_mean_difference(f_x * expit(-f_x), f_y * expit(f_y))
+    if derivative > _SIGNIFICANT_Z_SCORE * standard_error:
         return issue_warnings(
             "steps: the ratio is too flat, and divergences are too small. Take more, or a larger learning_rate"
         )

@@ -132,44 +132,44 @@ class Evidence(Problem):
         """
         episodes = self.episodes
         prior = build_diagonal_prior(x)
-        size = len(x["mean"])
+        parameter_count = len(x["mean"])
 
-        # A Newton step that shifts all tasks together speeds up EM where parameters can stand in for each other. That
-        # step needs the full Hessians of all tasks in memory at once.
-        hessians_fit_in_memory = episodes.num_tasks * size**2 <= _MAX_HESSIAN_ENTRIES
-        uses_shift = self.may_shift and episodes.is_full and hessians_fit_in_memory
+        # EM is slow if parameters are strongly correlated. A Newton step that shifts the means of all tasks by the same
+        # vector then speeds it up. That step needs the full Hessians of all tasks in memory at once.
+        has_full_hessians = episodes.is_full  # Otherwise only their diagonals are computed.
+        hessians_fit_in_memory = episodes.num_tasks * parameter_count**2 <= _MAX_HESSIAN_ENTRIES
+        uses_shift = self.may_shift and has_full_hessians and hessians_fit_in_memory
 
         def fit_posterior(loss: Loss) -> PyTree:
-            """Fit one task's Gaussian posterior by Laplace's method.
-
-            Return the negative evidence lower bound, the posterior's mean and variances, the decrease that one more
-            Newton step predicts, and the quadratic model of the loss if the shift needs it.
-            """
-            quadratic = fit_laplace_quadratic(loss, prior, episodes.is_full)
+            """Fit one task's Gaussian posterior by Laplace's method, from a quadratic model of the task's loss."""
+            quadratic = fit_laplace_quadratic(loss, prior, has_full_hessians)
             posterior = quadratic.posterior(prior)
             value = loss(quadratic.center) + quadratic.expectation_under(posterior) + posterior.kl_divergence(prior)
-            return (
-                value,
-                posterior.mean,
-                posterior.variance,
-                quadratic.remaining_gain,
-                quadratic if uses_shift else None,
-            )
+            return {
+                "negative_elbo": value,
+                "mean": posterior.mean,
+                "variance": posterior.variance,
+                "remaining_gain": quadratic.remaining_gain,  # the decrease that one more Newton step predicts
+                "quadratic": quadratic if uses_shift else None,
+            }
 
         def mean_loss(task_parameters: Array) -> Array:
-            return episodes.map_over_tasks(lambda loss, theta: loss(theta), size, task_parameters).mean()
+            return episodes.map_over_tasks(lambda loss, theta: loss(theta), parameter_count, task_parameters).mean()
 
-        values, means, variances, remaining_gains, quadratics = episodes.map_over_tasks(fit_posterior, size)
+        fits = episodes.map_over_tasks(fit_posterior, parameter_count)
 
         # The new prior has the mean and the variance of the mixture of all posteriors.
-        mean = means.mean(axis=0)
-        log_spread = jnp.log(variances.mean(axis=0) + means.var(axis=0)) / 2
+        mean = fits["mean"].mean(axis=0)
+        log_spread = jnp.log(fits["variance"].mean(axis=0) + fits["mean"].var(axis=0)) / 2
         if uses_shift:
-            mean += find_common_shift(mean_loss, means, quadratics)
+            mean += find_common_shift(mean_loss, fits["mean"], fits["quadratic"])
 
-        # The remaining gains count as changes too, so that EM does not converge before every task's mode is found.
-        changes = jnp.concatenate([(mean - prior.mean) / prior.root, log_spread - x["log_spread"], remaining_gains])
-        measures = {"value": values.mean(), "change": jnp.abs(changes).max()}
+        # EM has converged only if the prior has stopped moving and the mode of every task has been found.
+        prior_deviations = prior.root
+        mean_changes = (mean - prior.mean) / prior_deviations
+        spread_changes = log_spread - x["log_spread"]
+        largest_change = jnp.abs(jnp.concatenate([mean_changes, spread_changes, fits["remaining_gain"]])).max()
+        measures = {"value": fits["negative_elbo"].mean(), "change": largest_change}
         return measures, {"mean": mean, "log_spread": log_spread}
 
     def measure(self, x: PyTree) -> dict[str, Array]:

@@ -36,7 +36,7 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
 
         **Raises:** `InputError` unless n is above p + 1.
         """
-        self._upper_tails()  # This rejects a bad `confidence_level` before any work is done.
+        self._check_confidence_level()
 
         # Scikit-learn's check of the arrays is slow, so it is skipped for finite float64 arrays of the right shapes.
         needs_no_check = _is_clean_array(X, ndim=2) and _is_clean_array(y, ndim=1) and np.shape(X)[0] == np.shape(y)[0]
@@ -45,18 +45,24 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
         )
         rows, targets = cast("tuple[np.ndarray, np.ndarray]", checked)
 
-        # The regression's β has the intercept for centered features first, and then the slopes.
-        fit = fit_linear_regression(rows, targets.astype(np.float64))
-        self._fit = fit
-        self.coef_ = fit.beta[1:]
-        self.intercept_ = fit.beta[0] - fit.center @ fit.beta[1:]
-        self.sigma_ = fit.sigma
+        # The regression has the form y = β₀ + (x − center)·slopes.
+        regression = fit_linear_regression(rows, targets.astype(np.float64))
+        centered_intercept, slopes = regression.beta[0], regression.beta[1:]
+        self._fit = regression
+        self.coef_ = slopes
+        self.intercept_ = centered_intercept - regression.center @ slopes
+        self.sigma_ = regression.sigma
 
-        # `fit.root` has as many rows as the design has rank. With dependent columns, the training rows are kept to
-        # recognize new rows about which the fit says nothing.
-        has_dependent_columns = len(fit.root) < len(fit.beta)
+        # With dependent columns, predictions are determined only in the span of the training rows. Keep these rows, so
+        # that new rows can be tested.
+        design_rank = len(regression.root)  # `root` is a full-rank factor R with RᵀR = (XᵀX)⁺.
+        has_dependent_columns = design_rank < len(regression.beta)
         self._seen = np.array(rows) if has_dependent_columns else None
         return self
+
+    def _check_confidence_level(self) -> None:
+        """Raise an `InputError` if `confidence_level` is invalid."""
+        self._upper_tails()  # Converting the levels to tail probabilities validates them.
 
     def predict(self, X: ArrayLike) -> Float[np.ndarray, " n"]:
         """Return the center of the prediction at each row."""
@@ -73,7 +79,8 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
     def predict_distribution(self, X: ArrayLike, *, draws: int = 10_000, key: PRNGKeyArray | int = 0) -> Predictive:
         """Return the whole predictive distribution, of shape (n,).
 
-        In its `total` and `rvs` the rows share `draws` samples of the coefficients.
+        The methods `total` and `rvs` of the result need the joint distribution of all rows. They use `draws` random
+        samples of the coefficients, which are the same for all rows.
         """
         rows = self._check_rows(X)
         fit = self._fit
@@ -83,15 +90,18 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
 
         design = fit.build_design_matrix(rows)
         betas, sigmas = fit.draw_parameters(int(draws), generator(key, "predict_distribution"))
-        plug_in = Predictive(stats.norm([design @ fit.beta], fit.sigma))
-        return Predictive(
-            stats.norm(betas @ design.T, sigmas),
-            exact=stats.t(*fit.compute_predictive_t_parameters(rows)),
-            plug_in=plug_in,
-        )
+
+        # The prediction is a mixture of normal distributions, one for each draw. For a single row it is Student's t.
+        mixture_components = stats.norm(betas @ design.T, sigmas)
+        student_t = stats.t(*fit.compute_predictive_t_parameters(rows))
+
+        # The plug-in prediction treats the estimates as exact, so it is a mixture with only one component.
+        single_component_means = [design @ fit.beta]
+        plug_in = Predictive(stats.norm(single_component_means, fit.sigma))
+        return Predictive(mixture_components, exact=student_t, plug_in=plug_in)
 
     def _check_rows(self, X: ArrayLike) -> np.ndarray:
-        """Return the rows to predict at as an array, and warn of those that the fit does not determine."""
+        """Validate the new inputs `X` and return them as an array. Warn if the fit cannot predict some of the rows."""
         check_is_fitted(self, "coef_")
 
         # Scikit-learn's check of the array is slow, so it is skipped for a finite float64 matrix.
@@ -100,10 +110,11 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
             validate_data(self, masked_to_nan(X), reset=False, dtype=np.float64, skip_check_array=needs_no_check)
         )
 
-        # The training rows were kept only if their columns are dependent. `find_rows_outside_span` lists the rows
-        # outside their span.
-        if self._seen is not None:
-            undetermined = self._fit.find_rows_outside_span(self._seen, rows)
+        # If the training data had linearly dependent columns, a prediction is determined only for a new row in the span
+        # of the training rows. `fit` stores the training rows only in that case.
+        training_rows = self._seen
+        if training_rows is not None:
+            undetermined = self._fit.find_rows_outside_span(training_rows, rows)
             if len(undetermined):
                 warn_user(
                     f"X: the fit says nothing about {len(undetermined)} of the rows, such as row {undetermined[0]}, "

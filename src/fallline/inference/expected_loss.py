@@ -23,7 +23,7 @@ from ..core.running import loop
 from ..core.tracing.program import Program, trace_to_program
 
 _RANDOM_RECORD_INTERVAL = 50  # steps; a record costs about as much as a step
-_MIN_RELATIVE_DRIFT = 1.01  # a distance from the start that grows by less in the last quarter has come to rest
+_MIN_DISTANCE_GROWTH_FACTOR = 1.01  # a distance from the start that grows by less in the last quarter has come to rest
 
 
 class Traced(eqx.Module):
@@ -98,8 +98,8 @@ def minimize_expected_loss(
 def describe_last_quarter(run: Solution) -> list[str]:
     """Describe the last quarter of a run on an `ExpectedLoss`, in up to two lines, or none with too few records.
 
-    The first line says how much the objective varied. A second one warns if the distance of the parameters from their
-    start grew at every record. Noise can hide a slow gain in the objective, but it seldom has that effect.
+    The first line says how much the objective varied. A second line warns if the parameters moved steadily away from
+    their start. Steady movement shows that the run has not converged, even if noise hides the gain in the objective.
     """
     values = np.asarray(run.history.get("value", []))
     distances = np.asarray(run.history.get("distance", []))
@@ -110,7 +110,8 @@ def describe_last_quarter(run: Solution) -> list[str]:
     distances = distances[-record_count:]
 
     lines = [f"in the last quarter of the steps the objective varied by {np.ptp(values):.2g}"]
-    if np.all(np.diff(distances) > 0) and distances[-1] > _MIN_RELATIVE_DRIFT * distances[0]:
+    grows_at_every_record = np.all(np.diff(distances) > 0)
+    if grows_at_every_record and distances[-1] > _MIN_DISTANCE_GROWTH_FACTOR * distances[0]:
         fraction_of_distance = 1 - distances[0] / distances[-1]
         lines.append(
             f"still moving: that quarter made {fraction_of_distance:.0%} of the way; raise `steps`, or use units near 1"

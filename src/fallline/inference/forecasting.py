@@ -65,6 +65,12 @@ _EXPONENTIAL_Z_THRESHOLD = 100
 _MIN_LENGTH_TO_AVERAGE = 24  # Fewer values cannot tell models apart.
 _MAX_SAMPLED_MODELS = 100  # The draws of an average come from at most this many models.
 
+_MIN_REPORTED_EXPLODING_FRACTION = 0.001  # A smaller fraction of exploding samples gets no note.
+_SERIES_LENGTH_PER_NEAR_STEP = 20  # A forecast looks far ahead if it has more than one step for so many past values.
+_MAX_NEGATIVE_PROBABILITY = 0.05  # A forecast of a nonnegative series gets a note if it is negative more often.
+_OUTLIER_DEVIATION_RATIO = 3  # Outliers dominate if the standard deviation is this many times its robust estimate.
+_COVERAGE_TOLERANCE = 0.05  # A backtest does not fail if its coverage is at most this far below the level.
+
 _Futures = Futures  # the name under which older pickled forecasts have it
 
 # A function from the past of a series to its futures: those for draws of the parameters, and those for their estimate.
@@ -173,24 +179,24 @@ def forecast(
     """Compute prediction intervals for the next values of a time series and their total, with parameter uncertainty.
 
     **Arguments:**
-    - `y`: the time series, of shape (n,), at equal distances in time, the oldest first. Take the logarithm of what
-      grows by a fraction each step.
+    - `y`: the time series, of shape (n,), at equal distances in time, the oldest first. If the series grows
+      exponentially, pass its logarithm.
     - `steps`: the number of values to forecast.
     - `lags`: the order of the autoregression, or its lags, such as `(1, 12, 13)` for months whose season drifts.
       `"auto"` averages over many smoothing models instead. It means the order 1 with `bootstrap`, for fewer than 24
       values, and for a series that is almost exactly exponential.
     - `trend`: whether the model has a linear trend. With `"auto"` and given `lags`, a trend is included if its p-value
       is below 0.002.
-    - `season`: the period of a pattern that repeats, such as 12 for months, or None. `"auto"` looks for one of up to 60
-      steps that the time series has three times.
+    - `season`: the period of a pattern that repeats, such as 12 for months, or None. `"auto"` looks for a period of up
+      to 60 steps that fits into the series at least three times.
     - `bootstrap`: draw the parameters by resampling the residuals, which also corrects the bias of least squares.
     - `draws`, `key`: how many samples of the parameters, and their key or seed.
 
     **Returns:** a `Forecast`. Printed, it also gives the coverage of such intervals on the past of the series; that
     check is always made without the bootstrap. If the coverage is clearly too low, a warning says so.
 
-    **Raises:** `InputError` for a time series that is too short or has no noise, and for more steps than a series that
-    explodes allows. Within that horizon a warning says that it explodes.
+    **Raises:** `InputError` for a time series that is too short or has no noise, or if the fitted model grows so fast
+    that it cannot be continued for `steps` steps. If such a model can still be continued, there is a warning.
 
     **Example:** A 90% prediction interval for each of the next two values of a noisy linear trend.
 
@@ -206,7 +212,10 @@ def forecast(
     chooses_lags = is_auto(lags)
     series, steps, lag_array = _check_series(y, steps, 1 if chooses_lags else lags)
     check_flag("bootstrap", bootstrap)
-    check_num_draws("draws", draws, steps + (len(series) if bootstrap else lag_array[-1]))
+
+    # Each draw stores the forecast and some past values: the whole series for the bootstrap, and else the lagged ones.
+    past_values_per_draw = len(series) if bootstrap else lag_array[-1]
+    check_num_draws("draws", draws, numbers_per_draw=steps + past_values_per_draw)
 
     # An autoregression is always fitted. Even the average over models uses it to find a season and to detect problems.
     terms, trend_notes = choose_trend_and_season(series, lag_array, trend, season)
@@ -222,8 +231,18 @@ def forecast(
         prediction = _predict_by_autoregression(model, steps, bootstrap, trend_notes, int(draws), rng)
 
     notes = [*prediction.notes, *_collect_forecast_notes(model, prediction)]
+
+    # The plug-in forecast treats the estimated parameters as exact, and is kept for comparison.
     plug_in = Forecast(prediction.plug_in, series, lag_array)
-    return Forecast(prediction.futures, series, lag_array, notes, plug_in, prediction.terms, prediction.backtest)
+    return Forecast(
+        prediction.futures,
+        series,
+        lag_array,
+        notes=notes,
+        plug_in=plug_in,
+        terms=prediction.terms,
+        backtest=prediction.backtest,
+    )
 
 
 def _predict_by_autoregression(
@@ -237,26 +256,31 @@ def _predict_by_autoregression(
     """
     notes = [*check_explosion(model, steps), *suggest_lags(model), *trend_notes]
     if bootstrap:
-        betas, sigmas = bootstrap_parameters(model, num_draws, rng)
+        coefficients, noise_levels = bootstrap_parameters(model, num_draws, rng)
     else:
-        betas, sigmas = model.fit.draw_parameters(num_draws, rng)
-    futures, plug_in = model.predict(steps, betas, sigmas)
+        coefficients, noise_levels = model.fit.draw_parameters(num_draws, rng)
+    sampled_forecasts, plug_in = model.predict(steps, coefficients, noise_levels)
 
     # `predict` has left out the samples that explode.
-    exploding_fraction = 1 - len(futures.means) / num_draws
-    if exploding_fraction >= 0.001:
+    kept_draws = len(sampled_forecasts.means)
+    exploding_fraction = 1 - kept_draws / num_draws
+    if exploding_fraction >= _MIN_REPORTED_EXPLODING_FRACTION:
         notes.append(f"{exploding_fraction:.1%} of the samples explode within {steps} steps, and are left out.")
-    is_far_ahead = steps > max(1, len(model.y) / 20)
+    is_far_ahead = steps > max(1, len(model.y) / _SERIES_LENGTH_PER_NEAR_STEP)
     if not bootstrap and is_far_ahead and may_be_random_walk(model):
         notes.append("This may be a random walk. Later steps then undercover, except with `bootstrap=True`.")
 
-    forecaster = _make_autoregression_forecaster(model.lags, model.terms, steps, _QUICK_BACKTEST_DRAWS)
-    backtest_result = _measure_coverage(forecaster, model.y, steps, _first_backtest_length(model.lags, model.terms))
-    return _Prediction(futures=futures, plug_in=plug_in, terms=model.terms, notes=notes, backtest=backtest_result)
+    trend_and_season = model.terms
+    forecaster = _make_autoregression_forecaster(model.lags, trend_and_season, steps, _QUICK_BACKTEST_DRAWS)
+    first_length = _first_backtest_length(model.lags, trend_and_season)
+    backtest_result = _measure_coverage(forecaster, model.y, steps, first_length)
+    return _Prediction(
+        futures=sampled_forecasts, plug_in=plug_in, terms=trend_and_season, notes=notes, backtest=backtest_result
+    )
 
 
 def _predict_by_model_average(
-    model: Autoregression,
+    autoregression: Autoregression,
     steps: int,
     trend: bool | str,
     season: int | str | None,
@@ -265,31 +289,41 @@ def _predict_by_model_average(
 ) -> _Prediction:
     """Forecast `steps` values by an average over smoothing models, each weighted by its posterior probability.
 
-    `model` is the autoregression of the series, which suggests a season. `trend` and `season` are the user's arguments.
-    The plug-in forecast and the backtest are those of the most probable smoothing model.
+    `autoregression` is a preliminary fit to the series, which suggests a season. `trend` and `season` are the user's
+    arguments. The most probable smoothing model alone is used for the backtest, and for the plug-in forecast, which
+    treats the estimated parameters as exact.
     """
-    y = model.y
+    y = autoregression.y
 
     is_season_given = not is_auto(season)
-    candidates = {model.terms.season} if is_season_given else {model.terms.season, find_likely_period(y)}
-    periods = sorted(period for period in candidates if period) or [1]  # The period 1 stands for no season.
+    candidate_periods = {autoregression.terms.season}  # This is a period, or None for no season.
+    if not is_season_given:
+        candidate_periods.add(find_likely_period(y))
+    periods = sorted(period for period in candidate_periods if period)
+    if not periods:
+        periods = [1]  # The period 1 stands for no season.
+
     has_trend = None if is_auto(trend) else bool(trend)
     models, weights = compute_model_posterior(y, has_trend, periods, is_season_given)
 
-    futures = _sample_model_average(y, steps, models, weights, num_draws, rng)
+    sampled_forecasts = _sample_model_average(y, steps, models, weights, num_draws, rng)
     best_model = models[int(np.argmax(weights))]
 
     # With no draws, `sample_model_forecasts` returns only the forecast at the estimates.
     plug_in = Futures(*sample_model_forecasts(y, best_model, steps, num_draws=0, rng=rng))
 
-    # The growth score counts the standard errors by which the first lag's coefficient exceeds 1.
     notes = []
-    if model.growth_z_score() > _GROWTH_Z_THRESHOLD:
+
+    # The z-score counts the standard errors by which the first lag's coefficient exceeds 1.
+    if autoregression.growth_z_score() > _GROWTH_Z_THRESHOLD:
         notes.append("The series has grown ever faster. If you expect that to go on, forecast its logarithms.")
 
     forecaster = _make_smoothing_forecaster(best_model, steps)
-    backtest_result = _measure_coverage(forecaster, y, steps, _first_backtest_length(model.lags, best_model.terms))
-    return _Prediction(futures=futures, plug_in=plug_in, terms=best_model.terms, notes=notes, backtest=backtest_result)
+    first_length = _first_backtest_length(autoregression.lags, best_model.terms)
+    backtest_result = _measure_coverage(forecaster, y, steps, first_length)
+    return _Prediction(
+        futures=sampled_forecasts, plug_in=plug_in, terms=best_model.terms, notes=notes, backtest=backtest_result
+    )
 
 
 def _sample_model_average(
@@ -315,23 +349,26 @@ def _sample_model_average(
 def _collect_forecast_notes(model: Autoregression, prediction: _Prediction) -> list[str]:
     """Return notes on up to three problems of a forecast from the autoregression `model` of the series.
 
-    These are a forecast that is often negative for a series that never is, outliers among the residuals, and a failed
-    backtest. The last two are also issued as warnings.
+    1. The forecast is often negative, although the series never is.
+    2. The residuals have outliers. This is also issued as a warning.
+    3. The backtest has failed. This is also issued as a warning.
     """
     notes = []
     if model.y.min() >= 0:
-        steps = prediction.futures.means.shape[1]
-        probability = prediction.futures.cdf(np.zeros(steps)).max()
-        if probability > 0.05:
+        distribution = prediction.futures
+        _, steps = distribution.means.shape
+        negative_probability = distribution.cdf(np.zeros(steps)).max()
+        if negative_probability > _MAX_NEGATIVE_PROBABILITY:
             notes.append(
-                f"The series is never negative, the forecast up to {probability:.0%} of the time: try its square roots."
+                f"The series is never negative, the forecast up to {negative_probability:.0%} of the time: "
+                "try its square roots."
             )
 
     residuals = model.fit.residuals
-    robust_deviation = column_scales(residuals).scale
+    robust_deviation = column_scales(residuals).scale  # an estimate of the standard deviation that resists outliers
 
     # Outliers inflate the standard deviation above its robust estimate. The residuals begin after the largest lag.
-    if residuals.std() > 3 * robust_deviation:
+    if residuals.std() > _OUTLIER_DEVIATION_RATIO * robust_deviation:
         index = model.lags[-1] + np.argmax(np.abs(residuals))
         notes.append(f"Outliers, such as y[{index}], set the width of the intervals: replace them, or take logarithms.")
         warn_user(notes[-1])
@@ -368,13 +405,15 @@ class Backtest:
         coverages = self.held  # There is one entry for each step, and a last entry for the total.
         steps = len(coverages) - 1
 
-        # Consecutive totals share most of their steps, so only one total in every steps / 2 counts as independent.
-        total_trials = self.forecasts if steps == 1 else 2 * self.forecasts // steps
-        tests = [("step 1", coverages[0], self.forecasts), ("the total", coverages[-1], total_trials)]
+        # The totals of consecutive forecasts overlap, so they are dependent. Only totals that are half a horizon apart
+        # count as independent trials.
+        forecast_count = self.forecasts
+        independent_totals = forecast_count if steps == 1 else 2 * forecast_count // steps
+        tests = [("step 1", coverages[0], forecast_count), ("the total", coverages[-1], independent_totals)]
         for name, coverage, trials in tests:
             # `bdtr` is the distribution function of the binomial distribution.
             p_value = scipy.special.bdtr(round(coverage * trials), trials, self.level)
-            if p_value < _BACKTEST_P_VALUE and coverage < self.level - 0.05:
+            if p_value < _BACKTEST_P_VALUE and coverage < self.level - _COVERAGE_TOLERANCE:
                 return f"in the backtest, {100 * self.level:g}% intervals for {name} covered {coverage:.0%}"
         return ""
 

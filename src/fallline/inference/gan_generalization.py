@@ -90,6 +90,11 @@ _LEARNING_RATE = 0.05
 _DEFAULT_STEPS = 400
 _DEFAULT_STARTS = 16
 
+_BYTES_PER_CRITIC_WEIGHT = 64  # the memory that training is assumed to need for each weight
+_MIN_SMOOTHED_ROWS = 8  # of each sample
+_RADIUS_TOLERANCE = 1e-6  # relative, for rounding errors in the length of a mean
+_FIXED_POINT_ITERATIONS = 100  # far more than n = c log n needs to converge
+
 # The statistics T of an exponential family, as a function from rows (n, d) to an array (n, k).
 Statistics = Callable[[np.ndarray], ArrayLike]
 
@@ -209,16 +214,16 @@ def _draw_initial_critics(
     kind: str,
     rows: np.ndarray,
     rng: np.random.Generator,
-    starts: int,
+    critic_count: int,
     *,
     bound: float,
     components: int,
     layers: int,
     slope: float,
 ) -> Neurons | Mixtures | Inverses:
-    """Draw `starts` random critics, and stack their weights along a leading axis in one module.
+    """Draw `critic_count` random critics, and stack their weights along a leading axis in one module.
 
-    The form of a critic depends on `kind`:
+    `kind` names a class of generators, and each class has its own form of critic:
     - "gaussian": one ReLU neuron.
     - "mixture": the difference of the log densities of two Gaussian mixtures, each with `components` components.
     - "invertible": the difference of the log densities of two invertible networks. Each network has `layers` layers,
@@ -229,10 +234,11 @@ def _draw_initial_critics(
     dimension = rows.shape[1]
 
     def draw(*shape: int) -> Array:
-        """Draw normal weights of this shape for each start, so that vectors along the last axis have length near 1."""
-        check_fits_in_memory("starts", starts, 64 * starts * math.prod(shape), "take fewer, or fewer features")
+        """Draw normal weights of this shape for each critic, so that vectors along the last axis have length near 1."""
+        needed_bytes = _BYTES_PER_CRITIC_WEIGHT * critic_count * math.prod(shape)
+        check_fits_in_memory("starts", critic_count, needed_bytes, "take fewer, or fewer features")
         length = shape[-1] if shape else 1
-        weights = rng.normal(size=(starts, *shape)) / math.sqrt(length)
+        weights = rng.normal(size=(critic_count, *shape)) / math.sqrt(length)
         return jnp.asarray(weights.astype(rows.dtype))
 
     weight_bound = jnp.asarray(bound, rows.dtype)
@@ -240,6 +246,8 @@ def _draw_initial_critics(
         return Neurons(v=draw(dimension), b=draw(), bound=weight_bound)
     if kind == "mixture":
         return Mixtures(means=draw(2, components, dimension), offsets=draw(2, components), bound=weight_bound)
+
+    # A log density needs the inverse of a network, so the critic holds the inverses of the weight matrices.
     return Inverses(
         inverses=draw(2, layers, dimension, dimension),
         biases=draw(2, layers, dimension),
@@ -339,20 +347,24 @@ def smoothed_critic_distance(
 ) -> SmoothedCriticDistance:
     """Estimate a distance of two singular distributions by adding noise to both (Bai, Ma and Risteski 2019).
 
-    A generator with fewer inputs than outputs has such a distribution. The distance, which has no unit, is
+    A distribution is singular if it has no density. For example, a generator with fewer inputs than outputs produces a
+    singular distribution. For the generated distribution p and the real distribution q, the smoothed distance is
 
-        min_β (W_F(p ∗ N(0, β²), q ∗ N(0, β²)) + β log(1/β))^½
+        min_β (W_F(p ∗ N(0, β²), q ∗ N(0, β²)) + β log(1/β))^½.
 
-    where W_F is the `critic_distance`.
+    Here W_F is the `critic_distance`, and β log(1/β) is a penalty for the noise. The distance has no unit.
 
-    **Arguments:** `noises` are the values of β, as fractions of the standard deviation of `real`. They are at most 1/e,
-    beyond which their penalty would fall again. The others, and `settings`, are those of `critic_distance`, without
-    `checkpoint`.
+    **Arguments:**
+    - `noises`: the values of β, as fractions of the standard deviation of `real`. They must be at most 1/e, because the
+      penalty falls again beyond that value.
+    - All other arguments, including `settings`, are as for `critic_distance`. A `checkpoint` is not allowed.
 
     **Raises:** the same errors as `critic_distance`.
     """
-    x, y = read_two_samples(8, generated=generated, real=real)
-    x, y, warnings = _prepare_columns(x, y, "real", real, standardize)
+    generated_rows, real_rows = read_two_samples(min_rows=_MIN_SMOOTHED_ROWS, generated=generated, real=real)
+    generated_rows, real_rows, warnings = _prepare_columns(
+        generated_rows, real_rows, name="real", table=real, standardize=standardize
+    )
     expected = "a sequence of numbers above 0 and at most 1/e"
     if not all(0 < noise <= 1 / math.e for noise in as_floats("noises", noises, expected, ndim=1)):
         raise InputError("noises", got=noises, expected=expected)
@@ -363,13 +375,15 @@ def smoothed_critic_distance(
 
     # The noise is relative to the standard deviation of the real sample. All its levels share their random numbers, so
     # that their distances can be compared.
-    standardization = Units.from_rows(y)
-    rng = generator(key, "smoothed_critic_distance")
-    x_noise = rng.normal(size=x.shape).astype(x.dtype)
-    y_noise = rng.normal(size=y.shape).astype(y.dtype)
+    standardization = Units.from_rows(real_rows)
+    rng = generator(key, "smoothed_critic_distance")  # a NumPy random number generator
+    generated_noise = rng.normal(size=generated_rows.shape).astype(generated_rows.dtype)
+    real_noise = rng.normal(size=real_rows.shape).astype(real_rows.dtype)
     measure = functools.partial(critic_distance, critic=critic, key=int(rng.integers(2**31)), **settings)
     distances = {
-        beta: measure(standardization(x) + beta * x_noise, standardization(y) + beta * y_noise)
+        beta: measure(
+            standardization(generated_rows) + beta * generated_noise, standardization(real_rows) + beta * real_noise
+        )
         for beta in map(float, noises)
     }
 
@@ -397,37 +411,44 @@ class _Populations(Game):
 def gaussian_critic_distance(means: ArrayLike, covariances: ArrayLike, radius: float, *, key: Array | int = 0) -> float:
     """Compute W_F of two known normal distributions for the critics relu(vᵀx + b) (Bai, Ma and Risteski 2019).
 
-    W_F is the largest difference between the two expectations of a critic with ‖v‖ ≤ 1. No samples are needed.
+    W_F is the largest difference between the two expectations of a critic with ‖v‖ ≤ 1. No samples are needed. The
+    best critic is found by gradient ascent from 16 random initial critics.
 
-    **Arguments:** `means`, of shape (2, d); `covariances`, of shape (2, d, d); `radius`, the bound D on |b|, which is
-    at least the length of both means; `key` is for the 16 initial points.
+    **Arguments:**
+    - `means`, `covariances`: the parameters of the two distributions, of shapes (2, d) and (2, d, d).
+    - `radius`: the bound on |b|. It must be at least the length of both means.
+    - `key`: the PRNG key or seed for the initial critics.
 
     **Raises:** `InputError` for other shapes, a singular covariance, and a radius that is too small.
     """
     means, covariances = _check_gaussians(means, covariances)
     check_positive("radius", radius)
     longest_mean = np.linalg.norm(means, axis=1).max()
-    if radius * (1 + 1e-6) < longest_mean:  # The margin is for rounding.
+    if radius * (1 + _RADIUS_TOLERANCE) < longest_mean:
         raise InputError("radius", got=radius, expected=f"at least the length of both means, {longest_mean:.6g}")
 
     # The critics are trained in units in which the mean variance is 1.
     typical_deviation = math.sqrt(np.linalg.eigvalsh(covariances.astype(np.float64)).mean())
-    game = _Populations(tuple(zip(means / typical_deviation, covariances / typical_deviation**2, strict=True)))
+    scaled_gaussians = tuple(zip(means / typical_deviation, covariances / typical_deviation**2, strict=True))
+    problem = _Populations(scaled_gaussians)  # Its objective is the difference of the expectations of a critic.
     rng = generator(key, "gaussian_critic_distance")
     dimension = means.shape[1]
 
     # Each start is a critic relu(vᵀx + b), whose kink lies near the center of the two distributions.
     v = rng.normal(size=(_DEFAULT_STARTS, dimension)) / math.sqrt(dimension)
-    b = rng.normal(size=_DEFAULT_STARTS) - v @ means.mean(axis=0) / typical_deviation
+    projected_center = v @ means.mean(axis=0) / typical_deviation
+    b = rng.normal(size=_DEFAULT_STARTS) - projected_center
 
     def as_weights(values: np.ndarray | float) -> Array:
         return jnp.asarray(np.asarray(values, means.dtype))
 
-    initial = Neurons(v=as_weights(v), b=as_weights(b), bound=as_weights(radius / typical_deviation))
-    (trained,) = train_players(game, (initial,), _LEARNING_RATE, _DEFAULT_STEPS, rng, options={}).x
+    # One module holds all critics, and is the only network to be trained.
+    initial_critics = Neurons(v=as_weights(v), b=as_weights(b), bound=as_weights(radius / typical_deviation))
+    run = train_players(problem, (initial_critics,), _LEARNING_RATE, _DEFAULT_STEPS, rng, options={})
+    (trained_critics,) = run.x
 
     # The distance is the largest difference between a critic's exact expectations under the two distributions.
-    gaps = eqx.filter_jit(_Populations.compute_expectation_differences)(game, trained)
+    gaps = eqx.filter_jit(_Populations.compute_expectation_differences)(problem, trained_critics)
     return typical_deviation * float(np.max(np.abs(gaps)))
 
 
@@ -501,11 +522,13 @@ def empirical_wasserstein(x: ArrayLike, y: ArrayLike, *, standardize: bool = Fal
 def critic_samples_needed(
     error: float, dimension: int, critic: str = "gaussian", *, spread: float = 1.0, radius: float = 3.0
 ) -> int:
-    """Return how many samples bring the distance W_F on average within `error` of that of their distributions.
+    """Return how many samples are needed to estimate a `critic_distance` with a given mean error.
 
-    This is the n with 4 R_n ≤ `error`, where R_n is the Rademacher complexity of the class of critics.
+    The distance between two samples differs on average by at most 4 R_n from the distance between their distributions.
+    Here R_n is the Rademacher complexity of the class of critics. The result is the n with 4 R_n ≤ `error`.
 
-    **Arguments:** `critic` chooses the bound on the Rademacher complexity R_n (Bai, Ma and Risteski 2019):
+    **Arguments:** `critic` chooses the bound on R_n (Bai, Ma and Risteski 2019). In each bound, `spread` is a standard
+    deviation:
     - "gaussian": 2 (2D + σ √d)/√n, where D = `radius` bounds the means and σ = `spread` the standard deviations;
     - "exponential": σ √(d/n), for d = `dimension` statistics with standard deviations of at most `spread`;
     - "invertible": √(d⁴ log n/(δ⁴ n)), where δ = `spread` is the least standard deviation of a latent variable. The
@@ -528,6 +551,7 @@ def critic_samples_needed(
     without_logarithm = (4 * constants[critic] / error) ** 2
     n = without_logarithm
     if critic == "invertible":
-        for _ in range(100):  # This iteration converges to the fixed point long before.
+        # Solve n = without_logarithm · log n by fixed-point iteration.
+        for _ in range(_FIXED_POINT_ITERATIONS):
             n = without_logarithm * math.log(max(n, math.e))
     return max(math.ceil(n), 1)

@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import math
 from collections.abc import Callable
+from typing import NamedTuple
 
 import equinox as eqx
 import jax
@@ -63,6 +64,14 @@ class Gaussian(eqx.Module):
 Conditional = Implicit | Gaussian
 
 
+class _Comparison(NamedTuple):
+    """The output of a network, its target, and the context that a critic sees beside either of them."""
+
+    context: Array
+    target: Array
+    output: Array
+
+
 class _NormalNoisePool:
     """A matrix of standard normal numbers whose columns are handed out from left to right, each of them once."""
 
@@ -118,30 +127,34 @@ class JointMatching(Game):
         `drawn` holds the batches (x, then any known pairs), standard normal numbers, and a key for the critics' noise.
         """
         critics, (decoder, encoder) = players
-        (x, *known_pairs), normals, key = drawn
+        batches, normal_numbers, key = drawn
+        x, *known_pairs = batches
 
-        # `noise` hands out unused columns of the normal numbers, for z and for each sample from a network.
-        noise = _NormalNoisePool(normals)
-
-        z = noise.take_next_columns(self.batch_size, self.latent)
-        decoded = noise.sample_conditional(decoder, z)
+        # The pool hands out unused normal numbers, for z and for each sample from a network.
+        pool = _NormalNoisePool(normal_numbers)
+        z = pool.take_next_columns(rows=self.batch_size, columns=self.latent)
+        decoded = pool.sample_conditional(decoder, z)
 
         # A GAN has no encoder, so its critic compares the samples alone.
         if encoder is None:
             return self._critic_term(player, critics["joint"], [x], [decoded], key)
-        encoded = noise.sample_conditional(encoder, x)
+        encoded = pool.sample_conditional(encoder, x)
         total = self._critic_term(player, critics["joint"], [x, encoded], [decoded, z], key)
 
-        # Each comparison has the context that a critic sees beside the output, the target, and the networks' output.
-        comparisons = {}
+        # Each further term compares the output of a network with a target. A critic also sees a context beside them.
+        comparisons: dict[str, _Comparison] = {}
         if "cycle_x" in self.weights or "cycle_z" in self.weights:
-            comparisons["cycle_x"] = (x, x, noise.sample_conditional(decoder, encoded))
-            comparisons["cycle_z"] = (z, z, noise.sample_conditional(encoder, decoded))
+            reconstructed_x = pool.sample_conditional(decoder, encoded)
+            reconstructed_z = pool.sample_conditional(encoder, decoded)
+            comparisons["cycle_x"] = _Comparison(context=x, target=x, output=reconstructed_x)
+            comparisons["cycle_z"] = _Comparison(context=z, target=z, output=reconstructed_z)
         if known_pairs:
             (pair_rows,) = known_pairs
             paired_x, paired_z = jnp.split(pair_rows, [x.shape[1]], axis=1)
-            comparisons["paired_x"] = (paired_z, paired_x, noise.sample_conditional(decoder, paired_z))
-            comparisons["paired_z"] = (paired_x, paired_z, noise.sample_conditional(encoder, paired_x))
+            predicted_x = pool.sample_conditional(decoder, paired_z)
+            predicted_z = pool.sample_conditional(encoder, paired_x)
+            comparisons["paired_x"] = _Comparison(context=paired_z, target=paired_x, output=predicted_x)
+            comparisons["paired_z"] = _Comparison(context=paired_x, target=paired_z, output=predicted_z)
 
         # A term that has its own critic is adversarial. Any other term is a squared error, which the critics ignore.
         is_generator = player != _CRITIC_PLAYER_INDEX

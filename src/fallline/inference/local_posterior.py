@@ -113,7 +113,7 @@ class Langevin(eqx.Module):
         """Model a loss by a quadratic, from a few steps of stochastic gradient Langevin dynamics (SGLD).
 
         The steps begin at the prior's mean. The quadratic's center is the mean of the iterates after the burn-in, and
-        its curvature their inverse covariance, which is diagonal unless `is_full` is set.
+        its curvature is their inverse covariance. `is_full` chooses a full covariance matrix instead of its diagonal.
         """
         sampler = sgld(self.step_size, self.clip, temperature=self.temperature, key=key)
 
@@ -126,7 +126,8 @@ class Langevin(eqx.Module):
             update, state = sampler.update(gradient, state, per_example_gradients=gradient[None])
             theta = theta + update
 
-            # Welford's update of the mean and the sum of squares. During the burn-in each point counts as the first.
+            # Welford's update of the mean and the sum of squares. During the burn-in the count stays at 1, so the mean
+            # is reset to the current point and the sum stays 0.
             count = jnp.maximum(t + 1 - self.burn_in, 1).astype(theta.dtype)
             deviation = theta - mean
             squares += (1 - 1 / count) * (jnp.outer(deviation, deviation) if is_full else deviation**2)
@@ -134,15 +135,20 @@ class Langevin(eqx.Module):
 
         zero = jnp.zeros_like(prior.mean)
         initial_carry = (prior.mean, sampler.init(prior.mean), prior.mean, jnp.diag(zero) if is_full else zero)
-        _, _, mean, squares = jax.lax.fori_loop(0, self.steps, step, initial_carry)
+        _, _, mean, sum_of_squares = jax.lax.fori_loop(0, self.steps, step, initial_carry)
 
         def clipped_precision(squares: Array) -> Array:
             """Invert the sample variance, with the result limited to the allowed range of curvatures."""
             variance = squares / (self.steps - self.burn_in - 1)
-            return 1 / jnp.maximum(jnp.minimum(variance, 1 / _MIN_CURVATURE), 1 / self.most_curvature)
+            max_variance = 1 / _MIN_CURVATURE
+            min_variance = 1 / self.most_curvature  # `most_curvature` is the upper limit of the curvature.
+            clipped_variance = jnp.maximum(jnp.minimum(variance, max_variance), min_variance)
+            return 1 / clipped_variance
 
         # For a full matrix, the inversion and the limits apply to its eigenvalues.
-        curvature = _map_eigenvalues(clipped_precision, squares) if is_full else clipped_precision(squares)
+        curvature = (
+            _map_eigenvalues(clipped_precision, sum_of_squares) if is_full else clipped_precision(sum_of_squares)
+        )
         return Quadratic(center=mean, slope=zero, curvature=curvature)
 
 
@@ -155,12 +161,18 @@ def langevin(
     temperature: float = 0.01,
     most_curvature: float = 1e4,
 ) -> Langevin:
-    """Set how `niw_meta` models a task: by SGLD from the prior's mean, whose points give a mean m̄ and a precision Ā.
+    """Configure `niw_meta` to approximate each task's loss by stochastic gradient Langevin dynamics (SGLD).
+
+    SGLD takes a few steps from the prior's mean. The loss is then approximated by a quadratic. Its center is the mean
+    of the iterates, and its curvature is their inverse variance.
 
     **Arguments:**
-    - `steps`, `burn_in`: the number of steps, and how many of the first ones do not count.
-    - `step_size`, `clip`, `temperature`: as for `sgld`. What is clipped is the gradient of the whole task.
-    - `most_curvature`: the largest Ā. The variance of a few points is mostly drift, so this limit matters.
+    - `steps`: the number of steps.
+    - `burn_in`: the number of initial steps that are left out of the mean and the variance.
+    - `step_size`, `temperature`: as for `sgld`.
+    - `clip`: the largest norm of the gradient. It applies to the loss of the whole task, not to single examples.
+    - `most_curvature`: the upper limit of the curvature. This limit matters, because the variance of a few iterates
+      mostly shows how far they traveled, and says little about the true curvature.
 
     The defaults suit a small network. At temperature 1, which samples the likelihood in the long run, ten steps are
     mostly noise.

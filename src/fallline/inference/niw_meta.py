@@ -266,9 +266,9 @@ class LearntPrior(_Belief):
         """Compute the posterior of a new task with any number of rows. It can be used inside `jit` and `vmap`.
 
         With exact curvature, the posterior is Laplace's approximation. Otherwise a Gaussian is fitted by variational
-        inference, with `steps` steps of Adam that start from the prior and have a falling step size. These steps can
-        move about `steps / 20` standard deviations of the prior. The printed result says if the fit was still moving.
-        A fit that diverges gives a warning.
+        inference, with `steps` steps of Adam that start from the prior and have a falling step size. In total, the
+        mean can move by about `steps / 20` times the prior's standard deviation. The printed result says if the fit
+        was still moving. A fit that diverges gives a warning.
 
         **Raises:** `InputError` for rows that are not finite or do not fit the loss; outside `jit` and `vmap`,
         `RunError` if Newton's method finds no mode.
@@ -276,22 +276,29 @@ class LearntPrior(_Belief):
         check_count("steps", steps, 1)
         task = as_task("task", task)
         key = as_random_key(key, "adapt")
-        objective = _Adaptation(self._trace(task), task, self.gaussian)
+        prior = self.gaussian
+        has_full_covariance = self._is_full
+        unflatten = self._shaped  # This function gives a flat vector the structure of the user's parameters.
+        traced_losses = self._trace(task)  # the user's loss, traced for the shapes of this task
+        objective = _Adaptation(traced_losses, task, prior)
 
         if self._is_exact:
-            posterior, has_found_mode = objective.laplace_posterior(self._is_full)
+            posterior, has_found_mode = objective.laplace_posterior(has_full_covariance)
             if not is_traced(has_found_mode) and not has_found_mode:
                 raise RunError("no mode of the posterior was found: exact curvature needs a finite and smooth loss")
-            return TaskPosterior(posterior, None, self._shaped)
+            return TaskPosterior(posterior, run=None, _shaped=unflatten)
 
-        # The variables are the mean and a root of the covariance, in units of the prior. The diagonal of the
-        # root is stored as logarithms, so zeros stand for the prior itself.
-        zero = jnp.zeros_like(self.gaussian.mean)
-        start = {"mean": zero, "root": jnp.diag(zero) if self._is_full else zero}
+        # The variables are the mean and a Cholesky factor of the covariance, in coordinates in which the prior is
+        # N(0, I). The diagonal of the factor is stored as logarithms, so zeros stand for the prior itself.
+        zero = jnp.zeros_like(prior.mean)
+        start = {"mean": zero, "root": jnp.diag(zero) if has_full_covariance else zero}
         solver = optimizer(_make_decaying_adam, steps=steps)
-        every = max(steps // _ADAPTATION_RECORDS, 1)
-        run = minimize_expected_loss(ExpectedLoss(objective, key, start), start, solver, steps, key, every=every)
-        return TaskPosterior(objective.posterior(run.x), run, self._shaped)
+        record_interval = max(steps // _ADAPTATION_RECORDS, 1)
+
+        # The problem needs the key to record the loss with fixed noise, and the start to record the distance moved.
+        problem = ExpectedLoss(objective, key=key, start=start)
+        run = minimize_expected_loss(problem, start, solver, steps, key, every=record_interval)
+        return TaskPosterior(objective.posterior(run.x), run=run, _shaped=unflatten)
 
 
 # ---- the call --------------------------------------------------------------------------------------

@@ -86,8 +86,8 @@ def _wake_phase_objective(phase: str, particles: int, model: Program, guide: Pro
     """Return a wake-phase objective: the log density of the "model" or the "guide", averaged over weighted particles.
 
     The particles are drawn from the guide, and have self-normalized importance weights p(x, z) / q(z). Neither the
-    particles nor their weights are differentiated. If one plate holds all sites, each of its rows has weights of its
-    own.
+    particles nor their weights are differentiated. If all sample sites lie in one plate, the rows of that plate are
+    independent, and the weights are normalized separately for each row.
     """
     run = get_current_run()
 
@@ -95,15 +95,22 @@ def _wake_phase_objective(phase: str, particles: int, model: Program, guide: Pro
         """Draw one particle, and return its log weight and the log density that this phase trains."""
         with run.override_fields(stops_gradients=True):
             values, log_p, log_q = _propose_from_guide(model, guide, data)
+
+        # A `Term` is an array labeled with its plates. `log_p` and `log_q` are lists with one term for each site.
         log_weight = _sum_log_weight(_log_ratio(log_p, log_q))
 
         if phase == "model":
             terms = log_p
-        elif isinstance(guide, Marginal):  # its hidden choices are drawn again with gradients, so that they learn too
+        elif isinstance(guide, Marginal):
+            # This guide integrates out auxiliary variables. They are drawn again with gradients, to be trained too.
             terms = _list_log_density_terms(guide, _strip_plates(values), data)
         else:
             terms = log_q
-        return log_weight, jnp.asarray(sum(term.sum_by_plate_row(_find_weighted_plate(log_weight)) for term in terms))
+
+        # Sum the log density in the same way as the log weight: by row if there is such a plate, and else in total.
+        plate = _find_weighted_plate(log_weight)
+        log_density = sum(term.sum_by_plate_row(plate) for term in terms)
+        return log_weight, jnp.asarray(log_density)
 
     log_weights, log_densities = run.repeat_for_particles(draw_particle, particles)
     weights = jax.lax.stop_gradient(jax.nn.softmax(log_weights.value, axis=0))
@@ -147,8 +154,10 @@ def resample(
     """Draw an approximate sample of the posterior by importance resampling.
 
     The guide proposes several particles, and one particle is chosen by its importance weight. With more particles, the
-    distribution of the choice comes nearer to the posterior. If one plate holds all sites, each row chooses its own
-    particle. The choice is a site named "resampled", and can be given a strategy.
+    distribution of the choice comes nearer to the posterior. If all sample sites lie in one plate, a particle is chosen
+    separately for each row of that plate.
+
+    The choice is a sample site named "resampled". Use this name in `strategies` to select its gradient estimator.
 
     **Returns:** the chosen values by site, and the logarithm of an unbiased estimate of the evidence p(x).
     """
@@ -156,14 +165,17 @@ def resample(
     run = get_current_run()
     values, log_weights = _draw_particles(model, guide, data, _check_num_particles(particles))
 
-    # The particles are on the leading axis of the weights, and the logits need them on the last. Emptying the run's
-    # recorded values lets the site's name be used again.
+    # Each result is a `Term`: an array `value` whose axes are labeled with plates. Axis 0 runs over the particles.
+    plate = _find_weighted_plate(log_weights)  # the plate that contains all sites, or None
+    logits = log_weights.value.T  # The particles move to the last axis.
+
+    # The run rejects a site name that it has already recorded. Hide its records, so that `resample` can be repeated.
     with run.override_fields(values={}):
-        index = numpyro.sample("resampled", numpyro.distributions.Categorical(logits=log_weights.value.T))
+        index = numpyro.sample("resampled", numpyro.distributions.Categorical(logits=logits))
 
     def select_particle(stacked: Term) -> Array:
         """Pick the chosen particle from the values of one site, which are stacked along their first axis."""
-        row_axis = stacked.find_plate_axis(_find_weighted_plate(log_weights))
+        row_axis = stacked.find_plate_axis(plate)
         if row_axis is None:
             return stacked.value[index]
 
@@ -172,7 +184,8 @@ def resample(
         return select_by_row(stacked.value, index)
 
     chosen_values = {name: select_particle(stacked) for name, stacked in values.items()}
-    return chosen_values, run.sum_terms([_log_mean_weight(log_weights)])
+    log_evidence = run.sum_terms([_log_mean_weight(log_weights)])  # This sums over the rows of the plate.
+    return chosen_values, log_evidence
 
 
 def add_cost(cost: Array | float) -> None:
@@ -203,28 +216,37 @@ class Marginal(eqx.Module):
     def log_weight(self, values: Mapping[str, Array], hidden: Mapping[str, Array], data: tuple) -> Term:
         """Compute the log importance weight log q(u, z) − log r(u | z) of the hidden choices u.
 
-        q is the program, and r the proposal for u. z are the visible `values`, by site. u is `hidden`, or if that is
-        empty a new draw from r. `data` are the program's arguments.
+        q is the program, r is the proposal for u, and z are the program's visible choices.
+
+        **Arguments:**
+        - `values`: z, by the name of the site.
+        - `hidden`: u, by the name of the site. If this mapping is empty, u is drawn from r.
+        - `data`: the program's arguments.
+
+        **Returns:** the log weight as a `Term`, which is an array whose axes are labeled with plates.
         """
+        hidden_names = self.hidden
         if self.proposal is None:
-            # The program proposes u itself, so the density of u cancels. Its terms are kept as zeros, because their
-            # plates still decide which rows are independent.
+            # The program proposes u itself, so the log densities of the hidden sites cancel. They are replaced by zeros
+            # instead of being dropped, because the plates of all sites decide how the weight is summed.
             sites = _trace_sites(self.program, {**values, **hidden}, data)
-            _check_sites_match(sites, [*values, *self.hidden])
+            _check_sites_match(sites, [*values, *hidden_names])
             terms = []
             for name, site in sites.items():
                 term = _log_density_term(site)
-                terms.append(jax.tree.map(jnp.zeros_like, term) if name in self.hidden else term)
+                terms.append(jax.tree.map(jnp.zeros_like, term) if name in hidden_names else term)
             return _sum_log_weight(terms)
 
         proposal_sites = _trace_sites(self.proposal, hidden, (values, *data))
         proposed = _latent_values(proposal_sites)
-        if proposed.keys() != set(self.hidden):
+        if proposed.keys() != set(hidden_names):
             raise InputError(
-                "proposal", got=f"the sites {sorted(proposed)}", expected=f"the hidden sites {sorted(self.hidden)}"
+                "proposal", got=f"the sites {sorted(proposed)}", expected=f"the hidden sites {sorted(hidden_names)}"
             )
-        log_joint = _list_log_density_terms(self.program, {**values, **_strip_plates(proposed)}, data)
-        return _sum_log_weight(_log_ratio(log_joint, map(_log_density_term, proposal_sites.values())))
+        proposed_arrays = _strip_plates(proposed)  # plain arrays, without the labels
+        log_q = _list_log_density_terms(self.program, {**values, **proposed_arrays}, data)
+        log_r = map(_log_density_term, proposal_sites.values())
+        return _sum_log_weight(_log_ratio(log_q, log_r))
 
 
 def marginal(guide: Program, hidden: Sequence[str], particles: int = 1, proposal: Program | None = None) -> Marginal:
@@ -265,21 +287,31 @@ def _simulate_with_terms(guide: Program, data: tuple) -> tuple[dict[str, Term], 
         visible = {name: value for name, value in values.items() if not sites[name]["infer"].get("is_auxiliary")}
         return visible, [_log_density_term(site) for site in sites.values()]
 
-    # Move the hidden sites out of the values.
     for name in guide.hidden:
         check_choice("hidden", name, values)
-    hidden = {name: values.pop(name).value for name in guide.hidden}
+    hidden_arrays = {name: values[name].value for name in guide.hidden}
+    visible = {name: value for name, value in values.items() if name not in guide.hidden}
+    return visible, [_estimate_marginal_log_density(guide, _strip_plates(visible), hidden_arrays, data)]
 
-    # The hidden values that were drawn with the visible ones must be one of the particles, or the objective would be no
-    # bound. The other particles are new draws.
-    first_weight = guide.log_weight(_strip_plates(values), hidden, data)
-    log_weights = first_weight.value[None]
+
+def _estimate_marginal_log_density(
+    guide: Marginal, visible: Mapping[str, Array], hidden: Mapping[str, Array], data: tuple
+) -> Term:
+    """Estimate log q(z) of a guide q(u, z) by importance sampling over its hidden variables u.
+
+    `visible` is z, and `hidden` is the u that was drawn together with z. This u must be the first particle, or else an
+    ELBO that uses the estimate would not be a lower bound on the evidence. The other particles are new draws of u.
+    """
+
+    def weigh_new_particle() -> Term:
+        return guide.log_weight(visible, hidden={}, data=data)  # Without given values, u is drawn anew.
+
+    first_log_weight = guide.log_weight(visible, hidden, data)
+    log_weights = first_log_weight.value[None]
     if guide.particles > 1:
-        other_weights = get_current_run().repeat_for_particles(
-            lambda: guide.log_weight(_strip_plates(values), {}, data), guide.particles - 1
-        )
-        log_weights = jnp.concatenate([log_weights, other_weights.value])
-    return values, [_log_mean_weight(Term(log_weights, first_weight.plates))]
+        other_log_weights = get_current_run().repeat_for_particles(weigh_new_particle, guide.particles - 1)
+        log_weights = jnp.concatenate([log_weights, other_log_weights.value])
+    return _log_mean_weight(Term(log_weights, first_log_weight.plates))
 
 
 def _list_log_density_terms(program: Program, values: Mapping[str, Array], data: tuple) -> list[Term]:
@@ -311,12 +343,14 @@ def _draw_particles(model: Program, guide: Program, data: tuple, particles: int)
 
 
 def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: str) -> dict[str, Array]:
-    """Test whether the rows of a plate depend on each other, by drawing a random half of the rows again.
+    """Test whether the rows of a plate depend on each other in the model or in the guide.
 
-    If the rows are independent, the log densities of the other half do not change.
+    The test draws latent values from the guide, and then replaces a random half of the rows by a second, independent
+    draw. If the rows are independent, the log densities of the other rows do not change.
 
-    Return for each site in the plate whether its log density changed in a row that was not drawn again.
+    Return for each site in the plate whether its log density changed in a row that was not replaced.
     """
+    # Each site has a `Term`, which is an array `value` whose axes are labeled with plates.
     first_draw = _latent_values(_trace_sites(guide, {}, data))
     second_draw = _latent_values(_trace_sites(guide, {}, data))
     key = load_numpyro().prng_key()
@@ -326,7 +360,9 @@ def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: s
         axis = term.find_plate_axis(plate)
         if axis is None:
             return jnp.asarray(False)
-        return jax.random.bernoulli(key, shape=(term.value.shape[axis],) + (1,) * (-1 - axis))
+        row_count = term.value.shape[axis]
+        trailing_axis_count = -1 - axis  # The axis is negative, since it counts from the end.
+        return jax.random.bernoulli(key, shape=(row_count,) + (1,) * trailing_axis_count)
 
     def log_densities(should_redraw: Array) -> list[dict[str, Term]]:
         """Return each site's log density in the model and in the guide, with or without the redrawn rows."""
@@ -337,15 +373,16 @@ def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: s
         traces = [_trace_sites(program, values, data) for program in (model, guide)]
         return [{name: _log_density_term(site) for name, site in sites.items()} for sites in traces]
 
-    # Evaluate the log densities without and with the redraw. Each term then stacks these two results.
-    model_terms, guide_terms = jax.vmap(log_densities)(jnp.array([False, True]))
+    # `vmap` traces the programs only once for both cases. Each result has a leading axis (original, redrawn).
+    should_redraw_by_case = jnp.array([False, True])
+    model_terms, guide_terms = jax.vmap(log_densities)(should_redraw_by_case)
 
     is_coupled: dict[str, Array] = {}
     for name, term in [*model_terms.items(), *guide_terms.items()]:
         if term.find_plate_axis(plate) is None:
             continue
-        before, after = term.value
-        has_changed = ~jnp.isclose(before, after, _DENSITY_TOLERANCE, _DENSITY_TOLERANCE, equal_nan=True)
+        original, redrawn = term.value
+        has_changed = ~jnp.isclose(original, redrawn, rtol=_DENSITY_TOLERANCE, atol=_DENSITY_TOLERANCE, equal_nan=True)
         was_kept = ~redrawn_rows(term)
         is_coupled[name] = is_coupled.get(name, False) | jnp.any(has_changed & was_kept)
     return is_coupled
@@ -372,21 +409,31 @@ def _check_sites_match(model_sites: Sites, guide_names: Sequence[str]) -> None:
             expected = f"the sites {sorted(unobserved)}; `marginal` hides others"
             raise InputError("guide", got=f"the site {name!r}, which the model {verb}", expected=expected)
 
-    for name, term in unobserved.items():
+    for name, supplied in unobserved.items():
         if name not in guide_names:
             raise InputError(
                 "guide", got=f"no site {name!r}", expected="a site for each one that the model does not observe"
             )
         site = model_sites[name]
-        guide_shape = jnp.shape(term.value)
-        model_shape = site["fn"].shape(site["kwargs"].get("sample_shape", ()))
-
-        # The shapes may differ by axes of length 1, but neither may be repeated by broadcasting.
-        size = math.prod(model_shape)
-        if math.prod(guide_shape) != size or math.prod(jnp.broadcast_shapes(guide_shape, model_shape)) != size:
+        guide_shape = jnp.shape(supplied.value)
+        distribution = site["fn"]
+        sample_shape = site["kwargs"].get("sample_shape", ())
+        model_shape = distribution.shape(sample_shape)
+        if not _broadcasts_without_repeating(guide_shape, model_shape):
             raise InputError(
                 "guide", got=f"the shape {guide_shape} at {name!r}", expected=f"the model's, {model_shape}"
             )
+
+
+def _broadcasts_without_repeating(first_shape: tuple[int, ...], second_shape: tuple[int, ...]) -> bool:
+    """Return whether two shapes have the same number of entries, and broadcasting them keeps that number.
+
+    For example, (3,) and (1, 3) pass. The shapes (3,) and (3, 1) fail, because they broadcast to (3, 3).
+    """
+    size = math.prod(second_shape)
+    if math.prod(first_shape) != size:
+        return False
+    return math.prod(jnp.broadcast_shapes(first_shape, second_shape)) == size
 
 
 def _latent_values(sites: Sites) -> dict[str, Term]:
@@ -420,36 +467,50 @@ def _log_ratio(numerator: Iterable[Term], denominator: Iterable[Term]) -> list[T
 def _sum_log_weight(terms: Sequence[Term]) -> Term:
     """Sum the terms of a log importance weight, separately for each row of a plate if possible.
 
-    If one plate holds all terms, the result has one sum for each row of that plate. The factor that scales a minibatch
-    up to all rows is then removed. Without such a plate, the result is a scalar. The plate is recorded in the run's
-    `weighted_plates`.
+    If all terms lie in one plate, the result has one sum for each row of that plate. The factor that scales a minibatch
+    up to all rows is then removed. Without such a plate, the result is a scalar.
 
-    Raise an `InputError` if any other plate is subsampled, since the weights would then give no bound.
+    Raise an `InputError` if any other plate is subsampled. Importance weights from such a minibatch would not give a
+    lower bound on the evidence.
     """
     run = get_current_run()
 
     subsampled = run.minibatch_scales  # The keys are the subsampled plates, and the values are their factors.
 
-    def holds_all_terms(name: str) -> bool:
-        return all(term.find_plate_axis(name) is not None for term in terms)
+    plate = _find_common_plate(terms, preferred=subsampled)
 
-    # Among the plates that hold all terms, prefer a subsampled plate.
-    common_plates = [name for name, _ in terms[0].plates if holds_all_terms(name)]
-    plate = max(common_plates, key=lambda name: name in subsampled, default=None)
-
-    other_minibatches = {name for term in terms for name, _ in term.plates if name in subsampled and name != plate}
+    used_plates = {name for term in terms for name, _axis in term.plates}
+    other_minibatches = [name for name in used_plates if name in subsampled and name != plate]
     if other_minibatches:
         description = f"minibatches of the plate {min(other_minibatches)!r}, and sites outside it"
         expected = "all its rows, or the plain ELBO: importance weights from minibatches give no bound"
         raise InputError("model", got=description, expected=expected)
 
+    # Record the plate (or None), so that the independence of its rows can be tested later.
     run.weighted_plates.add(plate)
+
     total = jnp.asarray(sum(term.sum_by_plate_row(plate) for term in terms))
     if plate is None:
         return Term(total)
 
     # The result has a single axis, which belongs to the plate.
     return Term(total / subsampled.get(plate, 1), plates=((plate, -1),))
+
+
+def _find_common_plate(terms: Sequence[Term], preferred: Mapping[str, float]) -> str | None:
+    """Return the name of a plate in which all terms lie, or None if there is no such plate.
+
+    If there are several such plates, a plate whose name is a key of `preferred` comes first.
+    """
+    common_plates = []
+    for name, _axis in terms[0].plates:
+        if all(term.find_plate_axis(name) is not None for term in terms):
+            common_plates.append(name)
+
+    for name in common_plates:
+        if name in preferred:
+            return name
+    return common_plates[0] if common_plates else None
 
 
 def _log_mean_weight(log_weights: Term) -> Term:

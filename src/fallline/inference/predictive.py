@@ -102,18 +102,22 @@ class Predictive:
         if not np.all((q > 0) & (q < 1)):
             raise InputError("q", got=q[(q <= 0) | (q >= 1)][0], expected="probabilities above 0 and below 1")
 
-        # A closed form of the mixture, or a single draw, needs no search.
-        if self._exact is not None:
-            return self._exact.ppf(q)
-        if self.draws == 1:
-            return self.family.ppf(q, **self._index_parameters(0))
+        closed_form = self._exact
+        if closed_form is not None:
+            return closed_form.ppf(q)
 
-        # Otherwise find a root for each q. The flat index of its observation says which mixture it belongs to.
-        observations = np.arange(math.prod(self.shape)).reshape(self.shape)
+        # Each predicted observation has a mixture distribution, with one component for each draw of the parameters.
+        component_count = self.draws
+        if component_count == 1:
+            parameters_of_first_draw = self._index_parameters(0)
+            return self.family.ppf(q, **parameters_of_first_draw)
+
+        # Number the mixtures, and solve cdf(y) = q for each pair of a probability and a mixture.
+        mixture_indices = np.arange(math.prod(self.shape)).reshape(self.shape)
         if self.family.name == "norm":
-            quantiles = self._normal_quantiles(q.ravel(), np.broadcast_to(observations, q.shape).ravel())
+            quantiles = self._normal_quantiles(q.ravel(), np.broadcast_to(mixture_indices, q.shape).ravel())
         else:
-            quantiles = np.vectorize(self._quantile, otypes=[float])(q, observations)
+            quantiles = np.vectorize(self._quantile, otypes=[float])(q, mixture_indices)
         return quantiles.reshape(q.shape)[()]  # the empty index turns an array without axes into a scalar
 
     def interval(self, level: float = 0.9) -> tuple[Values, Values]:
@@ -188,10 +192,10 @@ class Predictive:
         last_term["loc"] = last_term["loc"] + samples[..., :-1].sum(-1)
         return self.family(**last_term)
 
-    def _normal_quantiles(self, q: np.ndarray, observations: np.ndarray) -> np.ndarray:
+    def _normal_quantiles(self, q: np.ndarray, mixture_indices: np.ndarray) -> np.ndarray:
         """Find quantiles of mixtures of normal distributions, with one component for each draw of the parameters.
 
-        `q` is a vector of probabilities, and `observations` has for each the flat index of its mixture.
+        Entry i of the result is the quantile for the probability `q[i]` of the mixture `mixture_indices[i]`.
         """
         from scipy.optimize import elementwise  # here, because it loads slowly
 
@@ -206,26 +210,35 @@ class Predictive:
         signs = np.where(q > 0.5, -1.0, 1.0)
         tail = np.minimum(q, 1 - q)
 
-        def excess(y: np.ndarray, k: np.ndarray) -> np.ndarray:
-            """Return Φ⁻¹(F(y)) − Φ⁻¹(q[k]) for the mixture's distribution function F. This is nearly linear in y."""
-            z = (y[:, None] - means[observations[k]]) / scales[observations[k]] * signs[k, None]
-            mixture_tail = normal_cdf(z).mean(axis=1)
-            return signs[k] * (normal_quantile(mixture_tail) - normal_quantile(tail[k]))
+        def probit_residual(y: np.ndarray, entries: np.ndarray) -> np.ndarray:
+            """Return Φ⁻¹(F(y)) − Φ⁻¹(q) for these `entries` of q, where F is the mixture's distribution function.
+
+            This residual is nearly linear in y, so its root is found quickly.
+            """
+            mixtures = mixture_indices[entries]
+            sign = signs[entries]
+            z_scores = (y[:, None] - means[mixtures]) / scales[mixtures]
+            mixture_tail = normal_cdf(z_scores * sign[:, None]).mean(axis=1)
+
+            # Φ⁻¹(1 − p) = −Φ⁻¹(p), so the sign converts an upper tail back.
+            return sign * (normal_quantile(mixture_tail) - normal_quantile(tail[entries]))
 
         quantiles = np.empty(len(q))
         block_size = max(_MAX_BLOCK_ENTRIES // self.draws, 1)
         for block in np.array_split(np.arange(len(q)), math.ceil(len(q) / block_size)):
             # A mixture's quantile lies between the smallest and the largest of its components' quantiles.
-            mixtures = observations[block]
+            mixtures = mixture_indices[block]
             component_quantiles = means[mixtures] + scales[mixtures] * normal_quantile(q[block, None])
             low = component_quantiles.min(axis=1)
             high = component_quantiles.max(axis=1)
-            search: Any = elementwise.find_root(excess, (low, high), args=(block,), tolerances={"fatol": 1e-14})
+            search: Any = elementwise.find_root(
+                probit_residual, (low, high), args=(block,), tolerances={"fatol": 1e-14}
+            )
 
             # Where rounding leaves no change of sign in the bracket, one of its ends is the root.
             has_no_sign_change = search.status == -1
-            excess_at_low, _ = search.f_bracket
-            nearer_end = np.where(excess_at_low >= 0, low, high)
+            residual_at_low, _ = search.f_bracket
+            nearer_end = np.where(residual_at_low >= 0, low, high)
             quantiles[block] = np.where(has_no_sign_change, nearer_end, search.x)
         return quantiles
 
@@ -307,10 +320,15 @@ def _read_distribution(argument: str, frozen_distribution: FrozenDistribution) -
 
     parameters = _broadcast_parameters(argument, frozen_distribution)
 
-    # SciPy marks invalid parameters by a support of NaN. Some, such as degrees of freedom, may be infinite.
-    must_be_finite = [parameters[name] for name in ("loc", "scale", "mu") if name in parameters]
+    # SciPy marks invalid parameters by NaN at the ends of the support.
     with np.errstate(invalid="ignore"):
-        is_invalid = np.isnan(family.support(**parameters)).any(0) | ~np.isfinite(must_be_finite).all(0)
+        lower_end, upper_end = family.support(**parameters)
+    has_no_support = np.isnan(lower_end) | np.isnan(upper_end)
+
+    # The location, the scale and Poisson's mean "mu" must be finite. Others, such as degrees of freedom, need not be.
+    must_be_finite = [parameters[name] for name in ("loc", "scale", "mu") if name in parameters]
+    are_all_finite = np.isfinite(must_be_finite).all(axis=0)
+    is_invalid = has_no_support | ~are_all_finite
     if is_invalid.any() or is_invalid.size == 0:
         description = f"{family.name} with {is_invalid.sum()} of {is_invalid.size} parameters out of range"
         expected = "draws that the distribution allows: draw the logarithm of what is positive"

@@ -119,10 +119,11 @@ class _Programs:
         Return three mappings:
         - the initial parameters in unconstrained space, by name;
         - the constraints of the parameters, by name;
-        - for each plate and site, whether each random trial found that the site depends on other rows.
+        - the couplings: `couplings[plate][site]` has one flag for each random test. A flag is true if the test found
+          that one row of the site depends on other rows of the plate.
         """
         numpyro = load_numpyro()
-        x = {}
+        unconstrained = {}
         constraints = {}
 
         def collect_parameter(site: Site) -> PyTree:
@@ -130,24 +131,27 @@ class _Programs:
             if site["type"] != "param":
                 return None
             name = site["name"]
-            if name not in x:
+            if name not in unconstrained:
                 initial_value = site["fn"](*site["args"], **site["kwargs"])
                 if initial_value is None:
                     return None
                 constraints[name] = site["kwargs"].get("constraint")
-                x[name] = _unconstrain(initial_value, constraints[name])
-            return _constrain(x[name], constraints[name])
+                unconstrained[name] = _unconstrain(initial_value, constraints[name])
+            return _constrain(unconstrained[name], constraints[name])
 
-        # The run fills `x` and `constraints` through `collect_parameter`.
+        # The run fills `unconstrained` and `constraints` through `collect_parameter`.
         program = numpyro.handlers.substitute(self.evaluate_objective, substitute_fn=collect_parameter)
         run = ProgramRun(key, self.strategies, uses_all_rows=uses_all_rows, finds_parameters=True)
         plates = list_plates_with_choices(run.collect_terms(program), run.choices)
 
-        # Test the plates whose rows the estimators or the importance weights treat as independent. Do so near the
-        # initial point and not at it, where a weight of 0 often hides a dependence.
-        nearby_params = _constrain_all(jax.tree.map(_perturb_deterministically, x), constraints)
-        couplings = self._test_plate_independence({*plates, *run.weighted_plates}, nearby_params, key)
-        return trees.drop_weak_types(x), constraints, couplings
+        # Gradient estimators treat the rows of these plates as independent. So do importance weights that are computed
+        # row by row, whose plates the run has recorded.
+        plates_to_test = {*plates, *run.weighted_plates}
+
+        # Test near the initial point and not at it, because a parameter that starts at 0 often hides a dependence.
+        nearby_params = _constrain_all(jax.tree.map(_perturb_deterministically, unconstrained), constraints)
+        couplings = self._test_plate_independence(plates_to_test, nearby_params, key)
+        return trees.drop_weak_types(unconstrained), constraints, couplings
 
     def _test_plate_independence(self, plates: set[str | None], params: Parameters, key: Array) -> _Couplings:
         """Run several random trials of `find_row_coupled_sites` for each plate."""
@@ -160,25 +164,28 @@ class _Programs:
         return {plate: jax.lax.map(functools.partial(run_trial, plate), keys) for plate in plates if plate}
 
     def needs_one_sample(self, key: Array) -> bool:
-        """Return whether a step should use a single estimate of the objective, which is costly and has little noise.
+        """Return whether each training step should use one random estimate of the objective instead of several.
 
-        That is the case if the model has many observations and the guide makes no discrete choices.
+        With many observations, each estimate is expensive and has little noise, so one is enough. The exception is a
+        guide with discrete choices, whose estimates are noisy.
         """
-        # Small data rule that out without tracing the programs.
+        # If the data are small, there is no need to trace the programs.
         if sum(np.size(leaf) for leaf in jax.tree.leaves(self.data)) < _SINGLE_SAMPLE_MIN_OBSERVATIONS:
             return False
         handlers = load_numpyro().handlers
 
-        def list_observations(key: Array) -> list[Array]:
-            """Return the model's observed values, or none if the guide has a discrete choice."""
+        def list_observations(key: Array) -> list[Array] | None:
+            """Return the model's observed values, or None if the guide has a discrete choice."""
             guide_sites = handlers.trace(handlers.seed(self.guide, key)).get_trace(*self.data)
             if any(site["fn"].support.is_discrete for site in guide_sites.values() if site["type"] == "sample"):
-                return []
+                return None
             replayed_model = handlers.replay(handlers.seed(self.model, key), guide_sites)
             model_sites = handlers.trace(replayed_model).get_trace(*self.data)
             return [site["value"] for site in model_sites.values() if site.get("is_observed")]
 
         observations = _call_raising_input_error(lambda: jax.eval_shape(list_observations, key))
+        if observations is None:  # The guide has a discrete choice.
+            return False
         return sum(observation.size for observation in observations) >= _SINGLE_SAMPLE_MIN_OBSERVATIONS
 
     def evaluate_objective(self) -> Array:
@@ -229,26 +236,23 @@ class VariationalFit(Result):
     @functools.cached_property
     def warnings(self) -> tuple[str, ...]:
         """Reasons why the parameters may not be at an optimum, or an empty tuple."""
-        # A budget that no stopping rule reported (`SOLVER_TEST_INDEX`) is the time limit.
-        is_out_of_time = self.status.ending is Ending.BUDGET and self.status.test == SOLVER_TEST_INDEX
+        # The limit on steps is a stopping rule. If instead the solver itself reports a spent budget, time has run out.
+        was_ended_by_solver = self.status.test == SOLVER_TEST_INDEX
+        is_out_of_time = self.status.ending is Ending.BUDGET and was_ended_by_solver
         if is_out_of_time or self.status.ending in (Ending.DIVERGED, Ending.INTERRUPTED):
             return (f"the training ended early: {self.status}",)
 
-        # `_gain` computes what one more Newton step would gain. Without it, the only sign is whether the parameters
-        # were still moving, which the second line of `describe_last_quarter` reports.
-        if self._gain is None:
-            if not self.run.steps:
-                return ("no step was taken",)
-            return tuple(describe_last_quarter(self.run)[1:])
+        # The best test is what one more Newton step would gain, but not every objective offers that test.
+        compute_newton_gain = self._gain
+        if compute_newton_gain is not None:
+            return _describe_newton_gain(compute_newton_gain())
 
-        # The gain is 0 if it is negligible, and infinite if the derivatives are not finite.
-        gain = self._gain()
-        if gain == math.inf:
-            return ("not at an optimum: the derivatives are not finite there; center and scale the data",)
-        if gain > 0:
-            advice = "use the default solver, or center and scale the data"
-            return (f"not at an optimum: one more step gains {gain:.3g}; {advice}",)
-        return ()
+        if not self.run.steps:
+            return ("no step was taken",)
+
+        # The description begins with a summary. Any further line warns that the parameters were still moving.
+        still_moving_warnings = describe_last_quarter(self.run)[1:]
+        return tuple(still_moving_warnings)
 
     @property
     def quality(self) -> Quality:
@@ -276,26 +280,29 @@ class VariationalFit(Result):
     def sample(
         self, samples: int = 1000, *, particles: int = 1, data: PyTree = None, key: PRNGKeyArray | int = 1
     ) -> dict[str, Array]:
-        """Sample the model's unobserved sites for all rows of the data, as arrays of shape `(samples, …)` by name.
+        """Draw `samples` values of each unobserved site of the model, for all rows of the data.
 
         Each sample is chosen by its importance weight among `particles` draws of the guide. After training with
         `iwelbo`, use at least as many particles as in the training: such a guide is a good proposal, but may itself be
         far from the posterior.
 
-        **Raises:** `InputError` as `fit`; `RunError` if the model rules out all particles of a draw.
+        **Returns:** an array of shape `(samples, …)` for each site, by name.
+
+        **Raises:** `InputError` for programs or data that cannot be used; `RunError` if the model rules out all
+        particles of a draw.
         """
         check_count("samples", samples, 1)
         check_count("particles", particles, 1)
         programs = self._programs_with_data(data)
 
-        # Resampling gives each row of a plate its own weights, as `iwelbo` does. Initializing with that objective
-        # raises an error if the rows depend on each other.
+        # Resampling weights each row of a plate separately, which is valid only if the rows are independent.
         if particles > 1:
-            dataclasses.replace(programs, objective=iwelbo(), strategies={}).initialize(key, uses_all_rows=True)
-        program = functools.partial(resample, programs.model, programs.guide, *programs.data, particles=particles)
+            _check_rows_are_independent(programs, key)
+        resample_once = functools.partial(resample, programs.model, programs.guide, *programs.data, particles=particles)
 
         def draw(params: Parameters, key: Array) -> tuple[dict[str, Array], Array]:
-            return ProgramRun(key, {}, uses_all_rows=True)(_with_params(program, params))
+            run_program = ProgramRun(key, strategies={}, uses_all_rows=True)
+            return run_program(_with_params(resample_once, params))
 
         # `resample` also returns an estimate of the evidence, which is not needed.
         values, _ = self._map_over_keys(programs, draw, samples, key)
@@ -528,6 +535,28 @@ def _with_params(program: Program, params: Parameters) -> Program:
         return params.get(site["name"]) if site["type"] == "param" else None
 
     return load_numpyro().handlers.substitute(program, substitute_fn=look_up)
+
+
+def _describe_newton_gain(gain: float) -> tuple[str, ...]:
+    """Return a warning if one more Newton step would improve the objective by `gain`, or else an empty tuple.
+
+    A negligible gain is passed as 0. An infinite gain means that the derivatives are not finite.
+    """
+    if gain == math.inf:
+        return ("not at an optimum: the derivatives are not finite there; center and scale the data",)
+    if gain > 0:
+        advice = "use the default solver, or center and scale the data"
+        return (f"not at an optimum: one more step gains {gain:.3g}; {advice}",)
+    return ()
+
+
+def _check_rows_are_independent(programs: _Programs, key: PRNGKeyArray | int) -> None:
+    """Raise an `InputError` if the rows of a plate depend on each other in the model or in the guide.
+
+    The importance-weighted objective `iwelbo` needs independent rows, so its initialization performs this check.
+    """
+    importance_weighted = dataclasses.replace(programs, objective=iwelbo(), strategies={})
+    importance_weighted.initialize(key, uses_all_rows=True)
 
 
 def _as_data(data: PyTree) -> tuple:

@@ -132,15 +132,17 @@ class NewtonRefinement:
         length = 1.0
         gain = gain_at(length)
 
-        # Shorten the step until it gains. Give up early if it loses less than the tolerance, and else much later.
+        # Shorten the step until its gain is positive. A loss within the tolerance suggests that there is nothing to
+        # gain, so the search then gives up at a much larger length.
         while gain <= 0:
-            is_harmless = gain > -self.gain_tolerance
-            if length <= (_MIN_HARMLESS_LENGTH if is_harmless else _MIN_HARMFUL_LENGTH):
+            is_loss_negligible = gain > -self.gain_tolerance
+            min_length = _MIN_HARMLESS_LENGTH if is_loss_negligible else _MIN_HARMFUL_LENGTH
+            if length <= min_length:
                 return length, gain
             length /= 4
             gain = gain_at(length)
 
-        # Then double the length while that gains more, and halve it while that does.
+        # Keep doubling the length as long as the gain increases. Then try halving it in the same way.
         for factor in (2.0, 0.5):
             while True:
                 trial_gain = gain_at(length * factor)
@@ -163,41 +165,49 @@ class NewtonRefinement:
         if not self.gain_tolerance < gain < np.inf:
             return gain
 
-        # The loop's state must hold everything that a step changes, so that a checkpoint can restore it.
-        def snapshot(proposal: np.ndarray, gain: float, failures: int) -> _Progress:
-            return _Progress(
-                point=self._flat_point,
-                proposal=proposal,
-                gain=gain,
-                failures=failures,
-                drawn=self._seeds_used,
-                estimates=int(self.oracle_calls.minibatch),
-            )
-
-        def restore(state: _Progress, point: np.ndarray) -> None:
-            self._flat_point = point
-            self._seeds_used = state.drawn
-            self.oracle_calls = Calls(minibatch=state.estimates)
-
+        # The loop can write checkpoints, so its state must hold everything that a step changes in this object.
         def take_step(state: _Progress, _step: int) -> _Progress:
-            """Move to the proposed point, and propose the next. `failures` counts the small gains in a row."""
-            restore(state, state.proposal)
-            proposal, gain = self.propose_newton_point()
-            failures = state.failures + 1 if gain < _SMALL_GAIN_FRACTION * self.gain_tolerance else 0
-            return snapshot(proposal, gain, failures)
+            """Move to the proposed point, and propose the next point."""
+            self._restore_counters(state)
+            self._flat_point = state.proposal
+            next_proposal, next_gain = self.propose_newton_point()
+            is_small_gain = next_gain < _SMALL_GAIN_FRACTION * self.gain_tolerance
+            small_gains_in_a_row = state.failures + 1 if is_small_gain else 0
+            return self._save_progress(next_proposal, next_gain, small_gains_in_a_row)
+
+        def is_done(state: _Progress) -> bool:
+            small_gains_in_a_row = state.failures
+            return small_gains_in_a_row >= _PATIENCE or state.gain == np.inf
 
         loop = run_host_loop(
             "Newton",
-            snapshot(proposal, gain, failures=0),
+            self._save_progress(proposal, gain, small_gains_in_a_row=0),
             take_step,
             max_steps,
-            is_done=lambda state: state.failures >= _PATIENCE or state.gain == np.inf,
+            is_done=is_done,
             compute_metrics=lambda state: {"gain": state.gain},
             get_point=lambda state: trees.unflatten(jnp.asarray(state.point), self._template),
         )
-        restore(loop.state, loop.state.point)
+        self._restore_counters(loop.state)
+        self._flat_point = loop.state.point
         self.num_steps = loop.step
         return loop.state.gain
+
+    def _save_progress(self, proposal: np.ndarray, gain: float, small_gains_in_a_row: int) -> _Progress:
+        """Record the current point and counters, together with the proposed next point and its gain."""
+        return _Progress(
+            point=self._flat_point,
+            proposal=proposal,
+            gain=gain,
+            failures=small_gains_in_a_row,
+            drawn=self._seeds_used,
+            estimates=int(self.oracle_calls.minibatch),
+        )
+
+    def _restore_counters(self, state: _Progress) -> None:
+        """Set the numbers of used seeds and of oracle calls to their values in a saved state."""
+        self._seeds_used = state.drawn
+        self.oracle_calls = Calls(minibatch=state.estimates)
 
     def _newton_direction(self) -> np.ndarray:
         """Compute Newton's direction from a mean gradient, with the absolute values of the Hessian's eigenvalues.
@@ -334,18 +344,28 @@ def _compute_estimates(
     static: StaticPart,
     with_product: bool,
 ) -> tuple[Array, Array, Array]:
-    """Compute a few estimates of the loss at a flat `point`, their mean gradient, and its derivative along `vector`.
+    """Compute a few random estimates of the loss at a flat `point`, with their derivatives.
 
-    The problem comes split into its array `leaves` and its `static` part. `template` is a pytree with the structure of
-    the parameters. `key` and `seed` fix the noise. Without `with_product`, `vector` itself is returned as a placeholder
-    for the Hessian-vector product.
+    **Arguments:**
+    - `leaves`, `static`: the arrays of the problem and the rest of it, which `jit` needs separately.
+    - `template`: a pytree with the structure of the parameters.
+    - `key`, `seed`: the integer `seed` is folded into the PRNG key, so each seed gives different noise.
+    - `with_product`: whether to compute the product of the Hessian with `vector`.
+
+    Return the estimates, their mean gradient, and their mean Hessian-vector product. If `with_product` is False, the
+    third result is only a placeholder of the right shape.
     """
     problem = static.join(leaves)
 
-    def estimate(key: Array) -> tuple[Array, Array, Array]:
-        value_and_gradient = jax.value_and_grad(lambda flat: problem.estimate(trees.unflatten(flat, template), key))
+    def estimate(noise_key: Array) -> tuple[Array, Array, Array]:
+        def loss(flat_point: Array) -> Array:
+            return problem.estimate(trees.unflatten(flat_point, template), noise_key)
+
+        value_and_gradient = jax.value_and_grad(loss)
         if not with_product:
-            return *value_and_gradient(point), vector
+            value, gradient = value_and_gradient(point)
+            placeholder = vector
+            return value, gradient, placeholder
         (value, gradient), (_, product) = jax.jvp(value_and_gradient, (point,), (vector,))
         return value, gradient, product
 

@@ -160,18 +160,26 @@ class InvertibleGenerator(eqx.Module):
 
 
 def invertible_generator(weights: ArrayLike, biases: ArrayLike, *, slope: float = 0.5) -> InvertibleGenerator:
-    """Return a generator whose log density is a network with one more layer (Bai, Ma and Risteski 2019).
+    """Build an invertible generator network from its weights (Bai, Ma and Risteski 2019).
 
-    **Arguments:** `weights`, of shape (layers, d, d), and `biases`, of shape (layers, d), the first layer first;
-    `slope`, the least slope of the activation, a smooth leaky ReLU. For latent variables with standard deviations γ
-    other than 1, multiply the columns of the first matrix by them.
+    The generator maps a standard normal vector z to
+
+        x = W_ℓ σ(… σ(W₁ z + b₁) …) + b_ℓ.
+
+    The log density of x can be computed exactly, by a network with ℓ + 1 layers. To give z the standard deviations γ
+    instead of 1, replace W₁ by W₁ diag(γ).
+
+    **Arguments:**
+    - `weights`: the matrices W₁, …, W_ℓ, of shape (layers, d, d).
+    - `biases`: the vectors b₁, …, b_ℓ, of shape (layers, d).
+    - `slope`: the least slope of the activation σ, which is a smooth leaky ReLU.
 
     **Raises:** `InputError` for matrices that are not square or are singular, and for an activation without inverse.
     """
     expected = "square, invertible matrices, of shape (layers, d, d)"
     matrices = as_floats("weights", weights, expected, ndim=3)
-    layers, dimension, columns = matrices.shape
-    if columns != dimension:
+    layer_count, dimension, column_count = matrices.shape
+    if column_count != dimension:
         raise InputError("weights", got=trees.describe_array(matrices), expected=expected)
     lowest_rank = np.min(np.linalg.matrix_rank(matrices))
     if lowest_rank < dimension:
@@ -179,9 +187,9 @@ def invertible_generator(weights: ArrayLike, biases: ArrayLike, *, slope: float 
             "weights", got=f"{trees.describe_array(matrices)} with a matrix of rank {lowest_rank}", expected=expected
         )
 
-    expected = f"an array of shape {(layers, dimension)}"
+    expected = f"an array of shape {(layer_count, dimension)}"
     vectors = as_floats("biases", biases, expected)
-    if vectors.shape != (layers, dimension):
+    if vectors.shape != (layer_count, dimension):
         raise InputError("biases", got=trees.describe_array(vectors), expected=expected)
     check_min_slope(slope)
     return InvertibleGenerator(jnp.asarray(matrices), jnp.asarray(vectors), float(slope))

@@ -158,12 +158,12 @@ def _build_langevin_sampler(
 ) -> optax.GradientTransformationExtraArgs:
     """Build the Optax transformation of SGHMC, or of SGLD if `friction` is None.
 
-    The arguments are those of `sghmc`. The state's `account` sums bounds on the mutual information between the data and
-    the parameters over the steps.
+    The arguments are those of `sghmc`. Each step reveals a bounded amount of mutual information between the data and
+    the parameters. The state's field `account` accumulates these bounds.
     """
     _check_sampler_settings(learning_rate, clip, temperature, noise)
     key = key_of(key, "the noise")
-    kept = None if friction is None else 1 - friction  # the fraction of the velocity that a step keeps
+    kept = None if friction is None else 1 - friction  # the momentum: the fraction of the velocity that a step keeps
 
     def init(params: PyTree) -> SamplerState:
         account = _init_information_sums(params)
@@ -190,21 +190,24 @@ def _build_langevin_sampler(
         else:
             sigma = jnp.asarray(_evaluate_schedule(noise, state.count))
 
-        next_key, gradient_key, position_key = jax.random.split(state.key, 3)
+        next_key, step_noise_key, position_noise_key = jax.random.split(state.key, 3)
         gradient = clipped_mean(per_example_gradients, clip)
-        steps = jax.tree.map(lambda g, xi: sigma * xi - eta * g, gradient, trees.normal_like(gradient_key, gradient))
+        step_noise = trees.normal_like(step_noise_key, gradient)
+        noisy_step = jax.tree.map(lambda g, xi: sigma * xi - eta * g, gradient, step_noise)
 
-        # SGHMC accumulates these steps in a velocity, and adds noise to the position too.
-        velocity = None
-        if kept is not None:
-            velocity = jax.tree.map(lambda v, step: (kept * v + step).astype(v.dtype), state.velocity, steps)
-            steps = jax.tree.map(lambda v, zeta: v + sigma * zeta, velocity, trees.normal_like(position_key, gradient))
+        if kept is None:  # SGLD moves by the noisy step itself.
+            velocity = None
+            displacement = noisy_step
+        else:  # SGHMC accumulates the noisy steps in a velocity, and adds noise to the position too.
+            velocity = jax.tree.map(lambda v, step: (kept * v + step).astype(v.dtype), state.velocity, noisy_step)
+            position_noise = trees.normal_like(position_noise_key, gradient)
+            displacement = jax.tree.map(lambda v, zeta: v + sigma * zeta, velocity, position_noise)
 
         account = _add_step_information(state.account, eta, sigma, clip)
         count = jnp.asarray(optax.safe_increment(state.count))
 
-        # The gradient `updates` gives only the dtypes, and makes a step NaN where it is not finite.
-        return _cast_and_propagate_nan(steps, updates), SamplerState(count, next_key, account, velocity)
+        # `updates` is the unclipped gradient. The result takes its dtypes, and becomes NaN wherever it is not finite.
+        return _cast_and_propagate_nan(displacement, updates), SamplerState(count, next_key, account, velocity)
 
     return optax.GradientTransformationExtraArgs(init, update)
 
@@ -289,7 +292,11 @@ def bound_step_information(
 
 
 def _init_information_sums(params: PyTree) -> Account:
-    """Check that all parameters are real, and begin the sums at 0."""
+    """Create the running sums of two bounds on the mutual information between the data and the parameters.
+
+    For d parameters and the signal-to-noise ratio p, each step will add (d/2) log(1 + p/d) to `information`, and the
+    looser bound p/2 to `linear`. Raise an `InputError` unless all parameters are real floating arrays.
+    """
     for leaf in jax.tree.leaves(params):
         if not jnp.issubdtype(jnp.result_type(leaf), jnp.floating):
             raise InputError(
@@ -302,7 +309,7 @@ def _init_information_sums(params: PyTree) -> Account:
     return Account(
         information=jnp.zeros((), dtype),
         linear=jnp.zeros((), dtype),
-        rounded_off=jnp.zeros(2, dtype),
+        rounded_off=jnp.zeros(2, dtype),  # the rounding error of each of the two sums, for Kahan summation
         dimension=jnp.asarray(trees.flat_size(params), dtype),
     )
 
@@ -406,18 +413,25 @@ def sgld_generalization(
 ) -> GeneralizationBound:
     """Compute the mutual-information bound for a run of SGLD, SGHMC or perturbed SGD (Pensia, Jog and Loh 2018).
 
-    It depends only on the step sizes, so it can be computed before the run. It uses float64 on the host.
+    After T steps, the expected gap between the population loss and the training loss is at most
+
+        √(2R² I / n),  where  I = Σ_t (d/2) log(1 + η_t² L² / (d σ_t²)).
+
+    The bound does not depend on the data, so it can be computed before the run. It uses float64 on the host.
 
     **Arguments:**
     - `learning_rate`: η_t, a number or one for each step.
     - `noise`: σ_t, the standard deviation of the noise in each coordinate, likewise (for SGHMC, that of the velocity).
-    - `clip`: L; `dimension`: d, the number of trained variables; `examples`: n.
-    - `sub_gaussian`: R of the loss whose gap is bounded, 1/2 for the 0/1 loss.
+    - `clip`: L, the norm to which each example's gradient is clipped.
+    - `dimension`: d, the number of trained variables.
+    - `examples`: n, the number of training examples.
+    - `sub_gaussian`: R, the sub-Gaussian parameter of the loss. It is 1/2 for the 0/1 loss.
     - `steps`: the number of steps, if both `learning_rate` and `noise` are single numbers.
 
     **Returns:** a `GeneralizationBound` with the bound after each step.
 
-    **Raises:** `InputError` for values out of range, and for steps that do not agree.
+    **Raises:** `InputError` for values out of range, and unless `learning_rate`, `noise` and `steps` imply a single
+    number of steps.
 
     **Source:** Pensia, Jog and Loh (2018), the bound for updates of norm at most η_t L with Gaussian noise.
 
@@ -448,11 +462,16 @@ def sgld_generalization(
             "learning_rate and noise", got=description, expected="one number for each step, or numbers and `steps`"
         )
 
-    # The power is the squared ratio of the longest step to the noise. It gives two bounds on each step's information:
-    # (d/2) log(1 + power/d), and the looser, linear one power/2.
-    power = np.broadcast_to((eta * clip / sigma) ** 2, step_counts.pop())
-    information, linear = bound_step_information(power, int(dimension), np.log1p)
-    return GeneralizationBound(np.cumsum(information), np.cumsum(linear), int(examples), float(sub_gaussian))
+    # The signal-to-noise ratio p = (ηL/σ)² gives two bounds on each step's information: (d/2) log(1 + p/d), and the
+    # looser p/2. The helper also serves JAX code, so it is told to use NumPy's logarithm.
+    signal_to_noise = np.broadcast_to((eta * clip / sigma) ** 2, step_counts.pop())
+    logarithmic_bounds, linear_bounds = bound_step_information(signal_to_noise, int(dimension), log1p=np.log1p)
+    return GeneralizationBound(
+        information=np.cumsum(logarithmic_bounds),
+        linear=np.cumsum(linear_bounds),
+        examples=int(examples),
+        sub_gaussian=float(sub_gaussian),
+    )
 
 
 def _read_per_step_values(name: str, numbers: ArrayLike) -> Float[np.ndarray, ...]:

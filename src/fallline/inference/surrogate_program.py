@@ -27,6 +27,8 @@ __all__ = ["expectation", "list_plates_with_choices", "vmap_in_batches"]
 _MAX_BRANCHES = 2**20  # combinations of enumerated values, each of which is a run of the program
 _MAX_BATCHED_RUNS = 100  # in one `vmap`, to limit the memory
 
+_KEEP_DRAWN_VALUE = -1  # In an override, this index leaves an entry of a draw unchanged.
+
 _ByDraw = dict[int, Array]
 """An array for some of a program's draws, by their numbers."""
 
@@ -42,16 +44,18 @@ def expectation(
     """Estimate the mean result of a random program without bias, in such a way that the gradient is unbiased too.
 
     It works inside `jit`, `vmap` and `grad`: `jax.grad(lambda t: expectation(lambda: program(t), key))(t)`.
-    With a built-in objective, no row of a plate may depend on the samples of another row. That is not tested here.
+
+    If the program returns a built-in objective such as `elbo`, the rows of a NumPyro plate must be independent of each
+    other. This function does not check that.
 
     **Arguments:**
     - `program`: a function without arguments that calls `numpyro.sample` and returns a real scalar.
     - `key`: a JAX PRNG key or an integer seed.
-    - `strategies`: a `strategy`, or its name, by the name of a site. The other sites have `"reparam"` if their
-      distribution allows it, and else `"reinforce"`.
+    - `strategies`: the gradient estimator for each named sample site, as a `strategy` or its name. The other sites use
+      `"reparam"` if their distribution allows it, and `"reinforce"` otherwise.
 
-    **Raises:** `InputError` for a strategy that does not fit its site or names none, for a name that is used twice, for
-    a result that is no scalar, and for more than 2²⁰ combinations of enumerated values.
+    **Raises:** `InputError` if a strategy does not suit its site or refers to an unknown site, if two sites have the
+    same name, if the result is not a scalar, or if more than 2²⁰ combinations of values would be enumerated.
     """
     if not callable(program):
         raise InputError("program", got=trees.describe_array(program), expected="a function without arguments")
@@ -62,14 +66,16 @@ def expectation(
     terms = first_run.collect_terms(program)
     for site in first_run.strategies:
         check_choice("strategies", site, first_run.drawn_sites)
-    if not first_run.choices and not first_run.repetitions_by_draw:
-        return _sum_by_row(terms, None)
+    has_repeated_draws = bool(first_run.repetitions_by_draw)  # A strategy may average over repetitions of a draw.
+    if not first_run.choices and not has_repeated_draws:
+        return _sum_by_row(terms, plate=None)
 
-    # The rows of this plate, if there is one, do not affect each other, so they can share their enumerations.
+    # If the rows of a plate are independent, one run can try an alternative value in all rows at once.
     plate = _find_independent_plate(program, make_run, first_run.choices, terms)
 
-    estimator = functools.partial(_estimate_branch, program, make_run, plate)
-    full_estimator = _nest_sums_and_averages(estimator, first_run, plate)
+    # Build the estimator of a single run. Then sum it over all enumerated values, and average it over all repetitions.
+    single_run_estimator = functools.partial(_estimate_branch, program, make_run, plate)
+    full_estimator = _nest_sums_and_averages(single_run_estimator, first_run, plate)
     no_overrides, no_repetitions = {}, {}
     return full_estimator(no_overrides, no_repetitions)
 
@@ -77,21 +83,25 @@ def expectation(
 def _nest_sums_and_averages(estimator: _Estimator, first_run: ProgramRun, plate: str | None) -> _Estimator:
     """Wrap the estimator of one run in a sum for each enumerated draw, and in a mean for each repeated draw.
 
-    `first_run` has recorded the draws of the program. The rows of `plate` are independent and share an enumeration.
+    `first_run` has recorded the random draws of the program. The rows of `plate` are independent, so all rows can take
+    the same enumerated value in one run. Only the entries within one row need all their combinations.
+
     Raise an `InputError` if there are too many combinations of enumerated values.
     """
-    # Take the draws in reverse, so that early draws are outermost.
-    branches = 1
-    for draw_number, choice in reversed(first_run.choices.items()):
-        if choice.strategy not in ENUMERATING_STRATEGIES:
+    # Each wrapper takes the estimator so far as its first argument. The reverse order makes early draws outermost.
+    combination_count = 1
+    for draw_number, draw in reversed(first_run.choices.items()):
+        if draw.strategy not in ENUMERATING_STRATEGIES:
             continue
-        row_shape = _row_shape(choice, plate)
-        branches *= choice.options ** math.prod(row_shape)
-        if branches > _MAX_BRANCHES:
-            description = f"{choice.options} values for each of {math.prod(row_shape)} entries that act together"
+        row_shape = _row_shape(draw, plate)
+        value_count = draw.options
+        entries_per_row = math.prod(row_shape)
+        combination_count *= value_count**entries_per_row
+        if combination_count > _MAX_BRANCHES:
+            description = f"{value_count} values for each of {entries_per_row} entries that act together"
             expected = f"at most {_MAX_BRANCHES} combinations over all sites: take 'mvd' or 'reinforce'"
-            raise InputError(f"strategies[{choice.site!r}]", got=description, expected=expected)
-        estimator = functools.partial(_sum_over_enumerated_values, estimator, draw_number, choice, row_shape)
+            raise InputError(f"strategies[{draw.site!r}]", got=description, expected=expected)
+        estimator = functools.partial(_sum_over_enumerated_values, estimator, draw_number, draw, row_shape)
 
     for draw_number, repetition_count in reversed(first_run.repetitions_by_draw.items()):
         estimator = functools.partial(_average_repetitions, estimator, draw_number, repetition_count)
@@ -107,29 +117,36 @@ def _estimate_branch(
 ) -> Array:
     """Compute the surrogate of one run of the program: a value whose gradient estimates that of the expectation.
 
-    `make_run(overrides, repetitions)` creates a run with the same random key each time. `overrides` fixes the
-    enumerated choices, and `repetitions` selects a repetition of the averaged ones, both by the number of the draw. A
-    choice with a measure-valued derivative ("mvd") adds terms from further runs, in which its entries are changed. The
-    rows of `plate` are independent.
+    The random draws of the program are numbered in their order.
+
+    **Arguments:**
+    - `make_run`: creates a run from `overrides` and `repetitions`, always with the same random key.
+    - `plate`: the name of a NumPyro plate whose rows are independent and get separate surrogates, or None.
+    - `overrides`: maps the number of each enumerated draw to the indices of the values that it takes in this run.
+    - `repetitions`: maps the number of each repeated draw to the index of the current repetition.
     """
 
-    def replay(overrides: _ByDraw) -> tuple[Array, dict[int, Choice]]:
+    def replay(run_overrides: _ByDraw) -> tuple[Array, dict[int, Choice]]:
         """Run the program with these overrides. Return the surrogate of each row, and the recorded choices."""
-        run = make_run(overrides, repetitions)
+        run = make_run(run_overrides, repetitions)
         row_results = _sum_by_row(run.collect_terms(program), plate)
-        return _apply_score_and_weight(row_results, run.choices, plate), run.choices
+
+        # Add the score-function terms, and multiply by the probability of the enumerated values.
+        surrogates = _apply_score_and_weight(row_results, run.choices, plate)
+        return surrogates, run.choices
 
     row_surrogates, choices = replay(overrides)
 
-    def change_by_override(number: int, option_indices: Array) -> Array:
-        """Return how each row's surrogate changes if the draw `number` takes these options."""
-        changed_surrogates, _ = replay(overrides | {number: option_indices})
+    def change_by_override(draw_number: int, value_indices: Array) -> Array:
+        """Return how each row's surrogate changes if this draw takes the values with these indices."""
+        changed_surrogates, _ = replay(overrides | {draw_number: value_indices})
         return changed_surrogates - row_surrogates
 
+    # A measure-valued derivative ("mvd") adds terms from further runs, in which entries of the draw are changed.
     total = jnp.sum(row_surrogates)
-    for number, choice in choices.items():
+    for draw_number, choice in choices.items():
         if choice.strategy == "mvd":
-            total += _measure_valued_term(choice, plate, functools.partial(change_by_override, number))
+            total += _measure_valued_term(choice, plate, functools.partial(change_by_override, draw_number))
     return total
 
 
@@ -138,25 +155,27 @@ def _apply_score_and_weight(row_results: Array, choices: Mapping[int, Choice], p
 
     `row_results` has one result for each row of `plate`, or is a scalar if there is no plate. The surrogate is
 
-        probability of the enumerated values · (score_factor(score) · result + control variate).
+        p · (exp(s − stop_gradient(s)) · result + control variate).
 
-    The score is the log probability of the choices that use the score-function estimator. `score_factor(score)` has the
-    value 1 and the derivative of the score. The control variate has the value 0, and also affects only the gradient.
+    Here p is the probability of the enumerated choices, and s is the log probability of the choices that use the
+    score-function estimator. `score_factor` computes the exponential, which equals 1 and has the gradient ∇s. The
+    control variate equals 0, and only reduces the variance of the gradient.
     """
-    log_weight = jnp.zeros_like(row_results)
-    score = jnp.zeros_like(row_results)
+    log_p = jnp.zeros_like(row_results)
+    s = jnp.zeros_like(row_results)
     control_variate = jnp.zeros_like(row_results)
 
-    # Only the choices with the score-function estimator ("reinforce") have a control variate.
     for choice in choices.values():
         if choice.strategy in ENUMERATING_STRATEGIES:
-            log_weight += choice.log_probability.sum_by_plate_row(plate)
-        elif choice.control is not None:
-            score += choice.log_probability.sum_by_plate_row(plate)
+            log_p += choice.log_probability.sum_by_plate_row(plate)
+        elif choice.control is not None:  # Only the score-function estimator has a control variate.
+            s += choice.log_probability.sum_by_plate_row(plate)
+
+            # The baseline refers to the total result, so each row gets an equal share.
             control_variate += choice.control.sum_by_plate_row(plate) / row_results.size
 
-    row_results = jnp.where(jnp.isneginf(log_weight), 0, row_results)  # an impossible value counts as 0, not NaN
-    return jnp.exp(log_weight) * (score_factor(score) * row_results + control_variate)
+    row_results = jnp.where(jnp.isneginf(log_p), 0, row_results)  # an impossible value counts as 0, not NaN
+    return jnp.exp(log_p) * (score_factor(s) * row_results + control_variate)
 
 
 def _sum_over_enumerated_values(
@@ -169,21 +188,24 @@ def _sum_over_enumerated_values(
 ) -> Array:
     """Sum an estimator over all combinations of values of a discrete random draw.
 
-    The draw has the number `draw_index` and the given `shape`, and each entry can take `choice.options` values. The
-    combinations are numbered, so that the digits of a number in the base `choice.options` select the entries' values.
-    `inner_estimator` gets these digits in addition to the `overrides` of the other draws.
+    The draw has the number `draw_index` and the given `shape`. If each entry has K possible values, the combinations
+    are numbered in base K. For example, with K = 3 the combination 7 = 1 + 2·3 gives two entries the values 1 and 2.
+
+    `overrides` and `repetitions` fix the other draws, and are passed on to `inner_estimator`.
     """
-    place_values = choice.options ** np.arange(math.prod(shape)).reshape(shape)
+    value_count = choice.options
+    entry_numbers = np.arange(math.prod(shape)).reshape(shape)
+    place_values = value_count**entry_numbers
 
     def estimate_branch(index: Array) -> Array:
-        digits = index // place_values % choice.options
+        digits = index // place_values % value_count
         return inner_estimator(overrides | {draw_index: digits}, repetitions)
 
-    indices = jnp.arange(choice.options**place_values.size)
+    indices = jnp.arange(value_count**place_values.size)
     if choice.strategy == "enum":
         return jnp.sum(jax.vmap(estimate_branch)(indices))
 
-    # Evaluating one combination at a time, with checkpoints, saves memory.
+    # The other enumerating strategy is sequential. One combination at a time, with checkpoints, saves memory.
     return jnp.sum(jax.lax.map(eqx.filter_checkpoint(estimate_branch), indices))
 
 
@@ -199,11 +221,19 @@ def _average_repetitions(
 
 
 def _measure_valued_term(choice: Choice, plate: str | None, change_by_override: Callable[[Array], Array]) -> Array:
-    """Sum weight · (result with an alternative − result as drawn) over all alternatives to each entry of a choice.
+    """Compute a term whose gradient is the measure-valued derivative for one random array.
 
-    This is the measure-valued derivative. `change_by_override` gives that difference for each row of the plate, from
-    the index of an alternative for each entry (−1 keeps an entry). The weights have the value 0, so only the derivative
-    of this sum matters.
+    The derivative changes one entry of the array at a time to an alternative value, and sums the effects:
+
+        Σ_alternatives Σ_entries weight · (result after the change − result before the change).
+
+    Each weight equals 0 but has a nonzero gradient. So this term changes only the gradient of the estimate.
+
+    **Arguments:**
+    - `choice`: the record of the random array, with one array of weights for each alternative.
+    - `plate`: the name of a batch axis (NumPyro plate) whose rows are independent, or None.
+    - `change_by_override`: runs the program again, and returns the change of the result in each row. Its argument has
+      the index of an alternative, or `_KEEP_DRAWN_VALUE`, for each entry.
     """
     # The rows of the plate are independent, so one run changes the same entry in all of them.
     shape = _row_shape(choice, plate)
@@ -214,12 +244,15 @@ def _measure_valued_term(choice: Choice, plate: str | None, change_by_override: 
         """Return the change by one alternative to one entry. `index` numbers all such pairs."""
         entry = index % entry_numbers.size
         alternative = index // entry_numbers.size
-        row_changes = change_by_override(jnp.where(entry_numbers == entry, alternative, -1))
+        alternative_indices = jnp.where(entry_numbers == entry, alternative, _KEEP_DRAWN_VALUE)
+        row_changes = change_by_override(alternative_indices)
         return jax.lax.stop_gradient(jnp.sum(row_changes) if row_axis is None else row_changes)
 
-    changes = vmap_in_batches(change_one_entry, jnp.arange(choice.options * entry_numbers.size))
+    # The changes have the axes (alternative × entry, row), without the last axis if the array is outside the plate.
+    alternative_count = choice.options
+    changes = vmap_in_batches(change_one_entry, jnp.arange(alternative_count * entry_numbers.size))
 
-    # Order the weights as the changes are: by alternative, by entry, and then by row.
+    # `vdot` flattens both arrays, so the weights need the same order of axes: (alternative, entries…, row).
     weights = jnp.stack(choice.weights)
     if row_axis is not None:
         weights = jnp.moveaxis(weights, row_axis, -1)
@@ -232,32 +265,45 @@ def _find_independent_plate(
     choices: Mapping[int, Choice],
     terms: list[Term],
 ) -> str | None:
-    """Find the largest plate whose choices affect no term outside it, so that its rows can be treated all at once.
+    """Find the largest NumPyro plate whose random choices do not influence anything outside that plate.
 
-    `terms` and `choices` come from a first run of the program, and `make_run(overrides)` repeats that run with some
-    choices changed. Return the plate's name, or None if there is no such plate.
+    The rows of such a plate can be changed all at once. `terms` are the summands of the program's result, and `choices`
+    are its random choices by number, both from a first run. `make_run(overrides)` repeats that run with some choices
+    set to other values.
+
+    Return the plate's name, or None if there is no such plate.
     """
 
-    def outside_terms(plate: str, option_index: Array) -> list[Term]:
-        """Override all choices in the plate, and list the terms and the log-probabilities outside it."""
-        overrides = {
-            number: jnp.full(choice.log_probability.value.shape, option_index)
-            for number, choice in choices.items()
-            if choice.log_probability.find_plate_axis(plate) is not None
-        }
+    def outside_terms(plate: str, value_index: Array) -> list[Term]:
+        """Set all choices in the plate to the value with this index, and list all terms outside the plate."""
+        overrides = {}
+        for draw_number, choice in choices.items():
+            log_probability = choice.log_probability  # This has one entry for each entry of the choice.
+            is_in_plate = log_probability.find_plate_axis(plate) is not None
+            if is_in_plate:
+                overrides[draw_number] = jnp.full(log_probability.value.shape, value_index)
         run = make_run(overrides)
         all_terms = run.collect_terms(program) + [choice.log_probability for choice in run.choices.values()]
         return [term for term in all_terms if term.find_plate_axis(plate) is None]
 
-    # Test the dependence without computing anything: with `out_axes=None`, tracing `vmap` raises a `ValueError` exactly
-    # if a result depends on the mapped argument.
     for plate in list_plates_with_choices(terms, choices):
-        try:
-            jax.eval_shape(jax.vmap(functools.partial(outside_terms, plate), out_axes=None), np.zeros(2, np.int32))
-        except ValueError:
-            continue
-        return plate
+        if not _depends_on_index(functools.partial(outside_terms, plate)):
+            return plate
     return None
+
+
+def _depends_on_index(function: Callable[[Array], list[Term]]) -> bool:
+    """Return whether any result of `function` depends on its integer argument, without computing anything.
+
+    `vmap` with `out_axes=None` demands results that are the same for the whole batch. So tracing it raises a
+    `ValueError` exactly if a result depends on the batched argument.
+    """
+    dummy_batch = np.zeros(2, np.int32)  # Only the shape and the dtype are used.
+    try:
+        jax.eval_shape(jax.vmap(function, out_axes=None), dummy_batch)
+    except ValueError:
+        return True
+    return False
 
 
 def list_plates_with_choices(terms: list[Term], choices: Mapping[int, Choice]) -> list[str]:

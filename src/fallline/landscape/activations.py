@@ -156,20 +156,28 @@ def compute_cross_covariance(first: Activations, second: Activations) -> Covaria
 
     **Raises:** `InputError` for numbers that are not finite, and for those whose squares are not.
     """
-    samples = len(first.rows)
+    sample_count = len(first.rows)
     first_moments = _MomentAccumulator("first", first)
     second_moments = _MomentAccumulator("second", second)
     products = np.zeros((first.num_units, second.num_units))
-    with np.errstate(over="ignore", invalid="ignore"):  # overflow is reported below
-        for start in range(0, samples, _BLOCK_SIZE):
-            products += first_moments.add_block(start).T @ second_moments.add_block(start)
 
+    # An accumulator adds each block to its sums, and returns the block minus a fixed shift that avoids cancellation.
+    with np.errstate(over="ignore", invalid="ignore"):
+        for start in range(0, sample_count, _BLOCK_SIZE):
+            first_shifted_block = first_moments.add_block(start)
+            second_shifted_block = second_moments.add_block(start)
+            products += first_shifted_block.T @ second_shifted_block
+
+    # These two calls raise the `InputError` if a sum has overflowed.
     first_means, first_deviations = first_moments.means_and_deviations()
     second_means, second_deviations = second_moments.means_and_deviations()
+
+    # A shift does not change the covariance, so cov(a, b) = E[ab] − E[a] E[b] can use the shifted units a and b.
+    covariance = products / sample_count - np.outer(first_moments.shifted_means, second_moments.shifted_means)
     return Covariance(
         means=(first_means, second_means),
         deviations=(first_deviations, second_deviations),
-        covariance=products / samples - np.outer(first_moments.shifted_means, second_moments.shifted_means),
+        covariance=covariance,
     )
 
 

@@ -133,12 +133,15 @@ def attention_path(
     the steps in the Frobenius norm are preconditioned. Ctrl-C ends the path after the current radius.
 
     **Arguments:**
-    - `tokens`, `queries`, `labels`, `head`: as for `attention_loss`; labels may also be 1 and 0.
-    - `radii`: by default 1, 2, 4, … 64, scaled to suit tokens and queries whose average norm is not 1. With
-      preconditioned steps, the last of the seven radii is scaled to suit the coordinate that varies least.
+    - `tokens`, `queries`: n samples, each with T tokens and one query, of shapes (n, T, d) and (n, e).
+    - `labels`: the class of each sample, as 1 and −1 or as 1 and 0.
+    - `head`: the fixed classifier that is applied to the output of attention, as a function or a vector of weights.
+    - `radii`: the values of R. The default is 1, 2, 4, … 64 if tokens and queries have the average norm 1, and is
+      rescaled for other norms. With preconditioning, the largest default radius is chosen so that even the token
+      coordinate of least variance can saturate the softmax.
     - `norm`: "frobenius" or "nuclear".
     - `standardize`: whether the norms and the default radii refer to standardized tokens. The weights are in the units
-      of `tokens` either way. If False, there is a warning when the units of the tokens decide the answer.
+      of `tokens` either way. If False, a warning reports coordinates whose scales are very uneven.
     - `progress`: as for `minimize`.
 
     **Raises:** `InputError` for data of another kind.
@@ -153,13 +156,14 @@ def attention_path(
     signs = _read_labels(labels, samples.query_shape)
     check_flag("standardize", standardize)
 
-    token_rows, row_scales, warnings = _scale_tokens(
+    # Standardizing the tokens is equivalent to multiplying each row of W by a factor, its entry of `row_scales`.
+    scaled_tokens, row_scales, warnings = _scale_tokens(
         samples.tokens, standardize=standardize, has_radii=radii is not None
     )
-    needs_preconditioner = norm == "frobenius" and unscaled(token_rows)
-    deviations = _coordinate_deviations(token_rows) if needs_preconditioner else None
+    needs_preconditioner = norm == "frobenius" and _has_uneven_scales(scaled_tokens)
+    deviations = _coordinate_deviations(scaled_tokens) if needs_preconditioner else None
     if radii is None:
-        radii = _default_radii(token_rows, samples.queries, deviations)
+        radii = _default_radii(scaled_tokens, samples.queries, deviations)
     sorted_radii = _read_radii(radii)
 
     with jax.enable_x64(True):
@@ -168,6 +172,12 @@ def attention_path(
         data = (jnp.asarray(samples.tokens), jnp.asarray(samples.queries), jnp.asarray(signs), head_or_vector)
         path = _follow_regularization_path(data, sorted_radii, row_scales, deviations, is_nuclear=norm == "nuclear")
     return dataclasses.replace(path, warnings=warnings)
+
+
+def _has_uneven_scales(tokens: np.ndarray) -> bool:
+    """Return whether some coordinates of the tokens, which are given as rows, vary far less than others."""
+    scaling_problems = unscaled(tokens)
+    return len(scaling_problems) > 0
 
 
 def _scale_tokens(
@@ -195,9 +205,10 @@ def _follow_regularization_path(
     """Minimize the attention loss in balls of growing radii, each time starting from the previous solution.
 
     **Arguments:**
-    - `data`: the tokens, the queries, the labels and the head.
-    - `row_scales`: a column of factors. The radii bound the norm of `row_scales` · W.
-    - `deviations`: the standard deviations of the tokens' coordinates as a preconditioner, or None.
+    - `data`: the tokens, the queries, the labels, and the head (the classifier on the output of attention).
+    - `row_scales`: a factor for each row of the weights W, of shape (d, 1). The minimization works on the scaled
+      weights `row_scales` · W, and the radii bound their norm.
+    - `deviations`: the standard deviations of the tokens' coordinates, which precondition the steps, or None.
     - `is_nuclear`: whether the norm is the nuclear norm instead of the Frobenius norm.
 
     Return the path. After Ctrl-C, the path holds only the radii that were finished.
@@ -210,7 +221,7 @@ def _follow_regularization_path(
 
     # Trace the loss once, so that an error in the user's head is reported as an error of that argument.
     call_or_raise_input_error("head", "a function", lambda: jax.eval_shape(loss, start))
-    baseline = float(loss(start))
+    loss_at_zero = float(loss(start))
     scales = jnp.asarray(row_scales)
     preconditioner = None if deviations is None else jnp.asarray(deviations)
     solutions: list[_BallSolution] = []
@@ -227,12 +238,15 @@ def _follow_regularization_path(
             if should_stop:
                 break
 
+    # The Frank–Wolfe gap of a solution says how far the linearized loss can still fall within the ball.
+    frank_wolfe_gaps = np.array([solution.gap for solution in solutions])
+    scaled_weights = np.array([solution.W for solution in solutions])
     return AttentionPath(
         radii=radii[: len(solutions)],
-        weights=np.array([solution.W for solution in solutions]) / row_scales,
+        weights=scaled_weights / row_scales,
         losses=np.array([solution.loss for solution in solutions]),
-        gaps=np.array([solution.gap for solution in solutions]),
-        baseline=baseline,
+        gaps=frank_wolfe_gaps,
+        baseline=loss_at_zero,
         steps=sum(int(solution.steps) for solution in solutions),
         interrupted=len(solutions) < len(radii),
     )

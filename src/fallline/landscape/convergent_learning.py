@@ -247,14 +247,18 @@ def _build_unit_match(
 def match_units(
     first: ArrayLike, second: ArrayLike, *, untrained: tuple[ArrayLike, ArrayLike] | None = None, signed: bool = True
 ) -> UnitMatch:
-    """Match the units of two layers that saw the same examples (Li et al. 2016); `print` shows the answer.
+    """Match the units of two layers by the correlation of their activations on the same examples (Li et al. 2016).
 
     **Arguments:**
-    - `first`, `second`: activations of shape (examples, units), or (images, height, width, channels), where each
-      position is a sample. The numbers of units may differ. Equinox has channels in front: `np.moveaxis(a, 1, -1)`.
-      PyTorch tensors are taken as they are: those of images as (images, channels, height, width).
-    - `untrained`: a pair of such arrays, of the same networks before training: what is common without learning.
-    - `signed`: False also matches units of opposite sign, for tanh and other odd activations.
+    - `first`, `second`: the activations of the two layers, of shape (examples, units). The numbers of units may differ.
+      Convolutional layers have the shape (images, height, width, channels), and each position counts as a sample.
+      Equinox puts the channels first, so move them with `np.moveaxis(a, 1, -1)`. PyTorch tensors keep their usual
+      shape (images, channels, height, width).
+    - `untrained`: the activations of the same two layers before training. They show how well units match by chance.
+    - `signed`: if True, units match only by a positive correlation. If False, a negative correlation counts too, which
+      suits odd activations such as tanh.
+
+    **Returns:** a `UnitMatch`. Print it for a summary.
 
     **Raises:** `InputError` for anything but finite real arrays that agree in all axes but the last.
     """

@@ -11,15 +11,20 @@ __all__ = ["falling_ray"]
 
 
 def falling_ray(matrix: Float[np.ndarray, "r r"], zero: float) -> tuple[Float[np.ndarray, " r"] | None, float]:
-    """Minimize the quadratic form tᵀAt over the unit vectors t ≥ 0, for the `matrix` A.
+    """Find the ray t ≥ 0 along which the quadratic form tᵀAt falls fastest, or rises most slowly.
+
+    This minimizes tᵀAt subject to t ≥ 0 and ‖t‖ = 1.
 
     The minimizer is a positive eigenvector of a principal submatrix of A, padded with zeros (W. Kaplan, *A test for
     copositive matrices*, Linear Algebra and its Applications 313, 2000). All 2^r − 1 principal submatrices are tried.
 
-    **Arguments:** `zero` is a tolerance: an eigenvector's entries above −`zero` count as positive.
+    **Arguments:**
+    - `matrix`: the symmetric matrix A.
+    - `zero`: the tolerance up to which a negative entry of an eigenvector counts as zero.
 
     **Returns:** the minimizer and the minimum, or None and infinity if no eigenvector is positive.
     """
+    sign_tolerance = zero
     size = len(matrix)
     best_ray = None
     best_value = np.inf
@@ -30,7 +35,7 @@ def falling_ray(matrix: Float[np.ndarray, "r r"], zero: float) -> tuple[Float[np
             for eigenvalue, eigenvector in zip(eigenvalues, eigenvectors.T, strict=True):
                 # The sign of an eigenvector is arbitrary, so choose the sign that can make all entries positive.
                 candidate = eigenvector if eigenvector.sum() > 0 else -eigenvector
-                if eigenvalue < best_value and (candidate > -zero).all():
+                if eigenvalue < best_value and (candidate > -sign_tolerance).all():
                     best_value = float(eigenvalue)
                     best_ray = np.zeros(size)
                     best_ray[list(support)] = np.maximum(candidate, 0)

@@ -312,20 +312,20 @@ def deep_linear_width(
 ) -> WidthSweep:
     """Train deep linear networks by gradient descent for each combination of depth, width and random seed.
 
-    The loss ℓ is that of `DeepLinear(X, Y)`, and OPT is its global minimum.
+    The loss is ℓ = ½ ‖UX − Y‖², where U is the scaled product of the layers (see `DeepLinear`). The optimality gap is
+    ℓ minus its global minimum.
 
     **Arguments:**
     - `X` of shape (d_in, n), `Y` of shape (d_out, n); the runs are in X's precision.
     - `depths`, `widths`, `seeds`: the grid; `steps`: the number of steps of each run.
-    - `step_scale`: a factor for the step size η of the convergence theorem.
+    - `step_scale`: a factor for the step size η = d_out / (3L ‖XᵀX‖₂) at the depth L. With this η, wide networks
+      provably converge.
 
-    All seeds of one depth and width run in one compiled loop. The runs use the least-squares fit instead of Y. That
-    does not change the gradients, because the residual of the fit is orthogonal to all outputs of a network, and it
-    gives ℓ − OPT without cancellation.
+    All seeds of one depth and width run in one compiled loop.
 
     **Returns:** a `WidthSweep` with the optimality gaps of all runs.
 
-    **Raises:** `InputError` for numbers and data that cannot be used. Warns where η is above the theorem's.
+    **Raises:** `InputError` for numbers and data that cannot be used. Warns if the step size exceeds η.
 
     **Example:** At depth 16 gradient descent converges from all three seeds at width 64, and from none at width 2.
 
@@ -348,21 +348,24 @@ def deep_linear_width(
     inputs = _as_matrix("X", X)
     targets = _as_matrix("Y", Y)
 
-    # With the targets replaced by their best linear fit, the gradients are the same and the loss is the gap to the
-    # optimum.
+    # Train on the least-squares fit of Y instead of Y. The gradients stay the same, because the residual of the fit is
+    # orthogonal to all outputs of a network. The loss is then the optimality gap itself, free of cancellation.
     optimum = float(DeepLinear(inputs, targets).optimum)
     problem = DeepLinear(inputs, compute_least_squares_fit(inputs, targets).astype(inputs.dtype))
 
-    # The step size is inversely proportional to the depth, so the predicted rates are the same for all depths.
     d_out = len(targets)
     step_sizes = [step_scale * compute_theorem_step_size(inputs, depth, d_out) for depth in depths]
-    rate = certified_rate(inputs, depths[0], d_out, step_sizes[0])
-    infinite_width_rate = infinite_width_factor(inputs, depths[0], d_out, step_sizes[0])
 
+    # Theory gives two factors by which the gap shrinks per step: a proved bound for wide networks, and the limit for
+    # infinite width. Neither depends on the depth, so the first depth stands for all.
+    proved_factor = certified_rate(inputs, depths[0], d_out, step_sizes[0])
+    limit_factor = infinite_width_factor(inputs, depths[0], d_out, step_sizes[0])
+
+    # A run's drift is the largest relative change of a layer's weights during training.
     gaps = []
     drifts = []
-    for depth, learning_rate in zip(depths, step_sizes, strict=True):
-        runs = [_descend_from_each_seed(problem, depth, width, seeds, steps, learning_rate) for width in widths]
+    for depth, step_size in zip(depths, step_sizes, strict=True):
+        runs = [_descend_from_each_seed(problem, depth, width, seeds, steps, step_size) for width in widths]
         gaps.append([run_gaps for run_gaps, _ in runs])
         drifts.append([run_drifts for _, run_drifts in runs])
     return WidthSweep(
@@ -372,8 +375,8 @@ def deep_linear_width(
         optimum=optimum,
         gaps=np.array(gaps),
         drift=np.array(drifts),
-        rate=rate,
-        limit=infinite_width_rate,
+        rate=proved_factor,
+        limit=limit_factor,
     )
 
 

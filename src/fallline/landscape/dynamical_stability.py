@@ -278,31 +278,34 @@ def _measure_stability(
     noise_weight: Array,
     key: Array,
     batch_size: int | None,
-    probes: int,
+    num_probes: int,
     lanczos_steps: int,
     exact: bool,
 ) -> Stability:
-    """Compute the Hessian's properties if `exact`, or else estimate them, and evaluate the conditions of stability.
+    """Measure the Hessian of a least-squares loss at `params`, and evaluate the conditions for the stability of SGD.
 
-    `noise_weight` is the variance of a batch's mean gradient, relative to that of one example's gradient. `key`,
-    `probes` and `lanczos_steps` serve only the estimates. The field `fourth` of the result is the mean of ‖gᵢ‖⁴ over
-    the gradients gᵢ of the predictions.
+    **Arguments:**
+    - `noise_weight`: the ratio Var(gradient of a batch) / Var(gradient of one example).
+    - `exact`: whether the Hessian's properties are computed exactly, or estimated by randomized methods.
+    - `key`, `num_probes`, `lanczos_steps`: the settings of the randomized methods. A probe is a random vector.
     """
     residuals = predict(params, inputs) - targets
     noise_weight = noise_weight.astype(residuals.dtype)
-    mean_squared_residual = jnp.mean(residuals**2)
     if exact:
         properties = _compute_hessian_properties(predict, params, inputs, residuals, noise_weight)
     else:
-        properties = _estimate_hessian_properties(predict, params, inputs, key, probes, lanczos_steps)
+        properties = _estimate_hessian_properties(predict, params, inputs, key, num_probes, lanczos_steps)
 
-    fourth_moment = jnp.mean(_squared_gradient_norms(predict, params, inputs) ** 2)
+    mean_squared_residual = jnp.mean(residuals**2)
+
+    # This is the mean of ‖gᵢ‖⁴, where gᵢ is the gradient of the prediction for example i.
+    gradient_fourth_moment = jnp.mean(_squared_gradient_norms(predict, params, inputs) ** 2)
     return Stability(
         **properties._asdict(),
-        fourth=fourth_moment,
+        fourth=gradient_fourth_moment,
         residual=mean_squared_residual,
         relative_residual=mean_squared_residual / jnp.mean(targets**2),
-        conditions=_list_stability_conditions(properties, fourth_moment, step_size, batch_size, noise_weight),
+        conditions=_list_stability_conditions(properties, gradient_fourth_moment, step_size, batch_size, noise_weight),
     )
 
 

@@ -109,19 +109,27 @@ class LinearNet(Problem):
         return _half_squared_norm(self._compute_residual(product))
 
     def value_and_gradient(self, x: Float[Array, "k ..."]) -> tuple[Float[Array, ""], Float[Array, "k ..."]]:
-        """Compute the loss, and its gradient (w₁ ⋯ wᵢ₋₁)ᵀ error (wᵢ₊₁ ⋯ w_k)ᵀ in each factor wᵢ."""
+        """Compute the loss ½ ‖R‖² and its gradient, for the factors x = (w₁, …, w_k).
+
+        With the residual R = w₁ ⋯ w_k − target, the gradient with respect to wᵢ is
+
+            (w₁ ⋯ wᵢ₋₁)ᵀ R (wᵢ₊₁ ⋯ w_k)ᵀ.
+        """
         multiply = _choose_multiplication(x)
+
+        # The prefix of wᵢ is w₁ ⋯ wᵢ₋₁, so the first prefix is the identity.
         *prefixes, product = self._prefix_products(x)
-        error = self._compute_residual(product)
+        residual = self._compute_residual(product)
 
-        # Propagate the error backward through the factors k, …, 2.
-        backward_errors = [error]
-        for factor in x[:0:-1]:
-            backward_errors.append(multiply(backward_errors[-1], factor.T))
-        backward_errors.reverse()
+        # Backpropagate the residual, to get R (wᵢ₊₁ ⋯ w_k)ᵀ for each i.
+        factors_from_last_to_second = x[:0:-1]
+        backpropagated = [residual]
+        for factor in factors_from_last_to_second:
+            backpropagated.append(multiply(backpropagated[-1], factor.T))
+        backpropagated.reverse()
 
-        gradient = [multiply(prefix.T, backward) for prefix, backward in zip(prefixes, backward_errors, strict=True)]
-        return _half_squared_norm(error), jnp.stack(gradient)
+        gradient = [multiply(prefix.T, backward) for prefix, backward in zip(prefixes, backpropagated, strict=True)]
+        return _half_squared_norm(residual), jnp.stack(gradient)
 
     @property
     def lower_bound(self) -> float:
@@ -273,12 +281,14 @@ def exponential_linear_nets(
 ) -> DepthSweep:
     """Count the steps needed to fit a product of factors, for each of several depths (Shamir 2019).
 
+    The loss is ½ ‖w₁ ⋯ w_k − y‖². The factors wᵢ are numbers, or square matrices of the size `width`.
+
     **Arguments:**
     - `depths`: the numbers of factors k, each at least 1; one program is compiled for each.
     - `initialization`, `scale`, `width`: as for `initial_factors`.
     - `key`: a JAX PRNG key or an integer seed. The initial points for a depth do not depend on the other depths.
-    - `target`: y; for matrices the target is y times the identity, whose determinant has the sign of y if the width is
-      odd.
+    - `target`: the number y. For matrices, the product is fitted to y times the identity. At an odd width, the
+      determinant of that matrix has the sign of y.
     - `solver`: any solver, instead of gradient descent with `step_size`.
     - `tolerance`: the loss at which a run ends; `steps`: the maximum number of steps.
     - `replicas`: the number of random initializations for each depth.
@@ -310,33 +320,42 @@ def exponential_linear_nets(
     max_steps = int(steps)
     key = as_random_key(key, "the initialization")
     problem = _make_problem(target, int(width))
-    warn_of_ignored_options(
-        "with a `solver`", step_size=solver is not None and differs_from_default(step_size, _DEFAULT_STEP_SIZE)
-    )
+    is_step_size_ignored = solver is not None and differs_from_default(step_size, _DEFAULT_STEP_SIZE)
+    warn_of_ignored_options("with a `solver`", step_size=is_step_size_ignored)
     if solver is None:
         solver = optimizer(optax.sgd, learning_rate=step_size)
 
-    def replica_keys(depth: int) -> Array:
+    def run_keys(depth: int) -> Array:
+        """Return one key for each random initialization at this depth."""
         return jax.random.split(jax.random.fold_in(key, depth), int(replicas))
 
     def initializer(depth: int) -> Callable[[Array], Array]:
         return functools.partial(initial_factors, depth=depth, initialization=initialization, scale=scale, width=width)
 
     # At each depth, train `replicas` random initializations at once, until their loss is within the tolerance.
-    stop = residual(tolerance)
+    stop_at_tolerance = residual(tolerance)
     rows = []
     for depth in map(int, depths):
-        runs = sweep(problem, initializer(depth), solver, replica_keys(depth), stop=stop, steps=max_steps, record=())
+        runs = sweep(
+            problem, initializer(depth), solver, run_keys(depth), stop=stop_at_tolerance, steps=max_steps, record=()
+        )
         rows.append(_summarize_runs(runs, depth, max_steps, tolerance))
 
     # Repeat the median run of the last depth, and this time record its history.
     last_row = rows[-1]
-    median_index = _find_median_index(last_row.steps)
-    median_key = replica_keys(last_row.depth)[median_index : median_index + 1]
-    median_steps = min(int(last_row.steps[median_index]), max_steps)
+    steps_by_run = last_row.steps
+    median_index = _find_median_index(steps_by_run)
+    median_key = run_keys(last_row.depth)[median_index : median_index + 1]
+    median_steps = min(int(steps_by_run[median_index]), max_steps)
     record_interval = max(1, math.ceil(median_steps / _MAX_PATH_RECORDS))
     median_run = sweep(
-        problem, initializer(last_row.depth), solver, median_key, stop=stop, steps=median_steps, every=record_interval
+        problem,
+        initializer(last_row.depth),
+        solver,
+        median_key,
+        stop=stop_at_tolerance,
+        steps=median_steps,
+        every=record_interval,
     )
     return DepthSweep(rows=tuple(rows), path=_history_of_first_run(median_run))
 

@@ -31,28 +31,36 @@ def find_flat_side_min_curvature(
     The point `x` lies on several kinks. A side of a kink is flat if the loss has slope 0 toward that side. A direction
     may leave a kink only toward a flat side, and must stay on all other kinks.
 
-    **Arguments:** `conditions` holds the first-order conditions at `x`. Its field `flat` lists the flat sides as pairs
-    (kink, whether the side is positive). The direction must also be orthogonal to the rows of its field `asleep`.
+    **Arguments:** `conditions` holds the first-order conditions at `x`.
 
     **Returns:** a unit vector over the flattened parameters, and its curvature. The curvature is infinite if no
     direction was found.
     """
-    flat_kinks = sorted({kink for kink, _ in conditions.flat})
-    side_options = [[side for kink, side in conditions.flat if kink == flat_kink] for flat_kink in flat_kinks]
-    fixed_normals = np.concatenate([np.delete(conditions.normals, flat_kinks, axis=0), conditions.asleep])
+    # List the flat sides of each kink. True stands for the positive side, and False for the negative side.
+    sides_by_kink: dict[int, list[bool]] = {}
+    for kink, side in conditions.flat:
+        sides_by_kink.setdefault(kink, []).append(side)
+    flat_kinks = sorted(sides_by_kink)
+    side_options = [sides_by_kink[kink] for kink in flat_kinks]
+
+    # The direction must stay on the kinks without a flat side, and on the kinks of dead units (all weights 0).
+    dead_unit_normals = conditions.asleep
+    fixed_normals = np.concatenate([np.delete(conditions.normals, flat_kinks, axis=0), dead_unit_normals])
     free_basis = _orthogonal_complement(fixed_normals)
 
+    lagrangian = conditions.piece
     best_direction: np.ndarray = np.zeros(conditions.normals.shape[1])
     best_curvature = np.inf
 
     # Each choice of sides selects a smooth piece of the loss, and a cone of directions that lead into that piece.
-    for is_positive in itertools.product(*side_options):
-        hessian = _compute_hessian_on_sides(problem, x, conditions.piece, flat_kinks, is_positive)
+    for sides in itertools.product(*side_options):
+        hessian = _compute_hessian_on_sides(problem, x, lagrangian, flat_kinks, sides)
 
-        # Minimize the curvature over the non-negative combinations of the cone's rays: a test of copositivity.
-        signed_normals = np.where(is_positive, 1, -1)[:, None] * conditions.normals[flat_kinks]
+        # Each ray leaves one kink toward its chosen side, and has the least curvature among such directions.
+        signed_normals = np.where(sides, 1, -1)[:, None] * conditions.normals[flat_kinks]
         rays = _cone_generators(hessian, signed_normals, free_basis)
 
+        # `falling_ray` minimizes a quadratic form over unit vectors ≥ 0, here the coefficients of the rays.
         coefficients, curvature = falling_ray(rays.T @ hessian @ rays, _SIGN_TOLERANCE)
         if coefficients is not None and curvature < best_curvature:
             direction = rays @ coefficients

@@ -268,8 +268,9 @@ def harmonic_spectrum(
     - `residual`: targets minus predictions, a number or a row for each example. Use examples that the network was not
       trained on, because memorized examples look learned.
     - `inputs`: a row for each example, centered; ten times as many examples as features or more.
-    - `activation`: the activation function of the hidden units.
-    - `degrees`: the highest degree K; by default as many as these examples can tell from noise, up to 6.
+    - `activation`: the activation function of the hidden units. The result marks the degrees that such units can learn
+      if they have no biases.
+    - `degrees`: the highest degree K to report. The default is at most 6, and lower if the examples are too few.
 
     Only the directions of the inputs count. Time grows with the square of the number of examples: 10,000 take some ten
     seconds.
@@ -286,17 +287,28 @@ def harmonic_spectrum(
     directions = _whitened_directions(features)
     example_count, dimension = directions.shape
 
-    # By default, report the degrees whose fractions have a small standard error if the residual is pure noise.
-    if degrees is None:
-        noise_by_degree = np.sqrt(2 * count_harmonics_by_degree(dimension, _MAX_DEFAULT_DEGREE)) / example_count
-        degrees = max(1, int(np.sum(noise_by_degree <= _MAX_FRACTION_NOISE)) - 1)
+    max_degree = _choose_max_degree(dimension, example_count) if degrees is None else degrees
 
     # Units without biases can learn only the degrees in which the activation has a nonzero coefficient.
-    reachable = activation_spectrum(activation, dimension, degrees) != 0
+    reachable = activation_spectrum(activation, dimension, max_degree) != 0
 
+    # A degree's energy is its fraction of the mean squared residual.
     unit_residuals, mean_square = _normalize_residuals(residuals.reshape(example_count, -1))
-    energy, error = _fit_energies(directions, unit_residuals, int(degrees))
-    return HarmonicSpectrum(energy=energy, error=error, reachable=reachable, mean_square=mean_square)
+    energy, standard_error = _fit_energies(directions, unit_residuals, int(max_degree))
+    return HarmonicSpectrum(energy=energy, error=standard_error, reachable=reachable, mean_square=mean_square)
+
+
+def _choose_max_degree(dimension: int, example_count: int) -> int:
+    """Choose the highest degree of spherical harmonics whose energy can be estimated from this many examples.
+
+    The energy of a degree is its fraction of the mean squared residual. For n residuals of pure noise and a degree
+    with N harmonics, the estimated energy has the standard error √(2N) / n.
+    """
+    harmonic_counts = count_harmonics_by_degree(dimension, _MAX_DEFAULT_DEGREE)
+    standard_errors = np.sqrt(2 * harmonic_counts) / example_count
+    accurate_degree_count = int(np.sum(standard_errors <= _MAX_FRACTION_NOISE))
+    highest_accurate_degree = accurate_degree_count - 1  # The degrees begin at 0.
+    return max(1, highest_accurate_degree)
 
 
 def _normalize_residuals(residuals: Float[np.ndarray, "examples outputs"]) -> tuple[np.ndarray, float]:
@@ -311,20 +323,24 @@ def _normalize_residuals(residuals: Float[np.ndarray, "examples outputs"]) -> tu
 def _fit_energies(
     directions: Float[np.ndarray, "examples dimension"], residuals: Float[np.ndarray, "examples outputs"], degrees: int
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Fit r_i·r_j ≈ Σ_k e_k P_k(x_i·x_j) by least squares over all pairs of examples.
+    """Estimate the energy e_k of the residuals in each degree k of spherical harmonics, with standard errors.
 
-    The r are the residuals, the x the directions, and P_k the Legendre polynomials. Return the energies e_k and their
-    standard errors.
+    Let r_i be the residuals, which have a mean square of 1, x_i the directions, and P_k the Legendre polynomials. The
+    energies are the least-squares solution, over all pairs i ≠ j, of
+
+        r_i·r_j ≈ Σ_k e_k P_k(x_i·x_j).
     """
     example_count, dimension = directions.shape
 
-    # For each example i, average r_i·r_j P_k(x_i·x_j) and P_m(x_i·x_j) over j ≠ i.
+    # The normal equations are G e = b, where G_kl is the mean of P_k P_l and b_k is the mean of r_i·r_j P_k.
+    # Each example i has its own G and b, which are means over j ≠ i.
     with jax.enable_x64(True):
         pair_means = _average_over_pairs(directions, residuals, float(dimension), degrees)
         right_sides, polynomial_means = map(np.asarray, pair_means)
 
-    # The normal equations need the means of P_k P_l, and each such product is a linear combination of the P_m.
-    example_grams = polynomial_means @ _product_coefficients(dimension, degrees)  # axes (k, example, l)
+    # Each product P_k P_l is a linear combination of the P_m, so the means of the P_m give the Gram matrix G.
+    product_coefficients = _product_coefficients(dimension, degrees)  # axes (k, m, l)
+    example_grams = polynomial_means @ product_coefficients  # (example, m) @ (k, m, l) gives (k, example, l)
     gram = example_grams.mean(axis=1)
 
     # For uniformly distributed directions, this scaling turns the Gram matrix into the identity.
@@ -333,11 +349,14 @@ def _fit_energies(
     inverse_gram = np.linalg.pinv(scaled_gram, hermitian=True) * scale * scale[:, None]
     energies = inverse_gram @ right_sides.mean(axis=0)
 
-    # A mean over pairs (a U-statistic) has twice the standard error of the mean of the examples' influences.
-    influences = (right_sides - np.einsum("kil,l->ik", example_grams, energies)) @ inverse_gram
+    # An example's influence on the energies is G⁻¹ times the misfit of its own normal equations.
+    left_sides = np.einsum("kil,l->ik", example_grams, energies)  # G e for each example i
+    influences = (right_sides - left_sides) @ inverse_gram
+
+    # The factor 2 is that of a U-statistic over pairs: each example can be either member of a pair.
     standard_error = 2 * influences.std(axis=0) / np.sqrt(example_count)
 
-    # Report at least the standard error that independent residuals would have.
+    # Report at least the standard error that independent residuals of variance 1 would have.
     error_of_pure_noise = np.sqrt(2 * np.diag(inverse_gram) / example_count / (example_count - 1))
     return energies, np.maximum(standard_error, error_of_pure_noise)
 
@@ -388,22 +407,29 @@ def _average_over_pairs(directions: Array, residuals: Array, dimension: Array, d
     # One matrix product with this array gives the sums with the residuals and, in the last column, the plain sums.
     residuals_and_ones = jnp.column_stack([residuals, jnp.ones(count)])
 
-    def sum_over_others(block: tuple[Array, Array]) -> Array:
-        """Compute both sums over j ≠ i for a block of examples i, with the axes (example, degree, which sum)."""
-        block_directions, own_terms = block
+    def sum_over_others(block: tuple[Array, Array]) -> tuple[Array, Array]:
+        """Sum r_i·r_j P and P over j ≠ i for a block of examples i. Both sums have the axes (example, degree)."""
+        block_directions, block_residuals_and_ones = block
+        block_residuals = block_residuals_and_ones[:, :-1]
         cosines = block_directions @ directions.T
-        sums_by_degree = []
+        residual_sums = []
+        polynomial_sums = []
         for polynomial in evaluate_legendre_polynomials(cosines, dimension, 2 * degrees):
             # Subtract the terms j = i, in which the polynomial is 1.
-            sums = polynomial @ residuals_and_ones - own_terms
-            residual_products = jnp.sum(sums[:, :-1] * own_terms[:, :-1], axis=1)
-            sums_by_degree.append(jnp.column_stack([residual_products, sums[:, -1]]))
-        return jnp.stack(sums_by_degree, axis=1)
+            sums = polynomial @ residuals_and_ones - block_residuals_and_ones
+            weighted_residuals, plain_sum = sums[:, :-1], sums[:, -1]
+            residual_sums.append(jnp.sum(weighted_residuals * block_residuals, axis=1))
+            polynomial_sums.append(plain_sum)
+        return jnp.stack(residual_sums, axis=1), jnp.stack(polynomial_sums, axis=1)
 
-    block_sums = jax.lax.map(sum_over_others, (split_into_blocks(directions), split_into_blocks(residuals_and_ones)))
-    example_sums = block_sums.reshape(-1, 2 * degrees + 1, 2)[:count]  # without the padding
-    residual_means = example_sums[:, : degrees + 1, 0] / (count - 1)
-    polynomial_means = example_sums[..., 1] / (count - 1)
+    def join_blocks(blocks: Array) -> Array:
+        """Undo `split_into_blocks`, and drop the padding."""
+        return blocks.reshape(-1, blocks.shape[-1])[:count]
+
+    blocks = (split_into_blocks(directions), split_into_blocks(residuals_and_ones))
+    residual_blocks, polynomial_blocks = jax.lax.map(sum_over_others, blocks)
+    residual_means = join_blocks(residual_blocks)[:, : degrees + 1] / (count - 1)
+    polynomial_means = join_blocks(polynomial_blocks) / (count - 1)
     return residual_means, polynomial_means
 
 

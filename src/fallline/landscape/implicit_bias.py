@@ -67,6 +67,11 @@ _LP_TOLERANCE = 1e-4  # by which the solution of a linear program may miss a mar
 
 _NORM_ORDERS = {"l1": 1, "l2": 2, "linf": np.inf}
 
+# A residual counts as rounding error up to so many machine epsilons, relative to the norm of the targets or to the norm
+# of the products that the predictions add up.
+_TARGET_ERROR_IN_EPS = 1e3
+_PRODUCT_ERROR_IN_EPS = 16
+
 _matmul = functools.partial(jnp.matmul, precision="highest")
 
 
@@ -152,21 +157,24 @@ def implicit_bias(
 
 
 def _assess_interpolation(
-    features: np.ndarray, targets: np.ndarray, x: np.ndarray
+    features: np.ndarray, targets: np.ndarray, weights: np.ndarray
 ) -> tuple[float, bool, tuple[str, ...]]:
-    """Measure how well the weights `x` solve features @ x = targets.
+    """Measure how well the weights solve features @ weights = targets.
 
     Return the relative residual, whether the residual is only rounding error, and a tuple with any warning.
     """
     target_norm = float(np.linalg.norm(targets))
-    residual_norm = float(np.linalg.norm(features @ x - targets))
+    residual_norm = float(np.linalg.norm(features @ weights - targets))
     misfit = residual_norm / (target_norm or 1)
 
-    # Large terms may cancel in the predictions and leave their rounding errors, so the tolerance grows with the terms.
-    term_norm = float(np.linalg.norm(np.abs(features) @ np.abs(x)))
-    is_exact = residual_norm <= float(jnp.finfo(x.dtype).eps) * max(1e3 * target_norm, 16 * term_norm)
+    # A prediction is a sum of products feature · weight. Large products may cancel, but their rounding errors remain.
+    product_norm = float(np.linalg.norm(np.abs(features) @ np.abs(weights)))
+    eps = float(jnp.finfo(weights.dtype).eps)
+    rounding_error = eps * max(_TARGET_ERROR_IN_EPS * target_norm, _PRODUCT_ERROR_IN_EPS * product_norm)
+    is_exact = residual_norm <= rounding_error
 
-    # Warn if even the rounding error is a visible part of the variation of the targets.
+    # Rounding alone can leave a residual that is large compared with the spread of the targets. The warning then names
+    # the user's argument X, which holds the features.
     warnings = ()
     target_variation = float(np.linalg.norm(targets - targets.mean()) or target_norm)
     if is_exact and residual_norm > _MAX_RESIDUAL_WITHOUT_WARNING * target_variation:
@@ -359,26 +367,32 @@ def _minimize_norm_by_lp(
     """
     n, d = Z.shape
     expected_length = np.linalg.norm(euclidean_solution)
-    scales = 1 / np.maximum(np.median(np.abs(Z), axis=0), 1 / expected_length)
-    scaled_Z = Z * scales
-    norm_weights = scales / expected_length  # of u and v in the norm, which is then about 1
 
-    # `linprog` minimizes costs · z subject to inequalities @ z ≤ bounds and z ≥ 0, here for z = (u, v).
+    # The floor on the column sizes keeps each scale at most `expected_length`, even for a column of mostly zeros.
+    column_sizes = np.maximum(np.median(np.abs(Z), axis=0), 1 / expected_length)
+    scales = 1 / column_sizes
+    scaled_Z = Z * scales
+
+    # The objective is ‖w‖ / `expected_length`, which is near 1. These are the weights of u and v in that objective.
+    norm_weights = scales / expected_length
+
+    # `linprog` minimizes costs · x subject to inequalities @ x ≤ right_sides and x ≥ 0, here for x = (u, v).
     if norm == "l1":
         costs = np.tile(norm_weights, 2)
         inequalities = np.hstack([-scaled_Z, scaled_Z])
-        bounds = -np.ones(n)
+        right_sides = -np.ones(n)
     else:  # minimize one more variable, which bounds each entry
         costs = np.append(np.zeros(2 * d), 1.0)
         margin_rows = np.hstack([-scaled_Z, scaled_Z, np.zeros((n, 1))])
         entry_rows = np.hstack([np.diag(norm_weights), np.diag(norm_weights), -np.ones((d, 1))])
         inequalities = np.vstack([margin_rows, entry_rows])
-        bounds = np.append(-np.ones(n), np.zeros(d))
+        right_sides = np.append(-np.ones(n), np.zeros(d))
 
-    solution = linprog(costs, inequalities, bounds)
+    solution = linprog(costs, inequalities, right_sides)
     if not solution.success:
         raise make_bad_scaling_error("X")
-    w = scales * (solution.x[:d] - solution.x[d : 2 * d])
+    u, v = solution.x[:d], solution.x[d : 2 * d]
+    w = scales * (u - v)
     if np.min(Z @ w) < 1 - _LP_TOLERANCE:
         raise make_bad_scaling_error("X")
     return w
@@ -391,9 +405,12 @@ def steepest_descent(
 
     **Arguments:**
     - `learning_rate`: η, or a schedule.
-    - `norm`: "l2" takes v = −g, "l1" the largest coordinate of −g alone, "linf" −‖g‖₁ sign(g).
-    - `normalized`: whether v is scaled to norm 1. With steps like c/√t margins then grow fast; with constant ones the
-      iterates never come to rest.
+    - `norm`: the norm that defines v.
+        - "l2" gives v = −g.
+        - "l1" keeps the entry of −g with the largest magnitude, and sets the other entries to 0.
+        - "linf" gives v = −‖g‖₁ sign(g).
+    - `normalized`: whether v is scaled to norm 1. Use a decaying learning rate such as c/√t, with which the margin of a
+      classifier grows fast. With a constant learning rate, normalized steps never come to rest.
 
     **Raises:** `InputError` for an unknown norm, or a rate that is negative.
     """
@@ -402,7 +419,7 @@ def steepest_descent(
     check_flag("normalized", normalized)
 
     def direction(updates: PyTree, params: PyTree | None = None) -> PyTree:
-        """Compute the direction of steepest ascent, whose length is the dual norm of the gradient."""
+        """Compute −v, the direction of steepest ascent, whose length is the dual norm of the gradient."""
         gradient, unravel = ravel_pytree(updates)
         magnitudes = jnp.abs(gradient)
 
@@ -422,6 +439,7 @@ def steepest_descent(
             ascent = ascent / jnp.where(dual_norm > 0, dual_norm, 1)
         return unravel(ascent)
 
+    # `scale_by_learning_rate` multiplies by −η, which turns the ascent into a descent.
     return optax.chain(optax.stateless(direction), optax.scale_by_learning_rate(learning_rate))
 
 

@@ -45,6 +45,9 @@ _CENTERED_DECREMENT = 1e-6  # at this squared Newton decrement a point is on the
 _QUADRATIC_DECREMENT = 0.01  # below this, Newton's step is taken without a decrease, which rounding would hide
 _ARMIJO_FRACTION = 0.1
 
+_INITIAL_DUAL_NORM = 0.5  # The dual allows a spectral norm of up to 1, so this is well inside its feasible set.
+_ALLOWED_INCREASE = 1.0  # of the barrier function, in a full Newton step near its minimum
+
 Matrix = Float[np.ndarray, "d e"]
 
 
@@ -228,27 +231,35 @@ def _multipliers_by_nnls(gram: np.ndarray, bounds: np.ndarray, is_equality: np.n
 
 
 def _minimize_nuclear(constraints: BilinearConstraints, relative_gap: float) -> Matrix:
-    """Minimize the nuclear norm of W under feasible constraints dₖᵀ W zₖ ≥ cₖ or = cₖ, to within `relative_gap`.
+    """Minimize the nuclear norm of W subject to dₖᵀ W zₖ ≥ cₖ or = cₖ, to within `relative_gap`.
 
     The dual maximizes cᵀu over multipliers u whose matrix G = Σ uₖdₖzₖᵀ has a spectral norm of at most 1. A barrier
-    method solves it, with a weight μ of the barrier that falls until the duality gap is small enough.
+    method solves it, with a weight μ of the barrier that falls until the duality gap is small enough. The
+    constraints must be feasible.
     """
-    _, queries, bounds, is_equality = constraints
-    barrier_terms = len(bounds) + queries.shape[1]
+    _, queries, c, is_equality = constraints
 
-    # Begin well inside the dual's feasible set, with a barrier as large as the solution.
-    u = np.where(is_equality, 0.0, 1.0)
-    u *= 0.5 / (np.linalg.norm(constraints.apply_adjoint(u), 2) or 1.0)
+    # The barrier has at most one logarithm for each constraint, and one for each eigenvalue of I − GᵀG.
+    constraint_count = len(c)
+    eigenvalue_count = queries.shape[1]
+    barrier_terms = constraint_count + eigenvalue_count
+
+    # Begin with equal multipliers for the inequalities, scaled to be strictly feasible.
+    equal_multipliers = np.where(is_equality, 0.0, 1.0)
+    spectral_norm = np.linalg.norm(constraints.apply_adjoint(equal_multipliers), 2) or 1.0
+    u = equal_multipliers * (_INITIAL_DUAL_NORM / spectral_norm)
+
+    # The first μ should have the size of the optimal value. The solution of least Frobenius norm estimates that size.
     frobenius_solution = _minimize_frobenius(constraints)
     initial_mu = 1.0 if frobenius_solution is None else float(np.linalg.norm(frobenius_solution))
-
     mu = initial_mu
 
     # Follow the central path, on which the duality gap is at most μ times the number of barrier terms.
     while True:
         u = _move_to_central_path(constraints, u, mu)
         duality_gap = mu * barrier_terms
-        if duality_gap <= relative_gap * (bounds @ u) or mu <= _MIN_RELATIVE_BARRIER * initial_mu:
+        dual_value = c @ u
+        if duality_gap <= relative_gap * dual_value or mu <= _MIN_RELATIVE_BARRIER * initial_mu:
             break
         mu /= _BARRIER_REDUCTION
 
@@ -258,7 +269,7 @@ def _minimize_nuclear(constraints: BilinearConstraints, relative_gap: float) -> 
 
 
 def _move_to_central_path(constraints: BilinearConstraints, u: np.ndarray, mu: float) -> np.ndarray:
-    """Minimize the barrier function with the weight μ by damped Newton steps from the multipliers u, and return them.
+    """Minimize the barrier function with the weight μ by damped Newton steps from u, and return the minimizer.
 
     The barrier function is infinite outside its domain, so the backtracking also keeps u feasible.
     """
@@ -266,14 +277,17 @@ def _move_to_central_path(constraints: BilinearConstraints, u: np.ndarray, mu: f
         step, squared_decrement = _newton_step(constraints, u, mu)
         value = _barrier_value(constraints, u, mu)
 
-        # Close to the center, rounding would hide the decrease. There the negative requirement allows a small increase,
-        # so that the step need only stay in the domain.
-        required_decrease = _ARMIJO_FRACTION * squared_decrement if squared_decrement > _QUADRATIC_DECREMENT else -1.0
+        # Armijo's test demands a decrease. Where Newton's method converges quadratically, rounding would hide that
+        # decrease, so a small increase is allowed instead.
+        needs_decrease = squared_decrement > _QUADRATIC_DECREMENT
+        allowed_change = -_ARMIJO_FRACTION * squared_decrement if needs_decrease else _ALLOWED_INCREASE
         step_size = 1.0
-        while _barrier_value(constraints, u + step_size * step, mu) > value - step_size * required_decrease:
+        while _barrier_value(constraints, u + step_size * step, mu) > value + step_size * allowed_change:
             step_size /= 2
         u = u + step_size * step
-        if squared_decrement <= _CENTERED_DECREMENT:
+
+        has_converged = squared_decrement <= _CENTERED_DECREMENT
+        if has_converged:
             break
     return u
 

@@ -203,31 +203,36 @@ def _group_minima(
 def _certified_radius(weights: np.ndarray, gradient_norm: float, curvature: float) -> float | None:
     """Compute a radius around the weights within which there must be a local minimum, or None if none is proved.
 
+    `weights` has a row for each ReLU unit of a network that is fitted to another network, the teacher. The teacher has
+    one unit for each input.
+
     With the smallest curvature λ, the gradient norm γ and a bound B on the third derivative nearby, the radius is
     (3λ − √(9λ² − 25γB)) / 2B (Safran and Shamir 2018).
     """
-    students, teachers = weights.shape
+    unit_count, input_count = weights.shape
 
-    # B is a bound on a small ball around the weights. It depends on the extreme norms of the units in that ball.
+    # B holds in a small neighborhood of the weights. Find the extreme norms that a unit can have there.
     unit_norms = np.linalg.norm(weights, axis=1)
-    ball_radius = _RELATIVE_BALL_RADIUS * unit_norms.max()
-    max_norm = unit_norms.max() + ball_radius
-    min_norm = unit_norms.min() - ball_radius
+    neighborhood_radius = _RELATIVE_BALL_RADIUS * unit_norms.max()
+    max_norm = unit_norms.max() + neighborhood_radius
+    min_norm = unit_norms.min() - neighborhood_radius
     if curvature <= 0 or min_norm <= 0:
         return None
 
+    # For n units and k inputs, the paper's bound is B = n (√2 (n − 1) (max_norm + min_norm) + k) / (π min_norm²).
     third_derivative_bound = (
-        students * (np.sqrt(2) * (students - 1) * (max_norm + min_norm) + teachers) / (np.pi * min_norm**2)
+        unit_count * (np.sqrt(2) * (unit_count - 1) * (max_norm + min_norm) + input_count) / (np.pi * min_norm**2)
     )
     discriminant = 9 * curvature**2 - 25 * gradient_norm * third_derivative_bound
     if discriminant < 0:
         return None
     radius = (3 * curvature - np.sqrt(discriminant)) / (2 * third_derivative_bound)
 
-    # The bound holds only in its ball, and only where the loss is smooth: no unit may vanish or meet another.
-    unit_distances = np.linalg.norm(weights[:, None] - weights, axis=2)[~np.eye(students, dtype=bool)]
+    # The bound holds only in the neighborhood, and only where the loss is smooth: no unit may vanish or meet another.
+    is_distinct_pair = ~np.eye(unit_count, dtype=bool)
+    unit_distances = np.linalg.norm(weights[:, None] - weights, axis=2)[is_distinct_pair]
     stays_smooth = radius < min_norm and 2 * radius < np.min(unit_distances, initial=np.inf)
-    return float(radius) if radius <= ball_radius and stays_smooth else None
+    return float(radius) if radius <= neighborhood_radius and stays_smooth else None
 
 
 def _teacher_student_loss(weights: Array) -> Array:

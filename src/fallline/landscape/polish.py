@@ -51,6 +51,8 @@ _INITIAL_RELATIVE_RADIUS = 0.1  # of the trust region, relative to the point's s
 _EQUILIBRATION_ROUNDS = 30  # each takes the square root of the imbalance that is left
 _PREACTIVATION_ERROR_IN_EPS = 64  # that a pre-activation accumulates, in units of the machine epsilon
 
+_ALREADY_TESTED = -1  # replaces the tolerance on |z| of a kink that was activated because the point rested on it
+
 
 class PolishState(State):
     """The state of `polish`. Its arrays have an entry for each kink z = 0 of the loss.
@@ -200,91 +202,94 @@ class Polish(Solver):
         one copy represents them all.
         """
         value, gradient = problem.value_and_gradient(x)
-        preactivations, representatives = Kinked.of(problem).with_twins(x)
+
+        # `with_twins` returns the z of each kink, and the index of the copy (twin) that represents the kink.
+        piecewise_loss = Kinked.of(problem)
+        preactivations, representatives = piecewise_loss.with_twins(x)
+        is_on_positive_side = preactivations > 0
+        on_kink_tolerances = _rounding_error(preactivations)  # The point lies on a kink if |z| is at most this.
         no_active_kinks = jnp.zeros(preactivations.shape, bool)
         return PolishState(
             x=x,
             calls=Calls(gradient=1, value=1, hvp=0),
             gaps=preactivations,
-            sides=preactivations > 0,
+            sides=is_on_positive_side,
             held=no_active_kinks,
             multipliers=jnp.zeros_like(preactivations),
             twins=representatives,
             radius=jnp.full_like(value, jnp.inf, preactivations.dtype),  # The first step chooses the trust radius.
-            near=_rounding_error(preactivations),  # A point counts as lying on a kink if |z| is at most this.
+            near=on_kink_tolerances,
             value=value,
             gradient_norm=trees.norm(gradient),
             done=jnp.bool_(False),
         )
 
     def step(self, problem: Problem, state: PolishState, *, key: Array | None) -> PolishState:
-        """Take a trust-region Newton step along the active kinks, search along it, and update the active set.
+        """Take a trust-region Newton step along the active kinks, and update the active set.
 
-        A kink is a surface z = 0 of a pre-activation z. In the state, `gaps` holds the z, `held` marks the active
-        kinks, `sides` marks the kinks on whose positive side the point is, and `twins` maps each kink to the one that
-        stands for all its copies. A kink becomes active when the line search stops on it, and is released when its
-        multiplier shows that the loss falls across it.
+        A kink is a surface z = 0 of a pre-activation z. An active kink is treated as an equality constraint. A kink
+        becomes active when the line search stops on it, and is released when the loss falls across it.
         """
-        kinked = Kinked.of(problem)
+        piecewise_loss = Kinked.of(problem)
         flat_x = trees.flatten(state.x)
         n = flat_x.size
-        no_kink = state.gaps.size  # an index out of range stands for no kink
+        no_kink = state.gaps.size  # This is the number of kinks. As an index it is out of range, and means "none".
         eps = jnp.finfo(flat_x.dtype).eps
         negligible_decrease = jnp.maximum(eps, self.tolerance) * jnp.abs(state.value)
 
-        # The model's coordinates are the point's divided by `model.coordinate_scales`. An infinite radius asks for a
-        # new one.
-        model = _build_local_model(kinked, state)
-        point_size = jnp.maximum(jnp.linalg.norm(flat_x / model.coordinate_scales), jnp.linalg.norm(model.gradient))
-        needs_radius = jnp.isinf(state.radius) | (state.radius == 0)
-        radius = jnp.where(needs_radius, _INITIAL_RELATIVE_RADIUS * point_size, state.radius)
+        # Minimize a quadratic model of the loss within the trust region. The model uses scaled coordinates.
+        model = _build_local_model(piecewise_loss, state)
+        length_scale = _measure_length_scale(flat_x, model)
+        is_radius_unset = jnp.isinf(state.radius) | (state.radius == 0)
+        radius = jnp.where(is_radius_unset, _INITIAL_RELATIVE_RADIUS * length_scale, state.radius)
+        newton = _solve_trust_region(model, radius)
 
         # Move to the lowest point along the Newton step, unless the loss there is noticeably higher.
-        newton = _solve_trust_region(model, radius)
-        line_minimum = _search_line(kinked, state, model.coordinate_scales * newton.step, negligible_decrease)
+        line_minimum = _search_line(piecewise_loss, state, model.coordinate_scales * newton.step, negligible_decrease)
         is_accepted = line_minimum.value <= state.value + negligible_decrease
         stops_on_kink = is_accepted & (line_minimum.kink_index < no_kink)
         step_fraction = jnp.where(is_accepted, line_minimum.step_fraction, 0)
         x = trees.unflatten(flat_x + step_fraction * model.coordinate_scales * newton.step, state.x)
-        gaps, twins = kinked.with_twins(x)
-        radius = _update_radius(radius, newton, line_minimum, is_accepted, stops_on_kink)
+        preactivations, representatives = piecewise_loss.with_twins(x)
+        next_radius = _update_radius(radius, newton, line_minimum, is_accepted, stops_on_kink)
 
-        # Release a kink if the loss falls noticeably across it, and faster than along all the active kinks.
-        kink_test = _test_active_kinks(kinked, state, model, newton.step)
+        # Activate the kink that stopped the step, or else release a kink across which the loss falls.
+        kink_test = _test_active_kinks(piecewise_loss, state, model, newton.step)
         has_converged_along_kinks = newton.predicted_decrease <= negligible_decrease
-        fall_matters = kink_test.steepest_descent_rate**2 > 2 * newton.max_curvature * negligible_decrease
-        fall_dominates = (kink_test.steepest_descent_rate > newton.tangent_gradient_norm) | has_converged_along_kinks
-        releases_kink = ~stops_on_kink & fall_matters & fall_dominates
+        is_release_useful = _is_release_useful(kink_test, newton, negligible_decrease, has_converged_along_kinks)
+        releases_kink = ~stops_on_kink & is_release_useful
         released_kink = jnp.where(releases_kink, kink_test.steepest_kink, no_kink)
-
-        # Activate the kink that stopped the step. A released kink and its copies go to the side where the loss falls.
         activated_kink = jnp.where(is_accepted, line_minimum.kink_index, no_kink)
-        held = _update_active_set(state.held, model, activated_kink, released_kink)
-        has_moved = is_accepted & (line_minimum.step_fraction > 0)
-        sides = jnp.where(has_moved, gaps > 0, state.sides)
-        sides = jnp.where(state.twins == released_kink, kink_test.falls_on_positive_side, sides)
+        is_active = _update_active_set(state.held, model, activated_kink, released_kink)
 
-        # The point may rest on kinks that no step has met: those with |z| ≤ `near`. Only their multipliers tell whether
-        # the loss falls there, so each is activated once before the run ends. Then its `near` is set to −1.
-        radius_has_collapsed = radius <= eps * point_size
+        # Record the point's side of each kink. A released kink and its copies get the side on which the loss falls.
+        has_moved = is_accepted & (line_minimum.step_fraction > 0)
+        sides_after_move = jnp.where(has_moved, preactivations > 0, state.sides)
+        is_released_copy = state.twins == released_kink
+        sides = jnp.where(is_released_copy, kink_test.falls_on_positive_side, sides_after_move)
+
+        # Before the run ends, activate the kinks on which the point lies by chance, to test their multipliers too.
+        radius_has_collapsed = next_radius <= eps * length_scale
         is_at_rest = ~releases_kink & ~stops_on_kink & (has_converged_along_kinks | radius_has_collapsed)
-        near = jnp.where(state.near < 0, state.near, jnp.maximum(state.near, _rounding_error(gaps)))
-        is_untested = is_at_rest & ~held & (jnp.abs(gaps) <= near) & (twins == jnp.arange(gaps.size))
-        is_untested &= jnp.cumsum(is_untested) <= n - jnp.sum(held)  # at most n kinks can be active
+        is_untested, on_kink_tolerances = _select_untested_kinks(
+            preactivations, representatives, is_active, state.near, is_at_rest=is_at_rest, max_active=n
+        )
         resets_radius = jnp.any(is_untested) | (releases_kink & radius_has_collapsed)
 
+        # A loss that is not finite is passed on too, so that the failure shows in the state.
+        reports_new_value = is_accepted | ~jnp.isfinite(line_minimum.value)
         multipliers = jnp.zeros_like(state.multipliers).at[model.active_indices].set(kink_test.multipliers, mode="drop")
         return PolishState(
             x=x,
             calls=state.calls + Calls(gradient=1 + n, hvp=n, value=2 + _MAX_CROSSED_KINKS + len(_STEP_FRACTIONS)),
-            gaps=gaps,
+            gaps=preactivations,
             sides=sides,
-            held=held | is_untested,
+            held=is_active | is_untested,
             multipliers=multipliers,
-            twins=twins,
-            radius=jnp.where(resets_radius, jnp.inf, radius),
-            near=jnp.where(is_untested, -1, near),
-            value=jnp.where(is_accepted | ~jnp.isfinite(line_minimum.value), line_minimum.value, state.value),
+            twins=representatives,
+            radius=jnp.where(resets_radius, jnp.inf, next_radius),
+            near=on_kink_tolerances,
+            value=jnp.where(reports_new_value, line_minimum.value, state.value),
             gradient_norm=kink_test.stationarity,
             done=is_at_rest & ~jnp.any(is_untested),
         )
@@ -294,23 +299,27 @@ def _build_local_model(piecewise_loss: Kinked, state: PolishState) -> _LocalMode
     """Expand the loss to second order and the active kinks to first order, in scaled coordinates.
 
     A kink is a surface z = 0 of a pre-activation z, and an active kink is treated as an equality constraint. The loss
-    is replaced by its smooth piece F on the negative side of the active kinks. With the multipliers λ_b, the Hessian of
-    the model is the Hessian of the Lagrangian
+    is replaced by its smooth piece F on the negative side of the active kinks. The Hessian of the model is the
+    Hessian of the Lagrangian, which has a multiplier λ_b for each active kink b:
 
         F + Σ λ_b z_b.
     """
+    all_preactivations = state.gaps
+    is_active = state.held
+    representatives = state.twins  # Repeated examples produce copies of a kink, and one copy represents them all.
+
     # Gather the active kinks into arrays of a fixed length, the number of coordinates. The padding has an index out of
     # range, and a pre-activation and a multiplier of 0.
-    kink_count = state.gaps.size
-    (indices,) = jnp.nonzero(state.held, size=trees.flat_size(state.x), fill_value=kink_count)
-    preactivations = jnp.take(state.gaps, indices, mode="fill", fill_value=0)
+    kink_count = all_preactivations.size
+    (indices,) = jnp.nonzero(is_active, size=trees.flat_size(state.x), fill_value=kink_count)
+    preactivations = jnp.take(all_preactivations, indices, mode="fill", fill_value=0)
     multipliers = jnp.take(state.multipliers, indices, mode="fill", fill_value=0)
 
-    # All copies of an active kink, which repeated examples produce, go to the negative side too.
-    is_active_or_copy = state.held[state.twins]
+    # All copies of an active kink go to the negative side too.
+    is_active_or_copy = is_active[representatives]
     is_on_positive_side = state.sides & ~is_active_or_copy
 
-    # The normals of the kinks are the gradients ∇z_b.
+    # `piece` builds the Lagrangian of the piece with these sides. The normals of the kinks are the gradients ∇z_b.
     lagrangian = piecewise_loss.piece(is_on_positive_side, indices, multipliers)
     lagrangian_gradient, hessian, normals = lagrangian.second_order(state.x)
     gradient = lagrangian_gradient - multipliers @ normals
@@ -329,6 +338,57 @@ def _build_local_model(piecewise_loss: Kinked, state: PolishState) -> _LocalMode
         unscaled_normal_lengths=jnp.linalg.norm(normals, axis=1),
         normal_space=_NormalSpace.factorize(scaled_normals, indices < kink_count),
     )
+
+
+def _measure_length_scale(flat_x: Array, model: _LocalModel) -> Scalar:
+    """Return a typical length in the model's scaled coordinates, to which the trust radius can be compared.
+
+    The scaled Hessian has entries of about 1, so the norm of the gradient is about the length of a Newton step. The
+    result is the larger of this length and the norm of the point.
+    """
+    return jnp.maximum(jnp.linalg.norm(flat_x / model.coordinate_scales), jnp.linalg.norm(model.gradient))
+
+
+def _is_release_useful(
+    kink_test: _KinkTest, newton: _NewtonStep, negligible_decrease: Scalar, has_converged_along_kinks: Scalar
+) -> Scalar:
+    """Decide whether to release the active kink (equality constraint) across which the loss falls fastest.
+
+    A parabola with the slope s and the curvature c falls by s² / 2c. This decrease must not be negligible. The slope
+    across the kink must also exceed the slope along the active kinks, unless the steps along them have converged.
+    """
+    slope = kink_test.steepest_descent_rate
+    is_decrease_noticeable = slope**2 > 2 * newton.max_curvature * negligible_decrease
+    is_best_direction = (slope > newton.tangent_gradient_norm) | has_converged_along_kinks
+    return is_decrease_noticeable & is_best_direction
+
+
+def _select_untested_kinks(
+    preactivations: Array,
+    representatives: Array,
+    is_active: Array,
+    tolerances: Array,
+    *,
+    is_at_rest: Scalar,
+    max_active: int,
+) -> tuple[Array, Array]:
+    """Select the inactive kinks z = 0 on which the point lies, if the solver has come to rest.
+
+    The point lies on a kink if the pre-activation has |z| ≤ tolerance. A selected kink gets a negative tolerance, so
+    that it is never selected again. Among identical kinks, only the one that `representatives` names is selected.
+
+    Return the mask of the selected kinks, and the new tolerances.
+    """
+    was_tested = tolerances < 0
+    widened_tolerances = jnp.where(was_tested, tolerances, jnp.maximum(tolerances, _rounding_error(preactivations)))
+    is_on_kink = jnp.abs(preactivations) <= widened_tolerances
+    is_representative = representatives == jnp.arange(preactivations.size)
+    is_candidate = is_at_rest & ~is_active & is_on_kink & is_representative
+
+    # Take the first candidates, as many as the active set has room for.
+    free_slots = max_active - jnp.sum(is_active)
+    is_selected = is_candidate & (jnp.cumsum(is_candidate) <= free_slots)
+    return is_selected, jnp.where(is_selected, _ALREADY_TESTED, widened_tolerances)
 
 
 def _solve_trust_region(model: _LocalModel, radius: Scalar) -> _NewtonStep:
@@ -368,50 +428,61 @@ def _solve_trust_region(model: _LocalModel, radius: Scalar) -> _NewtonStep:
 def _search_line(piecewise_loss: Kinked, state: PolishState, step: Array, negligible_decrease: Scalar) -> _LineMinimum:
     """Find the lowest loss along a step, among the first kinks that the step crosses and a few fixed fractions.
 
-    `step` is a flat vector in the original coordinates.
+    A kink is a surface on which the loss is not differentiable. `step` is a change of the flattened point `state.x`.
 
     Return the best fraction of the step, the loss there, and the index of the kink at that point. The index equals the
     number of kinks if the point is on no kink.
     """
-    no_kink = state.gaps.size
-    crossings = _estimate_crossings(piecewise_loss, state, step)
+    crossing_fractions = _estimate_crossings(piecewise_loss, state, step)
+    no_kink = crossing_fractions.size  # This index is out of range.
 
-    # Keep the earliest crossings. The padding lets `top_k` work with few kinks too.
-    padded_crossings = jnp.concatenate([crossings, jnp.full(_MAX_CROSSED_KINKS, jnp.inf, crossings.dtype)])
-    negated_crossings, first_kinks = jax.lax.top_k(-padded_crossings, _MAX_CROSSED_KINKS)
-    first_crossings = -negated_crossings
-    crossed_kinks = jnp.where(first_crossings < 1, first_kinks, no_kink)
-
-    fractions = jnp.concatenate([jnp.minimum(first_crossings, 1), jnp.asarray(_STEP_FRACTIONS, step.dtype)])
-    kink_at_fraction = jnp.concatenate([crossed_kinks, jnp.full(len(_STEP_FRACTIONS), no_kink)])
-    values = piecewise_loss.along(state.x, step, fractions)
+    # The candidates are the first kinks within the step, and the fixed fractions, which lie on no kink.
+    kink_fractions, kink_indices = _find_smallest(crossing_fractions, _MAX_CROSSED_KINKS)
+    crossed_kinks = jnp.where(kink_fractions < 1, kink_indices, no_kink)
+    fractions = jnp.concatenate([jnp.minimum(kink_fractions, 1), jnp.asarray(_STEP_FRACTIONS, step.dtype)])
+    candidate_kinks = jnp.concatenate([crossed_kinks, jnp.full(len(_STEP_FRACTIONS), no_kink)])
+    values = piecewise_loss.along(state.x, step, fractions)  # the loss at x + fraction · step
 
     # Among values that differ negligibly prefer the farthest point, so that the last step reaches the minimum itself.
     best = jnp.argmin(jnp.where(jnp.isfinite(values), values - negligible_decrease * fractions, jnp.inf))
-    return _LineMinimum(
-        step_fraction=fractions[best], value=values[best], kink_index=jnp.minimum(kink_at_fraction[best], no_kink)
-    )
+    best_kink = jnp.minimum(candidate_kinks[best], no_kink)  # Any index out of range is reported as `no_kink`.
+    return _LineMinimum(step_fraction=fractions[best], value=values[best], kink_index=best_kink)
+
+
+def _find_smallest(values: Array, count: int) -> tuple[Array, Array]:
+    """Return the `count` smallest values in ascending order, and their indices.
+
+    If there are too few values, the result is filled with infinity, whose indices are out of range.
+    """
+    padded = jnp.concatenate([values, jnp.full(count, jnp.inf, values.dtype)])
+    negated_smallest, indices = jax.lax.top_k(-padded, count)
+    return -negated_smallest, indices
 
 
 def _estimate_crossings(piecewise_loss: Kinked, state: PolishState, step: Array) -> Array:
-    """Estimate for each kink z = 0 at which fraction of the `step` it is crossed, by linearizing z.
+    """Estimate at which fraction of the `step` each kink of the loss is crossed.
 
-    The fraction is infinite for active kinks, and for kinks that the step does not approach.
+    A kink is a surface z = 0 of a pre-activation z. If z changes by Δz to first order, the fraction is |z| / |Δz|. The
+    fraction is infinite for kinks that the step does not approach, and for active kinks, on which the step stays.
     """
     preactivations = state.gaps
-    _, changes = jax.jvp(piecewise_loss.gaps, (state.x,), (trees.unflatten(step, state.x),))
+    compute_preactivations = piecewise_loss.gaps
+    _, changes = jax.jvp(compute_preactivations, (state.x,), (trees.unflatten(step, state.x),))
 
-    # A pre-activation that changes only by rounding errors depends on the active kinks, and is ignored.
+    # A change within the rounding error counts as 0. Such changes occur for kinks that depend on the active kinks.
     scale = jnp.max(jnp.maximum(jnp.abs(changes), jnp.abs(preactivations)), initial=0)
     rounding_error = _PREACTIVATION_ERROR_IN_EPS * jnp.finfo(step.dtype).eps * scale
     is_on_positive_side = state.sides
     is_approached = jnp.where(is_on_positive_side, changes < -rounding_error, changes > rounding_error)
 
     # Repeated examples produce copies of a kink. Only the copy that represents them all is tested.
-    is_inactive = ~state.held
-    is_representative = state.twins == jnp.arange(preactivations.size)
-    is_candidate = is_approached & is_inactive & is_representative
-    return jnp.where(is_candidate, jnp.abs(preactivations) / jnp.where(is_candidate, jnp.abs(changes), 1), jnp.inf)
+    representatives = state.twins
+    is_representative = representatives == jnp.arange(preactivations.size)
+
+    is_active = state.held
+    is_candidate = is_approached & ~is_active & is_representative
+    safe_changes = jnp.where(is_candidate, jnp.abs(changes), 1)
+    return jnp.where(is_candidate, jnp.abs(preactivations) / safe_changes, jnp.inf)
 
 
 def _update_radius(
@@ -432,32 +503,36 @@ def _test_active_kinks(piecewise_loss: Kinked, state: PolishState, model: _Local
 
         −λ ‖∇z‖ on the negative side,    (λ − μ) ‖∇z‖ on the positive side.
 
-    So the loss rises on both sides if 0 < λ < μ, and μ is the upper limit of the multiplier. `model` and `step` are in
-    coordinates that are divided by `model.coordinate_scales`.
+    So the loss rises on both sides if 0 < λ < μ. `model` and `step` are in scaled coordinates. Multiplying a
+    gradient by `model.coordinate_scales` converts it to these coordinates.
     """
     multipliers = model.normal_space.solve_multipliers(model.gradient + model.hessian @ step)
     tangent_gradient = model.gradient + multipliers @ model.normals
 
-    # Switch each kink to its positive side, and measure the gradient's jump along the kink's normal.
+    # Compute one gradient of the Lagrangian for each kink, with that kink and its copies switched to the positive side.
     lagrangian = piecewise_loss.piece(model.is_on_positive_side, model.active_indices, multipliers)
-    switched_gradients = lagrangian.switched(state.x, state.twins)
-    jumps = model.coordinate_scales * switched_gradients - tangent_gradient
+    positive_side_gradients = model.coordinate_scales * lagrangian.switched(state.x, twins=state.twins)
+
+    # Project each jump of the gradient on the kink's normal, which gives μ.
+    jumps = positive_side_gradients - tangent_gradient
     normal_lengths = jnp.linalg.norm(model.normals, axis=1)
     safe_lengths = jnp.where(normal_lengths > 0, normal_lengths, 1)
-    limits = jnp.sum(jumps * model.normals, axis=1) / safe_lengths**2
+    mu = jnp.sum(jumps * model.normals, axis=1) / safe_lengths**2
 
     # Take the steeper of the two sides of each kink.
-    fall_rates = jnp.maximum(-multipliers, multipliers - limits) * normal_lengths
+    fall_rates = jnp.maximum(-multipliers, multipliers - mu) * normal_lengths
     steepest = jnp.argmax(fall_rates)
 
     # The stationarity combines the slopes along and across the kinks, in the original coordinates.
-    unscaled_fall = jnp.max(jnp.maximum(fall_rates, 0) * model.unscaled_normal_lengths / safe_lengths)
+    unscaled_fall_rates = jnp.maximum(fall_rates, 0) * model.unscaled_normal_lengths / safe_lengths
+    slope_across = jnp.max(unscaled_fall_rates)
+    slope_along = jnp.linalg.norm(tangent_gradient / model.coordinate_scales)
     return _KinkTest(
         multipliers=multipliers,
         steepest_kink=model.active_indices[steepest],
         steepest_descent_rate=fall_rates[steepest],
-        falls_on_positive_side=multipliers[steepest] - limits[steepest] > -multipliers[steepest],
-        stationarity=jnp.hypot(jnp.linalg.norm(tangent_gradient / model.coordinate_scales), unscaled_fall),
+        falls_on_positive_side=multipliers[steepest] - mu[steepest] > -multipliers[steepest],
+        stationarity=jnp.hypot(slope_along, slope_across),
     )
 
 

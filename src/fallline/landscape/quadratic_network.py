@@ -119,19 +119,24 @@ class QuadraticNetwork(Problem):
     def gap(self, x: Float[Array, "units d"]) -> Float[Array, ""]:
         """Bound how far the objective at the weights `x` is above the global optimum for any number of units.
 
-        For the weights W, the objective g is a convex function of M = WᵀW ⪰ 0. So its minimizer M* satisfies
+        Write W for the weights `x`. The objective g is a nonnegative loss plus the penalty (decay / 2) tr M, and is
+        convex in M = WᵀW ⪰ 0. So its minimizer M* satisfies
 
             g(M) − g(M*) ≤ ⟨∇g(M), M⟩ + max(0, −λ_min(∇g(M))) tr M*.
         """
-        gradient = self.slope(x)
-        value = self.value(x)
-        inner_product = jnp.maximum(jnp.sum(jnp.matmul(x, gradient, precision="highest") * x), 0)
-        negative_curvature = jnp.maximum(-jnp.linalg.eigvalsh(gradient)[0], 0)
+        W = x
+        gradient_in_M = self.slope(W)
+        value = self.value(W)
+
+        # The first term is ⟨∇g, WᵀW⟩ = ⟨W ∇g, W⟩.
+        inner_product = jnp.maximum(jnp.sum(jnp.matmul(W, gradient_in_M, precision="highest") * W), 0)
+        min_eigenvalue = jnp.linalg.eigvalsh(gradient_in_M)[0]
+        negative_part = jnp.maximum(-min_eigenvalue, 0)
 
         # The penalty (decay / 2) tr M* cannot exceed the current value, which bounds tr M*.
         decay = jnp.asarray(self.weight_decay, value.dtype)
         max_trace = jnp.where(decay > 0, 2 * value / jnp.where(decay > 0, decay, 1), jnp.inf)
-        bound = inner_product + jnp.where(negative_curvature > 0, negative_curvature * max_trace, 0)
+        bound = inner_product + jnp.where(negative_part > 0, negative_part * max_trace, 0)
 
         # The optimum is at least 0, so the value itself bounds the gap too.
         return jnp.minimum(bound, value)
@@ -210,7 +215,7 @@ def quadratic_network(
     - `steps`: the maximum number of steps of L-BFGS; `key`: a key or a seed, for the initial point.
     - `standardize`: whether to whiten the inputs, so that the decay acts on the weights of inputs whose second moment
       is the identity. The default is True if no `weight_decay` is given and the inputs have uneven scales or large
-      means. If False, there is a warning when those decide the answer. The weights are in the units of `X` either way.
+      means. If False, such inputs cause a warning. The returned weights always apply to the original `X`.
     - `progress`: as for `minimize`.
 
     **Raises:** `InputError` for data and numbers that cannot be used.
@@ -218,8 +223,8 @@ def quadratic_network(
     check_progress_option(progress)
 
     # Building the problem checks the data and the loss.
-    unscaled_problem = QuadraticNetwork(X, y, 0.0 if weight_decay is None else weight_decay, loss)
-    n, d = unscaled_problem.inputs.shape
+    original_problem = QuadraticNetwork(X, y, 0.0 if weight_decay is None else weight_decay, loss)
+    n, d = original_problem.inputs.shape
 
     # With √(2n) units, or d of them, the network can represent an optimum of the convex problem in WᵀW.
     if units is None:
@@ -227,21 +232,25 @@ def quadratic_network(
     check_count("units", units, 1)
     check_count("steps", steps, 1)
 
-    # The default decay suits only inputs of similar size in all directions, so others are whitened by default.
+    # The default decay suits only inputs of similar size in all directions. Other inputs are whitened by default.
     if standardize is None:
-        standardize = weight_decay is None and bool(unscaled(X) or _has_dominant_direction(unscaled_problem.inputs))
+        standardize = weight_decay is None and _is_badly_scaled(X, original_problem)
     check_flag("standardize", standardize)
 
-    # Train on inputs of size 1, and map the weights back at the end. Without a decay, whitening changes no solution.
+    # Train on transformed inputs with entries of about 1. Without a decay, whitening changes no solution, so it is
+    # always used then.
     inputs = as_float64("X", X, "a real array of shape (n, d), an example a row")
     should_whiten = standardize or weight_decay == 0
-    transform, decay = _choose_input_transform(inputs, unscaled_problem.weight_decay, whiten=should_whiten)
+    transform, converted_decay = _choose_input_transform(inputs, original_problem.weight_decay, whiten=should_whiten)
     warnings = () if should_whiten else warn_if_unscaled("X", X)
-    scaled_inputs = (inputs @ transform).astype(unscaled_problem.inputs.dtype)
-    if weight_decay is None:
-        decay = _default_decay(QuadraticNetwork(scaled_inputs, y, 0.0, loss))
+    scaled_inputs = (inputs @ transform).astype(original_problem.inputs.dtype)
 
-    problem = QuadraticNetwork(scaled_inputs, y, decay, loss)
+    # A given decay was converted to the transformed inputs. The default decay is computed from these inputs.
+    if weight_decay is None:
+        training_decay = _default_decay(QuadraticNetwork(scaled_inputs, y, 0.0, loss))
+    else:
+        training_decay = converted_decay
+    problem = QuadraticNetwork(scaled_inputs, y, training_decay, loss)
     fit = _train_by_lbfgs(problem, units, steps, as_random_key(key, "the initial point"), progress)
 
     # Warn if the default decay seems to have been too strong, and map the weights back to the original inputs.
@@ -249,6 +258,12 @@ def quadratic_network(
         warnings = _check_default_decay(problem, jnp.asarray(fit.weights))
     weights = (fit.weights @ transform.T).astype(scaled_inputs.dtype)
     return dataclasses.replace(fit, weights=weights, warnings=warnings)
+
+
+def _is_badly_scaled(X: ArrayLike, problem: QuadraticNetwork) -> bool:
+    """Return whether the columns of the problem's inputs `X` have uneven scales, or one direction dominates them."""
+    uneven_column_messages = unscaled(X)
+    return bool(uneven_column_messages or _has_dominant_direction(problem.inputs))
 
 
 def _choose_input_transform(inputs: np.ndarray, weight_decay: float, *, whiten: bool) -> tuple[np.ndarray, float]:
@@ -320,17 +335,21 @@ def _has_dominant_direction(inputs: Array) -> bool:
 def _check_default_decay(problem: QuadraticNetwork, weights: Float[Array, "units d"]) -> tuple[str, ...]:
     """Warn if a large mean or an outlier has made the default weight decay too strong.
 
-    The default is proportional to the loss's steepest slope at zero weights, which one dominant direction of the inputs
-    or a large mean of the targets can set alone. The symptom is a fit that gains little over predicting the mean
-    target. Return the warning in a tuple, which is empty if there is none.
+    The default decay is proportional to the steepest slope of the loss at zero weights. One dominant direction of the
+    inputs, or a large mean of the targets, can inflate this slope. The decay then suppresses all other structure, and
+    the fit is hardly better than predicting the mean target.
+
+    Return a tuple with the warning, or an empty tuple.
     """
     targets = problem.targets
     fit_loss = float(jnp.mean(problem.loss(predict(weights, problem.inputs), targets)))
     constant_loss = float(jnp.mean(problem.loss(jnp.full_like(targets, np.mean(targets)), targets)))
 
-    if _has_dominant_direction(problem.inputs) and fit_loss > _MAX_UNEXPLAINED_FRACTION * constant_loss:
+    explains_little = fit_loss > _MAX_UNEXPLAINED_FRACTION * constant_loss
+    is_worse_than_mean = constant_loss > 0 and fit_loss > constant_loss
+    if _has_dominant_direction(problem.inputs) and explains_little:
         message = "X: a mean or an outlier sets the default decay, which hides the rest; pass standardize=True"
-    elif fit_loss > constant_loss > 0 and np.mean(targets) > _DOMINANCE_RATIO * np.std(targets):
+    elif is_worse_than_mean and np.mean(targets) > _DOMINANCE_RATIO * np.std(targets):
         message = "y: its mean sets the scale of the default decay, and the fit is worse than it; lower `weight_decay`"
     else:
         return ()

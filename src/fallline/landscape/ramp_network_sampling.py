@@ -113,33 +113,36 @@ def path_variation(model: PyTree, bound: ArrayLike) -> Float[Array, ""]:
 
     **Arguments:**
     - `model`: an Equinox or Flax NNX model with ReLUs, or a list of `(weights, bias)`.
-    - `bound`: an input with the largest absolute value of each entry, such as `jnp.ones(64)`.
+    - `bound`: an upper bound on |x| for each entry of the input x, such as `jnp.ones(64)`. Each path is weighted by the
+      bound of the entry at which it starts.
 
     **Raises:** `InputError` for other networks.
     """
     network = as_network(model)
-
-    # The check exempts the last activation, so append "identity" to have all activations checked.
     largest_input = jnp.abs(_as_input("bound", bound))
+
+    # `_check_relus` expects hidden activations followed by an output activation. Here all of them count as hidden.
     _check_relus((*activations(network, largest_input), "identity"))
+
+    # `follow` evaluates the network one operation at a time, and attaches this mark to each value that depends on the
+    # input. The weights have the mark None.
+    input_mark = True
 
     def apply_without_signs(
         operation: Operation, operands: list[Array], marks: Sequence[object]
     ) -> tuple[list[Array], bool]:
         """Apply an operation with absolute weights. Then every unit is active, and each output sums over its paths."""
-        # An operand has a mark if it depends on the input. The others are weights.
         magnitudes = [
             jnp.abs(operand) if mark is None and trees.is_floating(operand) else operand
             for operand, mark in zip(operands, marks, strict=True)
         ]
+        # Without signs, a − b becomes a + b, and −a becomes a.
         if operation.name in ("sub", "neg"):
-            return [cast(Array, sum(magnitudes))], True  # without signs, a difference becomes a sum
-        return operation.apply(magnitudes), True
+            return [cast(Array, sum(magnitudes))], input_mark
+        return operation.apply(magnitudes), input_mark
 
-    # Replay the network, and use `apply_without_signs` for every operation that depends on the input.
-    input_mark = True
-    outputs = follow(network, largest_input, input_mark, apply_without_signs)[0]
-    return jnp.sum(outputs)
+    path_sums, _ = follow(network, largest_input, input_mark, apply_without_signs)
+    return jnp.sum(path_sums)
 
 
 def risk_bound(model: PyTree, bound: ArrayLike, examples: int, noise: float = 1.0) -> float:
@@ -176,7 +179,8 @@ def sample_sparse(
     - `paths`: the number M of sampled paths. Each layer keeps at most M weights.
     - `data`: inputs, one example in each row.
     - `repeats`: the number of sparse networks to draw. The network with the smallest error on `data` is returned.
-    - `systematic`: False draws independent paths, as the paper does.
+    - `systematic`: if True, the paths are drawn by systematic sampling, which spreads them evenly. If False, the paths
+      are independent, as in the paper.
     - `key`: a JAX PRNG key or an integer seed.
     - `progress`: as for `minimize`.
 
@@ -211,15 +215,14 @@ def sample_sparse(
     flat_examples, outputs = _evaluate_on_data(layers, examples)
     output_scale = _measure_output_scale(outputs)
 
-    # Large means of the inputs and the outputs would attract all paths, so they are moved into the biases.
+    # Large means of the inputs or the outputs would attract all paths, so sample from a shifted network.
     features = np.asarray(flat_examples, np.float64)
-    input_shift = _find_large_column_means(features) * has_bias[0]
-    output_bias = np.asarray(layers.biases[-1]) if has_bias[-1] else np.zeros(outputs.shape[1])
-    output_shift = np.where(_find_large_column_means(outputs) != 0, output_bias, 0)
+    input_shift, output_shift = _choose_shifts(layers, has_bias, features, outputs)
+    shifted_network = _shift_network(layers, input_shift, -output_shift)  # x ↦ f(x + input_shift) − output_shift
 
     # Rescale the units so that their absolute incoming weights are probabilities, along which paths can be drawn.
     input_bound = np.max(np.abs(features - input_shift), axis=0)
-    matrices = _normalize_layers(_shift_network(layers, input_shift, -output_shift), input_bound)
+    matrices = _normalize_layers(shifted_network, input_bound)
 
     # Draw several sparse networks, undo the shifts in each, and keep the one that is nearest on the data.
     samples = []
@@ -231,14 +234,30 @@ def sample_sparse(
     best_sample = samples[int(np.argmin(errors))]
 
     parameters, _ = inputs.split_parameters(model, name="model")
+    weight_count = trees.flat_size(parameters)
+    path_norm = float(np.sum(np.abs(matrices[-1])))  # The normalization has moved all scale into the last layer.
     return SparseNetwork(
         model=best_sample if isinstance(model, DenseNetwork) else with_layers(model, first_example, best_sample),
         nonzeros=sum(int(np.count_nonzero(leaf)) for leaf in jax.tree.leaves(best_sample)),
-        weights=trees.flat_size(parameters),
-        variation=float(np.sum(np.abs(matrices[-1]))),
+        weights=weight_count,
+        variation=path_norm,
         error=min(errors),
         repeats=int(repeats),
     )
+
+
+def _choose_shifts(
+    layers: DenseNetwork, has_bias: Sequence[bool], features: np.ndarray, outputs: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Choose offsets to subtract from those inputs and outputs of a network whose means are large.
+
+    An input is shifted by its mean, and an output is shifted by its bias. The biases must absorb the shifts, so the
+    shift is 0 for a layer without a bias. `features` and `outputs` have one row for each example.
+    """
+    input_shift = _find_large_column_means(features) * float(has_bias[0])
+    output_bias = np.asarray(layers.biases[-1]) if has_bias[-1] else np.zeros(outputs.shape[1])
+    has_large_mean = _find_large_column_means(outputs) != 0
+    return input_shift, np.where(has_large_mean, output_bias, 0)
 
 
 def _measure_output_scale(outputs: Float[np.ndarray, "examples outputs"]) -> float:
@@ -356,24 +375,27 @@ def _network_from_counts(
     **Arguments:**
     - `matrices`: the normalized layers, each with its bias as the last column.
     - `counts`: the number of paths through each entry of these matrices.
-    - `input_bound`: the largest absolute value of each input. The normalized network takes inputs divided by it, but
-      the result takes the original inputs.
+    - `input_bound`: the largest absolute value of each input. `matrices` act on x / `input_bound`, whereas the
+      returned network acts on the input x itself.
     - `dense_network`: the original network, which supplies the dtypes and the activations.
     """
     weights = []
     biases = []
-    column_scales = np.append(np.where(input_bound > 0, input_bound, 1), 1.0)
+    input_scales = np.append(np.where(input_bound > 0, input_bound, 1), 1.0)  # The last entry belongs to the bias.
     for index, (matrix, path_counts) in enumerate(zip(matrices, counts, strict=True)):
         # Only the rows of the output layer have norms other than 1.
         is_output = index == len(matrices) - 1
         row_norms = np.sum(np.abs(matrix), axis=1, keepdims=True) if is_output else 1.0
-        paths_by_unit = np.maximum(np.sum(path_counts, axis=1, keepdims=True), 1)
-        sparse_matrix = row_norms * np.sign(matrix) * path_counts / paths_by_unit / column_scales
+        paths_through_unit = np.maximum(np.sum(path_counts, axis=1, keepdims=True), 1)
+        signed_counts = row_norms * np.sign(matrix) * path_counts
+        sampled_matrix = signed_counts / paths_through_unit
+
+        # The first layer takes over the division of the inputs by their bounds.
+        sparse_matrix = sampled_matrix / input_scales if index == 0 else sampled_matrix
 
         dtype = dense_network.weights[index].dtype
         weights.append(jnp.asarray(sparse_matrix[:, :-1], dtype))
         biases.append(None if dense_network.biases[index] is None else jnp.asarray(sparse_matrix[:, -1], dtype))
-        column_scales = np.ones(len(matrix) + 1)  # only the first layer's inputs were scaled
     return DenseNetwork(tuple(weights), tuple(biases), dense_network.activations)
 
 

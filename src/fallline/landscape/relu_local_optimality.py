@@ -63,6 +63,10 @@ _MAX_BALANCING_ROUNDS = 4  # multipliers and limits depend on each other across 
 _MAX_FLAT_SIDES = 12  # all their combinations are tested, which takes exponential time
 _MIN_PADDED_LENGTH = 8
 
+# The error of a slope across a kink is taken as a multiple of the slope that remains along the kinks, plus a floor.
+_SLOPE_ERROR_FACTOR = 10
+_SLOPE_ERROR_FLOOR = 1e-6  # relative to the tolerance of the slopes
+
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class KinkConditions:
@@ -95,37 +99,51 @@ class KinkConditions:
     def __str__(self) -> str:
         """Say how many kinks meet at the point, and whether the loss falls or rises across them.
 
-        The loss rises across a kink if its multiplier λ lies between 0 and its limit μ. `asleep` spans the normals of
-        the kinks of units without weights, which are not counted. `rest` is the gradient along the kinks.
+        Across a kink, the gradient jumps by μ times the normal. The loss rises on both sides if the Lagrange multiplier
+        λ lies between 0 and μ. A side is called flat if the loss has slope 0 toward it.
         """
         kink_count = len(self.multipliers)
         if kink_count == 0:
-            exception = " but those of units without weights" if len(self.asleep) > 0 else ""
-            return f"no kink at this point{exception}: the Hessian decides"
-        if self.unclear:
-            return f"{kink_count} kinks at this point, but {self.unclear}"
+            # The kinks of dead units, whose weights are all 0, are stored separately and have no multipliers.
+            has_dead_units = len(self.asleep) > 0
+            if has_dead_units:
+                return "no kink at this point but those of units without weights: the Hessian decides"
+            return "no kink at this point: the Hessian decides"
+
+        undecided_reason = self.unclear
+        if undecided_reason:
+            return f"{kink_count} kinks at this point, but {undecided_reason}"
         if self.descent is not None:
             return f"{kink_count} kinks at this point, and the loss falls to first order: no minimum"
 
-        ratios = self.multipliers / np.where(self.limits > 0, self.limits, 1)
+        mu = self.limits
+        ratios = self.multipliers / np.where(mu > 0, mu, 1)
+        flat_side_count = len(self.flat)
+        slope_along_kinks = np.linalg.norm(self.rest)
         return (
             f"{kink_count} kinks at this point, across which the loss rises: λ/μ from {ratios.min():.2g} to "
-            f"{ratios.max():.2g}, within [0, 1]; {len(self.flat)} flat sides; gradient along the kinks "
-            f"{np.linalg.norm(self.rest):.1e}"
+            f"{ratios.max():.2g}, within [0, 1]; {flat_side_count} flat sides; gradient along the kinks "
+            f"{slope_along_kinks:.1e}"
         )
 
 
 def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, args: tuple = ()) -> KinkConditions:
-    """Test the first-order conditions for a minimum at `x`, which may lie on kinks. `certify` gives the verdict.
+    """Test the first-order conditions for a minimum at a point `x` at which the loss may have kinks.
 
-    **Arguments:** `loss`: `loss(x, *args) -> scalar`, or a `Problem`; `x`: a pytree of arrays, or a model, in float64;
-    `args`: further arguments of `loss`.
+    Each kink through `x` has a Lagrange multiplier λ. Across the kink, the gradient jumps by μ times the kink's normal.
+    The loss rises on both sides if λ lies between 0 and this limit μ. For a complete test of a minimum, use `certify`.
+
+    **Arguments:**
+    - `loss`: a function `loss(x, *args) -> scalar`, or a `Problem`.
+    - `x`: a pytree of arrays, or a model, in float64.
+    - `args`: further arguments of `loss`.
 
     **Returns:** a `KinkConditions` with the multipliers, and a descent direction if there is one.
 
-    **Raises:** `InputError` for kinks that cannot be located, and for operations of which no side can be chosen.
+    **Raises:** `InputError` for kinks that cannot be located, and for operations that cannot be split into smooth
+    pieces.
 
-    **Example:** At x = 0 the multiplier of the ReLU lies between 0 and its limit, so there is no descent direction.
+    **Example:** At x = 0 this loss has λ = 1 and μ = 3, so there is no descent direction.
 
     ```pycon
     >>> import jax
@@ -145,11 +163,12 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     # `kinks.places` has the indices of the kinks on which the point lies. It is None if they cannot be analyzed.
     kinks = nearest_kinks(problem, point, np.random.default_rng(0), point_scale)
     if kinks.places is None:
-        operations = ", ".join(kinks.unknown or kinks.on)
+        unsupported_operations, operations_at_kink = kinks.unknown, kinks.on
+        operations = ", ".join(unsupported_operations or operations_at_kink)
         expected = "kinks of relu, leaky_relu, abs, maximum or where"
         raise InputError("loss", got=f"one with a kink at x in {operations}", expected=expected)
 
-    # Large parameters alone, such as a bias far from 0, must not loosen the tolerance. The loss has to be large too.
+    # The tolerance follows the smaller of the two scales, so that one large bias cannot loosen it.
     loss_scale = max(abs(float(problem.value(point))), 1.0)
     slope_tolerance = _RELATIVE_SLOPE_TOLERANCE * min(point_scale, loss_scale)
     try:
@@ -228,48 +247,59 @@ def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray,
 
         ‖g + Σ λ_b ∇z_b‖.
 
-    Across a kink, the gradient jumps by μ_b ∇z_b. The loss rises on both sides if λ_b lies between 0 and the limit μ_b.
+    Across a kink, the gradient jumps by μ_b ∇z_b. The loss rises on both sides if λ_b lies between 0 and μ_b.
 
-    **Arguments:** `kink_indices` lists the kinks through `x`. Slopes up to the tolerance `zero` count as 0.
+    **Arguments:**
+    - `kink_indices`: the kinks through `x`.
+    - `zero`: the tolerance up to which a slope counts as zero.
 
-    **Raises:** `FloatingPointError` where a piece has no finite gradient, as beside the guard of a square root.
+    **Raises:** `FloatingPointError` if a smooth piece has no finite gradient at `x`, as √z at z = 0.
     """
+    slope_tolerance = zero
     kinks = _ActiveKinks(problem, x, kink_indices)
     multipliers = np.zeros(0)
     if len(kink_indices) > 0:
         multipliers, *_ = np.linalg.lstsq(kinks.normals.T, -kinks.gradient, rcond=None)
-    residual_gradient = kinks.gradient + multipliers @ kinks.normals
+    gradient_along_kinks = kinks.gradient + multipliers @ kinks.normals
     jumps = kinks.compute_gradient_jumps(multipliers)
 
+    # A dead unit has only zero weights. The loss does not bend at its kinks, so these kinks are set aside.
     rank = len(row_basis(kinks.normals, _RANK_TOLERANCE))
-    is_dead = _find_dead_kinks(kinks, multipliers, jumps, rank, zero)
+    is_dead = _find_dead_kinks(kinks, multipliers, jumps, rank, slope_tolerance)
     dead_basis = row_basis(kinks.normals[is_dead], _RANK_TOLERANCE)
-
-    # Set the kinks of units without weights aside. The rank then counts only the directions that the others add.
     if is_dead.any():
         kinks.restrict_to(~is_dead)
         jumps = jumps[~is_dead]
         multipliers = multipliers[~is_dead]
-        rank = len(row_basis(np.concatenate([kinks.normals, dead_basis]), _RANK_TOLERANCE)) - len(dead_basis)
+        rank = _count_added_dimensions(kinks.normals, dead_basis)
 
-    # With dependent normals the multipliers are not unique. Any choice strictly between 0 and the limits proves that
+    # With dependent normals the multipliers are not unique. Any choice strictly between 0 and μ proves that
     # the loss rises across all kinks, so search for one.
-    is_balanced = False
-    if rank < len(multipliers) and np.linalg.norm(residual_gradient) <= zero:
-        multipliers, jumps, is_balanced = _balance_multipliers(kinks, multipliers, jumps)
+    has_interior_multipliers = False
+    if rank < len(multipliers) and np.linalg.norm(gradient_along_kinks) <= slope_tolerance:
+        multipliers, jumps, has_interior_multipliers = _balance_multipliers(kinks, multipliers, jumps)
 
-    verdict = _judge_first_order(kinks, multipliers, jumps, residual_gradient, rank, is_balanced, zero)
+    verdict = _judge_first_order(
+        kinks, multipliers, jumps, gradient_along_kinks, rank, has_interior_multipliers, slope_tolerance
+    )
+    mu = kinks.compute_multiplier_limits(jumps)
     return KinkConditions(
         multipliers=multipliers,
-        limits=kinks.compute_multiplier_limits(jumps),
+        limits=mu,
         normals=kinks.normals,
-        rest=residual_gradient,
+        rest=gradient_along_kinks,
         unclear=verdict.undecided_reason,
         descent=verdict.descent_direction,
         flat=verdict.flat_sides,
         piece=kinks.build_lagrangian(multipliers),
         asleep=dead_basis,
     )
+
+
+def _count_added_dimensions(rows: np.ndarray, basis: np.ndarray) -> int:
+    """Count the dimensions that `rows` add to the span of the independent rows of `basis`."""
+    joint_rank = len(row_basis(np.concatenate([rows, basis]), _RANK_TOLERANCE))
+    return joint_rank - len(basis)
 
 
 def _find_dead_kinks(
@@ -300,28 +330,31 @@ def _judge_first_order(
     kinks: _ActiveKinks,
     multipliers: np.ndarray,
     jumps: np.ndarray,
-    residual_gradient: np.ndarray,
+    gradient_along_kinks: np.ndarray,
     rank: int,
-    is_balanced: bool,
+    has_interior_multipliers: bool,
     tolerance: float,
 ) -> _FirstOrderVerdict:
     """Decide whether the loss has a descent direction to first order, along the kinks or across one of them.
 
+    Across a kink, the gradient jumps by μ times the normal. The loss rises on both sides if the multiplier of the kink
+    lies between the limits 0 and μ.
+
     **Arguments:**
-    - `jumps`: the jump of the gradient across each kink. A jump μ · normal gives the multiplier its upper limit μ.
-    - `residual_gradient`: the gradient along the kinks.
+    - `jumps`: the jump of the gradient across each kink.
     - `rank`: the rank of the kinks' normals.
-    - `is_balanced`: whether multipliers strictly between 0 and their limits were found for dependent normals.
+    - `has_interior_multipliers`: whether all multipliers lie strictly between their limits. This matters only if the
+      normals are dependent.
     - `tolerance`: slopes up to this size count as 0.
 
     The verdict holds a unit descent direction, or a reason why nothing can be decided, or the sides of kinks on which
     the loss is flat to first order.
     """
-    slope_along_kinks = float(np.linalg.norm(residual_gradient))
+    slope_along_kinks = float(np.linalg.norm(gradient_along_kinks))
     if slope_along_kinks > tolerance:
-        return _FirstOrderVerdict(descent_direction=-residual_gradient / slope_along_kinks)
+        return _FirstOrderVerdict(descent_direction=-gradient_along_kinks / slope_along_kinks)
 
-    # Across a continuous kink the gradient can only jump along the normal.
+    # Across a continuous kink the gradient can only jump along the normal. Any other jump shows a discontinuity.
     limits = kinks.compute_multiplier_limits(jumps)
     tangential_jumps = np.linalg.norm(jumps - limits[:, None] * kinks.normals, axis=1)
     if (tangential_jumps > _PARALLEL_TOLERANCE * np.linalg.norm(jumps, axis=1) + tolerance).any():
@@ -332,7 +365,7 @@ def _judge_first_order(
     # Dependent normals leave the multipliers undetermined, so multipliers outside their limits prove nothing.
     kink_count = len(multipliers)
     are_dependent = rank < kink_count
-    if are_dependent and not is_balanced:
+    if are_dependent and not has_interior_multipliers:
         reason = f"the gradients of the {kink_count} pre-activations there have rank {rank}: they depend on each other"
         return _FirstOrderVerdict(undecided_reason=reason)
 
@@ -340,8 +373,9 @@ def _judge_first_order(
     if descent is not None:
         return _FirstOrderVerdict(descent_direction=descent)
 
-    # The multipliers are no more accurate than the gradient along the kinks is small.
-    flat_sides = _find_flat_sides(kinks, multipliers, limits, slope_error=10 * slope_along_kinks + 1e-6 * tolerance)
+    # A gradient that remains along the kinks makes the multipliers inexact, and with them the slopes across the kinks.
+    slope_error = _SLOPE_ERROR_FACTOR * slope_along_kinks + _SLOPE_ERROR_FLOOR * tolerance
+    flat_sides = _find_flat_sides(kinks, multipliers, limits, slope_error=slope_error)
     reason = ""
     if flat_sides and are_dependent:
         reason = f"the loss is flat on a side of {len(flat_sides)} of them, while their gradients depend on each other"

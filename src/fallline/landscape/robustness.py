@@ -62,22 +62,27 @@ class RobustnessReport:
     is_task: bool = dataclasses.field(repr=False)
 
     def __str__(self) -> str:
-        """State the accuracy without and with attacks, and the accuracy that another rule could keep (`possible`).
-
-        That rule is a task's hidden rule, or else the nearest neighbor. `unseen` is the fraction of examples about
-        which the gradient attack says nothing.
-        """
+        """State the accuracy without and with attacks, and the accuracy of a robust reference classifier."""
         by_attack = ", ".join(f"{name} {accuracy:.1%}" for name, accuracy in self.attacks.items())
         lines = [
             f"correct for {self.clean:.1%} of the examples, and for {self.robust:.1%} if inputs may move by "
             f"{self.radius:g} (after attacks: {by_attack})"
         ]
-        if self.is_task:
-            lines.append(f"the hidden rule keeps {self.possible:.1%}: these data can be classified robustly")
+
+        # A synthetic task knows the true ("hidden") rule behind its labels. For other data, the reference is the
+        # nearest-neighbor classifier, which stays correct if no other class lies within twice the radius.
+        reference_accuracy = self.possible
+        knows_true_rule = self.is_task
+        if knows_true_rule:
+            lines.append(f"the hidden rule keeps {reference_accuracy:.1%}: these data can be classified robustly")
         else:
-            lines.append(f"{self.possible:.1%} of them have no other class within twice that, and could stay correct")
-        if self.unseen > 0:
-            lines.append(f"nothing is known of {self.unseen:.1%}: the gradient of the scores is 0 there")
+            lines.append(
+                f"{reference_accuracy:.1%} of them have no other class within twice that, and could stay correct"
+            )
+
+        zero_gradient_fraction = self.unseen
+        if zero_gradient_fraction > 0:
+            lines.append(f"nothing is known of {zero_gradient_fraction:.1%}: the gradient of the scores is 0 there")
         return "\n".join(lines)
 
 
@@ -88,6 +93,7 @@ def robustness_report(model: Classifier, task: LabeledData, eps: float) -> Robus
     - `model`: a function that JAX can differentiate. It maps inputs, one in each row, to a score for each class. For
       two classes it may return one score for each row, which is positive for the second class, so subtract ½ from a
       probability. For a model of single inputs give `jax.vmap(model)`.
+    - `eps`: the radius of the attacks.
     - `task`: a pair of inputs and labels 0, 1, 2, … (two classes may be −1 and 1); or a `RobustTask`, of which 2,000
       new examples are drawn, and whose own attacks are tried too.
 
@@ -97,15 +103,16 @@ def robustness_report(model: Classifier, task: LabeledData, eps: float) -> Robus
     radius = float(eps)
     x, y = _read_examples("task", task)
 
-    # The margin loss is negative where the model is correct. Attack it by gradient ascent within the radius, which
-    # cannot move an input whose gradient is 0.
+    # The loss is negative where the model is correct. The attack maximizes the loss by gradient ascent.
     loss, is_correct = _make_margin_loss("model", model, x, y)
     survives_ascent, has_moved = _attack_by_ascent(loss, x, radius)
     survivors = {"ascent": is_correct & survives_ascent}
+
+    # An input that the attack could not move has a zero gradient, so its robustness remains unknown.
     has_zero_gradient = is_correct & ~has_moved & (radius > 0)
 
-    # Find out which examples any classifier could keep correct. A `RobustTask` knows a robust classifier, and has two
-    # attacks of its own.
+    # For comparison, mark the examples that an ideal classifier keeps correct. A `RobustTask` is a synthetic problem
+    # that knows such a classifier (its oracle). It also supplies two attacks that exploit how its data are made.
     if isinstance(task, RobustTask):
         attacked = {"leak": task.attack_leak(x, y, radius), "hidden directions": task.attack_hidden(x, y, radius)}
         could_be_robust = _attack_oracle(task, x, y, radius, attacked)
@@ -115,13 +122,15 @@ def robustness_report(model: Classifier, task: LabeledData, eps: float) -> Robus
         could_be_robust = _is_far_from_other_classes(np.asarray(x), np.asarray(y), 2 * radius)
 
     is_robust = is_correct & np.all(list(survivors.values()), axis=0)
+    attainable_accuracy = float(np.mean(could_be_robust))
+    untested_fraction = float(np.mean(has_zero_gradient))
     return RobustnessReport(
         radius=radius,
         clean=float(np.mean(is_correct)),
         attacks={name: float(np.mean(mask)) for name, mask in survivors.items()},
         robust=float(np.mean(is_robust)),
-        possible=float(np.mean(could_be_robust)),
-        unseen=float(np.mean(has_zero_gradient)),
+        possible=attainable_accuracy,
+        unseen=untested_fraction,
         is_task=isinstance(task, RobustTask),
     )
 
@@ -171,8 +180,8 @@ def select_robust(
 ) -> RobustChoice:
     """Choose the classifier with the highest accuracy under adversarial attacks, among several candidates.
 
-    The number of examples that are needed grows with the logarithm of the number of candidates. An example at which
-    the gradient of a model's scores is 0 does not count as robust for that model.
+    A reliable choice needs a number of examples that grows only with the logarithm of the number of candidates. An
+    example at which the gradient of a model's scores is 0 does not count as robust for that model.
 
     **Arguments:**
     - `candidates`: models as for `robustness_report`.
@@ -181,7 +190,7 @@ def select_robust(
       inputs' typical distance from their mean.
     - `progress`: as for `minimize`.
 
-    **Raises:** `InputError` as `robustness_report`, and without candidates.
+    **Raises:** `InputError` for data that cannot be used, a model that fails, or an empty list of candidates.
     """
     check_progress_option(progress)
     if not isinstance(candidates, Sequence) or isinstance(candidates, str) or len(candidates) == 0:
@@ -191,17 +200,22 @@ def select_robust(
 
     accuracies = np.empty((len(candidates), len(radii)))
     for i, model in enumerate(iterate_with_progress("select_robust", candidates, len(candidates), progress)):
-        loss, is_robust = _make_margin_loss(f"candidates[{i}]", model, x, y)
+        loss, is_correct = _make_margin_loss(f"candidates[{i}]", model, x, y)
+        is_robust = is_correct
         for j, radius in enumerate(radii):
-            # The radii grow, so an example that was broken once stays broken.
+            # The attack cannot move an input whose gradient is 0, and so cannot test it.
             survives, has_moved = _attack_by_ascent(loss, x, radius)
             was_tested = has_moved | (radius == 0)
+
+            # The radii grow, so an example that was broken once stays broken.
             is_robust = is_robust & survives & was_tested
             accuracies[i, j] = np.mean(is_robust)
     best = int(np.argmax(accuracies.mean(axis=1)))
 
-    # By Hoeffding's inequality and a union bound, each accuracy is within slack / 2 of its true value.
-    slack = 2 * np.sqrt(np.log(2 * len(candidates) / _FAILURE_PROBABILITY) / (2 * len(x)))
+    # Hoeffding's inequality and a union bound limit the error of each accuracy. The chosen model may be overrated and
+    # the best model underrated, so the choice can lose twice that error.
+    accuracy_error = np.sqrt(np.log(2 * len(candidates) / _FAILURE_PROBABILITY) / (2 * len(x)))
+    slack = 2 * accuracy_error
     return RobustChoice(index=best, model=candidates[best], radii=radii, robust=accuracies, slack=float(min(slack, 1)))
 
 

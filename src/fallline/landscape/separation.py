@@ -45,23 +45,24 @@ def find_feasible_point(
     in_range = singular_values > max(rows.shape) * _EPS * singular_values[0]
     basis = left[:, in_range]
 
-    # If all equalities are homogeneous, w can be scaled up. So the inequalities may keep their larger, unscaled bounds,
-    # which stay far above the tolerance of the linear program.
+    # Dividing the right sides by the row scales could push them below the tolerance of the linear program. That
+    # division is not needed if all equalities have the right side 0, because w can then be scaled up freely.
     is_homogeneous = not lower_bounds[is_equality].any()
-    bounds = lower_bounds if is_homogeneous else lower_bounds / row_scales
+    right_sides = lower_bounds if is_homogeneous else lower_bounds / row_scales
     solution = linprog(
         c=np.zeros(basis.shape[1]),
         A_ub=-basis[~is_equality],
-        b_ub=-bounds[~is_equality],
+        b_ub=-right_sides[~is_equality],
         A_eq=basis[is_equality],
-        b_eq=bounds[is_equality],
-        bounds=(None, None),
+        b_eq=right_sides[is_equality],
+        bounds=(None, None),  # The variables are free.
     )
     if not solution.success:
         return None
 
     # Map the coordinates in the basis back to w, by undoing the decomposition and the scaling of the columns.
-    return solution.x / singular_values[in_range] @ right[in_range] / column_scales
+    scaled_w = (solution.x / singular_values[in_range]) @ right[in_range]
+    return scaled_w / column_scales
 
 
 def find_min_norm_point(

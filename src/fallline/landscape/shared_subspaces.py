@@ -98,6 +98,9 @@ def _split_second_moments(
     """Return the second moments of the standardized units on the training examples and on the held-out examples.
 
     The units are standardized with their means and deviations on all examples. Constant units become 0.
+
+    `full` and `training` hold the statistics of one layer paired with itself, on all examples and on the training
+    examples. So each of their pairs of means or deviations has two equal entries, and the first is used.
     """
     full_means, _ = full.means
     training_means, _ = training.means
@@ -105,13 +108,14 @@ def _split_second_moments(
     scales = np.where(deviations > 0, deviations, np.inf)
     scale_products = np.outer(scales, scales)
 
+    # The second moment about the overall mean is the covariance plus the outer product of the shift of the mean.
     mean_shift = training_means - full_means
     training_moments = (training.covariance + np.outer(mean_shift, mean_shift)) / scale_products
 
     # The moments on all examples are a weighted mean of the training moments and the held-out moments.
     full_moments = full.covariance / scale_products
-    test_moments = (full_moments - training_fraction * training_moments) / (1 - training_fraction)
-    return training_moments, test_moments
+    held_out_moments = (full_moments - training_fraction * training_moments) / (1 - training_fraction)
+    return training_moments, held_out_moments
 
 
 def solve_lasso_path(

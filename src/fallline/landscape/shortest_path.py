@@ -122,23 +122,24 @@ class TrainingPath:
         return 1 - step_size * self.least**2 / (2 * (examples or 1))
 
     def __str__(self) -> str:
-        """Compare the distance traveled with the distance to the nearest solution, and list the theory's inequalities.
-
-        `nearest` is the distance from the initial point to the nearest solution of the linearized model. `least` and
-        `most` bound the singular values of the Jacobian.
-        """
+        """Compare the distance traveled with the distance to the nearest solution, and list the theory's inequalities."""
         distance = self.distances[-1]
-        if self.nearest > 0:
-            ratio = distance / self.nearest
+        distance_to_solution = self.nearest  # from the initial point, for the linearized model
+        if distance_to_solution > 0:
+            ratio = distance / distance_to_solution
         elif distance > 0:  # the initial point was a solution already
             ratio = np.inf
         else:
             ratio = 1.0
+
+        length_over_distance = self.straightness  # This is 1 for a straight path, and larger for a curved path.
+        min_singular_value, max_singular_value = self.least, self.most
         source_of_bounds = "proved" if self.proved else "measured at the checkpoints"
         lines = [
             f"misfit {self.misfits[0]:.4g} → {self.misfits[-1]:.4g} at a distance of {distance:.4g}: "
-            f"{ratio:.3g} times that of the nearest linearized solution; path {self.straightness:.3g} times as long",
-            f"singular values of the Jacobian from {self.least:.3g} to {self.most:.3g}, {source_of_bounds}",
+            f"{ratio:.3g} times that of the nearest linearized solution; path {length_over_distance:.3g} times as long",
+            f"singular values of the Jacobian from {min_singular_value:.3g} to {max_singular_value:.3g}, "
+            f"{source_of_bounds}",
         ]
         for name, (left, right) in self.inequalities.items():
             verdict = "violated" if name in self.violated else "holds"
@@ -162,7 +163,8 @@ def shortest_path(
     - `predict`: `predict(model, inputs) -> outputs`, one row for each example; `start`, `trained`: the model
       before and after, as pytrees of arrays, Equinox or Flax NNX models.
     - `inputs`: the training examples, with a leading axis of rows.
-    - `targets`: of the shape of the outputs. By default those of the trained model, for other than squared losses.
+    - `targets`: an array of the shape of the outputs. The default is the outputs of the trained model, which suits a
+      model that was trained with a loss other than the squared error.
     - `checkpoints`: the model on the way, in order. With few of them the path looks shorter than it was.
     - `constants`: bounds (α, β) on the Jacobian's singular values that hold everywhere, from `linear_constants`.
 
@@ -170,8 +172,8 @@ def shortest_path(
 
     **Returns:** a `TrainingPath` with the distances, misfits and their bounds.
 
-    **Raises:** `InputError` for more predictions than parameters, more than 8,192, models of other shapes, and
-    `constants` that do not hold at one of the models.
+    **Raises:** `InputError` if the number of predictions exceeds 8,192 or the number of parameters, if the models
+    differ in shape, or if `constants` do not hold at one of the models.
 
     **Example:** On an underdetermined linear problem gradient descent ends at the solution nearest to its initial
     point.
@@ -202,19 +204,20 @@ def shortest_path(
     linearizations = [linearize(predict, model, inputs) for model in models]
     initial = linearizations[0]
     target_values = linearizations[-1].predictions if targets is None else as_targets(targets, initial)
-    alpha, beta = _singular_value_bounds(linearizations, constants)
+    min_singular_value, max_singular_value = _singular_value_bounds(linearizations, constants)
 
     # The nearest solution of the linearized model is ‖J⁺r‖ = ‖S⁺Uᵀr‖ away, for the initial Jacobian J = USVᵀ.
     residual = initial.predictions - target_values
-    nonzero_singular_values = np.where(initial.singular_values > 0, initial.singular_values, np.inf)
-    distance_to_solution = np.linalg.norm(residual @ initial.left_singular_vectors / nonzero_singular_values)
+    # Dividing by infinity gives the 0 that the pseudoinverse has for a singular value of 0.
+    divisors = np.where(initial.singular_values > 0, initial.singular_values, np.inf)
+    distance_to_solution = np.linalg.norm(residual @ initial.left_singular_vectors / divisors)
     return TrainingPath(
         misfits=np.array([np.linalg.norm(point.predictions - target_values) for point in linearizations]),
         distances=np.linalg.norm(path - path[0], axis=1),
         length=float(np.sum(np.linalg.norm(np.diff(path, axis=0), axis=1))),
         nearest=float(distance_to_solution),
-        least=float(alpha),
-        most=float(beta),
+        least=float(min_singular_value),
+        most=float(max_singular_value),
         proved=constants is not None,
     )
 

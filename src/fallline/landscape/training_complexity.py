@@ -67,6 +67,10 @@ _MAX_FREQUENCY = 50  # the Hermite expansion below needs about its square in ter
 _GRID_RADIUS = 12  # standard deviations over which Gaussian means are taken; the density beyond is below 1e-31
 _GRID_POINTS = 4097  # about ten in each period of the highest frequency
 
+# A Hermite series is cut this many standard deviations beyond its mean degree, plus some terms for low frequencies.
+_HERMITE_TAIL_DEVIATIONS = 10
+_EXTRA_HERMITE_TERMS = 30
+
 
 # ---- learning curves ------------------------------------------------------------------------------------
 
@@ -280,10 +284,10 @@ def _harmonic_family(dimension: int, degree: int) -> HardFamily:
 
 
 def _periodic_family(kind: str, dimension: int, frequency: float) -> HardFamily:
-    """Build the family of targets ψ(w·x) for Gaussian inputs x, where ψ is a wave scaled to mean 0 and variance 1.
+    """Build the family of functions x ↦ ψ(w·x) of Gaussian inputs x, with one function for each unit vector w.
 
-    The wave is a cosine for the `kind` "waves", and else a sigmoid network that imitates one. The correlation of two
-    targets is a power series in the cosine between their directions w.
+    The profile ψ is a wave, scaled to mean 0 and variance 1. The wave is a cosine if `kind` is "waves", and otherwise a
+    sigmoid network that imitates a cosine.
     """
     wave = _cosine_wave(frequency) if kind == "waves" else _sigmoid_wave(frequency)
 
@@ -296,17 +300,17 @@ def _periodic_family(kind: str, dimension: int, frequency: float) -> HardFamily:
     mean = float(values @ weights)
     deviation = float(np.sqrt((values - mean) ** 2 @ weights))
 
-    # With the wave's Hermite coefficients c_k, two targets have the covariance Σ_k c_k² cosineᵏ. For a frequency ω the
-    # c_k² follow a Poisson distribution with mean ω², so ten of its standard deviations more are enough.
-    terms = int(frequency**2 + 10 * frequency + 30)
-    squared_coefficients = _squared_hermite_coefficients(values, grid, weights, terms)
+    # With the wave's Hermite coefficients c_k, the functions for w and w' have the covariance Σ_k c_k² (w·w')ᵏ.
+    # For the frequency ω, the c_k² follow a Poisson distribution in k, with mean ω² and standard deviation ω.
+    term_count = int(frequency**2 + _HERMITE_TAIL_DEVIATIONS * frequency + _EXTRA_HERMITE_TERMS)
+    squared_coefficients = _squared_hermite_coefficients(values, grid, weights, term_count)
     correlation_series = squared_coefficients / np.sum(squared_coefficients)
     return HardFamily(
         kind=kind,
         dimension=dimension,
         frequency=frequency,
         profile=lambda t: (wave(t) - mean) / deviation,
-        correlation=lambda cosine: np.polynomial.polynomial.polyval(cosine, correlation_series),
+        correlation=lambda inner_product: np.polynomial.polynomial.polyval(inner_product, correlation_series),
     )
 
 
@@ -408,21 +412,24 @@ def _estimate_signal(
     second_half: Float[np.ndarray, "targets parameters"],
     example_count: int,
 ) -> GradientSignal:
-    """Estimate the variance of the gradient over the targets, and the variance of its sampling noise.
+    """Estimate how much the gradient depends on the function to be learned (signal), and on the examples (noise).
 
-    The two arrays hold each target's centered gradient, as estimated from the two halves of the examples.
+    The signal is the variance of the exact gradient across several target functions. The noise is the variance that
+    comes from estimating a gradient from `example_count` examples.
+
+    Each array has one row for each target function: its gradient on one half of the examples, minus the mean row.
     """
     target_count = len(first_half)
     bessel_correction = target_count / (target_count - 1)
 
-    # The halves have independent noise, so their inner product is an unbiased estimate of the squared gradient.
+    # The halves have independent noise, so their inner product is an unbiased estimate of a row's squared norm.
     signals = bessel_correction * np.sum(first_half * second_half, axis=1)
-    error = np.std(signals, ddof=1) / np.sqrt(target_count)
+    standard_error = np.std(signals, ddof=1) / np.sqrt(target_count)
 
-    # The difference of the halves has four times the variance of the mean over all examples.
+    # For two independent halves a and b, the gradient on all examples has Var((a + b) / 2) = Var(a − b) / 4.
     noise = bessel_correction * np.mean(np.sum((first_half - second_half) ** 2, axis=1)) / 4
     return GradientSignal(
-        signal=float(np.mean(signals)), error=float(error), noise=float(noise), examples=example_count
+        signal=float(np.mean(signals)), error=float(standard_error), noise=float(noise), examples=example_count
     )
 
 

@@ -240,17 +240,18 @@ def attention_margin(
 ) -> AttentionMargin:
     """Find the tokens that attention selects, and compare their margin with the largest one (Tarzanagh et al. 2023).
 
-    The margin is the smallest lead in score of a selected token over an unselected token, relative to the norm of W.
+    The margin is the smallest lead in score of a selected token over an unselected token, divided by the norm of the
+    part of W that grows in training. That part is all of W if each query selects only one token.
 
     **Arguments:**
     - `tokens`, `queries`, `mask`: as for `transformers_as_svm`; the inputs of the layer.
     - `W`: of shape (d, e), for scores xᵀWz; or a pair (K, Q) with W = KQᵀ; or a layer of a model: Equinox's
       `MultiheadAttention`, Flax NNX's `MultiHeadAttention`, `torch.nn.MultiheadAttention`, or the attention of a
-      Hugging Face model without rotary or relative positions, such as BERT and GPT-2. A bias of its queries is a last
-      column of W.
+      Hugging Face model without rotary or relative positions, such as BERT and GPT-2. If the layer adds a bias to
+      its queries, W gets one more column for that bias.
     - `head`: the index of the head, if `W` is a layer.
-    - `norm`: "frobenius" or "nuclear". A layer is trained as a product KQᵀ, whose `share` tends to 1 in the nuclear
-      norm; that takes seconds for hundreds of pairs of a query and a token, and minutes for thousands.
+    - `norm`: "frobenius" or "nuclear". Training a product KQᵀ, as in a layer, approaches the largest margin in the
+      nuclear norm. This norm takes seconds for hundreds of query–token pairs, and minutes for thousands.
     - `threshold`: the least attention of a selected token, such as 1e-3. By default, only the top token is selected.
 
     **Raises:** `InputError` for data of another kind, and where a selected token ties with another one.
@@ -279,18 +280,22 @@ def attention_margin(
 
     # Split the matrix into a bounded part, which tells the selected tokens apart, and a part that grows in training.
     largest_score = np.max(np.abs(scores[samples.attention_mask]))
-    bounded_part, smallest_gap = _split_off_bounded_part(matrix, samples, selection, norm, threshold, largest_score)
+    bounded_part, smallest_lead = _split_off_bounded_part(matrix, samples, selection, norm, threshold, largest_score)
     growing_part = matrix - bounded_part
 
     # The theory's limit is the bounded part plus a multiple of the max-margin matrix. Find the nearest such matrix.
-    svm = _solve_svm(samples, selection, norm)
-    nearest_limit = bounded_part + np.sum(growing_part * svm.W) / np.sum(svm.W**2) * svm.W
+    max_margin_solution = _solve_svm(samples, selection, norm)
+    nearest_limit = (
+        bounded_part
+        + np.sum(growing_part * max_margin_solution.W) / np.sum(max_margin_solution.W**2) * max_margin_solution.W
+    )
+    selection_mask = selection.reshape(*samples.query_shape, -1)
     return AttentionMargin(
         selected=top_token.reshape(samples.query_shape),
-        several=selection.reshape(*samples.query_shape, -1),
+        several=selection_mask,
         attention=np.sum(attention * selection, axis=1).reshape(samples.query_shape),
-        margin=float(smallest_gap / np.linalg.norm(growing_part, _NORMS[norm])),
-        best=svm,
+        margin=float(smallest_lead / np.linalg.norm(growing_part, _NORMS[norm])),
+        best=max_margin_solution,
         finite=bounded_part,
         correlation=float(np.sum(matrix * nearest_limit) / np.linalg.norm(matrix) / np.linalg.norm(nearest_limit)),
     )
@@ -314,8 +319,9 @@ def _split_off_bounded_part(
 ) -> tuple[Float[np.ndarray, "d e"], float]:
     """Find the part of an attention matrix that tells the selected tokens apart from each other.
 
-    This bounded part is the matrix of least norm that gives the selected tokens the same differences of scores as
-    `matrix` does. The rest of `matrix` must give each selected token a lead in score over the unselected tokens.
+    This part stays bounded during training, while the rest of the matrix grows. It is the matrix of least norm that
+    gives the selected tokens the same differences of scores as `matrix` does. The rest of `matrix` must give each
+    selected token a lead in score over the unselected tokens.
 
     Return the bounded part and the smallest lead. Raise an `InputError` if that lead is negligible compared with
     `largest_score`. `threshold` appears only in the error messages.
@@ -327,15 +333,19 @@ def _split_off_bounded_part(
     if np.any(is_equality):
         among_selected = constraints.select(is_equality)
         score_differences = among_selected.evaluate_left_sides(matrix)
-        bounded_part = find_min_norm_matrix(among_selected._replace(least=score_differences), norm)
+        same_differences = among_selected._replace(least=score_differences)  # `least` holds the right sides.
+        bounded_part = find_min_norm_matrix(same_differences, norm)
         if bounded_part is None:
             raise InputError("threshold", got=threshold, expected="one at which the selected tokens are independent")
 
     # The inequalities compare a selected token with an unselected one.
     leads = constraints.evaluate_left_sides(matrix - bounded_part)[~is_equality]
-    if len(leads) == 0:
+    are_all_tokens_selected = len(leads) == 0
+    if are_all_tokens_selected:
         raise InputError("threshold", got=threshold, expected="one that some tokens do not reach")
     smallest_lead = np.min(leads)
+
+    # The bounded part is computed numerically, so a tie needs a looser tolerance after its subtraction.
     if bounded_part.any() and smallest_lead <= _CORRECTED_TIE_TOLERANCE * largest_score:
         expected = "another one: the differences among the selected tokens leave nothing of W that selects them"
         raise InputError("threshold", got=threshold, expected=expected)

@@ -37,6 +37,8 @@ _MIN_COUPLING = 1e-6  # coordinates with a smaller entry in the projector on fla
 
 _TEST_ANGLES = np.array([-0.02, -0.01, 0.01, 0.02])  # small enough to cross no kink
 
+_ZERO_ONE_THRESHOLD = 0.5  # separates 0 from 1 for numbers that are integers up to rounding
+
 
 def find_rescaling_directions(problem: Problem, x: PyTree, rng: np.random.Generator) -> Float[np.ndarray, "r n"]:
     """Find the directions in which the units of a network can be rescaled without changing the loss f.
@@ -45,8 +47,10 @@ def find_rescaling_directions(problem: Problem, x: PyTree, rng: np.random.Genera
 
         Σ a_i x_i ∂f/∂x_i = 0.
 
-    This equation is tested at random points, in float64. A slice is a row or a column of an array. Each slice has an
-    unknown exponent, and a_i is the sum of the exponents of the slices that contain x_i.
+    This equation is tested at random points, in float64.
+
+    Rescaling a unit changes whole rows and columns of the weight arrays, which are called slices here. So the unknowns
+    are one exponent for each slice. In a matrix, a_i is the exponent of the row of x_i plus that of its column.
 
     Return the directions as rows. With more than 1,024 slices the result is empty.
     """
@@ -55,18 +59,21 @@ def find_rescaling_directions(problem: Problem, x: PyTree, rng: np.random.Genera
     if len(slice_indicators) > _MAX_SLICES:
         return np.zeros((0, flat_x.size))
 
-    # Each random point gives one linear equation for the slices' exponents.
+    # Each test point is x times random factors. Its products x_i ∂f/∂x_i give one equation for the slices' exponents.
     point_count = len(slice_indicators) + _NUM_EXTRA_TEST_POINTS
     factors = np.exp(_LOG_DEVIATION * rng.standard_normal((point_count, flat_x.size)))
-    log_gradients = _logarithmic_gradients(problem, x, factors.astype(trees.real_dtype(x)))
-    equations = np.asarray(log_gradients, np.float64) @ slice_indicators.T
+    point_times_gradient = _logarithmic_gradients(problem, x, factors.astype(trees.real_dtype(x)))
+    equations = np.asarray(point_times_gradient, np.float64) @ slice_indicators.T
+    slice_exponents = _solve_homogeneous_system(equations)
+    parameter_exponents = slice_exponents @ slice_indicators  # one vector a in each row
 
-    exponents = _solve_homogeneous_system(equations) @ slice_indicators
+    # Different solutions can give the same a. For example, +1 on all rows and −1 on all columns gives a = 0. So reduce
+    # the vectors a to an orthonormal basis.
+    _, singular_values, right_vectors = np.linalg.svd(parameter_exponents, full_matrices=False)
+    exponent_basis = right_vectors[singular_values > _MIN_EXPONENT]
 
-    # Some solutions add to an array's rows what they take from its columns, and so change nothing. Drop them. The
-    # direction of a rescaling is its derivative at α = 1, which is a_i x_i.
-    _, singular_values, independent_exponents = np.linalg.svd(exponents, full_matrices=False)
-    return independent_exponents[singular_values > _MIN_EXPONENT] * flat_x
+    # The direction of a rescaling is its derivative at α = 1, which is a_i x_i.
+    return exponent_basis * flat_x
 
 
 def _solve_homogeneous_system(equations: np.ndarray) -> np.ndarray:
@@ -141,33 +148,36 @@ def name_unused_slices(x: PyTree, unused: np.ndarray) -> list[str]:
 def find_rotation_directions(
     flat: Float[np.ndarray, " n"], free: Float[np.ndarray, "r n"], rises: Callable[[np.ndarray], np.ndarray]
 ) -> Float[np.ndarray, "s n"]:
-    """Find the directions, as orthonormal rows, in which the point can turn on a circle without changing the objective.
+    """Find the tangents of rotations of the point that leave the objective constant, as orthonormal rows.
 
-    With weight decay, two parallel units can trade their weights in this way.
+    For example, two parallel units under weight decay can trade weight as long as their total squared norm is fixed.
 
     **Arguments:**
-    - `flat`: the point as a vector.
-    - `free`: orthonormal rows along which the objective has no curvature.
-    - `rises`: maps rows of steps to the objective's increase after each, with 0 where that is rounding error.
+    - `flat`: the flattened point.
+    - `free`: an orthonormal basis of the Hessian's null space, as rows.
+    - `rises`: a function that takes steps as rows, and returns the increase of the objective after each step. An
+      increase within the rounding error is returned as 0.
     """
-    # Group the coordinates that the directions without curvature couple to each other.
-    projector = free.T @ free
+    point, null_basis, compute_increases = flat, free, rises
+
+    # Two coordinates belong to the same group if the projector on the null space couples them.
+    projector = null_basis.T @ null_basis
     group_count, groups = connected_components(csr_array(np.abs(projector) > _MIN_COUPLING))
 
-    directions = [np.zeros((0, flat.size))]
+    directions = [np.zeros((0, point.size))]
     for group in range(group_count):
         in_group = groups == group
-        group_weights = np.where(in_group, flat, 0)
+        point_in_group = np.where(in_group, point, 0)
 
-        # The trace counts the directions without curvature in this group. It is an integer but for rounding.
-        direction_count = np.trace(projector[np.ix_(in_group, in_group)])
-        if direction_count < 0.5 or not group_weights.any():
+        # The trace of a projector is its rank, here the dimension of the null space within the group.
+        null_dimension = np.trace(projector[np.ix_(in_group, in_group)])
+        if null_dimension < _ZERO_ONE_THRESHOLD or not point_in_group.any():
             continue
 
-        # The group's flat directions have the singular value 1, and all others 0.
-        _, singular_values, tangents = np.linalg.svd(free * in_group, full_matrices=False)
-        for tangent in tangents[singular_values > 0.5]:
-            if _is_constant_on_circle(group_weights, tangent, rises):
+        # The null directions within the group have the singular value 1, and all others 0.
+        _, singular_values, tangents = np.linalg.svd(null_basis * in_group, full_matrices=False)
+        for tangent in tangents[singular_values > _ZERO_ONE_THRESHOLD]:
+            if _is_constant_on_circle(point_in_group, tangent, compute_increases):
                 directions.append(tangent[None])
     return np.concatenate(directions)
 

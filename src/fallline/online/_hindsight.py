@@ -31,8 +31,8 @@ _CURVATURE_DECAY = 0.9  # after an accepted step, so that the step size can grow
 
 # The Frank–Wolfe gap, relative to the smaller of the regret and the loss, at which the search stops; and up to which
 # its result is reported as exact.
-_TARGET_GAP = 1e-3
-_MAX_GAP_REPORTED_EXACT = 0.01
+_RELATIVE_TOLERANCE = 1e-3
+_NEGLIGIBLE_RELATIVE_ERROR = 0.01
 
 _MAX_NEWTON_STEPS = 10
 _MAX_HESSIAN_SIZE = 500  # coordinates, since each Newton step diagonalizes a dense Hessian
@@ -59,34 +59,35 @@ def measure_regret(
     first_point = jax.tree.map(lambda stacked: np.asarray(stacked)[0], points)
     mean_point = jax.tree.map(_mean_over_rounds, points)
 
-    # Search for the best fixed point by projected gradients, from the mean of the played points.
-    hindsight = _search_best_fixed_point(problem, feasible_set, mean_point, first_point, losses)
+    # Search for the best fixed point by projected gradients, from the mean of the played points. The search also
+    # evaluates the learner's first point in every round, for comparison.
+    search = _search_best_fixed_point(problem, feasible_set, mean_point, first_point, losses)
 
     # If the search has not converged, Newton steps give it a better start.
     is_stationary = False
-    if not hindsight.has_converged and trees.flat_size(first_point) <= _MAX_HESSIAN_SIZE:
-        refined_point, is_stationary = _refine_by_newton(problem, feasible_set, hindsight.best_point)
-        hindsight = _search_best_fixed_point(problem, feasible_set, refined_point, first_point, losses)
+    if not search.has_converged and trees.flat_size(first_point) <= _MAX_HESSIAN_SIZE:
+        refined_point, is_stationary = _refine_by_newton(problem, feasible_set, search.best_point)
+        search = _search_best_fixed_point(problem, feasible_set, refined_point, first_point, losses)
 
     learner_losses = np.asarray(losses, np.float64)
-    best_losses = np.asarray(hindsight.best_losses, np.float64)
-    initial_losses = np.asarray(hindsight.initial_losses, np.float64)
+    best_losses = np.asarray(search.best_losses, np.float64)
+    initial_losses = np.asarray(search.initial_losses, np.float64)
     is_finite = np.isfinite(learner_losses) & np.isfinite(best_losses)
     regret = float(np.sum(learner_losses[is_finite] - best_losses[is_finite]))
 
     # The gap bounds how far the total loss of the best point found is above the true minimum.
-    gap = float(hindsight.optimality_gap)
+    gap = float(search.optimality_gap)
     best_total = abs(float(np.sum(best_losses[is_finite])))
-    has_small_gap = gap <= _MAX_GAP_REPORTED_EXACT * min(abs(regret), best_total)
+    has_small_gap = gap <= _NEGLIGIBLE_RELATIVE_ERROR * min(abs(regret), best_total)
 
     # The point found cannot be the minimum if the learner's first point is clearly better.
     excess_over_first_point = np.sum(best_losses[is_finite] - initial_losses[is_finite])
-    loses_to_first_point = excess_over_first_point > _MAX_GAP_REPORTED_EXACT * best_total
+    loses_to_first_point = excess_over_first_point > _NEGLIGIBLE_RELATIVE_ERROR * best_total
     return Regret(
         value=regret,
         upper_bound=regret + gap if is_finite.all() else math.inf,
         is_exact=(is_stationary or has_small_gap) and not loses_to_first_point,
-        best_point=hindsight.best_point,
+        best_point=search.best_point,
         best_losses=best_losses,
         initial_losses=initial_losses,
     )
@@ -128,7 +129,9 @@ def _refine_by_newton(problem: Problem, feasible_set: FeasibleSet, x: PyTree) ->
     negligible decrease there.
     """
     flat_start = np.asarray(trees.flatten(x))
-    point, value, gradient, hessian = _project_and_differentiate(problem, feasible_set, x, flat_start)
+
+    # `like` supplies only the pytree structure for the flat vector.
+    point, value, gradient, hessian = _project_and_differentiate(problem, feasible_set, like=x, flat=flat_start)
     eps = float(jnp.finfo(value.dtype).eps)
     relative_rounding = 10 * eps  # the relative error of a sum of a few terms
 
@@ -145,19 +148,22 @@ def _refine_by_newton(problem: Problem, feasible_set: FeasibleSet, x: PyTree) ->
         step, null_space_gradient = _newton_step(g, H, scales, eps)
         predicted_decrease = -g @ step
 
-        # The step ignores the numerical null space of H, so the gradient must be negligible in that space.
-        is_reliable = null_space_gradient <= relative_rounding * np.sqrt(abs(value))
+        # The step ignores the numerical null space of H, so the gradient must be negligible in that space. For a sum of
+        # squares, the gradient divided by `scales` has the order of magnitude √loss.
+        is_prediction_complete = null_space_gradient <= relative_rounding * np.sqrt(abs(value))
 
-        # Rounding the point alone changes the loss by about this much.
+        # Near a minimum, rounding the point by δ changes the loss by about Σ Hᵢᵢ δᵢ².
         loss_resolution = (relative_rounding * np.linalg.norm(scales * flat_point)) ** 2
-        if is_reliable and abs(predicted_decrease) <= loss_resolution:
+        if is_prediction_complete and abs(predicted_decrease) <= loss_resolution:
             return point, True
 
         flat_trial = (flat_point + step).astype(value.dtype)
-        trial, trial_value, gradient, hessian = _project_and_differentiate(problem, feasible_set, point, flat_trial)
+        trial, trial_value, gradient, hessian = _project_and_differentiate(
+            problem, feasible_set, like=point, flat=flat_trial
+        )
         has_decreased = trial_value < value
         if not has_decreased:
-            is_stationary = is_reliable and predicted_decrease <= _TARGET_GAP * abs(value)
+            is_stationary = is_prediction_complete and predicted_decrease <= _RELATIVE_TOLERANCE * abs(value)
             return point, bool(is_stationary)
         point, value = trial, trial_value
     return point, False
@@ -209,20 +215,20 @@ def _minimize_mean_loss(
 ) -> _AcceleratedSearchState:
     """Minimize the mean loss over the set `feasible_set` by accelerated projected gradients, starting from `x`.
 
-    The search stops when its error is small beside both the minimum and the regret of a learner whose mean loss is
-    `learner_loss`.
+    The minimum is needed for the mean regret of an online learner, which is `learner_loss` − minimum. So the search
+    stops when its error is small relative to both the minimum and that regret.
     """
     # The Frank–Wolfe gap bounds how far a convex loss is above its minimum over the set.
     _, gradient = jax.value_and_grad(problem.value)(x)
     gap = _frank_wolfe_gap(feasible_set, x, gradient)
 
-    # The step size is 1 / curvature. Begin with the curvature of a parabola that has this gradient and falls by about
-    # the gap.
+    # The step size is 1 / curvature. A step then lowers the loss by about ‖gradient‖² / curvature. Choose the first
+    # curvature so that this decrease equals the gap.
     curvature = trees.norm(gradient) ** 2 / jnp.where(gap > 0, gap, 1)
     initial = _AcceleratedSearchState(
         x=x,
         extrapolated=x,
-        momentum=jnp.ones_like(learner_loss),
+        momentum=jnp.ones_like(learner_loss),  # Nesterov's sequence t begins at 1, in the dtype of the loss
         curvature=curvature,
         frank_wolfe_gap=gap,
         has_converged=gap <= 0,
@@ -242,13 +248,16 @@ def _try_accelerated_step(
 ) -> _AcceleratedSearchState:
     """Try a step of Nesterov's projected gradient method on the mean loss, within the set `feasible_set`.
 
-    The step goes from the extrapolated point, with the step size 1 / `search.curvature`. If it is too long, the search
-    stays and doubles the curvature; otherwise it lowers the curvature a little. The search has converged when its
-    Frank–Wolfe gap is small beside the loss and beside the mean regret of a learner with the mean loss `learner_loss`.
+    The step size is 1 / `search.curvature`. A step that is too long is rejected, and the curvature doubles. After an
+    accepted step, the curvature shrinks a little.
+
+    The minimum is needed for an online learner's mean regret, which is `learner_loss` − minimum. The search has
+    converged when its error bound, the Frank–Wolfe gap, is small relative to both the loss and that regret.
     """
     value_and_gradient = jax.value_and_grad(problem.value)
     _, extrapolated_gradient = value_and_gradient(search.extrapolated)
-    x = Euclidean().step(search.extrapolated, extrapolated_gradient, 1 / search.curvature, feasible_set)
+    take_projected_step = Euclidean().step
+    x = take_projected_step(search.extrapolated, extrapolated_gradient, 1 / search.curvature, feasible_set)
     value, gradient = value_and_gradient(x)
 
     # Accept the step if the curvature along it is at most half the assumed one. For convex losses this implies the
@@ -259,10 +268,13 @@ def _try_accelerated_step(
     is_accepted &= jnp.isfinite(value)
 
     # Restart without momentum if the iterates move against the gradient step.
-    restarts = _dot(step, _subtract(x, search.x)) < 0
-    grown_momentum = (1 + jnp.sqrt(1 + 4 * search.momentum**2)) / 2
-    momentum = jnp.where(restarts, 1.0, grown_momentum).astype(learner_loss.dtype)
-    beta = jnp.where(restarts, 0, (search.momentum - 1) / momentum)
+    should_restart = _dot(step, _subtract(x, search.x)) < 0
+
+    # Nesterov's sequence t determines the weight of the extrapolation. The state stores t as `momentum`.
+    t = search.momentum
+    grown_t = (1 + jnp.sqrt(1 + 4 * t**2)) / 2
+    next_t = jnp.where(should_restart, 1.0, grown_t).astype(learner_loss.dtype)
+    beta = jnp.where(should_restart, 0, (t - 1) / next_t)
     extrapolated = jax.tree.map(lambda new, old: (new + beta * (new - old)).astype(new.dtype), x, search.x)
 
     gap = _frank_wolfe_gap(feasible_set, x, gradient)
@@ -270,10 +282,10 @@ def _try_accelerated_step(
     accepted = _AcceleratedSearchState(
         x=x,
         extrapolated=extrapolated,
-        momentum=momentum,
+        momentum=next_t,
         curvature=_CURVATURE_DECAY * search.curvature,
         frank_wolfe_gap=gap,
-        has_converged=gap <= _TARGET_GAP * jnp.minimum(jnp.abs(mean_regret), jnp.abs(value)),
+        has_converged=gap <= _RELATIVE_TOLERANCE * jnp.minimum(jnp.abs(mean_regret), jnp.abs(value)),
         steps=search.steps + 1,
     )
     rejected = search._replace(curvature=2 * search.curvature, steps=search.steps + 1)

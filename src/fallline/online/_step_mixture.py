@@ -93,6 +93,8 @@ def play_mixture_round(
     def update_expert(state: OptimisticOMDState, x: PyTree, is_optimistic: Array) -> tuple[OptimisticOMDState, Array]:
         """Update one expert from the gradient at its own point `x`. Return its new state and its loss."""
         loss, gradient = compute_row_loss_and_gradient(problem, x, row)
+
+        # The hint predicts the next gradient: this gradient for an optimistic expert, and 0 for the others.
         hint = jax.tree.map(lambda leaf: is_optimistic * leaf, gradient)
         return learner.update(state, gradient, hint), loss
 
@@ -101,26 +103,26 @@ def play_mixture_round(
     x, expert_points = average_expert_points(learner, mixture)
     stepped_experts, losses = jax.vmap(update_expert)(mixture.experts, expert_points, indices == 0)
 
-    # An expert's step size shrinks as its variation grows, which is the sum of its hints' squared errors. The experts
-    # with odd indices let that sum decay, so that their steps stop shrinking and can follow a drift.
+    # An expert's variation is the sum Σ ‖gradient − hint‖², and its step size shrinks as that sum grows. The experts
+    # with odd indices let the sum decay, so that their steps stop shrinking and can follow a drift.
     decay = jnp.where(indices % 2 == 1, 1 - 1 / _FORGETTING_WINDOW_ROUNDS, 1)
     decayed_variation = decay * stepped_experts.rounds.variation
     experts = eqx.tree_at(lambda state: state.rounds.variation, stepped_experts, decayed_variation)
 
-    # An expert skips the round if its loss or its gradient is not finite.
-    has_learned = experts.rounds.skipped == mixture.experts.rounds.skipped
-    excess_losses = _compute_excess_losses(losses, has_learned)
+    # An expert skips a round whose loss or gradient is not finite, and then increments its count of skipped rounds.
+    has_skipped = experts.rounds.skipped > mixture.experts.rounds.skipped
+    excess_losses = _subtract_best_loss(losses, is_valid=~has_skipped)
     cumulative_losses = mixture.losses + excess_losses
     next_mixture = Mixture(
         experts=experts,
         losses=cumulative_losses - jnp.min(cumulative_losses),
         gap=mixture.gap + _mixability_gap(mixture, excess_losses),
-        skipped=mixture.skipped + ~has_learned.any(),
+        skipped=mixture.skipped + has_skipped.all(),  # counts the rounds that every expert has skipped
     )
     return trees.cast_like(next_mixture, mixture), (x, row_loss(problem, x, row))
 
 
-def _compute_excess_losses(losses: Array, is_valid: Array) -> Array:
+def _subtract_best_loss(losses: Array, is_valid: Array) -> Array:
     """Subtract the lowest valid loss from each expert's loss. An invalid loss counts as the highest valid loss."""
     best_loss = jnp.min(losses, where=is_valid, initial=jnp.inf)
     valid_excesses = jnp.where(is_valid, losses - best_loss, 0)

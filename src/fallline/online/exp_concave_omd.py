@@ -75,21 +75,25 @@ class ExpConcaveOMD(Learner):
         the exp-concavity of the losses.
         """
         max_gradient_norm = rounds.largest
-        loss_range = 4 * max_gradient_norm * rounds.diameter
-        beta = jnp.minimum(1 / jnp.where(loss_range > 0, loss_range, 1), self.exp_concavity) / 2
+        four_gd = 4 * max_gradient_norm * rounds.diameter
+        safe_four_gd = jnp.where(four_gd > 0, four_gd, 1)  # G is 0 until a nonzero gradient arrives
+        beta = jnp.minimum(1 / safe_four_gd, self.exp_concavity) / 2
 
         # The state holds the eigendecomposition of Σ ggᵀ, and H has the same eigenvectors.
-        eigenvalues = 1 + beta / 2 * (max_gradient_norm**2 + state.values)
-        eigenvectors = state.vectors
+        outer_product_eigenvalues, eigenvectors = state.values, state.vectors
+        eigenvalues = 1 + beta / 2 * (max_gradient_norm**2 + outer_product_eigenvalues)
         direction = eigenvectors @ ((trees.flatten(gradient) @ eigenvectors) / eigenvalues)
         unprojected = trees.flatten(state.center) - direction
 
-        def project_flat(x: Array) -> Array:
-            """Project a flat vector onto the set in the Euclidean norm. The projection ignores its step size 1."""
-            return trees.flatten(self.within(trees.unflatten(x, gradient), 1.0))
+        def to_pytree(flat: Array) -> PyTree:
+            """Give a flat vector the structure of a point, which is also the structure of the gradient."""
+            return trees.unflatten(flat, gradient)
+
+        def project_flat(flat: Array) -> Array:
+            return trees.flatten(self._project(to_pytree(flat)))
 
         projected = project_in_matrix_norm(project_flat, unprojected, eigenvalues, eigenvectors)
-        return trees.unflatten(projected, gradient)
+        return to_pytree(projected)
 
 
 def project_in_matrix_norm(

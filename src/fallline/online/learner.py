@@ -86,7 +86,8 @@ class Learner(eqx.Module):
     def init(self, x0: PyTree) -> PyTree:
         """Check the first point, and build the state before the first round.
 
-        **Arguments:** `x0` — the first point, floating arrays; one outside the set is projected onto it.
+        **Arguments:** `x0` — the first point, a floating-point array or a pytree of them. If `x0` lies outside the
+        learner's feasible set, it is projected onto that set.
 
         **Raises:** `InputError` where `x0` cannot be used, or does not fit the set.
         """
@@ -95,8 +96,7 @@ class Learner(eqx.Module):
             raise InputError("x0", got="complex entries", expected="real ones")
 
         try:
-            # A set projects when it is called as a proximal operator, and ignores the step size.
-            projected = self.within(x, 1.0)
+            projected = self._project(x)
         except InputError:
             raise
         except (ValueError, TypeError):
@@ -105,8 +105,16 @@ class Learner(eqx.Module):
                 "x0", got=shapes, expected=f"a point of the shape of the set, {type(self.within).__name__}"
             ) from None
 
-        # Weak types would change within a compiled loop, so they are removed.
-        return trees.drop_weak_types(self.begin(projected))
+        # Each learner builds its own kind of state in `begin`. JAX's weak types would change within a compiled loop.
+        state = self.begin(projected)
+        return trees.drop_weak_types(state)
+
+    def _project(self, x: PyTree) -> PyTree:
+        """Project a point onto the learner's feasible set, in the Euclidean norm."""
+        # A set is called like a proximal operator. The projection does not depend on the operator's step size.
+        feasible_set = self.within
+        unused_step_size = 1.0
+        return feasible_set(x, unused_step_size)
 
     def begin(self, x: PyTree) -> PyTree:
         """Build the initial state at a point of the set."""

@@ -61,20 +61,22 @@ class MovingTargetOMD(Learner):
     def begin(self, x: PyTree) -> MovingTargetState:
         """Build the initial state, in which all experts are at the point `x` and have no losses.
 
-        Each expert has a center from which its steps begin, its point of this round, and that of the `last` round.
-        `left` counts the rounds until the first restart.
+        The experts are copies of the method with different step sizes. Their step sizes are tuned for `self.horizon`
+        rounds. After that many rounds, the method restarts with twice the horizon.
         """
-        rounds = Rounds.begin(x, self.within, self.gradient_bound)
+        feasible_set = self.within
+        gradient_statistics = Rounds.begin(x, feasible_set, self.gradient_bound)
+        dtype = trees.real_dtype(x)
         points = _copy_for_experts(x)
-        horizon = jnp.asarray(self.horizon, rounds.variation.dtype)
+        horizon = jnp.asarray(self.horizon, dtype)
         return MovingTargetState(
-            centers=points,
-            points=points,
-            last=points,
+            centers=points,  # the points from which the experts' steps begin
+            points=points,  # the experts' points in this round
+            last=points,  # their points in the previous round
             losses=jnp.zeros(_NUM_EXPERTS, horizon.dtype),
             horizon=horizon,
-            left=horizon,
-            rounds=rounds,
+            left=horizon,  # the rounds that are left until the restart
+            rounds=gradient_statistics,
         )
 
     def play(self, state: MovingTargetState) -> PyTree:
@@ -96,14 +98,17 @@ class MovingTargetOMD(Learner):
 
         At the end of the horizon, all experts restart from the point just played, and the horizon doubles.
         """
-        is_last_round = state.left <= 1
+        rounds_left = state.left
+        is_last_round = rounds_left <= 1
+        old_statistics = state.rounds  # statistics of the gradients so far, which determine the step sizes
 
         def select(*, on_restart: PyTree, otherwise: PyTree) -> PyTree:
             return jax.tree.map(lambda a, b: jnp.where(is_last_round, a, b), on_restart, otherwise)
 
-        # The step sizes need a bound on the gradients. If there is none yet, `hearing` takes this gradient's norm.
+        # The step sizes need a bound on the gradients. If there is no bound yet, use the norm of this gradient.
+        statistics_with_bound = old_statistics.hearing(gradient)
+
         restart_points = _copy_for_experts(self.play(state))
-        statistics_with_bound = state.rounds.hearing(gradient)
         stepped_centers = self._take_expert_steps(state.centers, gradient, state.horizon, statistics_with_bound)
         centers = select(on_restart=restart_points, otherwise=stepped_centers)
         previous_points = select(on_restart=restart_points, otherwise=state.points)
@@ -111,20 +116,18 @@ class MovingTargetOMD(Learner):
         total_losses = state.losses + self._expert_losses(state, gradient)
         losses = select(on_restart=jnp.zeros_like(state.losses), otherwise=total_losses)
 
-        # Add this gradient to the statistics. A restart clears the variation, the sum of the hints' squared errors.
-        updated_statistics = state.rounds.after(gradient, hint)
-        variation = select(on_restart=0.0, otherwise=updated_statistics.variation)
-        statistics = eqx.tree_at(lambda rounds: rounds.variation, updated_statistics, variation)
+        new_statistics = _update_gradient_statistics(old_statistics, gradient, hint, is_restart=is_last_round)
 
         horizon = select(on_restart=2 * state.horizon, otherwise=state.horizon)
+        next_rounds_left = select(on_restart=2 * state.horizon, otherwise=rounds_left - 1)
         return MovingTargetState(
             centers=centers,
-            points=self._take_expert_steps(centers, hint, horizon, statistics),
+            points=self._take_expert_steps(centers, hint, horizon, new_statistics),
             last=previous_points,
             losses=losses,
             horizon=horizon,
-            left=select(on_restart=2 * state.horizon, otherwise=state.left - 1),
-            rounds=statistics,
+            left=next_rounds_left,
+            rounds=new_statistics,
         )
 
     def _take_expert_steps(self, centers: PyTree, gradient: PyTree, horizon: Array, rounds: Rounds) -> PyTree:
@@ -151,3 +154,13 @@ class MovingTargetOMD(Learner):
 
 def _copy_for_experts(x: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: jnp.broadcast_to(leaf, (_NUM_EXPERTS, *leaf.shape)), x)
+
+
+def _update_gradient_statistics(statistics: Rounds, gradient: PyTree, hint: PyTree, *, is_restart: Array) -> Rounds:
+    """Add this round's `gradient` to the statistics, and store the `hint`, which predicts the next gradient.
+
+    A restart clears the variation, which is the sum of the squared errors of all earlier hints.
+    """
+    updated = statistics.after(gradient, hint)
+    variation = jnp.where(is_restart, 0.0, updated.variation)
+    return eqx.tree_at(lambda fields: fields.variation, updated, variation)

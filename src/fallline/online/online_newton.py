@@ -49,36 +49,42 @@ def play_newton_round(
 
         m(y) = (2f + ⟨g, y − p⟩)² / (4f).
 
-    The next point minimizes the sum of all models so far within the `ball`. This is a least-squares problem in y − x,
-    where `x` is the first point of the run. The state stores the triangular QR factor of that problem.
+    The next point minimizes the sum of all models so far within the `ball`. With r = √(2f) and the run's first point
+    x₀, which is the argument `x`, each model is a squared linear residual:
+
+        m(y) = ½ (⟨g, y − x₀⟩ − b)² / r²,    b = ⟨g, p − x₀⟩ − r².
+
+    So the sum is a least-squares problem with a row [g, b] / r for each round. The state stores its triangular factor.
 
     Return the next state, and the pair of the played point and its loss.
     """
-    point, factor, model_count, skipped = state
+    played_point, factor, model_count, skipped = state
     first_point = trees.flatten(x)
 
     def compute_loss(flat_point: Array) -> Array:
         return row_loss(problem, trees.unflatten(flat_point, x), row)
 
-    loss, gradient = jax.value_and_grad(compute_loss)(point)
+    loss, gradient = jax.value_and_grad(compute_loss)(played_point)
 
     # The new model is one more row of the least-squares problem, with its right-hand side in the last column.
-    residual = jnp.sqrt(2 * loss).astype(first_point.dtype)
-    right_side = gradient @ (point - first_point) - residual**2
-    model_row = jnp.append(gradient, right_side) / residual
+    r = jnp.sqrt(2 * loss).astype(first_point.dtype)
+    b = gradient @ (played_point - first_point) - r**2
+    model_row = jnp.append(gradient, b) / r
     new_factor = _triangularize(jnp.vstack([factor, model_row]))
     new_point = _minimize_quadratic_models(new_factor, model_count + 1, ball, x)
 
-    # A loss of 0 gives no model, and leaves the state unchanged.
-    is_usable = (loss > 0) & jnp.isfinite(new_point).all()
+    # The model needs a positive loss and a finite result. Otherwise the state stays unchanged.
+    has_new_model = (loss > 0) & jnp.isfinite(new_point).all()
+
+    # Only a loss or a gradient that is not finite counts as a skipped round. A loss of 0 is no error.
     is_skipped = ~(jnp.isfinite(loss) & jnp.isfinite(gradient).all())
     next_state = (
-        jnp.where(is_usable, new_point, point),
-        jnp.where(is_usable, new_factor, factor),
-        jnp.where(is_usable, model_count + 1, model_count),
+        jnp.where(has_new_model, new_point, played_point),
+        jnp.where(has_new_model, new_factor, factor),
+        jnp.where(has_new_model, model_count + 1, model_count),
         skipped + is_skipped,
     )
-    return next_state, (trees.unflatten(point, x), loss)
+    return next_state, (trees.unflatten(played_point, x), loss)
 
 
 def _triangularize(system: Float[Array, "rows d+1"]) -> Float[Array, "d d+1"]:
@@ -89,17 +95,22 @@ def _triangularize(system: Float[Array, "rows d+1"]) -> Float[Array, "d d+1"]:
 def _minimize_quadratic_models(
     factor: Float[Array, "d d+1"], num_models: Array, ball: Ball, x: PyTree
 ) -> Float[Array, " d"]:
-    """Find the flat point y of the ball that minimizes ‖R (y − x) − b‖², plus a damping toward the first point `x`.
+    """Solve a damped linear least-squares problem within a ball, and return the solution y as a flat vector.
 
-    `factor` is [R, b], the triangular form of `num_models` quadratic models.
+        minimize ‖R (y − x) − b‖² + ‖D (y − x)‖²
+
+    `factor` is [R, b], the triangular QR factor of a matrix with `num_models` rows, one for each round so far. The
+    diagonal damping D pulls y toward `x`, which is the first point of the run.
     """
     first_point = trees.flatten(x)
     size = len(first_point)
 
-    # The damping is relative to each column's root mean square, and halves whenever `size` more models have come.
+    # The damping of a coordinate is its column's root mean square, times a decay that halves every `size` rounds.
     column_norms = jnp.linalg.norm(factor[:, :-1], axis=0)
-    relative_damping = 0.5 ** (num_models / size) / jnp.sqrt(num_models)
-    relative_damping = jnp.maximum(relative_damping, jnp.finfo(first_point.dtype).eps)
+    decay = 0.5 ** (num_models / size)
+    damping_per_norm = decay / jnp.sqrt(num_models)  # norm / √rows is the root mean square
+    relative_damping = jnp.maximum(damping_per_norm, jnp.finfo(first_point.dtype).eps)
+
     # A coordinate on which no loss has depended gets a strong damping, and stays where it is.
     damping = jnp.where(column_norms > 0, relative_damping * column_norms, jnp.max(column_norms))
 

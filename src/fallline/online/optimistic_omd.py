@@ -117,14 +117,14 @@ def optimistic_omd(
     alternate `x = learner.play(state)` and `state = learner.update(state, gradient)`.
 
     **Arguments:**
-    - `within`: the set of the points, a `Ball`, `Box` or `Simplex` of `fallline.parts.prox`; or its diameter D alone,
-      for a ball around 0.
-    - `gradient_bound`: G, a bound on the norm of the gradients; measured on the way if not given.
+    - `within`: the feasible set, which is a `Ball`, `Box` or `Simplex` of `fallline.parts.prox`. A number D stands for
+      the ball of diameter D around 0.
+    - `gradient_bound`: G, a bound on the norm of the gradients; by default the largest norm seen so far.
     - `smoothness`: the Lipschitz constant L of the gradients; 0 if it is not known.
     - `strong_convexity`, `exp_concavity`: the positive constant λ or α, if the losses have that property.
-    - `moving`: whether the best point moves, so that no fixed one is good.
-    - `horizon`: with `moving`, the number of rounds if it is known; after them the method starts again for twice as
-      many. The other cases need none.
+    - `moving`: whether the optimum drifts over time, so that the learner should track it.
+    - `horizon`: the expected number of rounds, which is used only with `moving`. After that many rounds, the method
+      restarts with twice the horizon.
 
     **Returns:** a `Learner`.
 
@@ -156,17 +156,18 @@ def optimistic_omd(
     check_count("horizon", horizon, 1)
 
     # Each of these arguments selects a method of its own.
-    selectors = {"strong_convexity": strong_convexity, "exp_concavity": exp_concavity, "moving": moving or None}
-    selected = [name for name, value in selectors.items() if value is not None]
+    selectors = {"strong_convexity": strong_convexity, "exp_concavity": exp_concavity}
+    selected = {name: value for name, value in selectors.items() if value is not None}
+    if moving:
+        selected["moving"] = moving
     if len(selected) > 1:
-        first, second = selected[:2]
-        raise InputError(second, got=selectors[second], expected=f"nothing beside {first}: these are different methods")
-    warn_of_ignored_options(
-        "unless moving=True", horizon=not moving and differs_from_default(horizon, _DEFAULT_HORIZON)
-    )
-    warn_of_ignored_options(
-        "with `exp_concavity`", smoothness=exp_concavity is not None and differs_from_default(smoothness, 0.0)
-    )
+        first, second, *_ = selected
+        raise InputError(second, got=selected[second], expected=f"nothing beside {first}: these are different methods")
+
+    is_horizon_ignored = not moving and differs_from_default(horizon, _DEFAULT_HORIZON)
+    warn_of_ignored_options("unless moving=True", horizon=is_horizon_ignored)
+    is_smoothness_ignored = exp_concavity is not None and differs_from_default(smoothness, 0.0)
+    warn_of_ignored_options("with `exp_concavity`", smoothness=is_smoothness_ignored)
 
     if moving:
         return MovingTargetOMD(within, gradient_bound, smoothness, horizon)

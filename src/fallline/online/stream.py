@@ -171,30 +171,42 @@ def play_stream(
       may be only a local minimum.
     - `x0`: the first point, a floating array or a pytree of them.
     - `data`: a pytree of arrays with one leading axis, the rounds.
-    - `learner`: a learner such as `optimistic_omd(Ball(2.0))`, or only its set, or the diameter of a ball. A bare set
-      gets a mixture of `optimistic_omd` and 13 copies with shorter steps, so that a generous set does no harm. It gets
-      online Newton steps instead (`fallline.online.online_newton`) if it is a ball, the columns of the data differ in
-      scale or lie far from 0, the losses are not negative, and there are at most 100 coordinates. Those steps work in
-      any units, but have no bound on the regret and do not follow a moving target.
+    - `learner`: a learner such as `optimistic_omd(Ball(2.0))`, or only a feasible set, or the diameter of a ball.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
+
+    If only a set is given, the default learner is a weighted mixture of `optimistic_omd` and 13 copies of it with
+    shorter steps. The shorter steps help if the set is much larger than necessary.
+
+    Online Newton steps (`fallline.online.online_newton`) replace that mixture if all of the following hold:
+    - The set is a ball, and there are at most 100 coordinates.
+    - The columns of the data differ in scale, or lie far from 0.
+    - The losses are not negative.
+
+    The Newton steps do not depend on the scaling of the data. But they have no bound on the regret, and do not track an
+    optimum that drifts.
+
+    **Returns:** a `Played`, which holds the played points, their losses, and the regret.
 
     **Raises:** `InputError` where an argument cannot be used.
     """
     check_options(options, WatchOptions)
 
-    # A bare set gets the default learner, for which `optimistic_omd` supplies the basic steps.
-    is_bare_set = not isinstance(learner, Learner)
-    if not isinstance(learner, Learner):
+    # The default learner is built from the steps of `optimistic_omd`.
+    if isinstance(learner, Learner):
+        uses_default_learner = False
+    else:
+        uses_default_learner = True
         learner = optimistic_omd(as_bounded_set(learner, "learner"))
+    feasible_set = learner.within
     x, rebuild = inputs.split_parameters(x0)
     problem = _trace_row_losses(loss, data, x, rebuild)
 
     @functools.cache
     def inspect_columns() -> Causes:
         """Find badly scaled or otherwise troublesome columns. This reads the data, so it runs only if needed."""
-        return causes_in([data], inputs.as_unrounded_arrays, trees.real_dtype(x))
+        return causes_in(parts=[data], convert=inputs.as_unrounded_arrays, dtype=trees.real_dtype(x))
 
-    if is_bare_set:
+    if uses_default_learner:
         state, points, losses = _play_default_learner(problem, learner, x, inspect_columns)
     else:
         play_round = Partial(_play_round, problem, learner)
@@ -204,7 +216,7 @@ def play_stream(
     if len(losses) < problem.size:
         played_rows = jax.tree.map(lambda column: column[: len(losses)], problem.data)
         problem = _trace_row_losses(loss, played_rows, x, rebuild)
-    regret = measure_regret(problem, learner.within, points, losses)
+    regret = measure_regret(problem, feasible_set, points, losses)
 
     result = Played(
         points=points,
@@ -224,7 +236,8 @@ def play_stream(
     if result.success and result.is_exact:
         return result
     causes = inspect_columns()
-    return dataclasses.replace(result, causes=(*causes.lasting, *causes.of_units))
+    not_cured_by_rescaling, cured_by_rescaling = causes.lasting, causes.of_units
+    return dataclasses.replace(result, causes=(*not_cured_by_rescaling, *cured_by_rescaling))
 
 
 def _trace_row_losses(
@@ -252,21 +265,31 @@ def _play_default_learner(
 
 
 def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree) -> PlayedRounds | None:
-    """Play the stream by online Newton steps in the learner's ball. Return None if a loss turns out to be negative.
+    """Play the stream by online Newton steps within the ball that is the feasible set of `learner`.
 
-    The returned state is an initial state of `learner` at the last point, from which the user can go on.
+    The Newton steps model each loss as a square, so they need losses that are not negative. If a loss is negative,
+    return None, so that the caller can start again with another method.
+
+    Otherwise return a state, the played points, and their losses. The state is a fresh state of `learner` that starts
+    where the Newton steps have ended, so that the user can continue from there.
     """
+    ball = learner.within
+
+    # Initializing the learner checks `x`, and projects it onto the ball.
     first_point = learner.play(learner.init(x))
-    play_round = Partial(play_newton_round, problem, learner.within, first_point)
+    play_round = Partial(play_newton_round, problem, ball, first_point)
     newton_state, points, losses = _play_in_chunks(
         problem, play_round, init_newton_state(first_point), x, is_costly=True
     )
-    if np.any(np.asarray(losses) < 0) and not is_stop_requested():
+
+    # A run that the user has stopped must not start again, so it keeps its result.
+    has_negative_loss = np.any(np.asarray(losses) < 0)
+    if has_negative_loss and not is_stop_requested():
         return None
 
-    flat_point, _, _, skipped = newton_state
-    state = learner.init(trees.unflatten(flat_point, x))
-    state = eqx.tree_at(lambda state: state.rounds.skipped, state, skipped)
+    last_point, _factor, _model_count, skipped_rounds = newton_state
+    fresh_state = learner.init(trees.unflatten(last_point, x))
+    state = eqx.tree_at(lambda state: state.rounds.skipped, fresh_state, skipped_rounds)
     return state, points, losses
 
 
@@ -296,16 +319,25 @@ def _play_in_chunks(
 ) -> PlayedRounds:
     """Play the whole stream in compiled chunks of equal length. Return the last state, all points, and their losses.
 
-    `play_round(state, row)` returns the next state and the pair (point, loss), and `x` has the structure of a point. A
-    short stream uses code that compiles quickly. With `is_costly`, the rounds are compiled to fast code even if they
-    are few.
+    `play_round(state, row)` returns the next state and the pair (point, loss), and `x` has the structure of a point.
+
+    Optimizing the compiled code takes time, which pays off only for a long stream. Set `is_costly` if each round is so
+    expensive that it pays off for a short stream too.
     """
     rounds = problem.size
-    chunk_count = min(math.ceil(rounds / _SHORT_STREAM_ROUNDS), _MAX_CHUNKS)
+
+    # A chunk has at most `_SHORT_STREAM_ROUNDS` rounds, unless that would give too many chunks.
+    wanted_chunk_count = math.ceil(rounds / _SHORT_STREAM_ROUNDS)
+    chunk_count = min(wanted_chunk_count, _MAX_CHUNKS)
     chunk_length = math.ceil(rounds / chunk_count)
-    needs_fast_code = is_costly or rounds > _SHORT_STREAM_ROUNDS
-    play_chunk = _play_chunk_optimized if needs_fast_code else _play_chunk_quick_compile
+    should_optimize = is_costly or rounds > _SHORT_STREAM_ROUNDS
+    play_chunk = _play_chunk_optimized if should_optimize else _play_chunk_quick_compile
     data, play_round = jax.device_put((problem.data, play_round))
+
+    # The loop's progress is (the learner's state, history), and the history is (the points so far, their losses).
+    no_points = jax.tree.map(lambda _: np.empty(0), x)
+    no_losses = np.empty(0)
+    initial_progress = (state, (no_points, no_losses))
 
     def advance(progress: PyTree, end: int) -> PyTree:
         """Play the rounds before `end`, and append their points and losses to the history."""
@@ -317,7 +349,7 @@ def _play_in_chunks(
 
         # The last chunk runs past the end of the stream, so drop the records of its extra rounds.
         records = jax.tree.map(lambda stacked: np.asarray(stacked)[: end - start], records)
-        if start == 0:
+        if start == 0:  # the empty history lacks the shapes and dtypes of the records, so it cannot be concatenated
             return state, records
         return state, jax.tree.map(lambda old, new: np.concatenate([old, new]), history, records)
 
@@ -329,12 +361,14 @@ def _play_in_chunks(
         _, (points, _) = progress
         return _last_row(points)
 
-    # The loop's progress is (the learner's state, (the points so far, their losses)).
-    no_points = jax.tree.map(lambda _: np.empty(0), x)
-    no_losses = np.empty(0)
-    progress = (state, (no_points, no_losses))
     loop = run_host_loop(
-        "play_stream", progress, advance, rounds, chunk=chunk_length, compute_metrics=measure, get_point=last_point
+        "play_stream",
+        initial_progress,
+        advance,
+        rounds,
+        chunk=chunk_length,
+        compute_metrics=measure,
+        get_point=last_point,
     )
 
     state, history = loop.state

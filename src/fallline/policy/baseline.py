@@ -52,7 +52,7 @@ def compute_gae_advantages(
 def count_baseline_features(problem: PolicyProblem, with_fourier_features: bool) -> int:
     """Count the features of the regression. With `with_fourier_features` they include the random Fourier features."""
     fourier_features = _NUM_FOURIER_FEATURES if with_fourier_features else 0
-    return _NUM_TIME_POWERS + 2 * _used_observation_size(problem) + fourier_features
+    return _NUM_TIME_POWERS + 2 * _regression_observation_size(problem) + fourier_features
 
 
 def compute_observation_statistics(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "2 observed"]:
@@ -60,7 +60,7 @@ def compute_observation_statistics(problem: PolicyProblem, episodes: Episodes) -
 
     Advantages that trust the regression need these features: powers of single numbers fit a value function too poorly.
     """
-    observations = _used_observations(problem, episodes)
+    observations = _observations_for_regression(problem, episodes)
     alive = episodes.alive[..., None]
     mean = jnp.mean(observations, (0, 1), where=alive)
     deviation = jnp.std(observations, (0, 1), where=alive)
@@ -100,9 +100,11 @@ def compute_action_weights(
     if gae_lambda is None:
         return _rewards_to_go(problem, episodes) - values
 
-    # The regression leaves out the return of the constant part of the rewards, so add that return back.
+    # If all rewards contain a large constant offset, `_rewards_to_go` and the regression both leave it out. GAE uses
+    # the raw rewards, so the offset's return must be added back to the values.
     discounts = problem.discounts(values.dtype)
-    full_values = values + discounts * problem.baseline(episodes)
+    offset_return = problem.baseline(episodes)
+    full_values = values + discounts * offset_return
 
     # The rewards and the values are discounted from the episode's start already.
     return compute_gae_advantages(
@@ -127,15 +129,17 @@ def _rewards_to_go(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "
     return jax.lax.cumsum(discounts * episodes.rewards, reverse=True) - discounts * problem.baseline(episodes)
 
 
-def _used_observation_size(problem: PolicyProblem) -> int:
+def _regression_observation_size(problem: PolicyProblem) -> int:
     size = math.prod(problem.environment.observation_shape)
     return size if size <= _MAX_OBSERVATION_SIZE else 0
 
 
-def _used_observations(problem: PolicyProblem, episodes: Episodes) -> Float[Array, "horizon episodes observed"]:
+def _observations_for_regression(
+    problem: PolicyProblem, episodes: Episodes
+) -> Float[Array, "horizon episodes observed"]:
     """Flatten the observations, standardized if the policy stored them so. Large ones give an empty last axis."""
     observations = episodes.observations if episodes.notes is None else episodes.notes
-    return observations.reshape(*episodes.rewards.shape, -1)[..., : _used_observation_size(problem)]
+    return observations.reshape(*episodes.rewards.shape, -1)[..., : _regression_observation_size(problem)]
 
 
 def _compute_baseline_features(
@@ -148,7 +152,7 @@ def _compute_baseline_features(
     """
     horizon, episode_count = episodes.rewards.shape
     dtype = episodes.rewards.dtype
-    observations = _used_observations(problem, episodes)
+    observations = _observations_for_regression(problem, episodes)
 
     squashed = jnp.tanh(observations)  # so that the baseline is bounded
     time = jnp.broadcast_to(jnp.linspace(0, 1, horizon, dtype=dtype)[:, None], (horizon, episode_count))
@@ -157,12 +161,15 @@ def _compute_baseline_features(
 
     if observation_statistics is not None:
         rng = np.random.default_rng(0)  # every call must draw the same features
-        observation_size = _used_observation_size(problem)
+        observation_size = _regression_observation_size(problem)
+
+        # Each frequency vector has the same expected squared norm, whatever the size of the observations.
         frequency_scale = math.sqrt(_MEAN_SQUARED_FREQUENCY / max(observation_size, 1))
         frequencies = jnp.asarray(rng.normal(0, frequency_scale, (observation_size, _NUM_FOURIER_FEATURES)), dtype)
         phases = jnp.asarray(rng.uniform(0, 2 * np.pi, _NUM_FOURIER_FEATURES), dtype)
         mean, deviation = observation_statistics
-        features.append(jnp.cos((observations - mean) / deviation @ frequencies + phases))
+        standardized = (observations - mean) / deviation
+        features.append(jnp.cos(standardized @ frequencies + phases))
 
     # The returns to be predicted are discounted from the episode's start, so the regressors are too.
     step_weights = problem.discounts(dtype) * episodes.alive

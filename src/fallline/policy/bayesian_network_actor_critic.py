@@ -121,60 +121,62 @@ class TeamPPO(EpisodeSolver):
         return optax.flatten(optax.chain(optax.clip_by_global_norm(_MAX_GRADIENT_NORM), adam))
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> TeamState:
-        """Build a random critic, and one optimizer state for it and the policy `x`.
-
-        The state stores Adam's state as `inner`, and the running mean and standard deviation of the returns as `units`.
-        `make_initial_state_fields` supplies the fields that all solvers of episodes share.
-        """
+        """Build a random critic, and one optimizer state for both the policy `x` and the critic."""
         assert isinstance(problem, TeamProblem) and key is not None
         dtype = trees.real_dtype(x)
         input_size = math.prod(problem.environment.observation_shape) + 1  # all observations, and the time
         critic = build_tanh_network(key, (input_size, _CRITIC_WIDTH, _CRITIC_WIDTH, 1), dtype=dtype)
 
         models: PyTree = (x, critic)
+        common_fields = self.make_initial_state_fields(x)  # the policy, and the counters and metrics of the episodes
+        optimizer_state = self._make_optimizer().init(models)
+        return_mean_and_deviation = jnp.zeros(2, dtype)  # running statistics, which standardize the critic's targets
         return TeamState(
-            **self.make_initial_state_fields(x),
+            **common_fields,
             critic=critic,
-            inner=self._make_optimizer().init(models),
-            units=jnp.zeros(2, dtype),
+            inner=optimizer_state,
+            units=return_mean_and_deviation,
             steps=jnp.zeros((), jnp.int32),
         )
 
     def step(self, problem: Problem, state: TeamState, *, key: Array | None) -> TeamState:
-        """Play a batch of episodes, and update the policy and the critic on random minibatches of their steps.
-
-        `self.episodes` is the number of episodes. The state holds Adam's state as `inner`, and the running mean and
-        standard deviation of the returns as `units`. `make_next_state_fields` supplies the fields that all solvers of
-        episodes share.
-        """
+        """Play a batch of episodes, and update the policy and the critic on random minibatches of their steps."""
         assert isinstance(problem, TeamProblem) and key is not None
+        episode_count = self.episodes
+        minibatch_count = self.updates
         episode_key, batch_key = jax.random.split(key)
-        episodes = problem.episodes(state.x, episode_key, self.episodes, explore=True)
+        episodes = problem.episodes(state.x, episode_key, episode_count, explore=True)
         samples, return_statistics = _prepare_samples(problem, state, episodes)
 
         def update(carry: PyTree, flat_indices: Array) -> tuple[PyTree, None]:
             """Take one step of Adam on the samples with these indices into the flattened axes (time, episode)."""
             models, optimizer_state = carry
-            times = flat_indices // self.episodes
-            episode_indices = flat_indices % self.episodes
+            times = flat_indices // episode_count
+            episode_indices = flat_indices % episode_count
             batch = jax.tree.map(lambda leaf: leaf[times, episode_indices], samples)
-            gradient = jax.grad(self.loss)(models, *batch, state.steps)
-            updates, optimizer_state = self._make_optimizer().update(gradient, optimizer_state)
-            return (optax.apply_updates(models, updates), optimizer_state), None
+            transitions, critic_inputs, advantages, critic_targets = batch
+            gradient = jax.grad(self.loss)(models, transitions, critic_inputs, advantages, critic_targets, state.steps)
+            model_changes, optimizer_state = self._make_optimizer().update(gradient, optimizer_state)
+            return (optax.apply_updates(models, model_changes), optimizer_state), None
 
         # Draw uniformly, with replacement, from the steps before each episode's end.
         alive = episodes.alive
         probabilities = alive.ravel() / alive.sum()
-        minibatches = jax.random.choice(batch_key, alive.size, (self.updates, self.batch_size), p=probabilities)
-        models = (state.x, state.critic)
-        (models, optimizer_state), _ = jax.lax.scan(update, (models, state.inner), minibatches)
+        minibatches = jax.random.choice(batch_key, alive.size, (minibatch_count, self.batch_size), p=probabilities)
+
+        old_models = (state.x, state.critic)
+        old_optimizer_state = state.inner
+        (models, optimizer_state), _ = jax.lax.scan(update, (old_models, old_optimizer_state), minibatches)
 
         policy, critic = models
+        common_fields = self.make_next_state_fields(
+            problem, state, policy, episodes
+        )  # the policy, counters and metrics
         return TeamState(
-            **self.make_next_state_fields(problem, state, policy, episodes),
+            **common_fields,
             critic=critic,
             inner=optimizer_state,
-            units=return_statistics,
+            units=return_statistics,  # the running mean and standard deviation of the returns
             steps=state.steps + 1,
         )
 
@@ -187,45 +189,48 @@ class TeamPPO(EpisodeSolver):
         critic_targets: Array,
         steps: Array,
     ) -> Array:
-        """Compute PPO's loss of the policy and the critic on a minibatch, and the penalty that anneals the graph.
+        """Compute PPO's loss of the policy and the critic on a minibatch, with an optional penalty on the graph.
 
-        `batch.notes` has what was stored when the agents acted: their graph and their log-probabilities then. `steps`
-        counts the solver's steps so far. With `anneal`, the target density of the graph's edges falls in stages from 1
-        to 0 over that many steps.
+        The graph says which agents see which other agents' actions. The penalty steers the density of its edges toward
+        a target. That target falls in stages from 1 to 0 during the first `self.anneal` solver steps. `steps` is the
+        number of solver steps taken so far.
         """
         policy, critic = models
+        entropy_weight = self.entropy
+        sparsity_weight = self.sparsity
+        annealing_steps = self.anneal
+        recorded = batch.notes  # the sampled graph and the log-probabilities at the time when the agents acted
 
         # Recompute each agent's log-probabilities, with the shape (batch, agents, actions), and pick those of its
         # action.
-        log_policies, edge_logits = jax.vmap(policy.replay)(batch.observations, batch.actions, batch.notes)
+        log_policies, edge_logits = jax.vmap(policy.replay)(batch.observations, batch.actions, recorded)
         log_probabilities = jnp.take_along_axis(log_policies, batch.actions[..., None], axis=-1)[..., 0]
 
         # Each agent has its own probability ratio, and all share the team's advantage.
-        ratios = jnp.exp(log_probabilities - batch.notes.log_probabilities)
+        ratios = jnp.exp(log_probabilities - recorded.log_probabilities)
         advantage = team_advantages[:, None]
         clipped_ratios = jnp.clip(ratios, 1 - _CLIP_RANGE, 1 + _CLIP_RANGE)
         surrogate = jnp.minimum(ratios * advantage, clipped_ratios * advantage)
         entropy = -jnp.sum(jnp.exp(log_policies) * log_policies, axis=-1)
 
         critic_loss = jnp.mean((critic(critic_inputs)[:, 0] - critic_targets) ** 2) / 2
-        loss = critic_loss - jnp.mean(surrogate + self.entropy * entropy)
-        if self.anneal is None:
+        loss = critic_loss - jnp.mean(surrogate + entropy_weight * entropy)
+        if annealing_steps is None:
             return loss
 
-        # The cross-entropy pushes all edges open while the graph is sparser than its target, and closed otherwise.
+        # If the graph is too sparse, the cross-entropy raises every edge's probability. Otherwise it lowers them all.
         assert edge_logits is not None
-        stage = _ANNEALING_STAGES * steps // self.anneal
+        stage = _ANNEALING_STAGES * steps // annealing_steps
         target_density = jnp.maximum(1 - stage / _ANNEALING_STAGES, 0)
         is_too_sparse = jnp.mean(jax.nn.sigmoid(edge_logits)) < target_density
         cross_entropy = jax.nn.softplus(jnp.where(is_too_sparse, -edge_logits, edge_logits))
-        return loss + self.sparsity * jnp.mean(cross_entropy)
+        return loss + sparsity_weight * jnp.mean(cross_entropy)
 
 
 def _prepare_samples(problem: TeamProblem, state: TeamState, episodes: Episodes) -> tuple[_PPOSamples, Array]:
     """Compute the advantages and the critic's targets for new episodes, by generalized advantage estimation.
 
-    The critic predicts standardized returns. `state.units` holds the running mean and standard deviation of the returns
-    for this standardization.
+    The critic predicts standardized returns. The standardization uses a running mean and standard deviation.
 
     Return the training samples, and the updated mean and standard deviation.
     """
@@ -233,20 +238,26 @@ def _prepare_samples(problem: TeamProblem, state: TeamState, episodes: Episodes)
     rewards = episodes.rewards
     critic_inputs = _build_critic_inputs(episodes, state.x)
 
-    # The return of the constant part of the rewards is known, so the critic need not learn it.
-    constant_return = problem.baseline(episodes)
+    # All rewards may contain a large constant offset. The return of that offset is known, so the critic predicts only
+    # the rest of the return.
+    offset_return = problem.baseline(episodes)
 
     # With values of 0 and λ = 1, the advantages are the plain discounted returns.
     full_returns = compute_gae_advantages(rewards, jnp.zeros_like(rewards), problem.discount, gae_lambda=1.0)
-    returns = full_returns - constant_return
+    returns_without_offset = full_returns - offset_return
 
     # The running statistics are a plain mean at first, and later an exponential mean.
     window = jnp.minimum(state.steps + 1, _RETURN_WINDOW)
-    return_statistics = state.units + (_mean_and_deviation(returns, alive) - state.units) / window
+    old_statistics = state.units  # the pair (mean, standard deviation)
+    batch_statistics = _mean_and_deviation(returns_without_offset, alive)
+    return_statistics = old_statistics + (batch_statistics - old_statistics) / window
 
     mean, deviation = return_statistics
     values = alive * (mean + deviation * state.critic(critic_inputs)[..., 0])
-    advantages = compute_gae_advantages(rewards, constant_return + values, problem.discount, _GAE_LAMBDA)
+
+    # The rewards include the offset, so the values must include it too. It cancels in the advantages, so the critic's
+    # targets, values + advantages, are again without the offset.
+    advantages = compute_gae_advantages(rewards, offset_return + values, problem.discount, _GAE_LAMBDA)
     samples = _PPOSamples(
         episodes=episodes,
         critic_inputs=critic_inputs,
@@ -290,8 +301,9 @@ def team_ppo(
     - `episodes`, `updates`, `batch_size`: a step of the solver plays `episodes` episodes, and then makes `updates`
       updates, each on `batch_size` of the transitions.
     - `entropy`: the weight of the entropy bonus.
-    - `anneal`: the step by which a learned graph should have lost its edges, such as 70% of the run. The metric
-      `density` says whether it has; raise `sparsity`, the weight of that penalty, if not.
+    - `anneal`: the number of steps over which a penalty removes the edges of a learned graph, so that the agents end up
+      acting independently. A typical choice is 70% of the run.
+    - `sparsity`: the weight of that penalty. Raise it if the metric `density` shows that edges remain.
 
     **Raises:** `InputError` for a number out of range.
 
@@ -305,9 +317,8 @@ def team_ppo(
     check_nonnegative("sparsity", sparsity)
     if anneal is not None:
         check_count("anneal", anneal, 1)
-    warn_of_ignored_options(
-        "without `anneal`", sparsity=anneal is None and differs_from_default(sparsity, _DEFAULT_SPARSITY)
-    )
+    is_sparsity_ignored = anneal is None and differs_from_default(sparsity, _DEFAULT_SPARSITY)
+    warn_of_ignored_options("without `anneal`", sparsity=is_sparsity_ignored)
 
     # Unlike `float`, a product with 1.0 also accepts the traced numbers of a sweep.
     return TeamPPO(

@@ -181,16 +181,21 @@ def describe_outputs(outputs: PyTree) -> str:
 def as_environment(environment: EnvironmentLike, horizon: int | None = None) -> Environment:
     """Convert an environment of Gymnasium, gymnax or JaxMARL to an `Environment`.
 
-    **Arguments:**
-    - `environment`: a `gymnasium.Env` with `Discrete` or `Box` actions, of which copies run in Python;
-      a name of gymnax, such as `"CartPole-v1"`; a gymnax environment, alone or with its parameters as
-      `gymnax.make` returns them; a JaxMARL environment whose agents have observations of one size and the same number
-      of actions (the team gets the mean of their rewards); or an `Environment`. Wrappers of these libraries act, an
-      environment's own truncation ends an episode, and actions are clipped to their box.
-    - `horizon`: the maximum length of an episode; by default the environment's own limit. It replaces gymnax's
-      limit, also where it is longer. An episode of Gymnasium or JaxMARL can only be shortened.
+    The libraries' wrappers stay in effect. An episode also ends when the environment truncates it. Continuous actions
+    are clipped to their bounds.
 
-    **Raises:** `InputError` for anything else, and for a name without the extra `gymnax`.
+    **Arguments:**
+    - `environment`: one of the following.
+        - A `gymnasium.Env` with `Discrete` or `Box` actions. It is copied, and the copies run in Python.
+        - The name of a gymnax environment, such as `"CartPole-v1"`.
+        - A gymnax environment, or the pair of environment and parameters that `gymnax.make` returns.
+        - A JaxMARL environment. All agents must have observations of one size and the same number of actions. The
+          team gets the mean of their rewards.
+        - An `Environment`.
+    - `horizon`: the maximum length of an episode; by default the environment's own limit. For gymnax, the horizon may
+      be shorter or longer than that limit. For Gymnasium and JaxMARL, it can only shorten an episode.
+
+    **Raises:** `InputError` for any other object, and for a name if the optional package `gymnax` is not installed.
     """
     env = _make_gymnax(environment) if isinstance(environment, str) else environment
     if isinstance(env, Environment):
@@ -287,11 +292,14 @@ def _from_gymnax(env: _JaxEnvironment, params: PyTree, horizon: int | None) -> E
     if time_limit > params.max_steps_in_episode:
         extended_params = params.replace(max_steps_in_episode=time_limit)
 
-    # gymnax's `step` also computes a reset each time. Avoid it, unless a wrapper or a subclass relies on it.
-    if _is_overridden(env, "step") or _is_overridden(env, "reset"):
+    has_custom_methods = _is_overridden(env, "step") or _is_overridden(env, "reset")
+    if has_custom_methods:
+        # A wrapper or a subclass has changed the public `step` or `reset`, so these methods must be called.
         reset = Partial(_wrapped_reset, env, extended_params)
         step = Partial(_wrapped_step, env, extended_params, bounds)
     else:
+        # Bypass the public `step`, which wastes time on a reset in every call. The dynamics keep the original `params`,
+        # and the step reads only the time limit from `extended_params`.
         reset = Partial(_gymnax_reset, env, params)
         step = Partial(_gymnax_step, env, params, extended_params, bounds)
     return Environment(reset, step, actions, time_limit)

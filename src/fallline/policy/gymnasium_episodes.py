@@ -64,27 +64,31 @@ class GymnasiumEpisodes:
                 "environment", got=f"{env}, which fails with {summarize_error(error)}", expected=expected
             ) from error
 
+        # As in `Environment`, `actions` is the number of discrete actions, or the shape of a continuous action.
         self.actions = int(space.n) if isinstance(space, spaces.Discrete) else space.shape
         self._action_space = space
         self._action_size = math.prod(space.shape or ())
         self._has_box_observations = isinstance(env.observation_space, spaces.Box)
         self._horizon = horizon
 
-        # Copies in the middle of an episode are filed under its seed and its actions so far. Idle copies are reused.
+        # A copy in the middle of an episode is stored under the key (seed, actions so far). Idle copies are reused.
         self._paused_copies: dict[tuple[int, bytes], Env] = {}
         self._idle_copies: list[Env] = []
-        self._max_paused = 0
+        self._max_paused = 0  # the capacity of `_paused_copies`, which grows with the batch size
         self._lock = threading.Lock()
 
         # Play the same short episode twice on one copy, which exposes state that survives a reset.
         probe = self._play_determinism_probe()
         if not np.array_equal(probe, self._play_determinism_probe(), equal_nan=True):
+            # A common cause is a wrapper that normalizes the observations by running statistics. The message says that
+            # such a wrapper is not needed.
             expected = "one whose episodes follow from seed and actions; `Policy` standardizes observations itself"
             raise InputError(
                 "environment", got=f"{env}, in which the same episode differs when repeated", expected=expected
             )
 
-        # Checkpoints identify the environment by this attribute.
+        # A checkpoint recognizes an object by its `__wrapped__`, if it has one. Give it a description that stays the
+        # same across runs, unlike the mutable copies above.
         self.__wrapped__ = str(env), horizon, probe
 
     def reset(self, key: Array) -> tuple[Array, _Episode]:

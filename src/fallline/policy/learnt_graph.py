@@ -107,22 +107,24 @@ class LearntGraph(eqx.Module):
         return Drawn(order=best_permutation(order_scores), edges=edge_scores > 0, noise=noise)
 
     def replay(self, observations: Float[Array, "agents features"], sampled_graph: Drawn) -> tuple[Array, Array]:
-        """Rebuild the adjacency matrix of a sampled graph, with straight-through derivatives for its discrete choices.
+        """Rebuild the adjacency matrix of a sampled graph, so that it can be differentiated.
 
-        `sampled_graph` has the sampled order of the agents, the open edges, and the Gumbel noise behind both. The
-        matrix has exactly their values, but the derivatives of their smooth relaxations. Also return a vector with the
-        noiseless logits of the edges that lead forward in the order.
+        `sampled_graph` holds a random order of the agents, a 0/1 matrix of candidate edges, and the Gumbel noise that
+        produced both. The straight-through estimator uses these discrete samples in the forward pass, and smooth
+        approximations of them in the backward pass.
+
+        Return the adjacency matrix, and a vector with the logits of the edges that lead forward in the order.
         """
-        order_scores, edge_scores, edge_logits = self._score_order_and_edges(observations, sampled_graph.noise)
+        order_scores, noisy_edge_logits, edge_logits = self._score_order_and_edges(observations, sampled_graph.noise)
         agent_count = len(order_scores)
         hard_permutation = jax.nn.one_hot(sampled_graph.order, agent_count, dtype=order_scores.dtype)
         permutation = straight_through(hard_permutation, soft_permutation(order_scores))
 
-        # An edge is in the graph if it is open and leads forward in the order, which rules out cycles.
+        # An edge is in the graph if it is a candidate and leads forward in the order, which rules out cycles.
         forward_mask = jnp.triu(jnp.ones_like(order_scores), 1)
-        off_diagonal = forward_mask + forward_mask.T
-        open_edges = straight_through(sampled_graph.edges, jax.nn.sigmoid(edge_scores)) * off_diagonal
-        adjacency = open_edges * (permutation.T @ forward_mask @ permutation)
+        off_diagonal = forward_mask + forward_mask.T  # ones everywhere except on the diagonal
+        candidate_edges = straight_through(sampled_graph.edges, jax.nn.sigmoid(noisy_edge_logits)) * off_diagonal
+        adjacency = candidate_edges * (permutation.T @ forward_mask @ permutation)
 
         # After sorting the agents by their order, the forward edges are those above the diagonal.
         ordered_logits = hard_permutation @ edge_logits @ hard_permutation.T

@@ -70,11 +70,14 @@ class MarkovGame(Problem):
         if reward_table.shape not in (state_shape, full_shape):
             raise InputError("rewards", got=trees.describe_array(reward_table), expected=expected)
 
+        # A reward that depends on the state alone gets an axis of length 1 for each action, and is repeated along
+        # these.
+        missing_axes = (1,) * (len(full_shape) - reward_table.ndim)
+        padded_rewards = reward_table.reshape(reward_table.shape + missing_axes)
+        self.rewards = np.broadcast_to(padded_rewards, full_shape).copy()
         self.transitions = probabilities
-        # NumPy broadcasts from the last axis, so the transposes repeat a state's reward for all actions.
-        self.rewards = np.broadcast_to(reward_table.T, full_shape[::-1]).T.copy()
         self.graph = FixedGraph(graph, agents=len(full_shape) - 1)
-        self.discount = 1.0 * discount
+        self.discount = 1.0 * discount  # converts to float; unlike `float`, this accepts a traced number
 
     @property
     def shapes(self) -> tuple[tuple[int, ...], ...]:
@@ -110,33 +113,41 @@ class MarkovGame(Problem):
         return self._policy_iteration(best_joint_actions)
 
     def nash_gap(self, x: PyTree) -> float:
-        """Compute the most return that one agent could add by changing its own table alone. It is 0 at an equilibrium.
+        """Compute the Nash gap: the largest gain in return that one agent can get by changing only its own policy.
 
-        Each table has an axis for the state, followed by one for each agent's action.
+        `x` has an array of logits for each agent. Each array has an axis for the state, followed by an axis for each
+        agent's action. The gap is 0 at an equilibrium.
         """
         from scipy.special import softmax
 
         self.check(x)
         policies = [softmax(np.asarray(logits, float), axis=1 + agent) for agent, logits in enumerate(x)]
 
-        def best_response_return(agent: int) -> float:
-            """Return the most that the team can earn if only this agent changes its table, by policy iteration."""
-            other_policies = math.prod(policies[:agent] + policies[agent + 1 :])
+        best_return = max(self._best_response_return(policies, agent) for agent in range(len(policies)))
 
-            # An agent's table has the length 1 along the action axes of the agents that it does not see.
-            hidden_axes = tuple(axis for axis, size in enumerate(policies[agent].shape) if size == 1)
-
-            def improve(action_values: np.ndarray) -> np.ndarray:
-                """Return the joint policy in which the agent is greedy, on average over the actions it cannot see."""
-                expected_values = np.sum(other_policies * action_values, hidden_axes, keepdims=True)
-                return other_policies * _one_hot_argmax(expected_values, axis=1 + agent)
-
-            return self._policy_iteration(improve)
-
-        best_return = max(best_response_return(agent) for agent in range(len(policies)))
+        # The joint policy is the elementwise product of the agents' policies, which broadcast against each other.
         joint_policy = np.asarray(math.prod(policies))
-        current_return = float(self._solve_state_values(joint_policy, np).mean())
+        state_values = self._solve_state_values(joint_policy, xp=np)
+        current_return = float(state_values.mean())
         return max(0.0, best_return - current_return)
+
+    def _best_response_return(self, policies: list[np.ndarray], agent: int) -> float:
+        """Compute the highest return that the team can reach if only this `agent` changes its policy.
+
+        Each policy is an array of probabilities, with an axis for the state and an axis for each agent's action.
+        """
+        # The elementwise product of the other agents' policies is the probability of their actions.
+        other_policies = math.prod(policies[:agent] + policies[agent + 1 :])
+
+        # The agent's policy has the length 1 along the action axes of the agents that it does not see.
+        hidden_axes = tuple(axis for axis, size in enumerate(policies[agent].shape) if size == 1)
+
+        def improve(action_values: np.ndarray) -> np.ndarray:
+            """Return the joint policy in which the agent is greedy, on average over the actions it cannot see."""
+            expected_values = np.sum(other_policies * action_values, hidden_axes, keepdims=True)
+            return other_policies * _one_hot_argmax(expected_values, axis=1 + agent)
+
+        return self._policy_iteration(improve)
 
     def environment(self, horizon: int) -> Environment:
         """Turn the game into a simulator, in which every agent observes the state as a one-hot vector.

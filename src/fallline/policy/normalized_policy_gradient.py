@@ -133,24 +133,34 @@ class TrackedGradient(optax.GradientTransformationExtraArgs):
 
 
 def tracked_gradient(learning_rate: float, method: str = "n-pg-igt", schedule: str = "slow") -> TrackedGradient:
-    """Build the update of `policy_gradient` as an Optax object for your own loop. Like all of Optax it minimizes.
+    """Build the optimizer of `policy_gradient` as an Optax transformation, for your own loop. It minimizes.
 
-    In each step `query = update.query(state, params, key)` says where to sample. Then call
-    `update.update(gradient, state, query=query, product=product)` with a gradient at `query.point` and, for (N)-HARPG,
-    a product of the Hessian at `query.between` with `query.vector`. The method takes its own last update for the last
-    step, so it must come last in a chain.
+    The optimizer steps against a running average of the gradients. Some methods need derivatives at other points than
+    the current parameters, so each step has three parts:
 
-    **Arguments:** those of `policy_gradient`, where the `learning_rate` is called `step_size`.
+    1. `query = optimizer.query(state, params, key)` chooses these points.
+    2. You estimate the `gradient` at `query.point`. For `"harpg"` and `"n-harpg"`, you also estimate the `product` of
+       the Hessian at the point `query.between` with `query.vector`.
+    3. `optimizer.update(gradient, state, query=query, product=product)` returns the step and the new state.
 
-    **Raises:** `InputError` for an unknown name or a rate that is not positive; from `update`, for a missing `query` or
-    `product`: a loop that does not ask where to sample would run another method without notice.
+    The optimizer assumes that its steps are applied unchanged. So it must come last in an `optax.chain`.
+
+    **Arguments:**
+    - `learning_rate`: the first step size, which `policy_gradient` calls `step_size`.
+    - `method`: the variant, as in `policy_gradient`. The default takes its gradients at an extrapolated point.
+    - `schedule`: `"slow"` shrinks the steps like t^(−1/4). `"paper"` uses the rates of the paper's convergence proof.
+
+    **Raises:** `InputError` for an unknown name or a rate that is not positive. `update` raises it for a missing
+    `query` or `product`, since the loop would otherwise silently run another method.
     """
     check_positive("learning_rate", learning_rate)
     check_choice("method", method, METHOD_VARIANTS)
     check_choice("schedule", schedule, _SCHEDULES)
     rule = METHOD_VARIANTS[method]
 
-    # Checkpoints identify an optimizer by the names that its functions capture, so `p` and `least` keep theirs.
+    # At step t, with decay = 2 / (t + 2) and the method's exponent q:
+    #     step size = learning_rate · decay^p,    weight of the new gradient = max(decay^q, least).
+    # The short names `p` and `least` cannot change, because saved checkpoints contain them.
     p = rule.step_size_exponent if schedule == "paper" else _SLOW_STEP_EXPONENT
     least = 0.0 if schedule == "paper" else _SLOW_MIN_WEIGHT
 
@@ -161,13 +171,14 @@ def tracked_gradient(learning_rate: float, method: str = "n-pg-igt", schedule: s
 
     def init(params: PyTree) -> TrackedState:
         direction = jax.tree.map(jnp.zeros_like, params)
-        move = jax.tree.map(jnp.zeros_like, params)
-        return TrackedState(jnp.zeros((), jnp.int32), direction, move)
+        last_step = jax.tree.map(jnp.zeros_like, params)
+        return TrackedState(steps=jnp.zeros((), jnp.int32), direction=direction, move=last_step)
 
     def choose_query(state: TrackedState, params: PyTree, key: Array | None = None) -> Query:
         """Say where the next derivatives are needed: on the line through the last step, ahead of or behind `params`."""
 
         def extrapolate(factor: Array) -> PyTree:
+            """Return params + factor · (the last step)."""
             return jax.tree.map(lambda x, move: (x + factor * move).astype(x.dtype), params, state.move)
 
         _, weight = rates(state)
@@ -204,9 +215,9 @@ def tracked_gradient(learning_rate: float, method: str = "n-pg-igt", schedule: s
         if rule.normalizes:
             norm = trees.norm(direction)
             step_size = step_size / jnp.where(norm == 0, 1, norm)
-        move = jax.tree.map(lambda leaf: -step_size * leaf, direction)
-        state = trees.cast_like(TrackedState(state.steps + 1, direction, move), state)
-        return state.move, state
+        step = jax.tree.map(lambda leaf: -step_size * leaf, direction)
+        new_state = trees.cast_like(TrackedState(steps=state.steps + 1, direction=direction, move=step), state)
+        return new_state.move, new_state
 
     transformation = TrackedGradient(init, update)
     transformation.query = choose_query
@@ -243,36 +254,42 @@ class PolicyGradient(EpisodeSolver):
         """Build the initial state for the policy `x`.
 
         A few episodes are played first if the step size must be measured, or if generalized advantage estimation (GAE)
-        needs a baseline from the first step on. The state holds the running average of the gradients (`tracked`), the
-        baseline's normal equations (`moments`), the measured step size (`rate`), and the observations' mean and
-        deviation (`frame`).
+        needs a baseline from the first step on.
         """
         assert isinstance(problem, PolicyProblem) and key is not None
         uses_gae = self.gae_lambda is not None
         common_fields = self.make_initial_state_fields(x)
 
-        # The optimizer's initial state does not depend on its step size.
-        tracked = cast(TrackedState, tracked_gradient(_FIRST_STEP_LENGTH).init(x))
+        # The optimizer's initial state does not depend on its learning rate, so any rate will do.
+        optimizer = tracked_gradient(learning_rate=_FIRST_STEP_LENGTH)
+        optimizer_state = cast(TrackedState, optimizer.init(x))
 
-        # The baseline is a regression, whose Gram matrix has the right-hand side as a last column.
-        moments = None
+        # The baseline is a linear regression. Its normal equations are stored as one matrix [XᵀX, Xᵀy].
+        normal_equations = None
         if self.baseline:
             regressor_count = count_baseline_features(problem, with_fourier_features=uses_gae)
-            moments = jnp.zeros((regressor_count, regressor_count + 1), trees.real_dtype(x))
-        if self.step_size is not None and not uses_gae:
-            return PolicyGradientState(**common_fields, tracked=tracked, moments=moments)
+            normal_equations = jnp.zeros((regressor_count, regressor_count + 1), trees.real_dtype(x))
+
+        must_measure_step_size = self.step_size is None
+        needs_first_episodes = must_measure_step_size or uses_gae
+        if not needs_first_episodes:
+            return PolicyGradientState(**common_fields, tracked=optimizer_state, moments=normal_equations)
 
         episodes = problem.episodes(x, key, _CALIBRATION_EPISODES)
         common_fields["calls"] += Calls(environment_step=jnp.sum(episodes.alive, dtype=jnp.int32))
-        observation_scales = compute_observation_statistics(problem, episodes) if uses_gae else None
+        observation_statistics = compute_observation_statistics(problem, episodes) if uses_gae else None
         if self.baseline:
-            moments = build_normal_equations(problem, episodes, observation_scales)
+            normal_equations = build_normal_equations(problem, episodes, observation_statistics)
 
         measured_step_size = None
-        if self.step_size is None:
-            measured_step_size = self._measure_step_size(problem, x, episodes, moments, observation_scales)
+        if must_measure_step_size:
+            measured_step_size = self._measure_step_size(problem, x, episodes, normal_equations, observation_statistics)
         return PolicyGradientState(
-            **common_fields, tracked=tracked, moments=moments, rate=measured_step_size, frame=observation_scales
+            **common_fields,
+            tracked=optimizer_state,
+            moments=normal_equations,
+            rate=measured_step_size,
+            frame=observation_statistics,
         )
 
     def _measure_step_size(
@@ -301,43 +318,51 @@ class PolicyGradient(EpisodeSolver):
         return _FIRST_STEP_LENGTH / jnp.where(root_mean_square > 0, root_mean_square, 1)
 
     def step(self, problem: Problem, state: PolicyGradientState, *, key: Array | None) -> PolicyGradientState:
-        """Play new episodes, update the running average of the policy gradient, and take a step along it.
-
-        The state holds that average (`tracked`), the baseline's normal equations (`moments`), the step size if it was
-        measured (`rate`), and the observations' mean and deviation for the baseline (`frame`).
-        """
+        """Play new episodes, update the running average of the policy gradient, and take a step along it."""
         assert isinstance(problem, PolicyProblem) and key is not None
-        step_size = self.step_size if state.rate is None else state.rate
+        episode_count = self.episodes
+        optimizer_state = state.tracked
+        measured_step_size = state.rate  # None if the step size was given
+        normal_equations = state.moments  # of the baseline's regression, or None without a baseline
+        observation_statistics = state.frame
+
+        step_size = self.step_size if measured_step_size is None else measured_step_size
         optimizer = tracked_gradient(cast(float, step_size), self.method, self.schedule)
 
-        # The optimizer says where to sample: the gradient at `query.point`, which may lie ahead of the current policy,
-        # and for some variants the Hessian at `query.between`, times the last step `query.vector`.
+        def make_estimator(episodes: Episodes) -> Callable[[PyTree], PyTree]:
+            return make_gradient_estimator(problem, episodes, normal_equations, observation_statistics, self.gae_lambda)
+
+        # The optimizer chooses the policy at which the gradient is estimated. It may lie ahead of the current policy.
         query_key, gradient_key, hessian_key = jax.random.split(key, 3)
-        query = optimizer.query(state.tracked, state.x, query_key)
-
-        def gradient_function(episodes: Episodes) -> Callable[[PyTree], PyTree]:
-            return make_gradient_estimator(problem, episodes, state.moments, state.frame, self.gae_lambda)
-
-        episodes = problem.episodes(query.point, gradient_key, self.episodes)
-        gradient = gradient_function(episodes)(query.point)
+        query = optimizer.query(optimizer_state, state.x, query_key)
+        episodes = problem.episodes(query.point, gradient_key, episode_count)
+        estimate_gradient = make_estimator(episodes)
+        gradient = estimate_gradient(query.point)
         all_episodes = [episodes]
 
-        # The variants that use the Hessian estimate its product with the last step from episodes of their own.
+        # Some variants also need the Hessian times the last step, at a random point along that step.
+        hessian_point, last_step = query.between, query.vector
         hessian_product = None
-        if query.between is not None:
-            hessian_episodes = problem.episodes(query.between, hessian_key, self.episodes)
-            _, hessian_product = jax.jvp(gradient_function(hessian_episodes), (query.between,), (query.vector,))
+        if hessian_point is not None:
+            hessian_episodes = problem.episodes(hessian_point, hessian_key, episode_count)
+            _, hessian_product = jax.jvp(make_estimator(hessian_episodes), (hessian_point,), (last_step,))
             all_episodes.append(hessian_episodes)
-        update, tracked = optimizer.update(gradient, state.tracked, query=query, product=hessian_product)
+        update, new_optimizer_state = optimizer.update(gradient, optimizer_state, query=query, product=hessian_product)
 
         # The baseline learns from these episodes only after they were used, so that the gradient stays unbiased.
-        moments = state.moments
-        if moments is not None:
-            moments = _BASELINE_DECAY * moments + build_normal_equations(problem, episodes, state.frame)
+        new_equations = None
+        if normal_equations is not None:
+            new_equations = _BASELINE_DECAY * normal_equations + build_normal_equations(
+                problem, episodes, observation_statistics
+            )
 
         common_fields = self.make_next_state_fields(problem, state, optax.apply_updates(state.x, update), *all_episodes)
         return PolicyGradientState(
-            **common_fields, tracked=cast(TrackedState, tracked), moments=moments, rate=state.rate, frame=state.frame
+            **common_fields,
+            tracked=cast(TrackedState, new_optimizer_state),
+            moments=new_equations,
+            rate=measured_step_size,
+            frame=observation_statistics,
         )
 
 
@@ -378,11 +403,16 @@ def policy_gradient(
 
     **Arguments:**
     - `step_size`: the length of the first step. Long steps learn sooner, but can make a policy collapse to a poor
-      action. For `"harpg"` and `"plain"` it multiplies the gradient. By default the first step is about 0.05 long: for
-      those two, 16 episodes at the start measure the gradient.
-    - `method`: `"n-pg-igt"`, `"n-harpg"`, `"harpg"`, normalized `"momentum"`, or the `"plain"` policy gradient.
-    - `schedule`: steps that shrink like t^(−1/4) (`"slow"`), or as the guarantee requires (`"paper"`).
-    - `episodes`: how many are averaged in a gradient. (N)-HARPG plays as many again for its Hessian–vector product.
+      action. The unnormalized methods `"harpg"` and `"plain"` multiply the gradient by `step_size`. By default the
+      first step is about 0.05 long. To achieve that, an unnormalized method first measures the gradient in 16 episodes.
+    - `method`: how the gradients are averaged over the steps.
+        - `"n-pg-igt"`: normalized steps, with gradients taken at an extrapolated point (implicit gradient transport).
+        - `"harpg"`: Hessian-aided recursive policy gradient, which corrects the average by a Hessian–vector product.
+        - `"n-harpg"`: the same with normalized steps.
+        - `"momentum"`: normalized steps along an ordinary running average.
+        - `"plain"`: the plain policy gradient, without averaging.
+    - `schedule`: `"slow"` shrinks the steps like t^(−1/4). `"paper"` uses the rates of the paper's convergence proof.
+    - `episodes`: the number of episodes in a gradient estimate. A Hessian–vector product takes as many again.
     - `baseline`: whether an estimate of each state's value is subtracted, which reduces the variance.
     - `gae_lambda`: λ in [0, 1) for generalized advantage estimation, which trades a bias for much less variance. By
       default the gradient is unbiased.
@@ -437,24 +467,25 @@ def normalized_policy_gradient(
     """Train a policy in an environment.
 
     **Arguments:**
-    - `environment`: an `Environment`, one of Gymnasium or gymnax, or a name of gymnax; see `as_environment`.
+    - `environment`: an `Environment`, a Gymnasium or gymnax environment, or the name of a gymnax environment. See
+      `as_environment`.
     - `policy`: the initial policy, a model from an observation to logits or to a Gaussian's
       `(mean, standard deviation)`. The default is a `Policy`: linear for discrete actions, and with
       `hidden=(32,)` and `deviation=1` for continuous ones.
-    - `solver`: a `policy_gradient(...)`; by default N-PG-IGT with a baseline, and for continuous actions with
-      `episodes=8` and `gae_lambda=0.9`.
+    - `solver`: a `policy_gradient(...)`; the default takes normalized steps with implicit gradient transport
+      (N-PG-IGT) and a baseline. For continuous actions it has `episodes=8` and `gae_lambda=0.9`.
     - `discount`: the discount factor per step, in [0, 1).
     - `steps`, `every`, `key`, and `options` such as `checkpoint`: as for `minimize`.
 
-    **Returns:** a `Solution` whose `x` is the policy. `history["total_reward"]` is the learning curve, and
-    `calls.environment_step` counts the steps of the environment.
+    **Returns:** a `Training`, which is a `Solution` whose `x` is the policy. `history["total_reward"]` is the learning
+    curve, and `calls.environment_step` counts the steps of the environment.
 
     A run ends at its step limit, since no test can tell that a policy is the best. Without `stop`, a run in a Gymnasium
     environment also ends at that environment's `reward_threshold`. The run is a `success` if the total reward has risen
     by more than two standard errors. Otherwise its status says "no clear gain".
 
     **Raises:** `InputError` for a discount outside [0, 1), a policy that does not fit, or rewards that are not finite
-    from the start. A later reward that is not finite ends the run as diverged, with a policy from before it.
+    from the start. A later reward that is not finite ends the run as diverged, and an earlier policy is returned.
 
     **Source:** Fatkhullin, Barakat, Kireeva and He, ICML 2023.
 
@@ -471,8 +502,13 @@ def normalized_policy_gradient(
     problem = PolicyProblem(environment, discount)
 
     def setup(uses_current_defaults: bool) -> tuple[PyTree, Solver]:
-        """Fill in the default policy and solver. The earlier defaults serve to resume old checkpoints."""
-        if uses_current_defaults and not problem.environment.is_discrete:
+        """Return the initial policy and the solver, with defaults for whichever the user has not given.
+
+        `uses_current_defaults` is False only to resume a checkpoint of an earlier release. Those releases did not
+        standardize the observations, and had no special defaults for continuous actions.
+        """
+        uses_continuous_defaults = uses_current_defaults and not problem.environment.is_discrete
+        if uses_continuous_defaults:
             hidden = _CONTINUOUS_HIDDEN_SIZES
             deviation = _CONTINUOUS_DEVIATION
             default_solver = policy_gradient(episodes=_CONTINUOUS_EPISODES, gae_lambda=_CONTINUOUS_GAE_LAMBDA)

@@ -101,26 +101,33 @@ def roll_out(environment: Environment, act: ChooseAction, noise: PyTree, key: Ar
 def _advance_episode(
     environment: Environment, act: ChooseAction, dtype: DTypeLike, episode_state: _EpisodeState, randomness: PyTree
 ) -> tuple[_EpisodeState, tuple[Array, Array, PyTree]]:
-    """Take one step of one episode. Return its new `_EpisodeState`, the action, the reward and the policy's notes.
+    """Take one step of one episode. An episode that has ended stays as it is, and earns the reward 0.
 
-    `randomness` is the pair of the environment's key and the policy's noise. An episode that has ended stays as it is,
-    and earns 0. `select_tree(flag, a, b)` selects between two pytrees.
+    `randomness` is the pair of the environment's key and the policy's noise.
+
+    Return the new state of the episode, and a record of the step: the action, the reward, and any auxiliary output of
+    the policy `act`.
     """
     key, noise = randomness
-    action, notes = act(episode_state.observation, episode_state.simulator_state, noise)
-    observation, state, reward, done = environment.step(key, episode_state.simulator_state, action)
-    continues = episode_state.is_alive & jnp.logical_not(done)
+    old_observation = episode_state.observation
+    old_simulator_state = episode_state.simulator_state
+    was_running = episode_state.is_alive
 
-    # A simulator's terminal observation may not be finite, so the policy goes on seeing the one before.
-    observation = select_tree(continues, jnp.asarray(observation, dtype), episode_state.observation)
+    action, auxiliary_output = act(old_observation, old_simulator_state, noise)
+    new_observation, new_simulator_state, raw_reward, done = environment.step(key, old_simulator_state, action)
+    is_still_running = was_running & jnp.logical_not(done)
 
-    # The terminal state is normally kept, since it tells a simulator that it has nothing more to do. But if the policy
-    # reads the state to learn which actions are allowed, it goes on seeing the one before.
-    takes_new_state = episode_state.is_alive if environment.allowed is None else continues
-    state = select_tree(takes_new_state, state, episode_state.simulator_state)
+    # A terminal observation may not be finite, so a finished episode keeps its last observation before the end.
+    observation = select_tree(is_still_running, jnp.asarray(new_observation, dtype), old_observation)
 
-    reward = jnp.where(episode_state.is_alive, reward, 0).astype(dtype)
-    return _EpisodeState(observation, state, continues), (action, reward, notes)
+    # The simulator's terminal state is normally stored, so that the simulator can skip the remaining steps. But if the
+    # policy reads the allowed actions from the state, the last state before the end is kept instead.
+    stores_terminal_state = environment.allowed is None
+    takes_new_state = was_running if stores_terminal_state else is_still_running
+    simulator_state = select_tree(takes_new_state, new_simulator_state, old_simulator_state)
+
+    reward = jnp.where(was_running, raw_reward, 0).astype(dtype)
+    return _EpisodeState(observation, simulator_state, is_still_running), (action, reward, auxiliary_output)
 
 
 class EpisodeProblem(Problem):
@@ -257,31 +264,32 @@ class PolicyProblem(EpisodeProblem):
         return x if self.rebuild is None else self.rebuild(x)
 
     def episodes(self, x: PyTree, key: Array, count: int) -> Episodes:
-        """Play `count` episodes with the policy `x`, which samples each action from a softmax or a Gaussian."""
+        """Play `count` episodes with the policy whose parameters are `x`. Actions come from a softmax or a Gaussian."""
         environment = self.environment
         policy_key, environment_key = jax.random.split(key)
         dtype = trees.real_dtype(eqx.filter(x, eqx.is_inexact_array))
 
-        # A `Policy` may have a function that standardizes its observations. A user's own model has none.
+        # A `Policy` may store a function that standardizes observations, as `observation_units`. Other models do not.
         standardize = getattr(self._rebuild_policy(x), "observation_units", None)
 
         # Draw all of the policy's noise at once: Gumbel noise for each discrete action, or else normal noise.
         leading_axes = (environment.horizon, count)
-        if isinstance(environment.actions, int):
+        if isinstance(environment.actions, int):  # the number of discrete actions
             noise = jax.random.gumbel(policy_key, (*leading_axes, environment.actions), dtype)
         else:
             noise = jax.random.normal(policy_key, (*leading_axes, *environment.actions), dtype)
 
         def act(observation: Array, state: PyTree, noise: Array) -> tuple[Array, Array | None]:
             """Sample an action. Store the standardized observation with it, for the baseline's regression."""
-            if environment.is_discrete:
-                logits = self._rebuild_policy(x)(observation)
+            policy = self._rebuild_policy(x)  # combines the parameters with the rest of the model
+            if isinstance(environment.actions, int):
+                logits = policy(observation)
                 action = jnp.argmax(logits + noise).astype(jnp.int32)  # the Gumbel-max trick
             else:
-                mean, deviation = self._rebuild_policy(x)(observation)
+                mean, deviation = policy(observation)
                 action = mean + deviation * noise
-            notes = None if standardize is None else standardize(jnp.ravel(observation))
-            return action, notes
+            standardized_observation = None if standardize is None else standardize(jnp.ravel(observation))
+            return action, standardized_observation
 
         return roll_out(environment, act, noise, environment_key)
 

@@ -48,15 +48,21 @@ def _step_point_mass(key: Array, state: Array, action: Array) -> Transition:
 def coordination_game(agents: int = 2, graph: str | ArrayLike = "complete") -> MarkovGame:
     """The coordination game of Chen and Zhang (ICML 2023), with a discount of 0.95.
 
-    Each agent has a bit, which becomes its action with probability 0.9. Where the numbers of zeros and ones differ by
-    more than `agents // 2`, the team gets 3 for more zeros and 2 for more ones. Elsewhere it gets 1 for more ones, or
-    nothing. So agreeing on ones is a trap that no agent can leave alone.
+    The state has one bit for each agent. Each agent chooses the action 0 or 1, and its next bit equals that action with
+    probability 0.9. A majority of the bits is clear if it leads by more than `agents // 2`. The team's reward is
+    - 3 for a clear majority of zeros,
+    - 2 for a clear majority of ones,
+    - 1 for a narrow majority of ones,
+    - 0 otherwise.
+
+    So "all choose 1" is a suboptimal equilibrium: no single agent gains by switching to 0.
 
     **Raises:** `InputError` for fewer than 2 or more than 8 agents, and for a `graph` that `MarkovGame` rejects.
     """
     check_count("agents", agents, 2)
     agents = int(agents)
     if agents > _MAX_AGENTS:
+        # With n agents, the transition table has 2ⁿ states × 2ⁿ joint actions × 2ⁿ next states.
         raise InputError("agents", got=agents, expected=f"at most {_MAX_AGENTS}: the tables grow eightfold with each")
 
     # Row k lists the agents' bits in state k, and equally their actions in joint action k.
@@ -70,9 +76,15 @@ def coordination_game(agents: int = 2, graph: str | ArrayLike = "complete") -> M
 
     # Entry [a, s] is the probability of the next state s after the joint action a. It does not depend on the current
     # state, so all states share this table.
-    bit_probabilities = np.where(bits[:, None] == bits, 0.9, 0.1)
+    joint_actions = bits[:, None, :]
+    next_states = bits[None, :, :]
+    bit_probabilities = np.where(joint_actions == next_states, 0.9, 0.1)
     next_state_probabilities = np.prod(bit_probabilities, axis=-1).astype(jax.dtypes.canonicalize_dtype(float))
-    transitions = np.stack([next_state_probabilities.reshape(*action_shape, -1)] * len(bits))
+
+    # Give each agent's action an axis of its own, and repeat the table for each current state.
+    state_count = len(bits)
+    table_of_one_state = next_state_probabilities.reshape(*action_shape, state_count)
+    transitions = np.stack([table_of_one_state] * state_count)
     return MarkovGame(transitions, rewards, graph)
 
 

@@ -72,7 +72,15 @@ class TeamPolicy(eqx.Module):
         key: Array | int = 0,
         standardize: bool = True,
     ):
-        """Build the graph and the random networks, which all agents share."""
+        """Build the graph, and the randomly initialized networks that all agents share.
+
+        **Arguments:**
+        - `graph`: which agents see which other agents' actions. It is "learnt", or a fixed graph by name or as a
+          matrix.
+        - `width`: the size of the networks' hidden layers and embeddings.
+        - `key`: the seed of the initial weights.
+        - `standardize`: whether to center and scale the observations.
+        """
         environment = as_environment(environment)
         self.sizes = _team_sizes(environment)
         agents, features, actions = self.sizes
@@ -81,7 +89,7 @@ class TeamPolicy(eqx.Module):
         width = int(width)
         if isinstance(graph, str):
             check_choice("graph", graph, ("learnt", *FIXED_GRAPH_NAMES))
-        graph_key, own_key, message_key, head_key = jax.random.split(as_random_key(key, "a new policy"), 4)
+        graph_key, observation_key, message_key, head_key = jax.random.split(as_random_key(key, "a new policy"), 4)
 
         if isinstance(graph, str) and graph == "learnt":
             # From all observations to two square matrices, which score the agents' order and the edges.
@@ -89,11 +97,18 @@ class TeamPolicy(eqx.Module):
         else:
             self.graph = FixedGraph(graph, agents)
 
-        # An agent embeds its own observation and index, and each parent's observation and action (a message). The head
-        # maps the sum of the embeddings to logits.
-        self.own = build_tanh_network(own_key, (features + agents, width), gain=1.0)
-        self.message = build_tanh_network(message_key, (features + agents * actions, width), gain=1.0)
+        # An agent embeds its own observation, together with a one-hot code of its index.
+        own_input_size = features + agents
+        self.own = build_tanh_network(observation_key, (own_input_size, width), gain=1.0)
+
+        # It also embeds a message from each parent: the parent's observation, and a one-hot code of (parent, action).
+        message_size = features + agents * actions
+        self.message = build_tanh_network(message_key, (message_size, width), gain=1.0)
+
+        # The head maps the sum of all embeddings to the logits of the agent's actions.
         self.head = build_tanh_network(head_key, (width, width, actions))
+
+        # This is the center and the scale of each observed feature, or None.
         self.observation_units = measure_observation_scaling(environment) if standardize else None
 
     def __call__(self, observations: Array, key: Array, allowed: Array | None = None) -> Int[Array, " agents"]:

@@ -77,11 +77,18 @@ class Training(Solution, Result):
         return details if self._is_traced or has_verdict else self.summary(details)
 
 
+# The values of the flag that a `PolicyAndSolverFactory` takes.
+_CURRENT_DEFAULTS = True
+_EARLIER_DEFAULTS = False
+
+
 def train_policy(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolverFactory, **options: Any) -> Training:
     """Train a policy, and add a warning to the result if the reward has not clearly risen.
 
-    `make_policy_and_solver(uses_current_defaults)` returns the initial policy and the solver, and `options` are those
-    of `minimize`. Raise an `InputError` if even the initial policy's return is not finite.
+    `make_policy_and_solver` returns the initial policy and the solver. It takes a flag, which is False only to get the
+    defaults of earlier releases for an old checkpoint. `options` are those of `minimize`.
+
+    Raise an `InputError` if even the initial policy's return is not finite.
     """
     solution = _run_or_resume(problem, make_policy_and_solver, **options)
     result = Training(**{field.name: getattr(solution, field.name) for field in dataclasses.fields(solution)})
@@ -95,30 +102,35 @@ def train_policy(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolve
             "environment", got=f"rewards that sum to {total_reward} before any training", expected="finite rewards"
         )
 
-    # A status that already has a cause needs no further explanation.
-    if result.success or result.status.cause:
+    # A training counts as a success if the reward has clearly risen. A failure may already have an explanation.
+    has_reward_risen = result.success
+    is_failure_explained = bool(result.status.cause)
+    if has_reward_risen or is_failure_explained:
         return result
 
-    quality = result.quality
+    quality = result.quality  # compares the final reward with the initial one, if both were recorded
     if quality is None:
         warning = "the gain is unknown: record total_reward and uncertainty"
-    else:
-        change = f"the total reward went from {quality.baseline:.4g} to {quality.value:.4g}"
-        warning = f"no clear gain, {change}; try a smaller step size, or more episodes"
-        result = dataclasses.replace(result, status=dataclasses.replace(result.status, cause=warning))
-    return dataclasses.replace(result, warnings=(*result.warnings, warning))
+        return dataclasses.replace(result, warnings=(*result.warnings, warning))
+
+    initial_reward, final_reward = quality.baseline, quality.value
+    change = f"the total reward went from {initial_reward:.4g} to {final_reward:.4g}"
+    warning = f"no clear gain, {change}; try a smaller step size, or more episodes"
+    explained_status = dataclasses.replace(result.status, cause=warning)
+    return dataclasses.replace(result, status=explained_status, warnings=(*result.warnings, warning))
 
 
 def _run_or_resume(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSolverFactory, **options: Any) -> Solution:
     """Run with the current defaults. If a checkpoint does not match them, try the defaults of earlier releases.
 
-    `make_policy_and_solver(uses_current_defaults)` returns the initial policy and the solver. The current defaults also
-    subtract a large constant part of the rewards.
+    `make_policy_and_solver` returns the initial policy and the solver for either set of defaults. With the current
+    defaults, a large constant offset of the rewards is also measured and subtracted.
     """
     try:
-        problem_with_baseline = problem.with_level(measure_reward_offset(problem.environment))
-        policy, solver = make_policy_and_solver(True)
-        return loop.run(problem_with_baseline, policy, solver, **options)
+        reward_offset = measure_reward_offset(problem.environment)
+        problem_with_offset = problem.with_level(reward_offset)
+        policy, solver = make_policy_and_solver(_CURRENT_DEFAULTS)
+        return loop.run(problem_with_offset, policy, solver, **options)
     except InputError as error:
         if error.argument != "checkpoint":
             raise
@@ -126,7 +138,7 @@ def _run_or_resume(problem: EpisodeProblem, make_policy_and_solver: PolicyAndSol
 
     # If the earlier defaults do not match either, report the first error.
     try:
-        policy, solver = make_policy_and_solver(False)
+        policy, solver = make_policy_and_solver(_EARLIER_DEFAULTS)
         solution = loop.run(problem, policy, solver, **options)
     except InputError:
         raise checkpoint_error from None

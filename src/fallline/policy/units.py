@@ -30,7 +30,10 @@ _MIN_RANGE = 0.1
 _MAX_RANGE = 10.0
 _MAX_CENTER = 3.0
 
-_MAX_DEVIATIONS = 5.0  # a feature that reaches further, such as a rare entry of a one-hot code, gets a larger scale
+_MAX_STANDARDIZED_VALUE = (
+    5.0  # a feature that reaches further, such as a rare entry of a one-hot code, gets a larger scale
+)
+_MAX_SCALE_WIDENING = 5.0  # the largest factor by which such a scale may exceed the usual one
 _MAX_REWARD_OFFSET = 10.0  # standard deviations; a larger mean hides how the rewards vary
 
 
@@ -59,15 +62,18 @@ def measure_observation_scaling(environment: Environment) -> Units | None:
         return None
 
     statistics = column_scales(samples)
-    max_deviations = np.max(np.abs(samples - statistics.center), axis=0)
-    has_moderate_range = (max_deviations >= _MIN_RANGE) & (max_deviations <= _MAX_RANGE)
+    extreme_distances = np.max(np.abs(samples - statistics.center), axis=0)
+    has_moderate_range = (extreme_distances >= _MIN_RANGE) & (extreme_distances <= _MAX_RANGE)
     is_well_scaled = statistics.constant | has_moderate_range
     is_centered = np.abs(statistics.center) <= _MAX_CENTER
     if is_well_scaled.all() and is_centered.all():
         return None
 
-    # Widen the scale of a feature with rare extremes, so that the standardized extremes stay moderate.
-    scale = np.clip(max_deviations / _MAX_DEVIATIONS, statistics.scale, _MAX_DEVIATIONS * statistics.scale)
+    # Widen the scale of a feature with rare extremes, so that the standardized extremes stay moderate. The scale is
+    # never narrowed.
+    scale_for_extremes = extreme_distances / _MAX_STANDARDIZED_VALUE
+    widest_scale = _MAX_SCALE_WIDENING * statistics.scale
+    scale = np.clip(scale_for_extremes, statistics.scale, widest_scale)
     return Units(center=tuple(statistics.center.tolist()), scale=tuple(scale.tolist()))
 
 

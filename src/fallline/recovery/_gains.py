@@ -48,20 +48,25 @@ def solve_with_row_scaling(
     *,
     is_phaseless: bool,
 ) -> Recovered:
-    """Call `solve(op, y, options)`, and try again with rows of norm 1 if a matrix with uneven rows is not fit exactly.
+    """Call `solve(op, y, options)`, and retry with normalized rows if the fit is not exact.
 
-    The gain of a measurement is the norm of its row. `options` are those of `minimize`. `is_phaseless` says that the
-    data `y` are squared magnitudes, which scale with the square of the gain. Return the better of the two attempts,
-    with the oracle calls of both.
+    The retry helps if the rows of the matrix `op` differ much in norm, since large rows then hide small ones. Each
+    measurement in `y` is divided by the norm of its row, or by the squared norm if `is_phaseless`. `options` are those
+    of `minimize`.
+
+    Return the better of the two attempts, with the oracle calls of both.
     """
     # Only a stored matrix with concrete values can be rescaled.
     if not isinstance(op, Dense) or is_inside_jax_transform() or is_traced((op, y)):
         return solve(op, y, options)
 
-    # The norms are None if they are about equal. A run from the checkpoint of an earlier release is not repeated.
     rows = np.asarray(op.rows)
     row_norms = find_uneven_row_norms(rows)
-    if row_norms is None or is_legacy_checkpoint(options.get("checkpoint")):
+    if row_norms is None:  # all rows have about the same norm
+        return solve(op, y, options)
+
+    # A run that resumes a checkpoint of an earlier release gets only one attempt.
+    if is_legacy_checkpoint(options.get("checkpoint")):
         return solve(op, y, options)
 
     # A failure of one attempt must neither raise nor warn, since the other attempt may succeed.
@@ -69,13 +74,14 @@ def solve_with_row_scaling(
     with suppress_divergence_warnings():
         result = solve(op, y, trial_options)
 
-        # No second attempt follows an exact fit, or a run that was stopped from outside.
-        is_settled = current_stop_reason() or (result.success and result.misfit <= _EXACT_RESIDUAL)
-        if not is_settled:
-            even_op = eqx.tree_at(lambda op: op.rows, op, (rows / row_norms[:, None]).astype(rows.dtype))
+        is_stopped_or_exact = current_stop_reason() or (result.success and result.misfit <= _EXACT_RESIDUAL)
+        if not is_stopped_or_exact:
+            normalized_op = eqx.tree_at(lambda op: op.rows, op, (rows / row_norms[:, None]).astype(rows.dtype))
             data = as_numpy(y)
-            even_data = data / (row_norms**2 if is_phaseless else row_norms)
-            second_result = solve(even_op, even_data.astype(np.result_type(data.dtype, rows.dtype)), trial_options)
+            normalized_data = data / (row_norms**2 if is_phaseless else row_norms)
+            second_result = solve(
+                normalized_op, normalized_data.astype(np.result_type(data.dtype, rows.dtype)), trial_options
+            )
             better = second_result if _is_better(second_result, result) else result
             result = mark_if_stopped(dataclasses.replace(better, calls=result.calls + second_result.calls))
 

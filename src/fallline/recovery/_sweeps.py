@@ -28,15 +28,17 @@ __all__ = ["Sweeps", "UnrecordedSweeps", "resumes_state_without"]
 _S = TypeVar("_S")
 _Point = np.ndarray | tuple[np.ndarray, np.ndarray]  # a signal, or two factors
 _MEASURES = ("value", "gradient_norm")
+_NO_RULE_MET = SOLVER_TEST_INDEX  # stands for the index of a stopping rule while none is met
+_LOWER_BOUND = 0.0  # no fit has a negative loss
 
 
-class _Judged(NamedTuple, Generic[_S]):
+class _StageState(NamedTuple, Generic[_S]):
     """A fit's state, its measures, the memories of the stopping rules, and the index of the one that is met."""
 
     fit: _S
     measures: dict[str, float]
     memories: list[PyTree]
-    test: int = SOLVER_TEST_INDEX
+    test: int = _NO_RULE_MET
 
 
 class Sweeps:
@@ -44,21 +46,22 @@ class Sweeps:
 
     def __init__(self, label: str = "low-rank fit", options: Mapping[str, object] = {}):
         """Check the options of `minimize`, and start the clock. `label` names the method in messages."""
-        options_without_stop = {name: value for name, value in options.items() if name != "stop"}
-        check_options(options_without_stop, RecordOptions)
-        record_options = cast(RecordOptions, options_without_stop)
+        # The option "stop" is checked separately below.
+        record_options = cast(RecordOptions, {name: value for name, value in options.items() if name != "stop"})
+        check_options(record_options, RecordOptions)
         check_flag("throw", record_options.get("throw", False))
         every = record_options.get("every")
         self._every = 1 if every is None else every
         check_count("every", self._every, 1)
 
-        self._recorded = _check_names(record_options.get("record"))
-        self._rules = parse_stopping_rules(options.get("stop"), None, _MEASURES, 0.0, label)
+        self._history_names = _check_names(record_options.get("record"))
+        self._rules = parse_stopping_rules(
+            options.get("stop"), default=None, metric_names=_MEASURES, lower_bound=_LOWER_BOUND, label=label
+        )
         self._label = label
         self._start_time = time.perf_counter()
 
-        # The index of the stopping rule that ended the fit. `SOLVER_TEST_INDEX` says that no rule has.
-        self._test = SOLVER_TEST_INDEX
+        self._met_rule_index = _NO_RULE_MET
         self.records: list[Mapping[str, float]] = []
 
     @property
@@ -70,7 +73,7 @@ class Sweeps:
     def is_cut_short(self) -> bool:
         """Whether the user, the time limit or a budget has ended the fit."""
         return current_stop_reason() is not None or (
-            self._test != SOLVER_TEST_INDEX and not self._rules[self._test].converges
+            self._met_rule_index != _NO_RULE_MET and not self._rules[self._met_rule_index].converges
         )
 
     def run(
@@ -88,31 +91,29 @@ class Sweeps:
         met. `measure(state)` is recorded after each sweep, and `point(state)` is what callbacks see.
         """
 
-        def advance(state: _Judged[_S], step: int) -> _Judged[_S]:
+        def advance(state: _StageState[_S], step: int) -> _StageState[_S]:
             """Do one sweep, and find the first stopping rule that its measures meet."""
             fit = sweep(state.fit, step)
             measures = measure(fit)
 
-            # The rules see the measures, the oracle calls and the time. A sweep counts as one gradient, and so does the
-            # start.
-            calls = Calls(gradient=np.int32(self.steps + step + 1))
-            seconds = cast(jax.Array, np.float64(time.perf_counter() - self._start_time))
-            seen = RunObservation(jax.tree.map(np.float64, measures), 0.0, calls, calls, DEFAULT_ORACLE_COSTS, seconds)
+            observation = self._observe(measures, step)
 
-            # Each rule returns whether it is met, and its updated memory. `SOLVER_TEST_INDEX` stands for no rule being
-            # met.
-            rule_results = [rule(seen, memory) for rule, memory in zip(self._rules, state.memories, strict=True)]
-            met_rule_index = next(
-                (index for index, (is_met, _) in enumerate(rule_results) if is_met), SOLVER_TEST_INDEX
-            )
-            return _Judged(fit, measures, [memory for _, memory in rule_results], met_rule_index)
+            # Each rule returns whether it is met, and its updated memory.
+            verdicts = [rule(observation, memory) for rule, memory in zip(self._rules, state.memories, strict=True)]
+            met_indices = (index for index, (is_met, _) in enumerate(verdicts) if is_met)
+            memories = [memory for _, memory in verdicts]
+            return _StageState(fit, measures, memories, test=next(met_indices, _NO_RULE_MET))
+
+        def has_ended(state: _StageState[_S]) -> bool:
+            met_rule_index = state.test
+            return met_rule_index != _NO_RULE_MET or is_done(state.fit)
 
         loop = run_host_loop(
             self._label,
-            _Judged(start, measure(start), [rule.init() for rule in self._rules]),
+            _StageState(start, measure(start), [rule.init() for rule in self._rules]),
             advance,
             steps,
-            is_done=lambda state: state.test != SOLVER_TEST_INDEX or is_done(state.fit),
+            is_done=has_ended,
             compute_metrics=lambda state: state.measures,
             get_point=lambda state: _as_pytree(point(state.fit)),
         )
@@ -120,8 +121,22 @@ class Sweeps:
         records = list(loop.records.values())
         # A later stage starts where the one before it ended, so its first record is left out.
         self.records += records[1:] if self.records else records
-        self._test = loop.state.test
+        self._met_rule_index = loop.state.test
         return loop.state.fit
+
+    def _observe(self, measures: dict[str, float], step: int) -> RunObservation:
+        """Collect what the stopping rules can read after the sweep number `step` of the current stage."""
+        # Each sweep of all stages counts as one gradient evaluation, and so does the start.
+        calls = Calls(gradient=np.int32(self.steps + step + 1))
+        seconds = cast(jax.Array, np.float64(time.perf_counter() - self._start_time))
+        return RunObservation(
+            measures=jax.tree.map(np.float64, measures),
+            lower_bound=_LOWER_BOUND,
+            calls=calls,
+            solver_calls=calls,
+            prices=DEFAULT_ORACLE_COSTS,
+            seconds=seconds,
+        )
 
     def solution(self, point: Factors | np.ndarray, has_settled: bool, dtype: DTypeLike) -> Solution:
         """Build the `Solution` of the whole fit from the records of its stages and its final `point`.
@@ -137,26 +152,40 @@ class Sweeps:
         x = jax.tree.map(convert, point)
 
         # Collect one series for each measure and each oracle. A sweep counts as one gradient, and so does the start.
-        recorded_series = {name: np.array([row[name] for row in self.records], dtype) for name in _MEASURES}
-        final_measures = {name: series[-1] for name, series in recorded_series.items()}
-        recorded_series["step"] = np.arange(len(self.records))
+        series_by_name = {name: np.array([row[name] for row in self.records], dtype) for name in _MEASURES}
+        final_measures = {name: series[-1] for name, series in series_by_name.items()}
+        series_by_name["step"] = np.arange(len(self.records))
         for oracle in DEFAULT_ORACLE_COSTS:
             calls_per_sweep = 1 if oracle == "gradient" else 0
-            recorded_series[f"calls.{oracle}"] = (recorded_series["step"] + 1) * calls_per_sweep
-        history = {name: recorded_series[name][:: self._every] for name in (*self._recorded, "step")}
+            series_by_name[f"calls.{oracle}"] = (series_by_name["step"] + 1) * calls_per_sweep
+        history = {name: series_by_name[name][:: self._every] for name in (*self._history_names, "step")}
 
-        # `_test` is the index of the user's stopping rule that ended the fit, or `SOLVER_TEST_INDEX` if none did.
-        ending = Ending.CONVERGED if has_settled or self._test != SOLVER_TEST_INDEX else Ending.STEP_LIMIT
+        has_met_rule = self._met_rule_index != _NO_RULE_MET
+        ending = Ending.CONVERGED if has_settled or has_met_rule else Ending.STEP_LIMIT
         if self.is_cut_short:
             ending = current_stop_reason() or Ending.BUDGET
 
         rule_descriptions = tuple(rule.describe() for rule in self._rules)
         steps = np.int32(self.steps)
-        status = Status(np.int32(ending), steps, np.int32(self._test), rule_descriptions, self._label)
+        status = Status(
+            code=np.int32(ending),
+            step=steps,
+            test=np.int32(self._met_rule_index),
+            tests=rule_descriptions,
+            solver=self._label,
+        )
         calls = Calls(gradient=steps + 1)
         seconds = time.perf_counter() - self._start_time
         return Solution(
-            x, final_measures, status, steps, history, calls, seconds, 0.0, State(x, calls, **final_measures)
+            x=x,
+            measures=final_measures,
+            status=status,
+            steps=steps,
+            history=history,
+            calls=calls,
+            seconds=seconds,
+            compile_seconds=0.0,
+            state=State(x, calls, **final_measures),
         )
 
 

@@ -179,37 +179,24 @@ class OneFilter(EmpiricalRisk):
         leak: float = 0.0,
         batch_size: int | None = None,
     ):
-        """Cut the inputs into patches, and analyze P, the second moment of the sum of an input's patches.
+        """Cut the inputs `X` into patches, and compute the constants that scale the steps.
 
-        This sets `places`, the indices of each patch in a flattened input; `largest`, the largest eigenvalue of P; and
-        `root`, a square root of P⁻¹ that preconditions the steps, or None if P is well conditioned.
+        The steps depend on P = mean of s sᵀ over the examples, where s is the sum of an example's patches. With
+        `first_alone`, s is only the first patch. `leak` is the slope of the activation below 0.
         """
         check_fraction("leak", leak)
         check_flag("first_alone", first_alone)
         inputs, targets = _convert_examples(X, y)
-        n, *shape = np.shape(inputs)
+        n, *input_shape = np.shape(inputs)
 
-        # The patches are given by their indices, or else by the filter's shape and the stride.
-        if patches is not None:
-            self.places = _convert_patches(patches, math.prod(shape))
-            self.filter_shape = self.places.shape[1:]
-        elif filter_shape is None:
-            raise InputError(
-                "filter_shape", got=None, expected="the filter's length, or its height and width; or `patches`"
-            )
-        else:
-            filter_sides = (
-                filter_shape if isinstance(filter_shape, Sequence | np.ndarray) else [filter_shape] * len(shape)
-            )
-            self.places = patch_indices(shape, filter_sides, stride)
-            self.filter_shape = tuple(map(int, filter_sides))
-        if first_alone and np.isin(self.places[1:], self.places[0]).any():
+        patch_index_rows, self.filter_shape = _locate_patches(input_shape, filter_shape, stride, patches)
+        self.places = patch_index_rows
+        if first_alone and np.isin(patch_index_rows[1:], patch_index_rows[0]).any():
             raise InputError("first_alone", got=True, expected="False: other patches overlap the first")
 
         flat_inputs = jnp.asarray(inputs).reshape(n, -1)
 
-        # The patches have the shape (inputs, patches, weights).
-        input_patches = flat_inputs[:, self.places]
+        input_patches = flat_inputs[:, patch_index_rows]  # of shape (examples, patches, filter size)
         patch_sums = input_patches[:, 0] if first_alone else jnp.sum(input_patches, axis=1)
 
         # With the QR decomposition of the patch sums, P = RᵀR / n.
@@ -217,18 +204,16 @@ class OneFilter(EmpiricalRisk):
         _check_full_rank(patch_sums, r_factor)
         _warn_if_not_centered(np.asarray(flat_inputs))
 
-        # A weight cannot be learned if its inputs are within rounding of 0 beside those of another weight.
-        norms = np.linalg.norm(r_factor, axis=0)
-        if norms.min() < _MIN_NORM_RATIO * float(jnp.finfo(patch_sums.dtype).eps) * norms.max():
-            warn_user(
-                f"X: in these units weight {norms.argmax()} of the filter hides weight {norms.argmin()} in rounding"
-            )
+        _warn_if_scales_differ(r_factor, eps=float(jnp.finfo(patch_sums.dtype).eps))
         super().__init__((input_patches, patch_sums, targets), batch_size, lower_bound=0.0)
 
         # The numbers are stored as arrays, so that other values need no new compilation.
         dtype = trees.real_dtype(patch_sums)
         self.leak = np.asarray(leak, dtype)
-        self.largest = np.asarray(np.linalg.norm(r_factor, 2) ** 2 / n, dtype)
+        largest_eigenvalue = np.linalg.norm(r_factor, 2) ** 2 / n
+        self.largest = np.asarray(largest_eigenvalue, dtype)
+
+        # An ill-conditioned P gets a preconditioner: the matrix √n R⁻¹, whose product with its transpose is P⁻¹.
         is_ill_conditioned = np.linalg.cond(r_factor) ** 2 > _MAX_CONDITION
         self.root = (np.linalg.inv(r_factor) * math.sqrt(n)).astype(dtype) if is_ill_conditioned else None
 
@@ -295,30 +280,41 @@ class Convotron(Solver):
         return ConvotronState(x, calls=ONE_GRADIENT_CALL, pull=direction, value=value, done=jnp.bool_(False))
 
     def step(self, problem: Any, state: ConvotronState, *, key: Array | None) -> ConvotronState:
-        """Move the filter against Convotron's direction. Without minibatches, finish once the next step is negligible.
+        """Take one step of Convotron, which is gradient descent without the derivative of the activation.
 
-        `problem.pull` returns the loss and the direction, the mean of residual times the sum of an input's patches;
-        `state.pull` holds the direction at the current filter. With P the second moment of those sums, the step is
-        divided by P's largest eigenvalue (`problem.largest`), or else preconditioned by P⁻¹/2.
+        For each example, let r be its residual and s the sum of its patches. The filter moves against the direction d =
+        mean of r s. With P = mean of s sᵀ, the step is proportional to
+
+            d / λ_max(P)       without preconditioning,
+            (1/2) P⁻¹ d        with preconditioning.
+
+        Without minibatches, the run is done once the next step is negligible.
         """
+        compute_loss_and_direction = problem.pull
+        uses_minibatches = problem.random
+
         # The step size is in units of 2k / (1 + α), for k patches and the activation's slope α below 0.
         patch_count = len(problem.places)
-        step_size = self.step_size * 2 * patch_count / (1 + problem.leak)
+        negative_slope = problem.leak
+        step_size = self.step_size * 2 * patch_count / (1 + negative_slope)
 
         def compute_step(direction: Any) -> Array:
             if not self.preconditions:
-                return step_size / problem.largest * direction
-            whitened = jnp.matmul(direction.ravel(), problem.root, precision="highest")  # root @ root.T is P⁻¹
-            return step_size / 2 * jnp.matmul(problem.root, whitened, precision="highest").reshape(direction.shape)
+                largest_eigenvalue = problem.largest
+                return step_size / largest_eigenvalue * direction
+            inverse_root = problem.root  # inverse_root @ inverse_root.T is P⁻¹
+            whitened = jnp.matmul(direction.ravel(), inverse_root, precision="highest")
+            return step_size / 2 * jnp.matmul(inverse_root, whitened, precision="highest").reshape(direction.shape)
 
         # With minibatches, each step draws its own direction, and there is no test of convergence.
-        if problem.random:
-            loss, direction = problem.pull(state.x, problem.sample(key))
+        if uses_minibatches:
+            loss, direction = compute_loss_and_direction(state.x, problem.sample(key))
             x = _subtract(state.x, compute_step(direction))
             return ConvotronState(x, calls=state.calls + ONE_MINIBATCH_CALL, pull=None, batch_value=loss)
 
+        # The state stores the direction at its filter in the field `pull`.
         x = _subtract(state.x, compute_step(state.pull))
-        value, direction = problem.pull(x, problem.data)
+        value, direction = compute_loss_and_direction(x, problem.data)
 
         negligible_length = jnp.maximum(self.tolerance, jnp.finfo(x.dtype).eps) * trees.norm(x)
         calls = state.calls + ONE_GRADIENT_CALL
@@ -364,9 +360,11 @@ def convotron(
 
     **Arguments:**
     - `X`, `y`, `filter_shape`, `stride`, `patches`, `first_alone`, `leak`, `batch_size`: see `OneFilter`.
-    - `step_size`: a fraction of 2k/((1 + α) λ_max(P)): 1 by default, 0.1 with minibatches. For an ill-conditioned P
-      the default steps have P⁻¹/2 in place of 1/λ_max(P), and the same fixed point. If these diverge, as they can for
-      inputs far from Gaussian, the run starts again with the paper's.
+    - `step_size`: 1 by default, and 0.1 with minibatches. The unit is 2k / ((1 + α) λ_max(P)). Here k is the number of
+      patches, α is `leak`, and P is the second-moment matrix of the sum of an input's patches. If P is ill-conditioned,
+      the default steps are preconditioned: the matrix (1/2) P⁻¹ replaces 1/λ_max(P), which keeps the fixed point.
+      Preconditioned steps can diverge for inputs far from Gaussian. The run is then repeated without preconditioning,
+      as in the paper.
     - `noise`: the largest relative misfit, ‖f(X) − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
     - `steps`: the step limit; `key`: for minibatches.
     - `progress`: as for `minimize`.
@@ -398,13 +396,14 @@ def convotron(
         stride=patches is not None and differs_from_default(stride, 1),
     )
 
-    # The default steps are preconditioned if P is ill-conditioned, which is when the problem stores a root of P⁻¹.
-    preconditions = step_size is None and problem.root is not None
+    is_ill_conditioned = problem.root is not None  # only then does the problem store a preconditioner
+    is_preconditioned = step_size is None and is_ill_conditioned
     if step_size is None:
         step_size = 1.0 if batch_size is None else 0.1
     check_positive("step_size", step_size)
     check_positive("noise", noise)
-    start = jnp.zeros(problem.filter_shape, jnp.result_type(problem.data[0]))
+    input_patches, _, _ = problem.data
+    start = jnp.zeros(problem.filter_shape, jnp.result_type(input_patches))
 
     def run_from_zero(solver: Solver) -> Recovered:
         """Run the solver from the zero filter, and judge its misfit. With minibatches, the iterates are averaged."""
@@ -412,13 +411,44 @@ def convotron(
         return judge_recovery(problem, loop.run(problem, start, solver, steps=steps, key=key, progress=progress), noise)
 
     with suppress_divergence_warnings():
-        result = run_from_zero(Convotron(step_size, _TOLERANCE, preconditions=preconditions))
+        result = run_from_zero(Convotron(step_size, _TOLERANCE, preconditions=is_preconditioned))
 
         # A misfit above 1 (or NaN) is worse than that of the zero filter, so the run is repeated with plain steps.
-        if preconditions and not is_traced(result.misfit) and not result.misfit <= 1:
+        if is_preconditioned and not is_traced(result.misfit) and not result.misfit <= 1:
             result = run_from_zero(Convotron(step_size, _TOLERANCE, preconditions=False))
     warn_if_diverged(result.status)
     return result
+
+
+def _locate_patches(
+    input_shape: Sequence[int], filter_shape: int | Sequence[int] | None, stride: int, patches: npt.ArrayLike | None
+) -> tuple[np.ndarray, tuple[int, ...]]:
+    """Return a row of indices into a flattened input for each patch, and the shape of the filter.
+
+    The user gives either these indices, as `patches`, or else `filter_shape` and `stride`.
+    """
+    if patches is not None:
+        indices = _convert_patches(patches, math.prod(input_shape))
+        return indices, indices.shape[1:]
+    if filter_shape is None:
+        raise InputError(
+            "filter_shape", got=None, expected="the filter's length, or its height and width; or `patches`"
+        )
+
+    # A single number is the filter's length along every axis.
+    sides = filter_shape if isinstance(filter_shape, Sequence | np.ndarray) else [filter_shape] * len(input_shape)
+    return patch_indices(input_shape, sides, stride), tuple(map(int, sides))
+
+
+def _warn_if_scales_differ(r_factor: np.ndarray, eps: float) -> None:
+    """Warn if one weight of the filter has such small inputs that rounding errors keep it from being learned.
+
+    `r_factor` is R from the QR decomposition of the inputs that the weights multiply, with a column for each weight.
+    `eps` is the machine epsilon.
+    """
+    norms = np.linalg.norm(r_factor, axis=0)
+    if norms.min() < _MIN_NORM_RATIO * eps * norms.max():
+        warn_user(f"X: in these units weight {norms.argmax()} of the filter hides weight {norms.argmin()} in rounding")
 
 
 def _convert_patches(patches: npt.ArrayLike, length: int) -> Int[np.ndarray, "k r"]:

@@ -69,11 +69,7 @@ class Recovery(Problem):
         structure: Structure | None = None,
         loss: Loss | str | None = None,
     ):
-        """Check the arguments, and compute the scales that make step sizes independent of the units of the data.
-
-        These are `gain`, the mean eigenvalue of A*A for the operator A; `unit`, the scale of the loss's curvature; and
-        `rho`, which holds √n / ‖aᵢ‖ for each row aᵢ of A and n coordinates.
-        """
+        """Check the arguments, and compute the scales that make step sizes independent of the units of the data."""
         self.op = as_operator(op)
         self.structure = as_structure(structure)
         self.loss = as_loss(loss)
@@ -81,17 +77,19 @@ class Recovery(Problem):
         self.y = convert_data(y, self.op, self.loss)
 
         dtype = trees.real_dtype(self.y)
-        self.gain = self.op.gain.astype(dtype)
+        self.gain = self.op.gain.astype(dtype)  # the mean eigenvalue of A*A, for the operator A
         if not is_traced(self.gain) and not self.gain > 0:
             raise InputError(
                 "op", got=f"a {type(self.op).__name__} of zeros", expected="an operator that measures something"
             )
 
-        # The curvature of the squared loss depends on the structure, such as on the size of a matrix's factors.
-        unit = self.loss.unit(jnp.asarray(self.y), self.op.count)
-        if isinstance(self.loss, Squared):
-            unit = self.structure.unit(self.op, self.y)
-        self.unit = jnp.asarray(unit, dtype)
+        # `unit` is the scale of the objective's curvature. The loss determines it, except that the curvature of the
+        # squared loss depends on the structure, such as on the size of a matrix's factors.
+        loss_curvature = self.loss.unit(jnp.asarray(self.y), self.op.count)
+        curvature = self.structure.unit(self.op, self.y) if isinstance(self.loss, Squared) else loss_curvature
+        self.unit = jnp.asarray(curvature, dtype)
+
+        # For signals with n coordinates, row aᵢ of A gets the factor ρᵢ = √n / ‖aᵢ‖, which scales it to the norm √n.
         self.rho = _inverse_row_norms(self.op.squared_row_norms(), float(self.op.size), dtype)
 
         if isinstance(self.structure, TwoFactors) and _sees_symmetric_part_only(self.op):
@@ -137,29 +135,31 @@ class Recovery(Problem):
         """Return the objective (loss / gain + penalty) / unit, and its gradient.
 
         This takes one product with the operator and one with its adjoint. `gain` and `unit` are constants that remove
-        the units of the operator and the data. The weights of a truncated or reweighted loss count as constants too.
+        the units of the operator and the data. Some losses weight or drop measurements depending on `x`. The gradient
+        treats those weights as constants.
         """
         dtype = trees.real_dtype(x)
-        scale = (self.gain * self.unit).astype(dtype)
+        loss_scale = (self.gain * self.unit).astype(dtype)
 
         # On a CPU, a loss with independent terms is summed over blocks of measurements that fit the cache.
-        parts = self.op.parts if self.loss.separable and jax.default_backend() == "cpu" else None
-        if parts is None:
-            loss, gradient = self._loss_and_gradient(x, self.op, self.y, self.rho)
+        blocks = self.op.parts if self.loss.separable and jax.default_backend() == "cpu" else None
+        if blocks is None:
+            inverse_row_norms = self.rho
+            loss, loss_gradient = self._loss_and_gradient(x, self.op, self.y, inverse_row_norms)
         else:
-            loss, gradient = self._sum_over_parts(x, *parts)
-        loss = loss / self.gain
-
-        # `scale_by_real` multiplies a real or complex array by a real factor.
-        gradient = jax.tree.map(lambda leaf: scale_by_real(1 / scale, leaf), gradient)
-
+            stacked_operators, split_into_blocks = blocks
+            loss, loss_gradient = self._sum_over_parts(x, stacked_operators, split_into_blocks)
         penalty, penalty_gradient = self.structure.penalty(x)
+        value = (loss / self.gain + penalty) / self.unit
+
+        # The gradient is loss_gradient / (gain · unit) + penalty_gradient / unit, in the dtypes of `x`.
+        gradient = jax.tree.map(lambda leaf: scale_by_real(1 / loss_scale, leaf), loss_gradient)
         if penalty_gradient is not None:
             gradient = jax.tree.map(
                 lambda leaf, penalty_leaf: leaf + penalty_leaf / self.unit, gradient, penalty_gradient
             )
         gradient = jax.tree.map(lambda leaf, point_leaf: leaf.astype(point_leaf.dtype), gradient, x)
-        return ((loss + penalty) / self.unit).astype(dtype), gradient
+        return value.astype(dtype), gradient
 
     def signal_gradient(self, x: PyTree) -> tuple[Float[Array, ""], Array]:
         """Return the loss divided by gain and unit, and its gradient with respect to the signal, as a dense array."""

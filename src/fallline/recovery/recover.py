@@ -179,25 +179,40 @@ def run_recovery(
     The arguments are those of `recover`.
     """
     check_positive("noise", noise)
+
+    # An invalid `solver` is passed on unchanged, so that `minimize` reports it.
     if isinstance(stop, str) and stop == "auto" and isinstance(solver, Solver):
-        # A solver without a stopping rule ends by its own test. A resumed run keeps the rule of its checkpoint.
-        default_rule = default_stopping_rule(problem) if solver.stopping() else None
-        stop = _stored_stopping_rule(default_rule) or default_rule
+        stop = _choose_stopping_rule(problem, solver)
 
     solution = loop.run(problem, x0, solver, stop=stop, throw=throw, **options)
 
     # Add the misfit, and turn convergence into "poor fit" if the misfit is above `noise`.
     result = judge_recovery(problem, solution, noise)
 
-    # Warn of measurement matrices that are unevenly scaled. Undetermined unknowns can only be found for the built-in
-    # problem and structures.
-    if isinstance(getattr(problem, "structure", None), PSD | TwoFactors):
-        result = dataclasses.replace(result, warnings=(*result.warnings, *warn_if_columns_uneven(problem.op)))
-    if type(problem) is Recovery and type(problem.structure) in (Vector, PSD, TwoFactors):
+    # For a matrix signal, warn if the operator measures some entries far less than others. A user's own problem may
+    # have no structure.
+    has_matrix_signal = isinstance(getattr(problem, "structure", None), PSD | TwoFactors)
+    if has_matrix_signal:
+        issued_warnings = warn_if_columns_uneven(problem.op)
+        result = dataclasses.replace(result, warnings=(*result.warnings, *issued_warnings))
+
+    # Undetermined unknowns can only be found for the built-in problem and structures.
+    is_built_in = type(problem) is Recovery and type(problem.structure) in (Vector, PSD, TwoFactors)
+    if is_built_in:
         result = flag_unmeasured_unknowns(result, problem.op, problem.structure)
     if throw:
         result.raise_for_status()
     return result
+
+
+def _choose_stopping_rule(problem: Recovery, solver: Solver) -> StoppingRule | None:
+    """Return the rule for `stop="auto"`, or None for a solver that ends by its own test of convergence."""
+    needs_rule = bool(solver.stopping())
+    default_rule = default_stopping_rule(problem) if needs_rule else None
+
+    # A resumed run keeps the default with which it began.
+    stored_rule = _stored_stopping_rule(default_rule)
+    return default_rule if stored_rule is None else stored_rule
 
 
 def _start_of_format_1(problem: Recovery, x0: PyTree) -> PyTree:
@@ -215,17 +230,19 @@ def _stored_stopping_rule(default: StoppingRule | None) -> StoppingRule | None:
     """Return the default stopping rule with which a checkpointed run began, if it differs from today's `default`.
 
     A run can only be resumed with the same rule. The default is a tolerance for the gradient norm, which can differ in
-    two harmless ways: checkpoints of the first file format had another default, and the last digits depend on the
-    compiler. In all other cases, and without a checkpoint, the result is None.
+    two harmless ways. Checkpoints in file format 1 had another default, and the last digits depend on the compiler.
+
+    Return None if there is no checkpoint, if the rules are equal, or if they differ for any other reason.
     """
     with current_job() as job:
         checkpoint = job.next_checkpoint()
-    saved = checkpoint and checkpoint.load()
+    saved = checkpoint.load() if checkpoint else None
     if saved is None:
         return None
 
     # Rules are stored as descriptions such as "gradient_norm(1e-08)". The tolerance is None for any other rule.
-    stored_text = saved.about["stop"][0]
+    stored_descriptions = saved.about["stop"]
+    stored_text = stored_descriptions[0]
     current_text = "" if default is None else default.describe()
     stored_tolerance = _parse_tolerance(stored_text)
     current_tolerance = _parse_tolerance(current_text)
@@ -234,7 +251,10 @@ def _stored_stopping_rule(default: StoppingRule | None) -> StoppingRule | None:
     differs_by_rounding = current_tolerance is not None and math.isclose(
         stored_tolerance, current_tolerance, rel_tol=1e-3
     )
-    return gradient_norm(stored_tolerance) if differs_by_rounding or first_format(checkpoint) == 1 else None
+    if differs_by_rounding:
+        return gradient_norm(stored_tolerance)
+    original_file_format = first_format(checkpoint)
+    return gradient_norm(stored_tolerance) if original_file_format == 1 else None
 
 
 def _parse_tolerance(description: str) -> float | None:

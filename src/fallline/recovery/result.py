@@ -72,24 +72,28 @@ class Recovered(Solution):
 def judge_recovery(problem: Any, solution: Solution, noise: float) -> Recovered:
     """Add the misfit to a solution, and change its status to "poor fit" if the misfit is above what `noise` allows.
 
-    The problem needs the method `misfit`, and may have `beside_mean` for a comparison with the mean of the data.
+    The problem needs the method `misfit`. If it has the method `beside_mean`, the answer is also compared with a
+    trivial fit, the mean of the data.
     """
-    # These are the misfit of the answer, that of the data's mean, the ratio of the two, and the answer's norm.
-    misfits_and_norm = _misfits(problem, solution.x)
-    if not is_traced(misfits_and_norm):
-        misfits_and_norm = [np.asarray(number)[()] for number in misfits_and_norm]  # NumPy scalars
-    misfit, misfit_of_mean, ratio_to_mean, point_norm = misfits_and_norm
+    numbers = _misfits(problem, solution.x)
+    if not is_traced(numbers):
+        numbers = [_to_numpy_scalar(number) for number in numbers]
+    misfit, misfit_of_mean, ratio_to_mean, point_norm = numbers
+    comparison_with_mean = BesideMean(misfit_of_mean, ratio_to_mean)
 
     # A `Recovery` scales its gradient to the units of the point, so their norms can be compared.
     has_vanishing_gradient = False
-    if isinstance(problem, Recovery) and solution.gradient_norm is not None:  # its gradient is in the units of x
+    if isinstance(problem, Recovery) and solution.gradient_norm is not None:
         gradient_norm = solution.gradient_norm
         if not is_traced(gradient_norm):
             gradient_norm = np.asarray(gradient_norm)
         has_vanishing_gradient = gradient_norm <= _FLAT_GRADIENT * point_norm
-    return make_recovered_result(
-        solution, misfit, BesideMean(misfit_of_mean, ratio_to_mean), noise, has_vanishing_gradient
-    )
+    return make_recovered_result(solution, misfit, comparison_with_mean, noise, has_vanishing_gradient)
+
+
+def _to_numpy_scalar(number: Array) -> Any:
+    """Convert an array without axes to a NumPy scalar, such as `np.float32`."""
+    return np.asarray(number)[()]
 
 
 def explain_poor_fit(misfit: float, ratio_to_baseline: float, noise: float) -> str:
@@ -109,9 +113,10 @@ def make_recovered_result(
 ) -> Recovered:
     """Turn a solution into a `Recovered`, whose status is "poor fit" if it converged without explaining the data.
 
-    `misfit` is the relative error of the fit, and `noise` the largest that is acceptable. `mean_comparison` compares it
-    with the misfit of the data's mean. `is_flat` says whether the gradient vanishes, so that further steps would change
-    nothing.
+    **Arguments:**
+    - `misfit`: the relative error of the fit. `noise` is the largest acceptable misfit.
+    - `mean_comparison`: the misfit of a trivial fit by the data's mean, and the ratio of `misfit` to that misfit.
+    - `is_flat`: whether the gradient vanishes.
     """
     misfit_of_mean, ratio_to_mean = mean_comparison
     if isinstance(misfit, float):
@@ -129,10 +134,12 @@ def make_recovered_result(
         status = eqx.tree_at(lambda status: status.code, status, code)
     elif converged_poorly:
         cause = explain_poor_fit(float(misfit), float(ratio_to_mean), noise)
-        status = type(status)(np.int32(Ending.POOR_FIT), status.step, status.test, status.tests, status.solver, cause)
+        status = dataclasses.replace(status, code=np.int32(Ending.POOR_FIT), cause=cause)
 
-    # A final answer counts as a success even if the run ended early, such as at its step limit.
-    is_final = ((ratio_to_mean <= _PERFECT_FIT) | is_flat) & ~is_poor_fit
+    # A good fit that further steps cannot improve counts as a success, even if the run ended at its step limit.
+    cannot_improve = (ratio_to_mean <= _PERFECT_FIT) | is_flat
+    is_final = cannot_improve & ~is_poor_fit
+
     fields: dict[str, Any] = dict(vars(solution))
     fields.update(status=status, misfit=misfit, baseline=misfit_of_mean, is_final=is_final)
     return Recovered(**fields)

@@ -102,10 +102,16 @@ STARTS: dict[str, Weights] = {
 
 
 def start(name: str, *, alpha: float = 3.0, real: bool | None = None, steps: int = _LANCZOS_STEPS) -> Start:
-    """Return a function that computes an initial point from intensities, with the weights `name` from `STARTS`.
+    """Return a function `(problem, key)` that computes a spectral initial point for phase retrieval.
 
-    **Arguments:** `alpha` — α of the truncated initialization; `real` — whether the signal is real: by default if the
-    operator is; `steps` — Lanczos steps, each with one product with A and one with A*.
+    The point is the leading eigenvector of Σᵢ wᵢ aᵢ aᵢᴴ, for the rows aᵢᴴ of the operator A and weights wᵢ that depend
+    on the measured intensities.
+
+    **Arguments:**
+    - `name`: the formula for the weights, a key of `STARTS`.
+    - `alpha`: the threshold α at which the truncated initialization drops unusually large intensities.
+    - `real`: whether the signal is real. By default it is real if the operator is real.
+    - `steps`: the number of Lanczos steps, each with one product with A and one with A*.
 
     **Raises:** `InputError` for an unknown name.
     """
@@ -117,10 +123,17 @@ def start(name: str, *, alpha: float = 3.0, real: bool | None = None, steps: int
 
     def begin(problem: Recovery, key: Array) -> Array:
         check_problem(problem)
-        is_real = not _is_complex(problem.op) if real is None else real
+        is_real = _is_signal_real(problem.op, real)
         return _compute_leading_vector(problem, key, alpha, STARTS[name], is_real, steps)
 
     return begin
+
+
+def _is_signal_real(op: Operator, real: bool | None) -> bool:
+    """Return the user's choice `real`, or by default whether the operator is real."""
+    if real is not None:
+        return real
+    return not _is_complex(op)
 
 
 @jit_run_once
@@ -135,9 +148,13 @@ def _compute_leading_vector(
     op = problem.op
     y = jnp.asarray(problem.y)
 
-    # `rho` holds √n / ‖aᵢ‖ for each row aᵢ and n coordinates.
-    inverse_row_norms = jnp.broadcast_to(problem.rho, op.out_shape).astype(y.dtype)
-    weights = weigh(y, inverse_row_norms, op.count, op.size, alpha)
+    measurement_count = op.count
+    coordinate_count = op.size
+    mean_squared_column_norm = problem.gain
+
+    # These factors scale each row of A to the norm √coordinate_count.
+    row_scales = jnp.broadcast_to(problem.rho, op.out_shape).astype(y.dtype)
+    weights = weigh(y, row_scales, measurement_count, coordinate_count, alpha)
     weights = weights / jnp.max(jnp.abs(weights))
     dtype = y.dtype if real else jnp.result_type(y.dtype, jnp.complex64)
 
@@ -150,18 +167,20 @@ def _compute_leading_vector(
     column_scales = jnp.ones((), y.dtype)
     if squared_column_norms is not None:
         column_scales = jnp.sqrt(
-            problem.gain / jnp.where(squared_column_norms > 0, squared_column_norms, jnp.inf)
+            mean_squared_column_norm / jnp.where(squared_column_norms > 0, squared_column_norms, jnp.inf)
         ).astype(y.dtype)
 
     def apply_covariance(vector: Array) -> Array:
-        """Apply the weighted covariance, with scaled columns. `pull` is the adjoint, and `scale_by_real` a real scaling."""
+        """Multiply a flat vector by D A* diag(w) A D, for the diagonal matrix D of the column scales."""
         x = scale_by_real(column_scales, to_signal(vector))
-        back_projection = problem.structure.pull(op, x, scale_by_real(weights, op.mv(x)))
+        weighted_measurements = scale_by_real(weights, op.mv(x))
+        back_projection = problem.structure.pull(op, x, weighted_measurements)  # applies A*
         product, _ = _real_view(scale_by_real(column_scales, back_projection))
-        return product / problem.gain
+        return product / mean_squared_column_norm
 
     _, eigenvector = leading_eigenvector(apply_covariance, initial_vector / jnp.linalg.norm(initial_vector), steps)
-    return scale_by_real(problem.radius * column_scales, to_signal(eigenvector))
+    estimated_signal_norm = problem.radius
+    return scale_by_real(estimated_signal_norm * column_scales, to_signal(eigenvector))
 
 
 def _is_complex(op: Operator) -> bool:
@@ -232,8 +251,11 @@ def _compute_leading_factors(problem: Recovery, measurements: Array, key: Array)
 def random(scale: float = 1.0, *, ratio: float = 1.0, real: bool | None = None) -> Start:
     """Return a function that draws an initial point with independent normal entries.
 
-    The norm of a vector is on average `scale` times the signal's norm, as estimated from the data. Each column of a
-    factor has `scale` times the estimated √σ₁; with two factors, the right one has `ratio` times that.
+    For a vector signal, the point's norm is on average `scale` times the signal's norm, as estimated from the data. For
+    a matrix signal, each column of a factor has about the norm `scale` · √σ₁, where σ₁ estimates the matrix's largest
+    singular value. With two factors, the right one is also multiplied by `ratio`.
+
+    `real` says whether a vector signal is real. By default it is real if the operator is real.
 
     **Raises:** `InputError` for numbers that are not positive.
     """
@@ -248,19 +270,19 @@ def random(scale: float = 1.0, *, ratio: float = 1.0, real: bool | None = None) 
         op = problem.op
         structure = problem.structure
         dtype = trees.real_dtype(problem.y)
-        size = (scale * problem.scale).astype(dtype)
+        estimated_norm = problem.scale  # of the vector, or of a factor's column
+        target_norm = (scale * estimated_norm).astype(dtype)
         if isinstance(structure, PSD):
-            return size / math.sqrt(op.shape[0]) * jax.random.normal(key, (op.shape[0], structure.rank), dtype)
+            return target_norm / math.sqrt(op.shape[0]) * jax.random.normal(key, (op.shape[0], structure.rank), dtype)
         if isinstance(structure, TwoFactors):
             left_key, right_key = jax.random.split(key)
             rows, columns = op.shape
-            left = size / math.sqrt(rows) * jax.random.normal(left_key, (rows, structure.rank), dtype)
-            right = size / math.sqrt(columns) * jax.random.normal(right_key, (columns, structure.rank), dtype)
+            left = target_norm / math.sqrt(rows) * jax.random.normal(left_key, (rows, structure.rank), dtype)
+            right = target_norm / math.sqrt(columns) * jax.random.normal(right_key, (columns, structure.rank), dtype)
             return Factors(left, ratio * right)
-        is_real = not _is_complex(op) if real is None else real
-        if not is_real:
+        if not _is_signal_real(op, real):
             dtype = jnp.result_type(dtype, jnp.complex64)
         x = jax.random.normal(key, op.shape, dtype)
-        return size / math.sqrt(op.size) * x
+        return target_norm / math.sqrt(op.size) * x
 
     return begin

@@ -21,6 +21,7 @@ __all__ = ["BesideMean", "compare_with_data_mean"]
 _HUGE_FACTOR = 1e3
 _MAX_HUGE_FRACTION = 0.02
 _MIN_ENTRIES = 4  # a column with fewer entries is compared with 0 instead of its mean
+_CONSTANT_FACTOR = 64  # a column is constant if it varies by less than an eighth of an epsilon; this is 8²
 
 
 class BesideMean(NamedTuple):
@@ -38,35 +39,40 @@ class BesideMean(NamedTuple):
 def compare_with_data_mean(
     residuals: Array | np.ndarray, y: Array | np.ndarray, is_included: Any = True, columns: Any = 0, count: int = 1
 ) -> BesideMean:
-    """Compare the residuals `residuals` of an answer with those of the mean of the data `y`, where `is_included` is true.
+    """Compare the `residuals` of an answer with those of a trivial fit, the mean of the data `y`.
 
-    For entries of a matrix with `count` columns, `columns` holds the column of each entry, and each column has its own
-    mean. The result has the relative misfit of the mean (`baseline`), and the answer's misfit divided by the mean's
-    (`share`). A few huge data could hide a poor fit of the rest, so the comparison is also made without them, and the
-    worse ratio counts. Residuals in NumPy are compared on the host.
+    Only the data marked in `is_included` count. For entries of a matrix, each column has its own mean. `columns` then
+    holds the column of each entry, and `count` is the number of columns. NumPy arrays are compared on the host.
+
+    Return two numbers: the relative misfit of the mean, and the ratio of the answer's misfit to that of the mean. A few
+    huge data could hide a poor fit of the rest. So the ratio is also computed without them, and the larger ratio is
+    returned.
     """
     xp: Any = np if isinstance(residuals, np.ndarray) else jnp
 
-    # A datum is huge if it is far above the geometric mean of the magnitudes, provided that only few data are.
+    # A datum is huge if it is far above the geometric mean of the magnitudes.
     is_nonzero = is_included & (y != 0)
     log_sizes = xp.log(xp.where(is_nonzero, xp.abs(y), 1))
     mean_log_size = xp.sum(log_sizes) / xp.maximum(xp.sum(is_nonzero), 1)
     is_huge = is_nonzero & (log_sizes > mean_log_size + math.log(_HUGE_FACTOR))
+
+    # If many data are that large, they are ordinary, and none counts as huge.
     is_huge &= xp.sum(is_huge) <= _MAX_HUGE_FRACTION * xp.sum(is_nonzero)
 
     def compare(mask: Array | np.ndarray) -> BesideMean:
-        return _compare_with_means(xp, residuals, y, mask, columns, count)
+        return _compare_with_means(xp, residuals, y, mask, columns, column_count=count)
 
     if xp is np:
-        with_all = compare(is_included)
-        without_huge = compare(is_included & ~is_huge) if is_huge.any() else with_all
-        return BesideMean(with_all.baseline, xp.maximum(with_all.share, without_huge.share))
+        misfit_of_mean, ratio = compare(is_included)
+        if not is_huge.any():
+            return BesideMean(misfit_of_mean, ratio)
+        _, ratio_without_huge = compare(is_included & ~is_huge)
+        return BesideMean(misfit_of_mean, xp.maximum(ratio, ratio_without_huge))
 
     # In JAX, both comparisons are stacked so that they share compiled code. The first is that with all data.
-    with_and_without_huge = jax.lax.map(
-        compare, jnp.stack([jnp.broadcast_to(is_included, y.shape), is_included & ~is_huge])
-    )
-    return BesideMean(with_and_without_huge.baseline[0], jnp.max(with_and_without_huge.share))
+    masks = jnp.stack([jnp.broadcast_to(is_included, y.shape), is_included & ~is_huge])
+    misfits_of_mean, ratios = jax.lax.map(compare, masks)
+    return BesideMean(misfits_of_mean[0], jnp.max(ratios))
 
 
 def _compare_with_means(
@@ -75,7 +81,8 @@ def _compare_with_means(
     """Return the relative misfit of the columns' means, and the ratio of an answer's misfit to that of the means.
 
     `xp` is `numpy` or `jax.numpy`. `columns` holds the column of each datum in `y`, and only those in `is_kept` count.
-    The ratio is at least that of the median column, so that large columns do not hide the others.
+    The ratio is computed over all data and for each column. The larger of the overall ratio and the median of the
+    columns' ratios is returned, so that large columns do not hide the others.
     """
     # Flatten all arrays, and set the data that do not count to 0.
     is_kept = xp.broadcast_to(is_kept, y.shape).ravel()
@@ -110,21 +117,23 @@ def _compare_with_means(
     answer_squares = sum_squares(residuals)
     data_squares = sum_squares(y)
     centered_squares = sum_squares(centered)
-    # A column that is short, or constant up to rounding, is compared with 0 instead of its mean.
-    varies = centered_squares > jnp.finfo(residuals.dtype).eps ** 2 * data_squares / 64
-    centered_squares = xp.where(varies & (entry_counts >= _MIN_ENTRIES), centered_squares, data_squares)
 
-    column_ratios = divide(answer_squares, centered_squares, fallback=xp.nan)
-    total_centered_squares = xp.sum(centered_squares)
+    # The trivial fit of a column is its mean. For a column that is short, or constant up to rounding, it is 0.
+    rounding_squares = jnp.finfo(residuals.dtype).eps ** 2 * data_squares / _CONSTANT_FACTOR
+    uses_mean = (centered_squares > rounding_squares) & (entry_counts >= _MIN_ENTRIES)
+    trivial_squares = xp.where(uses_mean, centered_squares, data_squares)
+
+    column_ratios = divide(answer_squares, trivial_squares, fallback=xp.nan)
+    total_trivial_squares = xp.sum(trivial_squares)
     total_data_squares = xp.sum(data_squares)
-    squared_ratio = divide(xp.sum(answer_squares), total_centered_squares, fallback=0)
+    squared_ratio = divide(xp.sum(answer_squares), total_trivial_squares, fallback=0)
 
-    # Columns without data have the ratio NaN, which the median skips. NumPy would warn if all of them were NaN.
-    if column_count > 1 and (xp is jnp or total_centered_squares > 0):
+    # Columns without data have the ratio NaN, which the median skips. Only NumPy warns if all of them are NaN.
+    would_median_warn = xp is np and not total_trivial_squares > 0
+    if column_count > 1 and not would_median_warn:
         squared_ratio = xp.fmax(squared_ratio, xp.nanmedian(column_ratios))
-    return BesideMean(
-        baseline=xp.sqrt(divide(total_centered_squares, total_data_squares, fallback=1)), share=xp.sqrt(squared_ratio)
-    )
+    misfit_of_means = xp.sqrt(divide(total_trivial_squares, total_data_squares, fallback=1))
+    return BesideMean(misfit_of_means, xp.sqrt(squared_ratio))
 
 
 serve_old_names(__name__)

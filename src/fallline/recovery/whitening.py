@@ -153,17 +153,21 @@ def scale_mean(rows: np.ndarray, axis: int, factor: float) -> np.ndarray:
 def solve_with_equilibrated_sides(
     op: Operator, solve: Callable[[Operator], Recovered], options: Mapping[str, Any]
 ) -> Recovered:
-    """Call `solve(op)` for a matrix L Rᵀ, after scaling its rows and columns so that all are measured equally strongly.
+    """Call `solve` for an unknown matrix X = L Rᵀ, after a change of variables that evens out the operator.
 
-    The scaling keeps the rank, and the factors in the result are scaled back. `options` are those of `minimize`: a run
-    whose checkpoint comes from an earlier release is not scaled.
+    The operator may be far more sensitive to some rows and columns of X than to others. In that case `solve` gets an
+    operator on the new unknown
+
+        X' = diag(row_scales) X diag(column_scales),
+
+    which has the same rank. The factors of X' are divided by the scales to give those of X. `options` are those of
+    `minimize`. A run whose checkpoint comes from an earlier release is not scaled.
     """
     if is_legacy_checkpoint(options.get("checkpoint")):
         return solve(op)
 
-    # The new operator measures diag(row_scales) X diag(column_scales). The scales are None if none are needed.
     even_op, scales = _find_equilibrating_scales(op)
-    if scales is None:
+    if scales is None:  # the operator is even enough
         return solve(op)
     row_scales, column_scales = scales
 
@@ -175,36 +179,41 @@ def solve_with_equilibrated_sides(
 
     result = _solve_and_restore(solve, even_op, restore)
 
-    # Warn if the original operator measures some entries far less than others.
-    return dataclasses.replace(result, warnings=(*result.warnings, *warn_if_columns_uneven(op)))
+    # Warn if the original operator measures some entries of X far less than others.
+    issued_warnings = warn_if_columns_uneven(op)
+    return dataclasses.replace(result, warnings=(*result.warnings, *issued_warnings))
 
 
 def solve_with_equilibrated_factor(op: Operator, solve: Callable[[Operator], Recovered]) -> Recovered:
-    """Call `solve(op)` for a matrix X Xᵀ, after scaling the rows of X so that all entries are measured alike.
+    """Call `solve` for an unknown matrix X Xᵀ, after a change of variables that evens out the operator.
 
-    Nothing is scaled if the measurements are even already, or if one scale for each row cannot make them so. The factor
-    X in the result is scaled back.
+    The operator may be far more sensitive to some entries of X Xᵀ than to others. In that case `solve` gets an operator
+    for the new factor diag(s) X, if some scales s make the sensitivities similar. The result holds the original X.
     """
     if not isinstance(op, Dense) or op.is_complex or is_traced(op):
         return solve(op)
 
-    # Each entry of X Xᵀ has a column in the operator, whose norm says how strongly the entry is measured. The entries
-    # (i, j) and (j, i) are equal, so their columns count together.
-    measurement_rows = np.asarray(op.rows)
-    squared_norms = _sum_column_squares(measurement_rows).reshape(op.shape)
-    entry_norms = np.sqrt(squared_norms + squared_norms.T)
+    # The sensitivity to an entry of X Xᵀ is the norm of its coefficients in all measurements. The entries (i, j) and
+    # (j, i) are equal, so their coefficients count together.
+    coefficients = np.asarray(op.rows)
+    squared_norms = _sum_column_squares(coefficients).reshape(op.shape)
+    sensitivities = np.sqrt(squared_norms + squared_norms.T)
 
-    # Scale only if the norms differ widely, and no entry is unmeasured.
-    if not entry_norms.max() > _MAX_NORM_RATIO * entry_norms.min() > 0:
+    is_each_entry_measured = sensitivities.min() > 0
+    is_uneven = sensitivities.max() > _MAX_NORM_RATIO * sensitivities.min()
+    if not (is_each_entry_measured and is_uneven):
         return solve(op)
 
     # Scaling row i of X by sᵢ scales the entry (i, j) by sᵢ sⱼ. The diagonal determines the sᵢ.
-    row_scales = np.sqrt(np.diag(entry_norms))
+    row_scales = np.sqrt(np.diag(sensitivities))
     entry_scales = np.outer(row_scales, row_scales)
-    stays_uneven = np.ptp(np.log(entry_norms / entry_scales)) > np.log(_MAX_NORM_RATIO)
+    log_sensitivities = np.log(sensitivities / entry_scales)  # after the scaling
+    stays_uneven = log_sensitivities.max() - log_sensitivities.min() > np.log(_MAX_NORM_RATIO)
     if stays_uneven:
         return solve(op)
-    even_op = Dense((measurement_rows / entry_scales.ravel()).astype(measurement_rows.dtype), op.signal)
+
+    signal_shape = op.signal
+    even_op = Dense((coefficients / entry_scales.ravel()).astype(coefficients.dtype), signal_shape)
     return _solve_and_restore(solve, even_op, lambda x: x / row_scales[:, None].astype(x.dtype))
 
 

@@ -51,33 +51,39 @@ class _Solution(NamedTuple):
 def solve_on_host(kernel: Cost, a: jax.Array, b: jax.Array, tolerance: float) -> tuple[Vector, Vector, float] | None:
     """Solve an entropic transport problem by Sinkhorn's updates in NumPy, if that is fast. Otherwise return None.
 
-    `kernel` is the cost matrix C times η, and `a` and `b` are the marginals. The result is the potentials u and v of
-    the plan P_ij = exp(u_i + v_j − ηC_ij), and its marginal error.
+    The first argument is the cost matrix C times η, and `a` and `b` are the marginals. The result is the potentials u
+    and v of the plan P_ij = exp(u_i + v_j − ηC_ij), and its marginal error.
     """
-    n, m = kernel.shape
+    scaled_costs = kernel
+    n, m = scaled_costs.shape
     dtype = np.dtype(a.dtype)
 
     # Only these two kinds of costs can be computed in NumPy, and the whole matrix must fit in memory.
-    if type(kernel) not in (Matrix, SquaredDistances) or n * m * dtype.itemsize > _MAX_KERNEL_BYTES:
+    if type(scaled_costs) not in (Matrix, SquaredDistances) or n * m * dtype.itemsize > _MAX_KERNEL_BYTES:
         return None
     a64 = np.asarray(a, np.float64)
     b64 = np.asarray(b, np.float64)
 
+    # An update reads n · m entries. Allow as many updates as a fixed budget of entries pays for, within limits.
     max_updates = int(np.clip(_UPDATED_ENTRIES / (n * m), _MIN_UPDATE_LIMIT, _MAX_UPDATE_LIMIT))
 
     # Solve a small problem of evenly spaced rows and columns first. If even that converges slowly, give up.
     sample_rows, sample_columns = (np.linspace(0, size - 1, min(size, _SAMPLE_SIZE), dtype=int) for size in (n, m))
-    sample_costs = _compute_costs(kernel, sample_rows, sample_columns, np.dtype(float))
+    sample_costs = _compute_costs(scaled_costs, sample_rows, sample_columns, np.dtype(float))
     sample_a = a64[sample_rows] / a64[sample_rows].sum()
     sample_b = b64[sample_columns] / b64[sample_columns].sum()
-    sample = _run_in_rounds(sample_costs.copy, sample_a, sample_b, np.zeros(len(sample_b)), tolerance, max_updates // 2)
-    if sample is None:
+
+    # The solver overwrites its costs, so it takes a function that supplies a fresh matrix.
+    sample_solution = _run_in_rounds(
+        sample_costs.copy, sample_a, sample_b, np.zeros(len(sample_b)), tolerance, max_updates // 2
+    )
+    if sample_solution is None:
         return None
 
     # Extend the sample's solution to a guess of v for all columns.
-    costs_of_sample_rows = _compute_costs(kernel, sample_rows, np.arange(m), dtype)
-    v_guess = np.log(b64) - scipy.special.logsumexp(sample.u[:, None] - costs_of_sample_rows, axis=0)
-    compute_all_costs = functools.partial(_compute_costs, kernel, np.arange(n), np.arange(m), dtype)
+    costs_of_sample_rows = _compute_costs(scaled_costs, sample_rows, np.arange(m), dtype)
+    v_guess = np.log(b64) - scipy.special.logsumexp(sample_solution.u[:, None] - costs_of_sample_rows, axis=0)
+    compute_all_costs = functools.partial(_compute_costs, scaled_costs, np.arange(n), np.arange(m), dtype)
     solution = _run_in_rounds(compute_all_costs, a64, b64, v_guess, tolerance, max_updates)
     return None if solution is None else (solution.u, solution.v, solution.error)
 
@@ -105,25 +111,29 @@ def _run_in_rounds(
     return None
 
 
-def _compute_costs(kernel: Cost, rows: np.ndarray, columns: np.ndarray, dtype: np.dtype) -> Float[np.ndarray, "n m"]:
+def _compute_costs(cost: Cost, rows: np.ndarray, columns: np.ndarray, dtype: np.dtype) -> Float[np.ndarray, "n m"]:
     """Compute the submatrix of the scaled costs at the given rows and columns, in NumPy.
 
-    `kernel` is either a stored `Matrix`, whose entries are transposed if it is `turned`, or the `SquaredDistances`
-    between the points `kernel.x` and `kernel.y`. Only squared distances are converted to `dtype`.
+    `cost` is either a stored `Matrix`, or the `SquaredDistances` between the points `cost.x` and `cost.y`. Only squared
+    distances are converted to `dtype`.
     """
-    scale = float(kernel.scale)
-    if isinstance(kernel, Matrix):
-        entries = np.asarray(kernel.entries).T if kernel.turned else np.asarray(kernel.entries)
+    scale = float(cost.scale)
+    if isinstance(cost, Matrix):
+        is_transposed = cost.turned
+        entries = np.asarray(cost.entries).T if is_transposed else np.asarray(cost.entries)
         return scale * entries[np.ix_(rows, columns)]
 
-    assert isinstance(kernel, SquaredDistances)
+    assert isinstance(cost, SquaredDistances)
 
-    # Center the points to limit rounding errors, and put the units and the cost's scale into their coordinates.
-    x = np.asarray(kernel.x, np.float64)[rows]
-    y = np.asarray(kernel.y, np.float64)[columns]
-    center = np.median(y, axis=0)
-    units = 1.0 if kernel.units is None else np.asarray(kernel.units)
-    x, y = ((points - center) / units * np.sqrt(scale) for points in (x, y))
+    sources = np.asarray(cost.x, np.float64)[rows]
+    targets = np.asarray(cost.y, np.float64)[columns]
+
+    # The cost is scale · ‖(source − target) / units‖². Transform the points so that it is just ‖x − y‖². Centering
+    # changes no distance, but limits rounding errors.
+    center = np.median(targets, axis=0)
+    units = 1.0 if cost.units is None else np.asarray(cost.units)
+    x = (sources - center) / units * np.sqrt(scale)
+    y = (targets - center) / units * np.sqrt(scale)
 
     # With two extra columns, one product gives −2 x·y + ‖x‖² + ‖y‖². It is taken in float64, a block at a time.
     left = np.column_stack([-2 * x, np.sum(x**2, axis=1), np.ones(len(x))])

@@ -39,6 +39,8 @@ _LARGE_DUAL_REGULARIZATION = 1e-6  # for curvature that the errors of the usual 
 _MAX_PIVOTED_ROWS = 2000  # rows of a sparse matrix that may be factorized as a dense one, with pivoting: 0.1 s
 _INVERSE_ITERATIONS = 5  # the direction only has to suggest a shift, which a factorization then tests
 _NEGLIGIBLE_CHANGE = 1e-6  # relative change of the value over a variable's size: the tolerance of a certificate
+_ERROR_FLOOR_FACTOR = 1e3  # a curvature counts only where it exceeds the errors of finite differences by far
+_MAX_FLOOR_FRACTION = 0.1  # of the first-order change of the objective
 _POLISHING_STEPS = 4  # quadratic convergence needs no more from the barrier's last point
 
 
@@ -92,7 +94,7 @@ class ActiveSetModel:
 
         **Arguments:**
         - `multipliers`: needed for a constrained problem. An inequality is active if its multiplier is not 0.
-        - `may_be_held`: the mask of the variables whose bounds may count as active.
+        - `may_be_held`: a mask of the variables that an active bound may hold fixed. All other variables are free.
         """
         self.problem = problem
         self.x = x
@@ -111,15 +113,13 @@ class ActiveSetModel:
         self.infeasibility = float(np.max(self.relative_violations, initial=0))
         self.is_free = self._find_free_variables(may_be_held)
 
-        # A small sum of squares is examined in a basis in which its Gauss–Newton matrix is the identity. `_whiten`
-        # sets these attributes for that basis.
+        # A least-squares problem with few variables is examined in a whitening basis, in which JᵀJ is the identity.
         self.gram_factor: np.ndarray | None = None
         self.whitening_basis: np.ndarray | None = None
         self.jacobian_condition = 1.0
         self.jacobian_error = 0.0
         if isinstance(problem.objective, Squares) and len(x) <= MAX_DENSE_VARIABLES and self.is_free.any():
-            triangular_factor = problem.objective.triangle(x)[:, :-1]  # R in the QR factorization of the Jacobian
-            self.gram_factor = triangular_factor[:, self.is_free]
+            self.gram_factor = problem.objective.jacobian_factor(x)[:, self.is_free]
             self._whiten(self.gram_factor)
 
         self._compute_scaled_derivatives()
@@ -133,15 +133,19 @@ class ActiveSetModel:
         return ~is_held & (lower < upper)
 
     def _compute_scaled_derivatives(self) -> None:
-        """Restrict the derivatives to the free variables and the active constraints, scale them, and store them."""
+        """Store the Hessian and gradient of the Lagrangian and the Jacobian of the active constraints, all scaled.
+
+        Only the free variables take part. If there is a whitening basis, they are expressed in that basis.
+        """
         gradient = self.lagrangian_gradient
         self.unscaled_hessian = self.hessian_at(self.x, self.multipliers)
-        jacobian = submatrix(self.constraint_jacobian, self.is_active, self.is_free)
+        jacobian = submatrix(self.constraint_jacobian, rows=self.is_active, columns=self.is_free)
         if self.whitening_basis is not None:
             jacobian = jacobian @ self.whitening_basis[self.is_free]
         self.num_free = self.unscaled_hessian.shape[0]
         self.num_active = jacobian.shape[0]
 
+        # A single NaN or infinite entry makes this sum not finite.
         sum_of_entries = entries(self.unscaled_hessian).sum() + entries(jacobian).sum() + gradient[self.is_free].sum()
         self.is_finite = bool(np.isfinite(sum_of_entries))
 
@@ -165,39 +169,45 @@ class ActiveSetModel:
         self.lagrangian_gradient = self.lagrangian_gradient + self.multipliers @ self.constraint_jacobian
 
     def _is_at_open_bound(self) -> np.ndarray | bool:
-        """Return the mask of the variables that rest beside a bound at which the objective is undefined.
+        """Return the mask of the variables that are minimized just inside a bound at which the objective is undefined.
 
-        An example is p = 1e-11 in p·log p. The variable must be within a small threshold of its bound. Moving it within
-        the threshold must gain almost nothing, and moving it further inward must raise the value.
-
-        A plain False stands for a mask without any variable.
+        An example is p = 1e-11 in p·log p with the bound p ≥ 0. False stands for a mask without any variable.
         """
         problem = self.problem
         x = self.x
         if not problem.is_bounded:
             return False
 
-        # `inward` is +1 beside a lower bound, −1 beside an upper bound, and 0 elsewhere.
+        # Move each variable that is within a small threshold of a bound onto that bound.
         snapped_x, thresholds = snap_to_nearby_bounds(problem, x)
-        inward = np.sign(x - snapped_x)
-        if not inward.any():
+        if not np.sign(x - snapped_x).any():
             return False
 
-        # `keep_if_defined` returns `x` itself if the objective is undefined at the snapped point.
-        is_defined_on_bounds = problem.keep_if_defined(x, snapped_x) is not x
-        if is_defined_on_bounds:
+        accepted_x = problem.keep_if_defined(x, snapped_x)  # This is `x` if the objective is undefined at `snapped_x`.
+        if accepted_x is not x:
             return False
+        return self._is_minimum_beside_bound(snapped_x, thresholds)
 
-        # Estimate the gain of a downhill move to first order.
+    def _is_minimum_beside_bound(self, snapped_x: np.ndarray, thresholds: np.ndarray) -> np.ndarray:
+        """Return the mask of the variables whose minimum lies within the distance `thresholds` of their bound.
+
+        `snapped_x` is the current point with the variables that are that close moved onto their bounds.
+        """
+        x = self.x
+        inward = np.sign(x - snapped_x)  # +1 beside a lower bound, −1 beside an upper bound, and 0 elsewhere
+
+        # A downhill move must gain almost nothing. It goes toward the bound if the value rises inward.
         inward_derivative = inward * self.lagrangian_gradient
         gain_toward_bound = inward_derivative * np.abs(x - snapped_x)
         gain_toward_inside = -inward_derivative * thresholds
         gain = np.where(inward_derivative > 0, gain_toward_bound, gain_toward_inside)
+        is_gain_negligible = gain <= _NEGLIGIBLE_CHANGE * abs(self.value)
 
+        # One threshold further inside, the value must rise.
         inner_point = x + inward * thresholds
-        inner_gradient = problem.objective.gradient(inner_point) + self.multipliers @ self.constraint_jacobian
+        inner_gradient = self.problem.objective.gradient(inner_point) + self.multipliers @ self.constraint_jacobian
         rises_inside = inward * inner_gradient > 0
-        return rises_inside & (gain <= _NEGLIGIBLE_CHANGE * abs(self.value))
+        return rises_inside & is_gain_negligible
 
     def _whiten(self, gram_factor: np.ndarray) -> None:
         """Set `whitening_basis` to a basis in which JᵀJ is the identity, where J is the Jacobian of the residuals.
@@ -233,19 +243,25 @@ class ActiveSetModel:
         return self._unconstrained_scales(), np.ones(0)
 
     def _unconstrained_scales(self) -> np.ndarray:
-        """Return the scales of the free variables that equilibrate the Hessian."""
+        """Return the scales of the free variables that equilibrate the Hessian, ignoring any constraints.
+
+        A variable with the curvature c gets a scale of about 1/√c.
+        """
         scales = equilibrated(self.unscaled_hessian)
 
-        # For a variable with hardly any effect, finite differences give only errors. A limit on the scale keeps these
-        # errors from being magnified into curvature.
+        # Finite differences cannot resolve a curvature below _NEGLIGIBLE_CHANGE · |value| / size². The scale of that
+        # curvature is the limit, so that errors are not magnified. It applies to the original variables only.
         uses_differences = self.problem.objective.function.is_approximate
-        if uses_differences and self.whitening_basis is None and self.value:
+        has_original_variables = self.whitening_basis is None
+        if uses_differences and has_original_variables and self.value != 0:
             max_scales = variable_sizes_of(self.x[self.is_free]) / np.sqrt(_NEGLIGIBLE_CHANGE * abs(self.value))
             scales = np.minimum(scales, max_scales)
+
+        # A Hessian without a zero on its diagonal has no row of zeros.
         if self.unscaled_hessian.diagonal().all():
             return scales
 
-        # A variable without any curvature is scaled as if it had the curvature |value| / size².
+        # A variable with a row of zeros is scaled as if it had the curvature |value| / size².
         default_scales = variable_sizes_of(self.x[self.is_free]) / np.sqrt(abs(self.value) or 1)
         has_curvature = _absolute_row_sums(self.unscaled_hessian) > 0
         return np.where(has_curvature, scales, default_scales)
@@ -270,20 +286,24 @@ class ActiveSetModel:
         return scales, 1 / np.where(row_norms > 0, row_norms, 1)
 
     def _measure_curvatures(self, sizes: np.ndarray) -> np.ndarray:
-        """Return the absolute row sums of the Hessian, with each free variable measured in units of its size.
+        """Return the absolute row sums of the Hessian, with each free variable measured in units of `sizes`.
 
-        The errors of finite differences set a floor under the result, so that they are not mistaken for curvature.
+        The result is kept above the errors of finite differences, so that these are not mistaken for curvature.
         """
         curvatures = _absolute_row_sums(scaled(self.unscaled_hessian, sizes, sizes))
 
-        # The objective's gradient caps the floor, so that the large errors at a kink remain visible.
-        max_floor = 0.1 * float(np.max(np.abs(self.problem.objective.gradient(self.x)) * variable_sizes_of(self.x)))
-        for errors in self._difference_errors:
-            floor = np.minimum(1e3 * _absolute_row_sums(scaled(errors, sizes, sizes)), max_floor)
-            curvatures = np.maximum(curvatures, floor)
+        # This is the largest first-order change of the objective when one variable moves by its own size.
+        gradient = self.problem.objective.gradient(self.x)
+        largest_change = float(np.max(np.abs(gradient) * variable_sizes_of(self.x)))
 
-        # If the objective is constant, the multipliers in the Hessian are mere errors too.
-        is_objective_constant = not max_floor
+        # The floor stays below that change, so that the huge errors at a kink remain visible.
+        max_floor = _MAX_FLOOR_FRACTION * largest_change
+        for errors in self._difference_errors:
+            floor = _ERROR_FLOOR_FACTOR * _absolute_row_sums(scaled(errors, sizes, sizes))
+            curvatures = np.maximum(curvatures, np.minimum(floor, max_floor))
+
+        # A constant objective has zero multipliers, so its Lagrangian's Hessian consists of errors only.
+        is_objective_constant = max_floor == 0
         if self._difference_errors and is_objective_constant:
             return np.maximum(curvatures, _NEGLIGIBLE_CHANGE * (abs(self.value) or 1))
         return curvatures
@@ -433,15 +453,16 @@ class ActiveSetModel:
 def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Refine a nearly optimal point and its multipliers by Newton's method on the active constraints.
 
-    An iterate is trusted if it is feasible and its Newton step is less than half as long as the previous step.
-
-    Return the last trusted point with its multipliers.
+    A new iterate is trusted only once the Newton step from it is known: that step must be less than half as long as the
+    previous one, and the iterate must be feasible. Return the last trusted point with its multipliers.
     """
     constraints = problem.constraints
     assert constraints is not None
-    if constraints.kept.any():  # A step onto a constraint with `keep_feasible` may cross the constraint.
+    must_stay_feasible = constraints.kept
+    if must_stay_feasible.any():  # A step onto a constraint may cross the constraint.
         return x, multipliers
-    is_inequality = constraints.least < constraints.most
+    lower_limits, upper_limits = constraints.least, constraints.most
+    is_inequality = lower_limits < upper_limits
 
     last_trusted = (x, multipliers)
     previous_length = np.inf
@@ -452,6 +473,7 @@ def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarra
             break
         change, new_multipliers = newton_step
 
+        # Decide whether to trust the current iterate. The given point may be slightly infeasible.
         relative_length = float(np.max(np.abs(change) / variable_sizes_of(x)))
         has_left_feasible_set = iteration > 0 and model.infeasibility > 1e-9
         is_converging = relative_length < 0.5 * previous_length
@@ -459,14 +481,15 @@ def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarra
             break
         last_trusted = (x, multipliers)
         previous_length = relative_length
-        if relative_length > 1e-2:  # Such a long step may change the active set.
-            break
 
-        # An inequality whose multiplier changes its sign is not active.
-        multipliers = np.where(is_inequality & (new_multipliers * multipliers <= 0), 0, new_multipliers)
+        # Take the step, unless it is so long that it may change the active set.
+        if relative_length > 1e-2:
+            break
+        has_changed_sign = new_multipliers * multipliers <= 0
+        multipliers = np.where(is_inequality & has_changed_sign, 0, new_multipliers)
         if relative_length <= 1e-13:  # Only rounding errors are left.
             return x, multipliers
-        x = problem.inside(x + change)
+        x = problem.inside(x + change)  # This clips the point to its bounds.
     return last_trusted
 
 

@@ -36,35 +36,40 @@ class Blocks(NamedTuple):
 
 
 def _sum_over_blocks(
-    blocks: Blocks, x: PyTree, block_sums: Callable[[Callable[[Array], Array], Array], Array]
+    blocks: Blocks, x: PyTree, compute_sums: Callable[[Callable[[Array], Array], Array], Array]
 ) -> Array:
-    """Split the data of a fit into blocks, and add up a quantity over all blocks.
+    """Split the data points of a fit into blocks, and add up a quantity over all blocks.
 
     **Arguments:**
-    - `blocks`: the fit traced at the length of one block (`problem`), and the full arrays by field name (`data`).
+    - `blocks`: `blocks.data` has all data by field name, and `blocks.problem` is the fit for data of a block's length.
     - `x`: the parameters of the fit.
-    - `block_sums`: computes the quantity for one block, from the block's residual function and the flattened `x`.
+    - `compute_sums`: computes the quantity for one block, from the block's residual function and the flattened `x`.
 
     Return the total as a flat vector.
     """
     num_points = len(blocks.data["targets"])
-    flat = trees.flatten(x)
+    flat_x = trees.flatten(x)
 
-    def sum_block(index: Array) -> Array:
-        """Return the sums of the block with this index."""
-        # All blocks have one length, so the last overlaps the one before. The repeated points count as 0.
-        first = jnp.minimum(index * POINTS_PER_BLOCK, num_points - POINTS_PER_BLOCK)
-        is_new = first + jnp.arange(POINTS_PER_BLOCK) >= index * POINTS_PER_BLOCK
+    def evaluate_block(index: Array) -> Array:
+        # All blocks have one length, so the last block starts early and repeats some points.
+        first_new_point = index * POINTS_PER_BLOCK
+        first_point = jnp.minimum(first_new_point, num_points - POINTS_PER_BLOCK)
+        is_new_point = first_point + jnp.arange(POINTS_PER_BLOCK) >= first_new_point
 
-        def take_block(array: Array) -> Array:
+        def slice_points(array: Array) -> Array:
             has_point_axis = np.shape(array)[:1] == (num_points,)
-            return jax.lax.dynamic_slice_in_dim(array, first, POINTS_PER_BLOCK) if has_point_axis else array
+            return jax.lax.dynamic_slice_in_dim(array, first_point, POINTS_PER_BLOCK) if has_point_axis else array
 
-        problem = blocks.problem.replaced(**jax.tree.map(take_block, blocks.data))
-        return block_sums(lambda point: jnp.where(is_new, problem.residuals(trees.unflatten(point, x)), 0), flat)
+        problem = blocks.problem.replaced(**jax.tree.map(slice_points, blocks.data))
+
+        def residuals(parameters: Array) -> Array:
+            """Return the residuals of the block, with 0 for the repeated points."""
+            return jnp.where(is_new_point, problem.residuals(trees.unflatten(parameters, x)), 0)
+
+        return compute_sums(residuals, flat_x)
 
     num_blocks = math.ceil(num_points / POINTS_PER_BLOCK)
-    return jnp.sum(jax.lax.map(sum_block, jnp.arange(num_blocks)), axis=0).ravel()
+    return jnp.sum(jax.lax.map(evaluate_block, jnp.arange(num_blocks)), axis=0).ravel()
 
 
 def _blocked_value(blocks: Blocks, x: PyTree) -> Array:
@@ -97,15 +102,26 @@ class BlockedSquares(Squares):
     """½ Σ rᵢ² of the residuals `function`, which are those of the `blocks`."""
 
     def __init__(self, function: Compiled, magnitude: float, blocks: Blocks, template: PyTree):
-        """Set up the three blocked sums: the value, the normal equations, and the curvature of the residuals."""
-        super().__init__(function, loss=None, magnitude=magnitude)
-        self._num_residuals = function.kept
+        """Set up three sums over blocks of data: the value, the normal equations, and the residuals' curvature.
 
+        **Arguments:**
+        - `function`: the residuals of the whole fit.
+        - `magnitude`: the norm of the data, which sets the rounding error of the residuals.
+        - `blocks`: the data, and the fit for one block.
+        - `template`: a point with the pytree structure of the parameters.
+        """
+        super().__init__(function, loss=None, magnitude=magnitude)
+        self._num_residuals = function.num_outputs
+
+        def compile_sum(blocked_sum: Callable[[Blocks, PyTree], Array], size: int) -> Compiled:
+            return function.derive_function(Compiled, output=blocked_sum, problem=blocks, size=size, template=template)
+
+        # The normal equations are the Gram matrix of [J, r], which has one column more than the n parameters.
         n = function.n
-        output_sizes = {_blocked_value: 1, _blocked_normal_equations: (n + 1) ** 2, _blocked_residual_curvature: n**2}
         self._programs = {
-            blocked_sum: function.derive_function(Compiled, blocked_sum, blocks, size, template)
-            for blocked_sum, size in output_sizes.items()
+            _blocked_value: compile_sum(_blocked_value, size=1),
+            _blocked_normal_equations: compile_sum(_blocked_normal_equations, size=(n + 1) ** 2),
+            _blocked_residual_curvature: compile_sum(_blocked_residual_curvature, size=n**2),
         }
 
         # The cache holds the bytes of the last point, and the sums at that point.

@@ -49,6 +49,8 @@ _MAX_PATTERN_ENTRIES = 50_000_000  # detection holds a set of indices for each, 
 _MAX_REVERSE_PASSES = 10  # for each variable; a difference takes two values, and a reverse pass costs three or more
 _MAX_ROW_ENTRIES = 20_000_000  # of single rows of a Jacobian, and of their seeds: 160 MB
 _MAX_ASYMMETRY = 1e-3  # of a Hessian, relative to its largest entry; far above rounding errors, also in float32
+_BYTES_PER_JACOBIAN_ENTRY = 16.0  # for two copies in float64
+_BYTES_PER_HESSIAN_ENTRY = 32.0  # for four copies in float64
 _NUM_PROBED_COLUMNS = 5  # their median is that of a typical column, also if one is dense
 
 
@@ -88,7 +90,7 @@ class Compiled(Function):
         lower: np.ndarray,
         upper: np.ndarray,
         *,
-        kept: int | None = None,
+        num_outputs: int | None = None,
         is_scalar: bool = False,
         magnitude: float = 0.0,
     ):
@@ -98,14 +100,14 @@ class Compiled(Function):
         - `like`: a point with the pytree structure of x.
         - `size`: the length of the output.
         - `lower`, `upper`: the bounds within which finite differences must stay.
-        - `kept`: the number of leading outputs that count. The other outputs are padding.
+        - `num_outputs`: the number of leading outputs that count. The other outputs are padding.
         - `is_scalar`: whether the function is an objective.
         - `magnitude`: the norm of the terms that cancel in the output.
         """
         self.problem = problem
         self.n = len(lower)
         self.size = size
-        self.kept = size if kept is None else kept
+        self.num_outputs = size if num_outputs is None else num_outputs
         self.dtype = np.dtype(trees.real_dtype(like))
         self.is_scalar = is_scalar
         self.magnitude = magnitude
@@ -174,7 +176,7 @@ class Compiled(Function):
             template,
             self.size,
             *self._bounds,
-            kept=self.kept,
+            num_outputs=self.num_outputs,
             is_scalar=self.is_scalar,
             magnitude=self.magnitude,
         )
@@ -295,7 +297,7 @@ class Compiled(Function):
         """The values, from a program that computes no derivative."""
         result = self._run_mode(value_mode, x)
         assert result is not None
-        return np.asarray(result[0], np.float64)[: self.kept]
+        return np.asarray(result[0], np.float64)[: self.num_outputs]
 
     def values(self, x: np.ndarray) -> np.ndarray:
         """Return the cached values at `x`. A tiny function computes its Jacobian with them."""
@@ -322,32 +324,36 @@ class Compiled(Function):
 
         Finite differences are used if JAX cannot compute the Jacobian, or gives NaN although the values are finite.
         """
-        cached_point, _, _ = self._cached_linearization
-        if cached_point != x.tobytes():
-            self._linearize(x)
-        point_bytes, values, jacobian = self._cached_linearization
+        point_bytes = x.tobytes()
+        cached_bytes, _, _ = self._cached_linearization
+        if cached_bytes != point_bytes:
+            self._linearize(x)  # This fills the cache, and marks it as not yet searched for NaN.
+        _, values, jacobian = self._cached_linearization
 
         is_missing = jacobian is None
         if is_missing or (self._may_have_nan and _has_spurious_nan(jacobian, values)):
-            method = "finite differences" if is_missing else "finite differences where automatic ones are NaN"
-            self._methods_used[method] = None  # The dict serves as an ordered set.
+            self._note_method("finite differences" if is_missing else "finite differences where automatic ones are NaN")
             differences = self._value_differences.jacobian(x)
 
-            # In a dense Jacobian only the NaN entries are replaced. Any other Jacobian is replaced as a whole.
+            # In a dense Jacobian only the NaN entries are replaced. A sparse or missing one is replaced as a whole.
             jacobian = np.where(np.isnan(jacobian), differences, jacobian) if is_dense(jacobian) else differences
             self._cached_linearization = (point_bytes, values, jacobian)
             self._has_differenced_jacobian = True
 
-        # The cached Jacobian needs no further check.
+        # Later calls at this point need not search for NaN again.
         self._may_have_nan = False
         return jacobian
+
+    def _note_method(self, description: str) -> None:
+        """Add a way of computing derivatives to those that the result reports, each once and in order."""
+        self._methods_used[description] = None
 
     def _linearize(self, x: np.ndarray) -> None:
         """Compute and cache the values with JAX's Jacobian: sparse, else dense, else None."""
         values, jacobian = (
             self._sparse_jacobian(x) or self._dense_jacobian(x) or (self.values_without_derivatives(x), None)
         )
-        self._cached_linearization = x.tobytes(), np.asarray(values, np.float64)[: self.kept], jacobian
+        self._cached_linearization = x.tobytes(), np.asarray(values, np.float64)[: self.num_outputs], jacobian
         self._may_have_nan = True
 
     def _sparse_jacobian(self, x: np.ndarray) -> tuple[Array | None, Matrix] | None:
@@ -370,44 +376,49 @@ class Compiled(Function):
             return None
         values, products = result
 
-        def multiply_transposed(seeds: np.ndarray) -> np.ndarray:
-            """Multiply the Jacobian from the other side, which the coloring needs to repair wrong rows."""
-            transposed_result = self._run_in_blocks(transposed_mode, x, seeds)
+        def multiply_transposed(vectors: np.ndarray) -> np.ndarray:
+            transposed_result = self._run_in_blocks(transposed_mode, x, vectors)
             assert transposed_result is not None  # A pattern is detected only if both modes exist.
             _, transposed_products = transposed_result
             return transposed_products
 
-        self._methods_used["automatic differentiation, sparse"] = None  # The dict serves as an ordered set.
+        # The pattern may have missed an entry. Then `recover_matrix` computes its row by a transposed product.
+        self._note_method("automatic differentiation, sparse")
         padded_jacobian = coloring.recover_matrix(products, multiply_transposed)
-        return values, submatrix(padded_jacobian, rows=np.arange(self.size) < self.kept, columns=None)
+
+        # The outputs are padded to a standard length. Drop the rows of the padding.
+        is_real_output = np.arange(self.size) < self.num_outputs
+        return values, submatrix(padded_jacobian, rows=is_real_output, columns=None)
 
     def _dense_jacobian(self, x: np.ndarray) -> tuple[Array | None, Matrix] | None:
         """Return the values and the dense Jacobian at `x`, or None if finite differences must be used.
 
-        The Jacobian has `self.size` rows and `self.n` columns. Forward mode takes one product for each column, and
-        reverse mode one for each row. The cheaper mode is tried first, and the other if JAX lacks it. The rows beyond
-        `self.kept` are padding, and are dropped.
+        Forward mode takes one product for each column, and reverse mode one for each row. The cheaper mode is tried
+        first, and the other mode if JAX lacks the cheaper one.
         """
-        # Raise an `InputError` if the matrix would not fit into memory.
-        if self.n > MAX_DENSE_VARIABLES:
-            got = f"a dense Jacobian of {self.size} rows and {self.n} columns"
-            check_fits_in_memory("x0", got, 16.0 * self.size * self.n, "fewer variables")
+        num_rows = self.size  # including the padding of the outputs
+        num_columns = self.n
+        if num_columns > MAX_DENSE_VARIABLES:
+            got = f"a dense Jacobian of {num_rows} rows and {num_columns} columns"
+            check_fits_in_memory("x0", got, _BYTES_PER_JACOBIAN_ENTRY * num_rows * num_columns, "fewer variables")
 
-        prefers_forward = self.size >= self.n and not self.is_scalar
+        prefers_forward = num_rows >= num_columns and not self.is_scalar  # A gradient always takes reverse mode.
         modes = (forward_mode, reverse_mode) if prefers_forward else (reverse_mode, forward_mode)
         for mode in modes:
+            # Without forward mode, a Jacobian with very many rows is far cheaper by finite differences.
             is_fallback = mode is not modes[0]
-            if is_fallback and mode is reverse_mode and self._prefers_differences:  # differences cost far less
+            if is_fallback and mode is reverse_mode and self._prefers_differences:
                 return None
-            result = self._run_in_blocks(mode, x, _identity(self.n if mode is forward_mode else self.size))
+
+            result = self._run_in_blocks(mode, x, _identity(num_columns if mode is forward_mode else num_rows))
             if result is None:
                 continue
 
             restriction = f", {mode.__name__} mode only" if is_fallback else ""
-            self._methods_used[f"automatic differentiation{restriction}"] = None  # an ordered set, for the report
+            self._note_method(f"automatic differentiation{restriction}")
             values, products = result
-            jacobian = products.T if mode is forward_mode else products
-            return values, jacobian[: self.kept]
+            padded_jacobian = products.T if mode is forward_mode else products
+            return values, padded_jacobian[: self.num_outputs]
         return None
 
     @property
@@ -444,15 +455,18 @@ class Compiled(Function):
     # ---- second derivatives ------------------------------------------------------------------------
 
     def _pad_weights(self, weights: np.ndarray) -> np.ndarray:
-        return weights if self.kept == self.size else np.concatenate([weights, np.zeros(self.size - self.kept)])
+        return weights if self.num_outputs == self.size else np.concatenate([weights, np.zeros(self.size - self.num_outputs)])
 
     def _curvature_products(self, x: np.ndarray, weights: np.ndarray, seeds: np.ndarray) -> np.ndarray | None:
         """Multiply the Hessian of the weighted sum of the outputs at `x` with each row of `seeds`.
 
         Return the products as rows, or None if finite differences must be used instead.
         """
+        # If the Jacobian comes from finite differences for lack of forward mode, so does the Hessian.
         if forward_mode in self._missing_modes and self._prefers_differences:
             return None
+
+        # The outputs are padded to a standard length, and the padding gets the weight 0.
         padded_weights = self._pad_weights(weights)
         result = self._run_in_blocks(forward_over_reverse, x, seeds, padded_weights)
         self.num_products += len(seeds)
@@ -461,32 +475,33 @@ class Compiled(Function):
         if result is None and self.n <= MAX_DENSE_VARIABLES:
             result = self._run_in_blocks(forward_over_forward, x, seeds, padded_weights)
             if result is not None:
-                self._methods_used["second derivatives in forward mode"] = None  # The dict serves as an ordered set.
+                self._note_method("second derivatives in forward mode")
         if result is None:
             return None
         _, products = result
         return products
 
     def _exact_curvature(self, x: np.ndarray, weights: np.ndarray) -> Matrix | None:
-        """Return the Hessian of weights · F at `x` by automatic differentiation, as a sparse matrix if possible.
+        """Return the Hessian of the weighted sum of the outputs at `x` from JAX, as a sparse matrix if possible.
 
-        F is this vector function. Return None if JAX has no second derivatives of it, or has compiled them wrongly.
+        Return None if JAX has no second derivatives of the function, or has compiled them wrongly.
         """
 
-        def multiply(seeds: np.ndarray) -> np.ndarray:
-            products = self._curvature_products(x, weights, seeds)
-            assert products is not None  # a pattern is detected only where they exist
+        def multiply(vectors: np.ndarray) -> np.ndarray:
+            """Return the product of the Hessian with each row of `vectors`."""
+            products = self._curvature_products(x, weights, vectors)
+            assert products is not None  # Only a function with second derivatives gets a coloring.
             return products
 
-        # With a coloring of its pattern, a few products determine the Hessian. `recover_matrix` checks the result, and
-        # calls `multiply` again for rows that are wrong.
-        _, coloring = self._get_colorings(x)
+        # With a coloring of its sparsity pattern, one product for each color determines the Hessian.
+        _jacobian_coloring, coloring = self._get_colorings(x)
         if coloring is not None:
             return coloring.recover_matrix(multiply(coloring.seeds), multiply)
 
         # Otherwise take one product for each variable, unless the matrix would not fit into memory.
         if self.n > MAX_DENSE_VARIABLES:
-            check_fits_in_memory("x0", f"a dense Hessian of {self.n} variables", 32.0 * self.n**2, "fewer variables")
+            needed_bytes = _BYTES_PER_HESSIAN_ENTRY * self.n**2
+            check_fits_in_memory("x0", f"a dense Hessian of {self.n} variables", needed_bytes, "fewer variables")
         hessian = self._curvature_products(x, weights, _identity(self.n))
         if hessian is None or self._is_miscompiled(x, weights, hessian):
             return None
@@ -510,9 +525,10 @@ class Compiled(Function):
         """
         hessian = self._exact_curvature(x, weights)
         if hessian is None or self._has_spurious_nan_in_interior(x, hessian):
-            self.jacobian(x)  # This call finds out whether the Jacobian comes from differences too.
+            # The differences depend on whether the Jacobian is exact, which is known only after it has been computed.
+            self.jacobian(x)
             self._has_differenced_curvature = True
-            self._methods_used["second derivatives by differences"] = None  # The dict serves as an ordered set.
+            self._note_method("second derivatives by differences")
             return self._curvature_differences.curvature(x, weights, basis)
 
         self._has_differenced_curvature = False
@@ -666,30 +682,29 @@ class Compiled(Function):
         return detected(gradient_of_sum, x)
 
     def _has_sparse_columns(self, x: np.ndarray) -> bool:
-        """Return whether the Hessian at `x` seems sparse. Detecting the pattern of a dense one would be slow.
+        """Guess from a few columns whether the Hessian at `x` is sparse. Detecting a dense pattern would be slow.
 
-        A few random nonzero columns are computed, for random weights of the outputs. Their median number of entries
-        must be a small fraction of the variables, and must predict a pattern that fits into memory.
+        The Hessian is that of a random linear combination of the outputs.
         """
         random = np.random.default_rng(0)
-        weights = random.standard_normal(self.kept)
+        weights = random.standard_normal(self.num_outputs)
 
         # One product with a random vector shows which columns are not 0.
         products = self._curvature_products(x, weights, random.standard_normal((1, self.n)))
-        if products is None:  # JAX has no second derivatives
+        if products is None:  # JAX has no second derivatives.
             return False
         nonzero_columns = np.flatnonzero(products[0])
         if not nonzero_columns.size:
             return True
 
-        # The product with the i-th unit vector is column i.
-        probed = random.choice(nonzero_columns, _NUM_PROBED_COLUMNS)
-        columns = [self._curvature_products(x, weights, np.eye(1, self.n, i)) for i in probed]
+        # Compute a few of these columns, as products with unit vectors, and count their entries.
+        unit_vectors = [np.eye(1, self.n, i) for i in random.choice(nonzero_columns, _NUM_PROBED_COLUMNS)]
+        columns = [self._curvature_products(x, weights, unit_vector) for unit_vector in unit_vectors]
         typical_count = np.median([np.count_nonzero(column) for column in columns if column is not None])
-        return bool(
-            typical_count <= MAX_SPARSE_DENSITY * self.n
-            and typical_count * len(nonzero_columns) <= _MAX_PATTERN_ENTRIES
-        )
+
+        is_sparse = typical_count <= MAX_SPARSE_DENSITY * self.n
+        pattern_fits_in_memory = typical_count * len(nonzero_columns) <= _MAX_PATTERN_ENTRIES
+        return bool(is_sparse and pattern_fits_in_memory)
 
     def _changes_few_outputs(self, x: np.ndarray) -> bool:
         """Whether a typical variable changes few of the outputs."""
@@ -700,7 +715,7 @@ class Compiled(Function):
             counts.append(
                 np.count_nonzero(self.values_without_derivatives(self._value_differences.inside(point)) != values)
             )
-        return bool(np.median(counts) <= MAX_SPARSE_DENSITY * self.kept)
+        return bool(np.median(counts) <= MAX_SPARSE_DENSITY * self.num_outputs)
 
 
 def _move_to_device(data: list[Array]) -> list[Array]:

@@ -31,24 +31,27 @@ _Shapes = list[jax.ShapeDtypeStruct]
 def host_constraints(problem: HostProblem, constraints: object, args: tuple, *, traces: bool = True) -> Constraints:
     """Convert the argument `constraints` of `minimize` to one vector function with lower and upper limits.
 
-    `problem` supplies the initial point and the bounds, and `args` are the extra arguments of the user's functions.
-    With `traces`, each function that JAX can trace is compiled. All other functions get finite differences.
+    **Arguments:**
+    - `problem`: supplies the initial point and the bounds.
+    - `args`: the extra arguments of the user's functions.
+    - `traces`: whether to compile each function that JAX can trace. All other functions get finite differences.
 
     **Raises:** `InputError` for anything but constraints, for a function that fails at the initial point, and if that
     point violates a constraint with `keep_feasible`.
     """
-    start = problem.form.flatten(problem.like).astype(np.float64)
+    initial_point = problem.like
+    start = problem.form.flatten(initial_point).astype(np.float64)
     specs = parse_constraints(constraints, len(start))
     parts = [_convert_constraint(spec, problem, args, len(start), traces=traces) for spec in specs]
 
     functions = [part.function for part in parts]
     sizes = [len(part.least) for part in parts]
-    combined = Constraints(
-        function=functions[0] if len(functions) == 1 else Stacked(functions, sizes),
-        least=np.concatenate([part.least for part in parts]),
-        most=np.concatenate([part.most for part in parts]),
-        kept=np.concatenate([part.kept for part in parts]),
-    )
+    function = functions[0] if len(functions) == 1 else Stacked(functions, sizes)
+    lower_limits = np.concatenate([part.least for part in parts])
+    upper_limits = np.concatenate([part.most for part in parts])
+    keeps_feasible = np.concatenate([part.kept for part in parts])
+
+    combined = Constraints(function, lower_limits, upper_limits, keeps_feasible)
     _check_initial_point(combined, start)
     return combined
 
@@ -56,12 +59,16 @@ def host_constraints(problem: HostProblem, constraints: object, args: tuple, *, 
 def _convert_constraint(
     constraint: ConstraintSpec, problem: HostProblem, args: tuple, n: int, *, traces: bool
 ) -> Constraints:
-    """Convert one of the user's constraints to a function of flat vectors of length `n`, with its limits."""
+    """Convert one of the user's constraints to a function of flat vectors of length `n`, with its limits.
+
+    `args` are the extra arguments of the user's function, and `traces` says whether JAX may compile that function.
+    """
     if constraint.matrix is not None:
         function, shapes = _linear_constraint(constraint.matrix, n)
+    elif traces and (compiled := _compile_constraint(constraint, problem, args)) is not None:
+        function, shapes = compiled
     else:
-        compiled = _compile_constraint(constraint, problem, args) if traces else None
-        function, shapes = compiled or _numerical_constraint(constraint, problem, args)
+        function, shapes = _numerical_constraint(constraint, problem, args)
 
     # Check the shapes of the results, and broadcast the limits to these shapes.
     lower, upper = check_constraint_output(
@@ -70,7 +77,7 @@ def _convert_constraint(
 
     # Only an inequality can be kept feasible during the run.
     keeps_feasible = np.broadcast_to(constraint.keep_feasible, len(lower)) & (lower < upper)
-    return Constraints(function, least=lower, most=upper, kept=keeps_feasible)
+    return Constraints(function, lower, upper, keeps_feasible)
 
 
 def _check_initial_point(constraints: Constraints, start: np.ndarray) -> None:
@@ -108,37 +115,43 @@ def _flat_values(traced: Callable[[PyTree], PyTree], x: PyTree) -> Array:
 def _compile_constraint(
     constraint: ConstraintSpec, problem: HostProblem, args: tuple
 ) -> tuple[Function, _Shapes] | None:
-    """Return a constraint as a compiled function of flat points, with the shapes of its results.
+    """Return a constraint as a compiled function of flat points, with the shapes and dtypes of its results.
 
-    `problem` supplies the initial point (`like`) and the bounds. `args` are passed on if the constraint takes them.
-    Return None if JAX cannot trace the function, or if its trace gives other values than a plain call.
+    `args` are passed on if the constraint takes them. Return None if JAX cannot trace the function, or if the trace
+    gives other values than a plain call.
     """
-    bounds = (problem.lower, problem.upper)
+    initial_point = problem.like
     traced_args = args if constraint.takes_args else ()
     trace = functools.partial(
-        trace_constraints, constraint.function, problem.like, problem.rebuild, traced_args, is_checked=False
+        trace_constraints, constraint.function, initial_point, problem.rebuild, traced_args, is_checked=False
     )
     try:
         traced = trace()
     except InputError:
         return None
 
-    shapes = traced.program.output_types
-    compiled = Compiled(_flat_values, traced, problem.like, sum(shape.size for shape in shapes), *bounds)
+    result_types = traced.program.output_types
+    num_values = sum(result.size for result in result_types)
+    compiled = Compiled(_flat_values, traced, initial_point, size=num_values, lower=problem.lower, upper=problem.upper)
     compiled.is_smooth = not traced.program.nonsmooth_operations()
 
-    # An empty or Boolean result cannot be compared below. The caller's `check_constraint_output` will raise the error
-    # for it.
-    if not compiled.size or any(shape.dtype == bool for shape in shapes):
-        return compiled, shapes
+    # An empty or Boolean result cannot be compared below. The caller raises the error for it.
+    if not compiled.size or any(result.dtype == bool for result in result_types):
+        return compiled, result_types
 
     def call_plainly(x: PyTree) -> np.ndarray:
         return real_vector(constraint.evaluate(problem.rebuild(x), *args))
 
     agrees = trace_matches_plain_calls(
-        compiled, compiled.probe, call_plainly, problem.like, bounds, constraint.function, trace
+        compiled,
+        evaluate_traced=compiled.probe,
+        evaluate_plain=call_plainly,
+        start=initial_point,
+        bounds=(problem.lower, problem.upper),
+        user_function=constraint.function,
+        retrace=trace,
     )
-    return (compiled, shapes) if agrees else None
+    return (compiled, result_types) if agrees else None
 
 
 def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args: tuple) -> tuple[Function, _Shapes]:

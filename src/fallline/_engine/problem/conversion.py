@@ -185,31 +185,41 @@ def _matches_plain_calls(
 ) -> bool:
     """Return whether the compiled `objective` has the same values near `x` as plain calls of the user's function.
 
-    A fit is compared by its residuals, and any other problem by its value. All test points lie within the `bounds`.
-    `declared_problem` is the problem as the user gave it, and `rebuild` gives a pytree of arrays the user's form.
+    A fit is compared by its residuals, and any other problem by its value.
+
+    **Arguments:**
+    - `declared_problem`: the problem as the user gave it.
+    - `rebuild`: converts a pytree of arrays to the type of the user's point.
+    - `bounds`: the bounds within which all test points lie.
     """
-    function = objective.function
-    assert isinstance(function, Compiled)
-    user_function = declared_problem.model if isinstance(declared_problem, Residuals) else declared_problem.fn
-    retrace = functools.partial(trace_problem, declared_problem, x, rebuild)
+    compiled = objective.function
+    assert isinstance(compiled, Compiled)
+    compare = functools.partial(
+        trace_matches_plain_calls,
+        compiled,
+        start=x,
+        bounds=bounds,
+        user_function=declared_problem.model if isinstance(declared_problem, Residuals) else declared_problem.fn,
+        retrace=functools.partial(trace_problem, declared_problem, x, rebuild),
+    )
 
     if isinstance(declared_problem, Residuals) and isinstance(objective, Squares):
         # The plain call gets the padded data too, so that JAX compiles no operation again for each length.
-        padded_data = {name: getattr(function.problem, name) for name in _DATA_FIELDS}
-        residuals = declared_problem.replaced(**padded_data).in_numpy()
+        padded_data = {name: getattr(compiled.problem, name) for name in _DATA_FIELDS}
+        padded_residuals = declared_problem.replaced(**padded_data).in_numpy()
 
         def plain_residuals(point: PyTree) -> np.ndarray:
-            return real_vector(residuals(rebuild(point)))[: function.kept]  # without the padding
+            return real_vector(padded_residuals(rebuild(point)))[: compiled.num_outputs]
 
-        return trace_matches_plain_calls(function, function.probe, plain_residuals, x, bounds, user_function, retrace)
+        return compare(evaluate_traced=compiled.probe, evaluate_plain=plain_residuals)
 
-    def traced_value(flat: np.ndarray) -> np.ndarray:
-        return np.array([objective.uncounted_value(flat)])
+    def traced_value(flat_x: np.ndarray) -> np.ndarray:
+        return np.array([objective.uncounted_value(flat_x)])
 
     def plain_value(point: PyTree) -> Array:
         return declared_problem.value(rebuild(point))
 
-    return trace_matches_plain_calls(function, traced_value, plain_value, x, bounds, user_function, retrace)
+    return compare(evaluate_traced=traced_value, evaluate_plain=plain_value)
 
 
 def robust_loss(name: str, scale: float) -> Loss | None:
@@ -275,40 +285,46 @@ def _compile_objective(
     upper: np.ndarray,
     needs_factor: bool,
 ) -> Scalar:
-    """Compile `traced_problem`, the traced form of the user's `declared_problem`, to an objective for the host solvers.
+    """Compile the traced form of the user's `declared_problem` to an objective for the host solvers.
 
-    A least-squares problem whose Jacobian fits into memory becomes `Squares`. Any other problem becomes a `Scalar`.
+    The result is the subclass `Squares` for a least-squares problem whose Jacobian fits into memory.
 
     **Arguments:**
-    - `x`: the initial point as a pytree of arrays, to which `rebuild` gives the user's form.
+    - `x`: the initial point as a pytree of arrays.
+    - `rebuild`: converts such a pytree to the type of the user's point.
     - `needs_factor`: whether the solver must factorize the Hessian.
     """
     is_smooth = not traced_problem.kinks(x)
     start = Flattener(x).flatten(x).astype(np.float64)
 
-    def compile_scalar() -> Compiled:
+    def compile_value() -> Compiled:
         function = Compiled(_differentiable_value, traced_problem, x, size=1, lower=lower, upper=upper, is_scalar=True)
         function.is_smooth = is_smooth
         return function
 
-    # A large Hessian whose factor would fill in is used only through products. Standard errors and kinks need a factor.
+    # A large Hessian whose sparse factor would fill in is used only through products, unless a factor is required.
     has_standard_errors = isinstance(declared_problem, Residuals) or getattr(declared_problem, "is_likelihood", False)
     must_factorize = needs_factor or has_standard_errors or not is_smooth
-    scalar = None if must_factorize or len(lower) < MIN_ROWS_FOR_FILL_TEST else compile_scalar()
-    fills_in = scalar is not None and scalar.estimate_fill(start)
+    value_function = None
+    factor_fills_in = False
+    if not must_factorize and len(lower) >= MIN_ROWS_FOR_FILL_TEST:
+        value_function = compile_value()
+        factor_fills_in = value_function.estimate_fill(start)
 
+    # A fit is a sum of squares by declaration. Another objective may turn out to be one, which pays only with a factor.
     squares = None
     if isinstance(declared_problem, Residuals) and isinstance(traced_problem, Residuals):
         squares = _compile_fit(declared_problem, traced_problem, x, rebuild, lower, upper)
-    elif not fills_in:
-        squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_scalar)
+    elif not factor_fills_in:
+        squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_value)
 
+    # `has_matrices` says whether the Jacobian can be stored.
     if squares is not None and squares.function.has_matrices(start):
         objective = squares
     else:
-        objective = Scalar(scalar or compile_scalar())
-    if scalar is not None:  # Count the products with which the fill was estimated.
-        objective.calls["hvp"] += scalar.num_products
+        objective = Scalar(value_function or compile_value())
+    if value_function is not None:  # Count the products with which the fill was estimated.
+        objective.calls["hvp"] += value_function.num_products
     objective.function.is_smooth = is_smooth
     return objective
 
@@ -321,20 +337,23 @@ def _compile_fit(
     lower: np.ndarray,
     upper: np.ndarray,
 ) -> Squares:
-    """Compile a fit to a sum of squares. The data are padded to a standard length, so that fits share their code."""
+    """Compile a fit to a sum of squares. `traced_problem` is the traced form of the user's `declared_problem`."""
+    # Pad the data to a standard length, so that fits of similar length share their compiled code.
     padded_problem = _pad_data(declared_problem, traced_problem, x, rebuild)
-    residuals = Compiled(
+    residual_function = Compiled(
         _flat_residuals,
         padded_problem,
         x,
         size=_count_residuals(padded_problem),
         lower=lower,
         upper=upper,
-        kept=_count_residuals(traced_problem),
-        magnitude=traced_problem.magnitude,
+        num_outputs=_count_residuals(traced_problem),
+        magnitude=traced_problem.magnitude,  # the size of the data, which sets the rounding error of the residuals
     )
-    blocked_squares = _blocked_objective(declared_problem, traced_problem, residuals, x, rebuild)
-    return blocked_squares or _make_squares_objective(traced_problem, residuals)
+
+    # A fit of very many points computes its sums block by block, without storing its Jacobian. Others get None here.
+    blocked_squares = _blocked_objective(declared_problem, traced_problem, residual_function, x, rebuild)
+    return blocked_squares or _make_squares_objective(traced_problem, residual_function)
 
 
 def _compile_unweighted_squares(
@@ -365,7 +384,7 @@ def _blocked_objective(
     declared_problem: Residuals, traced_problem: Residuals, function: Compiled, x: PyTree, rebuild: _Rebuild
 ) -> Squares | None:
     """The objective that sums over blocks of points; None unless the fit is large, plain and provably pointwise."""
-    is_large = function.kept >= MIN_POINTS and function.n <= MAX_VARIABLES
+    is_large = function.num_outputs >= MIN_POINTS and function.n <= MAX_VARIABLES
     if not is_large or traced_problem.is_robust or traced_problem.sigma_x is not None or function.dtype != np.float64:
         return None
     if (block := _resize_data(declared_problem, traced_problem, x, rebuild, POINTS_PER_BLOCK)) is traced_problem:

@@ -226,14 +226,9 @@ class Numerical(Function):
     def _dense_differences(self, x: np.ndarray) -> np.ndarray:
         """Return the Jacobian by adaptive differences in each variable, and store the steps and the errors."""
         values = self.values(x)
+        noise = self._bound_value_error(x, values)
 
-        # The noise of an objective is measured at each point. Any other function is measured only at the first point.
-        is_first_point = not self.difference_steps.any()
-        if self.is_scalar or is_first_point:
-            self.noise(x)  # This call updates `_value_noise`.
-        rounding_error = FLOAT64_EPS * (float(np.linalg.norm(values)) + self.magnitude)
-        noise = max(self._value_noise, rounding_error, _TINY)
-
+        # A scalar function is an objective, whose gradient gets the more accurate five-point formula.
         columns = np.zeros((len(x), len(values)))
         for i in np.flatnonzero(self.lower < self.upper).tolist():
             column, step, error = self._partial_derivative(
@@ -243,6 +238,15 @@ class Numerical(Function):
             self.difference_steps[i] = step
             self._column_errors[i] = error
         return columns.T
+
+    def _bound_value_error(self, x: np.ndarray, values: np.ndarray) -> float:
+        """Return the error of the `values` at `x`: their measured noise, or their rounding error if that is larger."""
+        # The noise of an objective is measured at each point, and that of a vector function only at the first point.
+        is_first_point = not self.difference_steps.any()
+        if self.is_scalar or is_first_point:
+            self.noise(x)  # This call updates `_value_noise`.
+        rounding_error = FLOAT64_EPS * (float(np.linalg.norm(values)) + self.magnitude)
+        return max(self._value_noise, rounding_error, _TINY)
 
     def _partial_derivative(
         self,
@@ -350,36 +354,49 @@ class Numerical(Function):
         """
         if basis is None and len(x) <= MAX_DENSE_VARIABLES and not weights.any():  # as for inactive constraints
             return np.zeros((len(x), len(x)))
-        if self.given_jacobian is None and self.pattern is None:
+
+        # The Jacobian is cheap if the user has given it, or has given its sparsity pattern.
+        has_cheap_jacobian = self.given_jacobian is not None or self.pattern is not None
+        if not has_cheap_jacobian:
             return self._hessian_from_values(x, weights, basis, step_factor)
         jacobian = self.jacobian(x)
         if self.is_scalar and basis is None:
             return self._hessian_from_gradients(x, weights, step_factor)
+        return self._hessian_from_products(x, weights, basis, jacobian, step_factor)
 
-        # Otherwise each product with H is a first difference of the Jacobian.
+    def _hessian_from_products(
+        self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, jacobian: Matrix, step_factor: float
+    ) -> Matrix:
+        """Return the Hessian H, or BᵀHB, from products with H, each of which is a first difference of the Jacobian."""
         steps = self._choose_steps_for_jacobian(x, jacobian, step_factor)
 
         def multiply(vectors: np.ndarray) -> np.ndarray:
             """Return the product of H with each row of `vectors`."""
             return np.array([self._gradient_change(x, weights, v, steps) for v in vectors])
 
+        # For a sparse Jacobian J, the pattern of JᵀJ contains that of H. The optional library asdex colors the pattern,
+        # and then one product for each color suffices.
         if basis is None and not is_dense(jacobian) and import_asdex():
-            # For the Jacobian J, the pattern of JᵀJ contains the pattern of H.
             coloring = Coloring.of_hessian(abs(jacobian).T @ abs(jacobian))
-            return coloring.matrix(multiply(coloring.seeds))
+            products = multiply(coloring.seeds)
+            return coloring.matrix(products)
+
         columns = np.eye(len(x)) if basis is None else basis
         hessian = multiply(columns.T) @ columns
         return (hessian + hessian.T) / 2
 
     def _choose_steps_for_jacobian(self, x: np.ndarray, jacobian: Matrix, step_factor: float) -> np.ndarray:
         """Return each variable's step for differences of the Jacobian at `x`, multiplied by `step_factor`."""
+        # With a sparsity pattern, the Jacobian itself comes from differences. Otherwise the user has given it.
         has_exact_jacobian = self.pattern is None
         sizes = np.maximum(np.abs(x), 1)
 
-        # A variable's size is at most the distance over which the variable would double the function.
+        # A sensitive variable changes the function by its whole size over a short distance, which then limits the step.
         if has_exact_jacobian and is_dense(jacobian):
             column_norms = np.linalg.norm(jacobian, axis=0)
-            function_size = float(np.linalg.norm(self.values(x)) + self.magnitude + np.median(column_norms * np.abs(x)))
+            size_of_terms = np.linalg.norm(self.values(x)) + self.magnitude  # including the terms that cancel
+            typical_contribution = np.median(column_norms * np.abs(x))
+            function_size = float(size_of_terms + typical_contribution)
             if function_size:
                 sizes = np.fmin(sizes, function_size / column_norms)
 
@@ -445,14 +462,18 @@ class Numerical(Function):
         """
         steps = step_factor * self._choose_second_difference_steps(x)
 
+        # The directions are the rows of this matrix. A fixed variable has the step 0, and does not move.
+        all_directions = np.eye(len(x)) if basis is None else basis.T
+        directions = np.where(steps > 0, all_directions, 0)
+
         # Scale each direction to an offset by which no variable moves further than its step.
-        directions = np.where(steps > 0, np.eye(len(x)) if basis is None else basis.T, 0)
         lengths_in_steps = np.max(np.abs(directions) / np.where(steps > 0, steps, 1), axis=1, initial=0)
         can_move = lengths_in_steps > 0
         factors = 1 / np.where(can_move, lengths_in_steps, 1)
         offsets = directions * factors[:, None]
 
-        # `spans` is the distance from the bounds that each offset needs. The offsets of a basis share the largest span.
+        # `spans` says how far each offset moves each variable, so that the differences can keep away from the bounds.
+        # The offsets of a basis all move the same variables, and so they all get the largest span.
         spans = np.abs(offsets)
         if basis is not None:
             spans = np.broadcast_to(np.max(spans, axis=0), offsets.shape)

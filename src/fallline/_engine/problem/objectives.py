@@ -177,7 +177,7 @@ class Squares(Scalar):
         return jacobian.T.tocsr() @ jacobian
 
     def hessian(self, x: np.ndarray, basis: np.ndarray | None = None) -> Matrix:
-        """Return the Hessian H of ½ Σ ρ(rᵢ²) at `x`, or BᵀHB for a `basis` B of columns.
+        """Return the Hessian H of the objective at `x`, or BᵀHB for a `basis` B of columns.
 
         H is the sum of the Gauss–Newton matrix JᵀJ, the negative part of a robust loss's curvature, and the curvature
         of the residuals themselves.
@@ -185,10 +185,9 @@ class Squares(Scalar):
         if basis is None:
             terms = [self.gauss_newton(x)]
         else:
-            # `triangle` is [R, Qᵀr] for J = QR. Forming (RB)ᵀ(RB) loses no digits to the condition of JᵀJ if B whitens
-            # it.
+            # For J = QR, the product (RB)ᵀ(RB) is far more accurate than Bᵀ(JᵀJ)B, which squares the condition number.
             is_used = basis.any(axis=1)
-            factor_in_basis = self.triangle(x)[:, :-1][:, is_used] @ basis[is_used]
+            factor_in_basis = self.jacobian_factor(x)[:, is_used] @ basis[is_used]
             terms = [factor_in_basis.T @ factor_in_basis]
 
         # Gauss–Newton has only the positive part of a robust loss's curvature.
@@ -198,6 +197,10 @@ class Squares(Scalar):
             jacobian = self.function.jacobian(x) if basis is None else self.function.jacobian(x) @ basis
             terms.append(jacobian.T @ scaled(jacobian, negative_part))
         return summed([*terms, self._residual_curvature(x, basis)], len(x))
+
+    def jacobian_factor(self, x: np.ndarray) -> np.ndarray:
+        """Return the triangular factor R of the Jacobian J = QR at `x`, without the last column Qᵀr of `triangle`."""
+        return self.triangle(x)[:, :-1]
 
     def _residual_curvature(self, x: np.ndarray, basis: np.ndarray | None) -> Matrix | None:
         """The part of the Hessian that Gauss–Newton leaves out."""

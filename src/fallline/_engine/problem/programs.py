@@ -101,10 +101,12 @@ class CompiledDerivative:
         self._is_differentiable = True
 
     def __call__(self, data: list[Array], *arrays: np.ndarray) -> tuple[Array | None, Array | None] | None:
-        """Run the compiled mode of differentiation on the problem's `data`, and on the point and its seeds in `arrays`.
+        """Compute the function's values and the products of its derivative with some vectors.
 
-        Return the function's values and the products with the seeds, of which either may be None. Return None instead
-        if JAX cannot take this derivative. That is found out at the first call, and remembered.
+        `data` are the problem's arrays, and `arrays` begin with the point and the vectors. Return the pair of values
+        and products; a program that computes only one of them gives None for the other.
+
+        Return None instead of the pair if JAX cannot take this derivative. The first call finds that out.
         """
         if not self._is_differentiable:
             return None
@@ -117,7 +119,7 @@ class CompiledDerivative:
                 self._compiled = compiled
             results = compiled(data, *arrays)
         except NO_DERIVATIVE_ERRORS as error:
-            # A mode that has worked before is not missing. And a problem may refuse derivatives that would mislead.
+            # After a successful call, the error has another cause. An `InputError` is a message for the user.
             if self._has_run or isinstance(error, InputError):
                 raise
             self._is_differentiable = False

@@ -22,6 +22,7 @@ MAX_SPARSE_DENSITY = 0.2  # fraction of nonzero entries above which dense linear
 _PRODUCT_ERROR_IN_EPSILONS = (
     1e3  # units of rounding by which two products may differ: sums of derivatives run in different orders
 )
+_BYTES_PER_SPARSE_ENTRY = 48.0  # for a few copies of an entry with its index
 _BLOCK_ENTRIES = 20_000_000  # of the exact rows that are in memory at once: 160 MB
 
 Products = Callable[[np.ndarray], np.ndarray]
@@ -49,37 +50,42 @@ class Coloring:
     """
 
     def __init__(self, pattern: Matrix, color: Callable[[Any], Any]):
-        """Color a sparsity `pattern` with `color`, which is a coloring function of the library asdex.
+        """Color a sparsity `pattern` with the function `color` of the library asdex.
 
-        This sets `seeds`, which has a row of zeros and ones for each color. It also finds where each entry of the
-        matrix appears in the products of the matrix with the seeds.
+        This sets `seeds`, which has a row of zeros and ones for each color. The products of a matrix with these rows
+        contain all entries of the matrix.
         """
         from scipy import sparse
 
-        asdex = import_asdex()
         self.pattern = sparse.csr_array(pattern)
         self.pattern.sum_duplicates()
         num_rows, num_columns = pattern.shape
         entry_rows = np.repeat(np.arange(num_rows, dtype=np.int32), np.diff(self.pattern.indptr))
         entry_columns = self.pattern.indices.astype(np.int32)
 
-        # An extra empty row and column ensure that there are fewer colors than rows or columns, or asdex would warn.
-        colored = color(asdex.SparsityPattern(entry_rows, entry_columns, (num_rows + 1, num_columns + 1)))
-        self.by_columns = colored.mode != "rev"  # Reverse mode colors the rows.
-        num_colors = max(colored.num_colors, 1)
-        colors = np.asarray(colored.colors)[:-1]  # This drops the extra row or column.
-        self.seeds = (colors == np.arange(num_colors)[:, None]).astype(np.float64)
+        # asdex warns unless there are fewer colors than rows or columns. An extra empty row and column ensure that.
+        padded_shape = (num_rows + 1, num_columns + 1)
+        asdex_coloring = color(import_asdex().SparsityPattern(entry_rows, entry_columns, padded_shape))
+        self.by_columns = asdex_coloring.mode != "rev"  # Reverse mode colors the rows.
+        num_colors = max(asdex_coloring.num_colors, 1)
+        color_indices = np.asarray(asdex_coloring.colors)[:-1]  # without the extra row or column
+        self.seeds = (color_indices == np.arange(num_colors)[:, None]).astype(np.float64)
 
-        # `_sources` is the position of each stored entry in the flattened products. To find it, let asdex decompress
-        # mock products that hold their own positions.
-        self._sources = np.zeros(0, np.int64)
-        if self.pattern.nnz:
-            product_length = num_rows if self.by_columns else num_columns
-            positions = np.arange(num_colors * product_length).reshape(num_colors, -1)
-            mock_products = np.pad(positions, ((0, 0), (0, 1)))  # This adds the extra row or column.
-            with jax.enable_x64(True):
-                decompress = jax.jit(lambda products: asdex.decompress_data(products, colored))
-                self._sources = np.asarray(decompress(mock_products))
+        product_length = num_rows if self.by_columns else num_columns
+        self._sources = self._locate_entries(asdex_coloring, num_colors, product_length)
+
+    def _locate_entries(self, asdex_coloring: object, num_colors: int, product_length: int) -> np.ndarray:
+        """Return the position of each stored entry of the matrix in the flattened products with the seeds.
+
+        asdex copies each entry from its place in the products. So products that hold 0, 1, 2, … yield those places.
+        """
+        if not self.pattern.nnz:
+            return np.zeros(0, np.int64)
+        positions = np.arange(num_colors * product_length).reshape(num_colors, -1)
+        padded_positions = np.pad(positions, ((0, 0), (0, 1)))  # asdex expects the extra row or column.
+        with jax.enable_x64(True):
+            decompress = jax.jit(lambda products: import_asdex().decompress_data(products, asdex_coloring))
+            return np.asarray(decompress(padded_positions))
 
     @staticmethod
     def of_jacobian(pattern: Matrix, *, by_columns: bool = False) -> Coloring:
@@ -162,10 +168,10 @@ class VerifiedColoring:
 
 
 def _with_exact_rows(operator: Matrix, rows: np.ndarray, transposed_product: Products) -> Matrix:
-    """Return the sparse matrix `operator` with the rows of these indices replaced by exact ones.
+    """Return the sparse matrix `operator` with the rows of these indices replaced by those of the exact matrix A.
 
-    `transposed_product(vectors)` returns the exact product `vectors @ operator`, so unit vectors yield whole rows. They
-    are computed in blocks that bound the memory. Raise an `InputError` if the result grows too large.
+    `transposed_product(vectors)` returns `vectors @ A`, so unit vectors yield whole rows of A. The rows are computed
+    in blocks that bound the memory. Raise an `InputError` if the result grows too large.
     """
     from scipy import sparse
 
@@ -180,6 +186,9 @@ def _with_exact_rows(operator: Matrix, rows: np.ndarray, transposed_product: Pro
         unit_vectors = sparse.csr_array(
             (np.ones(len(block)), (np.arange(len(block)), block)), shape=(len(block), num_rows)
         )
-        result = result + unit_vectors.T @ sparse.csr_array(transposed_product(unit_vectors.toarray()))
-        check_fits_in_memory("x0", f"derivatives with {result.nnz} entries", 48.0 * result.nnz, "fewer variables")
+        exact_rows = sparse.csr_array(transposed_product(unit_vectors.toarray()))
+        result = result + unit_vectors.T @ exact_rows
+
+        needed_bytes = _BYTES_PER_SPARSE_ENTRY * result.nnz
+        check_fits_in_memory("x0", f"derivatives with {result.nnz} entries", needed_bytes, "fewer variables")
     return sparse.csr_array(result)

@@ -62,7 +62,7 @@ class PSGD(NativeOptimizer):
 
         if curvature is None:
             _check_option_names(options, _KRON_DEFAULTS, "PSGD")
-            options = _KRON_DEFAULTS | options  # the base class knows only the defaults of the 2019 form
+            options = _KRON_DEFAULTS | options  # for the 2019 form, `_options` fills in the defaults later
         else:
             _check_option_names(options, _LIE_GROUP_DEFAULTS, "the 2019 form of PSGD, which the other arguments select")
 

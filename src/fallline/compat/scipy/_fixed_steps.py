@@ -75,11 +75,9 @@ class FixedStepDifferences(Function):
             # `curvature` reuses this Hessian for any later point that lies within these steps of `x`.
             self._last_doubled_stencil = x.copy(), steps
 
-        user_gradient = self.inner.given_jacobian  # None if the user has given only the function
-        if user_gradient:
-            derivatives = self._estimate_from_gradients(x, steps)
-        else:
-            derivatives = self._estimate_from_values(x, steps)
+        has_user_gradient = self.inner.given_jacobian is not None
+        estimate_derivatives = self._estimate_from_gradients if has_user_gradient else self._estimate_from_values
+        derivatives = estimate_derivatives(x, steps)
         self._cache[cache_key] = derivatives
         return derivatives
 

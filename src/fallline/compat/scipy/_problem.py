@@ -79,11 +79,9 @@ def functions_of(fun: object, args: object, jac: object, hess: object, hessp: ob
 
     # The Hessian matrix `hess` takes precedence over `hessp`. A `hess` that is not a function, such as "2-point", is
     # ignored here, since only SciPy's methods use it.
-    if callable(hess):
-        hessian_product = Products(hess, args)  # turns the matrix function into Hessian–vector products
-    else:
-        hessian_product = Counted(hessp, args, shaped=np.ravel)
-    gradient = Counted(jac, args, shaped=np.ravel)  # `shaped` flattens each returned array
+    # `Products` turns the matrix function into Hessian–vector products, and `shaped` flattens each returned array.
+    hessian_product = Products(hess, args) if callable(hess) else Counted(hessp, args, shaped=np.ravel)
+    gradient = Counted(jac, args, shaped=np.ravel)
     return UserFunctions(objective, gradient, hessian_product)
 
 

@@ -85,7 +85,7 @@ class _StoppingTest:
         return self.is_stopped_by_user or self.meets_tolerance or gives_up
 
     def _step_meets_tolerance(self, x: np.ndarray, value: float) -> bool:
-        """Apply SciPy's tests of the decrease, the step length and the gradient to the step from `self.previous_x` to `x`."""
+        """Apply SciPy's tests of the decrease, the step length and the gradient to the latest step, to `x`."""
         ftol, xtol, gtol = self.tolerances
         if self.previous_value - value < ftol * value:
             return True

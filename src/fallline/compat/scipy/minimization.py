@@ -56,7 +56,7 @@ def minimize(
 
     SciPy's `method` runs first. What follows depends on its outcome:
     - If the method succeeds on a small problem, this library's default solver continues to a certified minimum.
-    - If the problem is large, or a tolerance is 1e-6 or more, the run continues only to escape from a saddle point.
+    - If the problem is large, or a tolerance is 1e-6 or more, the run continues only to escape a saddle.
     - If the method fails, the default solver takes over.
 
     If the user gives neither a `method` nor a tolerance of 1e-6 or more, the default solver runs alone.
@@ -64,10 +64,10 @@ def minimize(
     **Arguments:** those of SciPy's function. The limits `maxiter`, `maxfev` and `maxfun` apply to all runs together.
     While SciPy's method runs, it handles these limits as it does in SciPy.
 
-    **Returns:** an `OptimizeResult` with the method's fields and a `certificate`. The certificate is None if the run was
-    cut off. If the run did not need a certificate, it is computed when first read. `success` is true in two cases:
+    **Returns:** an `OptimizeResult` with the method's fields and a `certificate`. The certificate is None if the run
+    was cut off. If the run did not need one, it is computed when first read. `success` is true if either holds:
     - The certificate finds no direction of descent.
-    - SciPy's method has succeeded, and the last point is not a saddle, a plateau, or part of a long further descent.
+    - SciPy's method has succeeded, and the last point is no saddle, no plateau, and not on a long descent.
 
     **Raises:** `InputError`, a `ValueError`, for arguments that cannot be used. It is also raised if SciPy's method
     fails and a given derivative turns out to be wrong. Ctrl-C and exceptions of the user's functions reach the caller,

@@ -164,16 +164,17 @@ class Convolutions(eqx.Module):
         is_real: bool = True,
         mode: str = "circular",
     ):
-        """Check the codes, and choose the grid on which the convolutions are circular.
+        """Check the arguments of the operator y = Σᵢ hᵢ ∗ (Cᵢ xᵢ), and choose the grid for its FFTs.
 
-        This sets `signal` and `taps`, the shapes of one signal and one filter; `window`, the margins before and after
-        the data along each axis; `grid`, the data's shape with these margins; and `gain`, the mean eigenvalue of CᵢᴴCᵢ
-        for the code Cᵢ of each source.
+        The code Cᵢ is a known linear map that is applied to the signal xᵢ before the filter hᵢ. With `masked`, a code
+        is a stack of masks that multiply the signal, one for each recording (exposure). Otherwise a code is a matrix.
+        `taps` is the shape of a filter.
         """
         check_choice("mode", mode, ("circular", "same"))
         check_flag("masked", masked)
         check_flag("is_real", is_real)
-        expected = f"numbers of shape (sources, {'exposures, *signal' if masked else 'm, n'})"
+        code_axes = "exposures, *signal" if masked else "m, n"
+        expected = f"numbers of shape (sources, {code_axes})"
         code_array = as_floats("codes", codes, expected, allows_complex=True)
         has_valid_rank = code_array.ndim >= 3 if masked else code_array.ndim == 3
         if not has_valid_rank:
@@ -181,22 +182,27 @@ class Convolutions(eqx.Module):
         if is_real and jnp.iscomplexobj(code_array):
             raise InputError("is_real", got=True, expected="False for complex codes")
 
-        self.signal = tuple(code_array.shape[2:])
+        signal_shape = tuple(code_array.shape[2:])
+        data_shape = signal_shape if masked else (int(code_array.shape[1]),)
+        filter_shape = check_taps("taps", taps, data_shape)
+        self.signal = signal_shape
+        self.taps = filter_shape
         self.is_real = bool(is_real)
-        data_shape = self.signal if masked else (int(code_array.shape[1]),)
-        self.taps = check_taps("taps", taps, data_shape)
 
-        # For "same" the grid has margins around the data, so that nothing wraps around.
-        self.window = tuple(((length - 1) // 2, length // 2) if mode == "same" else (0, 0) for length in self.taps)
-        self.grid = tuple(side + sum(margins) for side, margins in zip(data_shape, self.window, strict=True))
+        # For "same" the grid has margins before and after the data along each axis, so that nothing wraps around.
+        margins = tuple(((length - 1) // 2, length // 2) if mode == "same" else (0, 0) for length in filter_shape)
+        self.window = margins
+        self.grid = tuple(side + sum(axis_margins) for side, axis_margins in zip(data_shape, margins, strict=True))
 
         _check_distinct_codes(code_array)
 
-        # Masks are stored with the exposures along the leading axis, over which `sweep` loops.
+        # Masks are stored with the exposures along the leading axis, so that a loop can run over them.
         self.codes = (
             _Masks(jnp.moveaxis(jnp.asarray(code_array), 1, 0)) if masked else _Matrices(_stack_matrices(code_array))
         )
-        self.gain = _squared_norms(code_array) / math.prod(self.signal)
+
+        # The gain of a source is the mean eigenvalue of CᵢᴴCᵢ.
+        self.gain = _squared_norms(code_array) / math.prod(signal_shape)
 
     def spectrum(self, v: Array) -> Array:
         """Compute the Fourier transform of the last axes, padded with zeros to the grid; half of it for real arrays."""
@@ -235,26 +241,33 @@ class Convolutions(eqx.Module):
         return jnp.sum(multiplicities * squared_modulus(v)) / math.prod(self.grid)
 
     def sweep(self, x: Pair, spectra: Array, compare: Compare) -> tuple[Array, Pair]:
-        """Compute a loss, summed over the exposures, and its gradient with respect to the filters and signals `x`.
+        """Compute a loss and its gradient with respect to the filters and signals `x`, in one pass over the exposures.
 
         `spectra` has the Fourier transform of each exposure's data. `compare` takes the spectra of a prediction and of
-        its data, and returns the loss and the spectrum of its derivative with respect to the prediction.
-        `self.spectrum` is the Fourier transform on the padded grid, and `self.field` its inverse.
+        its data. It returns the loss, and the spectrum of the loss's derivative with respect to the prediction.
         """
-        filter_spectra = self.spectrum(x.filter)
+        fft = self.spectrum
+        inverse_fft = self.field
+        filter_spectra = fft(x.filter)
 
-        # These slices crop an array on the padded grid to the shape of a coded signal.
-        coded_extent = [slice(side - sum(margins)) for side, margins in zip(self.grid, self.window, strict=True)]
+        # The FFTs work on a grid with margins. These slices crop the grid to a coded signal, and to a filter.
+        grid_margins = self.window
+        filter_shape = self.taps
+        coded_extent = [slice(side - sum(margins)) for side, margins in zip(self.grid, grid_margins, strict=True)]
+        filter_extent = [slice(length) for length in filter_shape]
 
         def evaluate_exposure(exposure: tuple[_Masks | _Matrices, Array]) -> tuple[Array, Array, Array]:
             """Return the loss, the spectrum of its gradient by the filters, and its gradient by the signals."""
             codes, data = exposure
-            coded_spectra = self.spectrum(codes.mv(x.signal))
+            coded_spectra = fft(codes.mv(x.signal))
+
+            # Nothing is observed in the margins, so the spectrum is changed to that of a prediction with 0 there.
             prediction = self._zero_margins(jnp.sum(filter_spectra * coded_spectra, axis=0))
             loss, derivative = compare(prediction, data)
 
             # The adjoint of a convolution multiplies by the conjugate spectrum of the other factor.
-            signal_gradient = codes.adjoint(self.field(jnp.conj(filter_spectra) * derivative)[(..., *coded_extent)])
+            coded_gradient = inverse_fft(jnp.conj(filter_spectra) * derivative)
+            signal_gradient = codes.adjoint(coded_gradient[(..., *coded_extent)])
             return loss, jnp.conj(coded_spectra) * derivative, signal_gradient
 
         loss, filter_gradient_spectra, signal_gradient = _sum_exposures(
@@ -262,7 +275,7 @@ class Convolutions(eqx.Module):
         )
 
         # Transform the filters' gradient back only once, and crop it to the filter's shape.
-        filter_gradient = self.field(filter_gradient_spectra)[(..., *(slice(length) for length in self.taps))]
+        filter_gradient = inverse_fft(filter_gradient_spectra)[(..., *filter_extent)]
         return loss, Pair(filter_gradient.astype(x.filter.dtype), signal_gradient.astype(x.signal.dtype))
 
     def mv(self, x: Pair) -> Array:
@@ -285,23 +298,29 @@ class Convolutions(eqx.Module):
     def spectral(self, y: Array, tolerance: float = 0.0) -> Pair:
         """Compute the spectral initial point from the data `y`, by power iteration.
 
-        The adjoint of the operator maps `y` to one matrix per source, which for random codes is on average gainᵢ hᵢ
-        xᵢᵀ. Its leading singular pair estimates the filter hᵢ and the signal xᵢ. The iteration ends early once the
-        filters, as unit vectors, change by at most `tolerance`. `source_norms` gives the norm of each source's array,
-        and `scale_by_source` scales each source's array by its own factor.
+        The adjoint of the operator maps `y` to one matrix Mᵢ for each source. For random codes Cᵢ, on average
+
+            Mᵢ = gainᵢ hᵢ xᵢᵀ,    where gainᵢ is the mean eigenvalue of CᵢᴴCᵢ.
+
+        So the leading singular vectors of Mᵢ estimate the filter hᵢ and the signal xᵢ. The iteration ends early once
+        the normalized filters change by at most `tolerance`.
         """
         dtype = jnp.result_type(y.dtype, jnp.float32 if self.is_real else jnp.complex64)
         source_count = len(self.gain)
-        spectra = self.measured(y)
+        filter_shape = self.taps
+        signal_shape = self.signal
+        data_spectra = self.measured(y)  # the Fourier transform of the padded data
 
         def normalize(filters: Array) -> Array:
             return scale_by_source(1 / source_norms(filters), filters)
 
         def power_step(carry: tuple[Pair, Array, Array]) -> tuple[Pair, Array, Array]:
-            """Multiply the filters by each source's matrix and by its adjoint. The carry is (pair, change, steps)."""
+            """Update the signals and then the filters. The carry is (pair, change of the filters, iteration count)."""
             pair, _, count = carry
-            signals = self._apply_adjoint_to_spectra(pair, spectra).signal
-            filters = normalize(self._apply_adjoint_to_spectra(Pair(pair.filter, signals), spectra).filter)
+
+            # For a pair (h, x), the adjoint returns Mᵢᵀ conj(hᵢ) as its signals, and Mᵢ conj(xᵢ) as its filters.
+            signals = self._apply_adjoint_to_spectra(pair, data_spectra).signal
+            filters = normalize(self._apply_adjoint_to_spectra(Pair(pair.filter, signals), data_spectra).filter)
             return Pair(filters, signals), jnp.max(source_norms(filters - pair.filter)), count + 1
 
         def should_continue(carry: tuple[Pair, Array, Array]) -> Array:
@@ -309,7 +328,7 @@ class Convolutions(eqx.Module):
             return (change > tolerance) & (count < _MAX_POWER_ITERATIONS)
 
         start = Pair(
-            normalize(jnp.ones((source_count, *self.taps), dtype)), jnp.zeros((source_count, *self.signal), dtype)
+            normalize(jnp.ones((source_count, *filter_shape), dtype)), jnp.zeros((source_count, *signal_shape), dtype)
         )
         initial_change = jnp.full((), jnp.inf, trees.real_dtype(start.filter))
         (filters, signals), _, _ = jax.lax.while_loop(

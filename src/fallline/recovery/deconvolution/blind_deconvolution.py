@@ -85,16 +85,19 @@ def blind_deconvolution(
     **Arguments:**
     - `codes`: masks of shape (L, *signal) for L exposures; or a matrix of shape (m, n) that spreads a signal of n
       entries over m samples.
-    - `data`: what was measured, `blur ∗ (mask · signal)` for each mask, of the masks' shape; with a matrix (m,).
-    - `blur`: the shape of the blur, such as (15, 15); a number for the same size along each axis.
-    - `mode`: `"circular"`, or `"same"` for a centered blur and a dark surround, as in
+    - `data`: the measurements. With masks, they are `blur ∗ (mask · signal)` for each mask, and have the shape (L,
+      *signal). With a matrix, they have the shape (m,).
+    - `blur`: the shape of the unknown blur kernel, such as (15, 15). A single number is the size along each axis.
+    - `mode`: `"circular"`, or `"same"` for a centered kernel and a signal that is 0 outside its borders, as in
       `scipy.signal.convolve(mask * signal, blur, mode="same")`.
     - `loss`: `"squared"`, or `"absolute"` for data with outliers.
-    - `incoherence`: a bound on μ² of the blur, which turns on the regularizer.
+    - `incoherence`: a bound on μ², the energy of the kernel's strongest frequency divided by the average energy. If it
+      is given, a penalty for exceeding the bound is added to the loss.
     - `x0`, `step_size`, `noise`, `steps`, `key`: as for `nonconvex_demixing`.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
-    **Returns:** a `Deconvolved` with `signal` and `filter`; `print` it to read how well they explain the data.
+    **Returns:** a `Deconvolved` with the `signal`, and with the blur kernel as `filter`. `print` it to read how well
+    they explain the data.
 
     **Raises:** `InputError` where an argument cannot be used. Warns where there are fewer data than unknowns, and of
     pixels that no mask lets through, which `undetermined` lists.
@@ -113,13 +116,13 @@ def blind_deconvolution(
     ```
     """
     check_options(options, WatchOptions)
-    codes, data, taps = _read_exposures(codes, data, blur)
+    codes, data, kernel_shape = _read_exposures(codes, data, blur)
 
     # This is demixing with a single source, whose axis is added to the codes and removed from the result.
     result = nonconvex_demixing(
         codes[None],
         data,
-        taps,
+        kernel_shape,
         mode=mode,
         loss=loss,
         incoherence=incoherence,
@@ -146,16 +149,17 @@ def _read_exposures(
     code_array = as_floats("codes", codes, expected, allows_complex=True)
     data_array = as_floats("data", data, "an array of numbers", allows_complex=True)
 
-    # A single mask has as many axes as the blur.
-    blur_axes = len(blur) if is_sequence(blur) else 1
-    is_single_exposure = code_array.ndim == data_array.ndim == blur_axes
+    # A single mask and its data have as many axes as the blur kernel, whose shape is `blur`.
+    kernel_ndim = len(blur) if is_sequence(blur) else 1
+    is_single_exposure = code_array.ndim == kernel_ndim and data_array.ndim == kernel_ndim
     if is_single_exposure:
         code_array = code_array[None]
         data_array = data_array[None]
     if code_array.ndim < 2:
         raise InputError("codes", got=trees.describe_array(code_array), expected=expected)
 
-    # The blur must fit into the data of one exposure.
-    has_masks = data_array.ndim > 1
-    exposure_shape = code_array.shape[1:] if has_masks else code_array.shape[:1]
-    return code_array, data_array, check_taps("blur", blur, exposure_shape)
+    # The kernel must fit into one exposure, which has the shape of a mask, or one sample for each row of the matrix.
+    is_code_a_matrix = data_array.ndim <= 1  # only a matrix gives a vector of data
+    exposure_shape = code_array.shape[:1] if is_code_a_matrix else code_array.shape[1:]
+    kernel_shape = check_taps("blur", blur, exposure_shape)
+    return code_array, data_array, kernel_shape

@@ -141,17 +141,24 @@ class Deconvolved(eqx.Module, Result):
         """Summarize the misfit and status, the numbers of data and unknowns, and the incoherence of each filter."""
         if isinstance(self.misfit, jax.core.Tracer) or np.ndim(self.misfit):  # inside `jit`, or after `vmap`
             return repr(self)
-        tap_count = self.run.x.filter[0].size
+        filters = self.run.x.filter  # one for each source, all of the same size
+        tap_count = filters[0].size
+        data_count = self.data
+        unknown_count = self.unknowns
 
-        counts_line = f"{self.data} data for {self.unknowns} unknowns"
-        if _is_undetermined(self.data, self.unknowns, tap_count):
+        counts_line = f"{data_count} data for {unknown_count} unknowns"
+        if _is_undetermined(data_count, unknown_count, tap_count):
             counts_line += ": many other answers explain them as well"
 
-        # The incoherence ranges from 1 to the number of taps. Near the top, one frequency has nearly all the energy.
+        # A filter's incoherence is the energy of its strongest frequency divided by the average energy. It is 1 for a
+        # flat spectrum, and `tap_count` if one frequency has all the energy.
         incoherences = np.atleast_1d(self.incoherence)
         listing = ", ".join(f"{value:.3g}" for value in incoherences)
         incoherence_line = f"incoherence {listing} (1: all frequencies alike, {tap_count}: a single one)"
-        if tap_count > _FEW_TAPS and np.max(incoherences) > _HIGH_INCOHERENCE * tap_count:
+
+        # A filter that passes almost only one frequency removes the signal's other frequencies from the data.
+        has_dominant_frequency = tap_count > _FEW_TAPS and np.max(incoherences) > _HIGH_INCOHERENCE * tap_count
+        if has_dominant_frequency:
             incoherence_line += ": the data say little about the others"
         return self.summary(
             f"relative misfit {float(self.misfit):.2g}: {self.run.status}", counts_line, incoherence_line
@@ -411,33 +418,42 @@ def _set_up_problem(
     x0: str | Pair,
     key: Array,
     is_robust: bool,
-    is_default: bool,
+    has_default_step_size: bool,
 ) -> tuple[PairFit, Pair, Array]:
-    """Scale the data `y` to norm 1. Return their problem, the initial pair for it, and the norm that `y` had.
+    """Set up the fit to the data `y` divided by their norm. Return the problem, its initial point, and that norm.
 
-    `x0` is a pair in the units of `y`, "spectral" or "random". `incoherence` is the regularizer's bound, if any. With
-    `is_robust`, the norm and the spectral start come from data with their outliers clipped. `is_default` says that the
-    user gave no step size; the power iteration of the spectral start may then end early.
+    **Arguments:**
+    - `incoherence`: the regularizer's bound, or None for no regularizer.
+    - `x0`: a pair in the units of `y`, "spectral" or "random".
+    - `is_robust`: whether outliers are clipped before the norm and the spectral start are computed.
+    - `has_default_step_size`: whether the user gave no step size. The spectral start may then be less exact.
     """
     peak = jnp.max(modulus(y))  # dividing by it first prevents overflow in float32
     y = y / peak
     clipped = _clip_outliers(y) if is_robust else y
     scaled_norm = jnp.linalg.norm(clipped.reshape(-1))
-    data_spectra = op.measured(y / scaled_norm)
+    data_spectra = op.measured(y / scaled_norm)  # the Fourier transform of the padded data
     problem = PairFit(op, data_spectra, incoherence, is_robust)
 
     if isinstance(x0, Pair):
         start = Pair(x0.filter, x0.signal / (scaled_norm * peak))
     elif x0 == "spectral":
-        start = op.spectral(clipped / scaled_norm, tolerance=_DEFAULT_START_TOLERANCE if is_default else 0.0)
+        start = op.spectral(clipped / scaled_norm, tolerance=_DEFAULT_START_TOLERANCE if has_default_step_size else 0.0)
     else:
-        random_pair = trees.normal_like(key, jax.eval_shape(op.spectral, clipped))
-
-        # Scale each random filter and signal so that the sources together have about the data's norm. `op.gain` is the
-        # mean squared column norm of each source's code, and `source_norms` the norm of each source's array.
-        factor_norms = (len(op.gain) * op.gain) ** -0.25
-        start = jax.tree.map(lambda factor: scale_by_source(factor_norms / source_norms(factor), factor), random_pair)
+        pair_shapes = jax.eval_shape(op.spectral, clipped)  # only the shapes and dtypes of a pair are computed
+        start = _scale_to_unit_output(op, trees.normal_like(key, pair_shapes))
     return problem, start, scaled_norm * peak
+
+
+def _scale_to_unit_output(op: Convolutions, pair: Pair) -> Pair:
+    """Scale random filters and signals so that the operator's output has about the norm 1.
+
+    A source whose filter and signal both have the norm c adds about gain · c⁴ to the squared norm of the output.
+    Each of s sources should add 1/s, so c = (s · gain)^(−1/4).
+    """
+    source_count = len(op.gain)
+    target_norms = (source_count * op.gain) ** -0.25
+    return jax.tree.map(lambda factor: scale_by_source(target_norms / source_norms(factor), factor), pair)
 
 
 def _clip_outliers(y: Array) -> Array:

@@ -80,25 +80,25 @@ class PairFit(Problem):
         return (jnp.zeros(()) + norm_terms + repetitions * excess(powers)) / 2
 
     def misfit(self, x: Pair) -> Float[Array, ""]:
-        """Compute the relative residual ‖Σᵢ hᵢ ∗ (Cᵢ xᵢ) − y‖ / ‖y‖; with `robust`, without the outliers.
+        """Compute the relative residual ‖Σᵢ hᵢ ∗ (Cᵢ xᵢ) − y‖ / ‖y‖ of the filters hᵢ and signals xᵢ.
 
-        Outliers are the residuals far above the median. The robust misfit counts only the bright entries, where the
-        prediction is clearly not 0, because any prediction near 0 would fit the dark ones. It is infinite if no data
+        With `robust`, two kinds of entries are left out. Outliers have a residual far above the median. Entries with a
+        prediction near 0 are left out because any small prediction would fit them. The result is infinite if no data
         are left.
         """
         if not self.robust:
             # The data have norm 1, and the loss is half the squared norm of the residual.
-            value, _ = self.op.sweep(x, self.spectra, self._loss_and_residual_spectrum)
-            return jnp.sqrt(2 * value)
+            loss, _gradient = self.op.sweep(x, self.spectra, self._loss_and_residual_spectrum)
+            return jnp.sqrt(2 * loss)
 
-        # The problem stores only the Fourier transforms of the data.
+        # The problem stores only the spectra of the data, so recover the data by the inverse Fourier transform.
         y = self.op.observed(self.spectra)
         prediction = self.op.mv(x)
-        brightness = modulus(prediction)
+        magnitudes = modulus(prediction)
         residuals = modulus(prediction - y)
-        is_bright = brightness > _MIN_BRIGHTNESS * jnp.sqrt(jnp.mean(brightness**2))
-        median_residual = jnp.nanmedian(jnp.where(is_bright, residuals, jnp.nan))
-        is_inlier = is_bright & (residuals <= _OUTLIER_FACTOR * median_residual)
+        is_clearly_nonzero = magnitudes > _MIN_RELATIVE_MAGNITUDE * jnp.sqrt(jnp.mean(magnitudes**2))
+        median_residual = jnp.nanmedian(jnp.where(is_clearly_nonzero, residuals, jnp.nan))
+        is_inlier = is_clearly_nonzero & (residuals <= _OUTLIER_FACTOR * median_residual)
 
         residual_norm = jnp.linalg.norm(jnp.where(is_inlier, residuals, 0).reshape(-1))
         data_norm = jnp.linalg.norm(jnp.where(is_inlier, modulus(y), 0).reshape(-1))

@@ -47,30 +47,19 @@ class Gram(eqx.Module):
     gains: np.ndarray | None = None
 
     def __init__(self, op: Operator):
-        """Diagonalize XᵀX for small signals. For large ones estimate its norm, and test whether it is a convolution.
+        """Store XᵀX / ‖X‖² for the operator X = `op`, in the form that is cheapest to apply.
 
-        X is the operator `op`. Small signals set `values` and `vectors`, the eigenvalues of XᵀX / ‖X‖² and their
-        eigenvectors. Large ones set `op`, and also `gains`, the spectrum of XᵀX / ‖X‖², if that is a circular
-        convolution.
+        For small signals, the form is an eigendecomposition (`values` and `vectors`). For large signals, it is the
+        operator itself. If XᵀX is a circular convolution of large images, its spectrum is stored too (`gains`).
         """
         self.op = self.values = self.vectors = self.gains = None
         dtype = jax.dtypes.canonicalize_dtype(float)
         if op.size <= _MAX_EXACT_SIZE:
-            # Measuring each unit vector gives the rows of Xᵀ.
-            unit_signals = np.eye(op.size, dtype=dtype).reshape(op.size, *op.shape)
-            x_transposed = to_real_rows(measure_signals(op, unit_signals))
-            values, vectors = np.linalg.eigh(x_transposed @ x_transposed.T)
-
-            # The eigenvalues come in ascending order, and all but the last `rank` are 0.
-            rank = min(x_transposed.shape)
-            squared_norm = float(values[-1])
-            relative_values = values[-rank:] / max(squared_norm, np.finfo(np.float64).tiny)
-            self.values = np.maximum(relative_values, 0).astype(dtype)
-            self.vectors = vectors[:, -rank:].astype(dtype)
+            self.values, self.vectors, squared_norm = _diagonalize_gram(op, dtype)
         else:
             self.op = op
 
-            # `multiply_by_operator` divides by `squared_norm`, so that must be 1 while the norm is estimated.
+            # Lanczos' method needs products with XᵀX itself. With ‖X‖² set to 1 for now, `self` computes these.
             self.squared_norm = np.ones((), dtype)
             start = np.random.default_rng(0).standard_normal(op.size).astype(dtype)
             squared_norm = float(_estimate_squared_norm(self, start / np.linalg.norm(start)))
@@ -80,8 +69,10 @@ class Gram(eqx.Module):
                 "op", got=f"one with ‖X‖² = {squared_norm:g}", expected="an operator that measures something"
             )
         self.squared_norm = np.asarray(squared_norm, dtype)
-        if self.op is not None and is_image(op.shape):
-            self.gains = _find_gains(self, dtype)
+
+        is_large_image = self.op is not None and is_image(op.shape)
+        if is_large_image:
+            self.gains = _find_gains(self, dtype)  # None unless XᵀX is a circular convolution
 
     def transfer_to_tiles(
         self, back_projections: np.ndarray, images: np.ndarray
@@ -89,34 +80,39 @@ class Gram(eqx.Module):
         """Transfer a circular blur and its noise from whole images to small tiles of them, for faster training.
 
         `back_projections` holds the back-projections Xᵀy / ‖X‖² of the noisy measurements y of each of the clean
-        `images`. `self.gains` is the spectrum of XᵀX / ‖X‖² if that is a circular convolution, and else None.
+        `images`.
 
         **Returns:** the `Gram` of the blur on tiles, and the tiles' counterparts of `back_projections` and `images`.
         None if the operator is no circular blur, or its kernel is wider than a tile.
         """
-        if self.gains is None:
+        spectrum = self.gains  # of XᵀX / ‖X‖², known only for a circular convolution
+        if spectrum is None:
             return None
         clean_tiles = cut_into_tiles(images)
         side = clean_tiles.shape[1]
 
         # Crop the convolution's kernel to the size of a tile, and give up if that loses too much of its norm.
-        kernel = np.fft.irfft2(self.gains, images.shape[1:])
-        offsets = np.r_[: side // 2, -side // 2 : 0]  # the kernel is centered at index 0 and wraps around
+        kernel = np.fft.irfft2(spectrum, images.shape[1:])
+        # The kernel is centered at index 0 and wraps around. For the side 4, the offsets are 0, 1, −2, −1.
+        offsets = np.concatenate([np.arange(side // 2), np.arange(-side // 2, 0)])
         tile_kernel = kernel[np.ix_(offsets, offsets)]
         if np.sum(tile_kernel**2) < (1 - _MAX_CUT_FRACTION**2) * np.sum(kernel**2):
             return None
 
         # Copy this frozen module, with the cropped kernel's spectrum.
-        tile_gains = np.maximum(np.fft.rfft2(tile_kernel).real, 0)
+        tile_spectrum = np.maximum(np.fft.rfft2(tile_kernel).real, 0)
         tile_gram = copy.copy(self)
-        object.__setattr__(tile_gram, "gains", tile_gains)
+        object.__setattr__(tile_gram, "gains", tile_spectrum)
 
         # Whiten the noise before it is cut into tiles, and blur it again afterward. Otherwise the edges of the tiles
         # would add frequencies that the blur removes.
-        blurred_noise = back_projections - _filter_images(images, self.gains)
-        white_noise = cut_into_tiles(_filter_images(blurred_noise, np.maximum(self.gains, _ROUNDING_LEVEL) ** -0.5))
-        noisy_tiles = _filter_images(clean_tiles, tile_gains) + _filter_images(white_noise, np.sqrt(tile_gains))
-        return tile_gram, (noisy_tiles, clean_tiles)
+        blurred_noise = back_projections - _filter_images(images, spectrum)
+        whitening_spectrum = np.maximum(spectrum, _ROUNDING_LEVEL) ** -0.5
+        white_noise = _filter_images(blurred_noise, whitening_spectrum)
+        tile_noise = _filter_images(cut_into_tiles(white_noise), np.sqrt(tile_spectrum))
+
+        tile_back_projections = _filter_images(clean_tiles, tile_spectrum) + tile_noise
+        return tile_gram, (tile_back_projections, clean_tiles)
 
     def back_project(self, op: Operator, y: Array) -> Signal:
         """Return the back-projection Xᵀy / ‖X‖² of measurements `y` by the operator X."""
@@ -190,10 +186,27 @@ def measure_signals(op: Operator, signals: Array | np.ndarray) -> Array:
 
 @jit_run_once
 def _estimate_squared_norm(gram: Gram, start: PyTree) -> Array:
-    """Estimate the largest eigenvalue of `gram.multiply_by_operator` by Lanczos' method, from the unit vector `start`."""
+    """Estimate the largest eigenvalue of `gram.multiply_by_operator` by Lanczos' method from a unit vector."""
     return leading_eigenvector(
         lambda v: gram.multiply_by_operator(v.reshape(gram.op.shape)).ravel(), start, _LANCZOS_STEPS
     )[0]
+
+
+def _diagonalize_gram(op: Operator, dtype: np.dtype) -> tuple[np.ndarray, np.ndarray, float]:
+    """Return the eigenvalues and eigenvectors of XᵀX / ‖X‖² for the operator X, and ‖X‖².
+
+    If X has fewer rows than columns, the eigenvalues that are 0 for this reason are left out.
+    """
+    # Measuring each unit vector gives the rows of Xᵀ.
+    unit_signals = np.eye(op.size, dtype=dtype).reshape(op.size, *op.shape)
+    x_transposed = to_real_rows(measure_signals(op, unit_signals))
+    eigenvalues, eigenvectors = np.linalg.eigh(x_transposed @ x_transposed.T)
+
+    # The eigenvalues come in ascending order, and all but the last `rank` are 0.
+    rank = min(x_transposed.shape)
+    squared_norm = float(eigenvalues[-1])
+    relative_values = eigenvalues[-rank:] / max(squared_norm, np.finfo(np.float64).tiny)
+    return np.maximum(relative_values, 0).astype(dtype), eigenvectors[:, -rank:].astype(dtype), squared_norm
 
 
 serve_old_names(__name__)

@@ -177,9 +177,12 @@ class LearnedProximal(eqx.Module, Result):
     def prior(self, x: npt.ArrayLike) -> Float[Array, ...]:
         """Estimate −log p(x) up to a constant, for one signal or each of a stack.
 
-        The estimate is R(x)/σ², where the denoiser f is the proximal map of R and σ is `noise`. Only differences mean
-        something. Warns where no y with f(y) = x was found: the value is then too low. That can only be expected with
-        `convexity` 0, where one such signal also spoils the others of its stack.
+        The estimate is R(x)/σ², where the denoiser f is the proximal map of R and σ is `noise`. Only differences
+        between values are meaningful.
+
+        Computing R(x) requires an input y with f(y) = x. If none is found, the value is too low, and a warning is
+        issued. This failure is expected only with `convexity` 0. In that case, a failure for one signal also spoils the
+        values of the other signals in the stack.
 
         **Raises:** `InputError` for arrays of another shape.
         """
@@ -188,17 +191,20 @@ class LearnedProximal(eqx.Module, Result):
         signals, is_single = self._standardize("x", x)
         conjugate_values, inversion_errors = compute_convex_conjugates(self.potential, signals)
         if not is_traced(inversion_errors):
-            # The negation counts an error of NaN as a miss.
-            missed_count = int(np.sum(~(np.asarray(inversion_errors) <= _INVERSION_TOLERANCE)))
+            is_inverted = np.asarray(inversion_errors) <= _INVERSION_TOLERANCE  # false for NaN
+            missed_count = int(np.sum(~is_inverted))
             if missed_count:
                 warn_user(
                     f"prior: the denoiser was not seen to return {missed_count} of {len(signals)} signals; "
                     "their values are too low"
                 )
 
-        # The denoiser ∇ψ is the proximal map of R(x) = ψ*(x) − ½‖x‖². In the scaled units, σ is noise / spread.
+        # The denoiser ∇ψ is the proximal map of R(x) = ψ*(x) − ½‖x‖².
         penalties = conjugate_values - jnp.sum(signals.reshape(len(signals), -1) ** 2, axis=1) / 2
-        negative_log_priors = penalties * jnp.max(self.spread / self.noise) ** 2
+
+        # In the scaled units, σ is noise / spread. Both may be arrays, so their ratio is reduced to one number.
+        inverse_sigma = jnp.max(self.spread / self.noise)
+        negative_log_priors = penalties * inverse_sigma**2
         return negative_log_priors[0] if is_single else negative_log_priors
 
     def _standardize(self, name: str, value: npt.ArrayLike) -> tuple[Array, bool]:
@@ -430,23 +436,27 @@ def _find_entry_units(data: np.ndarray) -> np.ndarray | float:
 def _find_center_and_deviation(data: np.ndarray, per_entry: bool) -> tuple[np.ndarray | float, float, tuple[str, ...]]:
     """Return the center and the standard deviation of the samples in `data`, and a tuple with any warning issued.
 
-    The center is the mean of all numbers. With `per_entry`, if the means of the entries lie far apart, it is an array
-    with the mean of each entry instead, and the deviation is measured around these means.
+    The center is usually the mean of all numbers. With `per_entry`, if the means of the coordinates lie far apart, the
+    center has the mean of each coordinate. The deviation is then measured around these means.
     """
     center = float(np.mean(data, dtype=np.float64))
-    spread = float(np.std(data, dtype=np.float64))
-    spread_within_entries = float(np.sqrt(np.mean(np.var(data, axis=0, dtype=np.float64))))
-    if per_entry and spread > _MAX_SPREAD_OF_MEANS * spread_within_entries > 0:
+    deviation = float(np.std(data, dtype=np.float64))
+    deviation_within_coordinates = float(np.sqrt(np.mean(np.var(data, axis=0, dtype=np.float64))))
+    has_variation = deviation_within_coordinates > 0
+    are_means_far_apart = deviation > _MAX_SPREAD_OF_MEANS * deviation_within_coordinates
+    if per_entry and has_variation and are_means_far_apart:
         center = np.mean(data, axis=0, dtype=np.float64).astype(data.dtype)
-        spread = spread_within_entries
+        deviation = deviation_within_coordinates
 
-    # Warn if the overall deviation is far above the typical scale of the entries that vary.
-    scales = column_scales(data.reshape(len(data), -1))
-    if scales.constant.all() or spread <= _MAX_SCALE_RATIO * np.median(scales.scale[~scales.constant]):
-        return center, spread, ()
+    # The training noise is relative to this deviation. Warn if it is far above the scale of a typical coordinate, which
+    # happens with outliers or with coordinates in different units.
+    coordinates = column_scales(data.reshape(len(data), -1))
+    varying_scales = coordinates.scale[~coordinates.constant]
+    if len(varying_scales) == 0 or deviation <= _MAX_SCALE_RATIO * np.median(varying_scales):
+        return center, deviation, ()
     message = "samples: the units of some entries, or outliers, set the scale of the noise; standardize each entry"
     warn_user(message)
-    return center, spread, (message,)
+    return center, deviation, (message,)
 
 
 def _convert_gammas(gammas: Sequence[float] | np.ndarray) -> tuple[float, ...]:

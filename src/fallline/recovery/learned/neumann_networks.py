@@ -113,18 +113,23 @@ class Unrolled(eqx.Module):
         return jnp.exp(self.log_rate)
 
     def __call__(self, gram: Gram, back_projection: Signal) -> Signal:
-        """Reconstruct a signal from the back-projection `back_projection`, Xᵀy / ‖X‖², of its measurements y by the operator X.
+        """Reconstruct a signal from Xᵀy / ‖X‖², the back-projection of its measurements y by the operator X.
 
-        `gram` applies G = XᵀX / ‖X‖². With the network R, the rate η and the first term b₀, each block maps a term b to
-        A b − R(b) in the two Neumann forms, to b₀ + A b − R(b) in "gradient descent", and to b₀ + A (b − R(b)) in
-        "modl". The Neumann forms return the sum of all terms, and the other forms the last term.
+        `gram` applies G = XᵀX / ‖X‖². With the rate η, the network R and the back-projection p, the forms are:
+
+            form                 first term b₀     linear part A     next term after b
+            "neumann"            η p               I − η G           A b − R(b)
+            "preconditioned"     (G + η I)⁻¹ p     η (G + η I)⁻¹     A b − R(b)
+            "gradient descent"   η p               I − η G           b₀ + A b − R(b)
+            "modl"               (G + η I)⁻¹ p     η (G + η I)⁻¹     b₀ + A (b − R(b))
+
+        The first two forms are series, and return the sum of all terms. The last two forms return the last term.
         """
-        check_choice("form", self.form, _INITIAL_RATES)
+        check_choice("form", self.form, _INITIAL_RATES)  # its keys are the names of the forms
         rate = self.rate.astype(back_projection.dtype)
         solves_systems = self.form in ("preconditioned", "modl")
         is_series = self.form in ("neumann", "preconditioned")
 
-        # The first term is (G + η I)⁻¹ pulled in the forms that solve systems, and else η · pulled.
         first = gram.solve(back_projection, rate) if solves_systems else rate * back_projection
 
         def apply_linear_part(term: Signal) -> Signal:

@@ -70,6 +70,7 @@ _MIN_STEP_IN_EPSILONS = 8  # a shorter step, relative to x, is a rounding error
 # by how much conjugate gradients lower the residual, in at most so many products
 _CG_TOLERANCE = 1e-3
 _CG_STEPS = 100
+_RELATIVE_PERTURBATION = 0.1  # of the denoiser's noise level; the step of a finite difference in the measurements
 
 
 class Measured(Problem):
@@ -160,17 +161,21 @@ class PlugAndPlay(Solver):
     def step(self, problem: Problem, state: PlugAndPlayState, *, key: Array | None) -> PlugAndPlayState:
         """Take one step that moves toward the data and denoises, and finish once all further steps are negligible.
 
-        "pgd" denoises a gradient step, whose size is just below 1 / (largest curvature). "red" (regularization by
-        denoising) fits the data near the denoised point. "admm" fits the data and denoises, with a dual variable that
-        makes the two results agree. `_fit_data(problem, state, v)` minimizes the data term plus (strength/2) ‖x − v‖²,
-        and also returns its number of Hessian-vector products.
+        - "pgd" denoises the result of a gradient step.
+        - "red" (regularization by denoising) applies the proximal map of the data term to the denoised point.
+        - "admm" applies that proximal map and then denoises. A dual variable makes the two results agree.
         """
+        largest_curvature = state.largest
+        divergence_limit = state.limit
+        previous_step_length = state.moved
+
+        # `_fit_data` is the proximal map. It also returns its number of Hessian-vector products.
         x = state.x
         dual = state.dual
         hvp_count = jnp.int32(0)
         primal_residual = jnp.zeros((), x.dtype)
         if self.method == "pgd":
-            next_x = self.denoiser(x - _STEP_SAFETY_FACTOR / state.largest * state.gradient)
+            next_x = self.denoiser(x - _STEP_SAFETY_FACTOR / largest_curvature * state.gradient)
         elif self.method == "red":
             next_x, hvp_count = self._fit_data(problem, state, self.denoiser(x))
         else:  # ADMM
@@ -179,15 +184,15 @@ class PlugAndPlay(Solver):
             dual = dual + fitted - next_x
             primal_residual = trees.norm(fitted - next_x)
 
-        # A value above the state's limit means divergence, which the loop recognizes by NaN in the point.
-        next_x = jnp.where(state.value > state.limit, jnp.nan, next_x.astype(x.dtype))
+        # The loop recognizes divergence by NaN in the point.
+        next_x = jnp.where(state.value > divergence_limit, jnp.nan, next_x.astype(x.dtype))
 
-        # Steps that shrink by a factor q each add up to 1/(1 − q) times this one, so the tolerance is scaled by 1 − q.
-        # `state.moved` is the length of the previous step.
+        # If each step is q times as long as the one before, their total length is step_length / (1 − q). So the
+        # tolerance for this step is scaled by 1 − q.
         step_length = trees.norm(next_x - x) + primal_residual
-        precision = jnp.finfo(step_length.dtype)
-        shrink_factor = step_length / jnp.maximum(state.moved, precision.tiny)
-        relative_tolerance = jnp.maximum(self.tolerance * (1 - shrink_factor), _MIN_STEP_IN_EPSILONS * precision.eps)
+        float_info = jnp.finfo(step_length.dtype)
+        shrink_factor = step_length / jnp.maximum(previous_step_length, float_info.tiny)
+        relative_tolerance = jnp.maximum(self.tolerance * (1 - shrink_factor), _MIN_STEP_IN_EPSILONS * float_info.eps)
         is_done = step_length <= relative_tolerance * trees.norm(next_x)
 
         calls = state.calls + Calls(gradient=1, hvp=hvp_count)
@@ -196,8 +201,8 @@ class PlugAndPlay(Solver):
             calls=calls,
             moved=step_length,
             dual=dual,
-            limit=state.limit,
-            largest=state.largest,
+            limit=divergence_limit,
+            largest=largest_curvature,
             done=is_done,
         )
 
@@ -237,11 +242,13 @@ def plug_and_play(
     - `denoiser`: a function from a signal to one of the same shape, in JAX or NumPy: a `LearnedProximal`, a network, a
       median filter.
     - `method`: `"admm"`, `"pgd"` or `"red"`; see the module.
-    - `strength`: ρ, for all but `"pgd"`: the variance of the measurements' noise, divided by g and by that of the noise
-      that the denoiser removes. With a `LearnedProximal`, the default estimates that from the residual, in four more
-      runs, and is at least 0.1. With other denoisers, whose noise is unknown, it is 0.1: tune it as a penalty weight.
-    - `tolerance`: the run ends where the steps still to come are about this times ‖x‖ in all, judging by how fast they
-      shrink; `steps`: the step limit.
+    - `strength`: ρ, the weight of the prior, which `"pgd"` does not use. Ideally ρ = s² / (g σ²). Here s² is the
+      variance of the measurement noise, g is the mean eigenvalue of AᴴA, and σ² is the variance of the noise that the
+      denoiser removes. With a `LearnedProximal`, the default is estimated from the residual in four more runs, and is
+      at least 0.1. With other denoisers σ is unknown and the default is 0.1, so tune it as a penalty weight.
+    - `tolerance`: the run ends when the total length of all remaining steps is about `tolerance` · ‖x‖. That length is
+      extrapolated from how fast the steps shrink.
+    - `steps`: the step limit.
     - `noise`: the largest relative misfit, ‖Ax − y‖ / ‖y‖, with which a run counts as converged; see `recover`.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
@@ -280,31 +287,45 @@ def plug_and_play(
 
     result = judge_recovery(problem, loop.run(problem, start, solver, steps=steps, **options), noise)
     result = flag_unmeasured_unknowns(result, op, has_prior=True)
-    if is_traced(result.status) or result.success or not isinstance(op, Dense) or op.is_complex:
+    if is_traced(result.status) or result.success:
+        return result
+    return _add_scaling_warnings(result, op)
+
+
+def _add_scaling_warnings(result: Recovered, op: Operator) -> Recovered:
+    """Add a warning to a failed result if `op` is a real matrix whose badly scaled columns may be the cause."""
+    if not isinstance(op, Dense) or op.is_complex:
         return result
 
-    # The run with a real matrix failed. Add a warning if the scaling of the matrix's columns may be the cause.
-    advice = "so that the denoiser outweighs the data in some directions; lower `strength`, or rescale the columns"
-    scaling_warnings = (f"op: {cause}, {advice}" for cause in unscaled(op.rows, origin_matters=True))
+    # Each cause is a clause that says how the columns are badly scaled. There is none for a well-scaled matrix.
+    causes = unscaled(op.rows, origin_matters=True)
+    scaling_warnings = [
+        f"op: {cause}, so that the denoiser outweighs the data in some directions; "
+        "lower `strength`, or rescale the columns"
+        for cause in causes
+    ]
     return dataclasses.replace(result, warnings=(*result.warnings, *scaling_warnings))
 
 
 def _estimate_strength(
     problem: Measured, start: Array, solver: Any, steps: int, options: WatchOptions
 ) -> tuple[PlugAndPlay, Array]:
-    """Estimate the solver's strength: the variance of the measurements' noise over that which its denoiser removes.
+    """Estimate the solver's strength, which is the variance of the measurement noise divided by the denoiser's.
 
-    The noise variance is the sum of squared residuals of a trial run, divided by their degrees of freedom. These are
-    the number of measurements minus the trace of the derivative of the fit with respect to the measurements. That trace
-    is estimated from a second run, on measurements with a random perturbation (Hutchinson's estimator).
+    A trial run gives the fit ŷ = A x to the m measurements y. The variance of the measurement noise is then
 
-    **Returns:** the solver with the new strength, and the initial point for the final run: `start`, or after an
-    interruption the point reached so far.
+        ‖ŷ − y‖² / (m − tr(∂ŷ/∂y)).
+
+    Hutchinson's estimator gives the trace, from a second run in which y is perturbed by small random signs.
+
+    **Returns:** the solver with the new strength, and the initial point for the final run. That point is `start`, or
+    after an interruption the point reached so far.
     """
     # The operator's gain converts the denoiser's variance from the units of signals to those of measurements.
     denoiser_variance = float(problem.gain) * float(np.mean(np.square(solver.denoiser.noise)))
+    measurement_count = problem.y.size
     signs = np.random.default_rng(0).choice([-1.0, 1.0], problem.y.shape)
-    perturbation_size = 0.1 * denoiser_variance**0.5
+    perturbation_size = _RELATIVE_PERTURBATION * denoiser_variance**0.5
     perturbed = dataclasses.replace(problem, y=(problem.y + perturbation_size * signs).astype(problem.y.dtype))
 
     # The fit depends on the strength, so the estimate is repeated with its own result.
@@ -316,7 +337,8 @@ def _estimate_strength(
 
         fit = np.asarray(problem.op.mv(run.x))
         perturbed_fit = np.asarray(problem.op.mv(perturbed_run.x))
-        degrees_of_freedom = signs.size - np.vdot(signs, perturbed_fit - fit).real / perturbation_size
+        trace = np.vdot(signs, perturbed_fit - fit).real / perturbation_size
+        degrees_of_freedom = measurement_count - trace
         noise_variance = np.sum(np.abs(fit - np.asarray(problem.y)) ** 2) / max(degrees_of_freedom, 1)
         strength = float(noise_variance / denoiser_variance)
 

@@ -42,20 +42,32 @@ class Wiener:
     """
 
     def __init__(self, signals: Any, clean: Any, variance: float):
-        """Fit the ridge regression from the noiseless measurements `clean` to the signals, as two factors."""
+        """Fit a ridge regression that predicts signals from their measurements.
+
+        `clean` has the noiseless measurements of the example `signals`, and `variance` is that of the noise. With the
+        SVD U diag(s) Vᵀ of the centered measurements and the centered signals B, the prediction from y is
+
+            signal_mean + (y − measurement_mean) · V · diag(s / (s² + ridge)) Uᵀ B.
+        """
         self.shape = np.shape(signals)[1:]
         self.measured = clean[0]  # an example, for the shape and dtype of measurements
         signal_rows = np.reshape(np.asarray(signals, np.float64), (len(signals), -1))
         measurement_rows = to_real_rows(clean)
-        self.mean = signal_rows.mean(axis=0)
-        self.center = measurement_rows.mean(axis=0)
+        signal_mean = signal_rows.mean(axis=0)
+        measurement_mean = measurement_rows.mean(axis=0)
+        u, singular_values, vt = np.linalg.svd(measurement_rows - measurement_mean, full_matrices=False)
 
-        left, singular_values, self.right = np.linalg.svd(measurement_rows - self.center, full_matrices=False)
-        ridge = max(
-            len(signal_rows) * variance, (_RELATIVE_ROUNDING * singular_values[0]) ** 2, np.finfo(np.float64).tiny
-        )
+        # The ridge accounts for the noise. It is at least the level of the data's rounding errors, and never 0.
+        noise_ridge = len(signal_rows) * variance
+        rounding_ridge = (_RELATIVE_ROUNDING * singular_values[0]) ** 2
+        ridge = max(noise_ridge, rounding_ridge, np.finfo(np.float64).tiny)
         gains = singular_values / (singular_values**2 + ridge)
-        self.left = (left * gains).T @ (signal_rows - self.mean)
+
+        # Store the two means, and the linear map as the product `right.T @ left`.
+        self.mean = signal_mean
+        self.center = measurement_mean
+        self.right = vt
+        self.left = (u * gains).T @ (signal_rows - signal_mean)
 
     def __call__(self, y: npt.ArrayLike) -> Float[np.ndarray, ...]:
         """Reconstruct a signal from measurements of shape out_shape, or n signals from those of shape (n, *out_shape).

@@ -47,6 +47,7 @@ _SHRINKAGES = (1.0, 1e-1, 1e-2, 1e-3, 1e-5)
 _CLEAR_ERROR_RATIO = 0.95  # an error must fall to this fraction to outweigh the sampling error of the held-out entries
 _MEAN_FIELD_SWEEPS = 60  # ratings settle in 10 to 20; beyond this many, full covariances are faster
 _RANK_SLACK = 1.25  # a fit is poor if its error is more than this factor above what the data allow
+_MAX_MISFIT_GROWTH = _RANK_SLACK  # the factor by which a refit may raise the misfit of the known entries
 
 
 def rms(a: np.ndarray) -> float:
@@ -75,25 +76,38 @@ def choose_column_scales(known: KnownEntries, standardize: bool | None) -> tuple
     """
     largest_magnitude = np.max(np.abs(known.values)) or 1.0
     column_count = known.shape[1]
-    counts, means, standard_deviations, varies = _describe_columns(known, largest_magnitude)
+
+    # The means and the standard deviations are relative to the largest magnitude.
+    counts, relative_means, relative_deviations, varies = _describe_columns(known, largest_magnitude)
 
     if standardize is None:
-        has_enough_entries = counts >= min(_MIN_COLUMN_ENTRIES, np.median(counts[counts > 0]))
-        reliable_deviations = standard_deviations[varies & has_enough_entries]
-        # Among thousands of short columns, as of ratings, some have a small deviation by chance.
-        has_long_columns = np.median(counts) >= min(_MIN_COLUMN_ENTRIES, known.shape[0] / 2)
-        is_uneven = (
-            len(reliable_deviations) and reliable_deviations.max() > _MAX_DEVIATION_RATIO * reliable_deviations.min()
-        )
-        standardize = bool(has_long_columns and is_uneven)
+        standardize = _have_uneven_deviations(relative_deviations, counts, varies, row_count=known.shape[0])
 
     if not standardize:
-        centered = known.values / largest_magnitude - means[known.columns]
+        centered = known.values / largest_magnitude - relative_means[known.columns]
         return np.full(column_count, largest_magnitude * (rms(centered) or 1.0)), False
 
     # A constant column is divided by its magnitude instead, or by 1 if it is 0.
-    scales_of_constants = np.where(means != 0, np.abs(means), 1.0)
-    return largest_magnitude * np.where(varies, standard_deviations, scales_of_constants), True
+    scales_of_constants = np.where(relative_means != 0, np.abs(relative_means), 1.0)
+    return largest_magnitude * np.where(varies, relative_deviations, scales_of_constants), True
+
+
+def _have_uneven_deviations(deviations: np.ndarray, counts: np.ndarray, varies: np.ndarray, row_count: int) -> bool:
+    """Return whether the columns' standard deviations differ by more than sampling errors explain.
+
+    `counts` has the number of known entries in each column, and `varies` marks the columns that are not constant.
+    """
+    # Compare only columns with enough entries. The requirement is lowered so that half of the nonempty ones meet it.
+    required_count = min(_MIN_COLUMN_ENTRIES, np.median(counts[counts > 0]))
+    reliable_deviations = deviations[varies & (counts >= required_count)]
+    if len(reliable_deviations) == 0:
+        return False
+
+    # If most columns have few entries, as in a table of ratings, some deviations are small by chance.
+    are_most_columns_sparse = np.median(counts) < min(_MIN_COLUMN_ENTRIES, row_count / 2)
+    if are_most_columns_sparse:
+        return False
+    return bool(reliable_deviations.max() > _MAX_DEVIATION_RATIO * reliable_deviations.min())
 
 
 def _describe_columns(known: KnownEntries, unit: float) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
@@ -311,17 +325,17 @@ class _FitMetrics:
 
 
 def _fit_factors_to_filled_table(
-    filled: np.ndarray, missing: np.ndarray, left: np.ndarray, right: np.ndarray, error: float
+    filled: np.ndarray, missing: np.ndarray, left: np.ndarray, right: np.ndarray, prediction_error: float
 ) -> tuple[tuple[np.ndarray, np.ndarray], float]:
     """Refit the factors to a table whose `missing` entries have been filled with predictions.
 
-    `error` is the root mean square error of these predictions. A low rank cannot fit all entries, and the missing ones
-    matter most. So the weight of the known entries is lowered step by step, until the factors nearly match the
-    predictions or the misfit of the known entries has clearly risen.
+    A low rank cannot fit all entries, and the missing ones matter most. So the weight of the known entries is lowered
+    step by step, until the factors nearly match the predictions or the misfit of the known entries has clearly risen.
+    `prediction_error` is the root mean square error of the predictions against the truth.
 
     **Returns:** the pair of factors, and their root mean square distance from the predictions.
     """
-    best = None
+    last_accepted = None
     least_known_misfit = np.inf
 
     # The weight falls from 1 to about 0.06.
@@ -334,13 +348,15 @@ def _fit_factors_to_filled_table(
         residuals = left @ right.T - filled
         known_misfit = rms(residuals[~missing])
         least_known_misfit = min(least_known_misfit, known_misfit)
-        if best and known_misfit > _RANK_SLACK * least_known_misfit:
+        if last_accepted and known_misfit > _MAX_MISFIT_GROWTH * least_known_misfit:
             break
-        distance = rms(residuals[missing] if missing.any() else residuals)
-        best = (left, right), distance
+        distance_to_predictions = rms(residuals[missing] if missing.any() else residuals)
+        last_accepted = (left, right), distance_to_predictions
 
-        # The factors' error is hypot(error, distance). Stop once that is not clearly above the predictions' own error.
-        if _CLEAR_ERROR_RATIO * np.hypot(error, distance) <= error:
+        # Against the truth, the two errors add in squares. Stop once the predictions have no clear advantage.
+        factor_error = np.hypot(prediction_error, distance_to_predictions)
+        clearly_lower_error = _CLEAR_ERROR_RATIO * factor_error  # a few percent below the factors' error
+        if prediction_error >= clearly_lower_error:
             break
-    assert best is not None
-    return best
+    assert last_accepted is not None
+    return last_accepted

@@ -51,6 +51,11 @@ _INITIAL_NOISE_FRACTION = (
 )
 _PSEUDO_COUNT = 10.0  # entries' worth of the pooled estimate in the mean or the noise of a single row or column
 _BLOCK_SIZE = 2**18  # numbers in a temporary array
+_REVIVAL_PROGRESS = 0.9  # the residual must fall to this fraction between two attempts to revive components
+_NORM_BLOCK_WIDTH = 11  # vectors in the subspace iteration for a spectral norm: one, and ten more for fast convergence
+_NORM_ITERATIONS = 4  # as many as `truncated_svd` takes
+_STALL_SWEEPS = 3  # an exact fit has stalled if so many sweeps lower the residual by less than 2%
+_STALL_RATIO = 0.98
 
 
 class KnownEntries(NamedTuple):
@@ -154,8 +159,9 @@ def fit_factors(
 ) -> FactorModel:
     """Fit the known entries by L Rᵀ plus noise, with normal priors on the rows of L and R, by variational EM.
 
-    `start` is a rank, or a model of the same matrix to continue from. The fit takes at most `steps` sweeps. With
-    `noise_by_column` each column has its own noise variance. `sweeps` records `measure(L, R)` after each sweep.
+    `start` is a rank, or a model of the same matrix to continue from. Each of at most `steps` iterations, called a
+    sweep, updates L, R and the noise variance. With `noise_by_column` each column has its own noise variance. `sweeps`
+    runs the iterations, and records `measure(L, R)` after each.
 
     Each factor of a model holds the posterior `means` and `covariances` of its rows, and their prior. Symmetric r × r
     matrices, such as covariances and second moments, are stored as flattened lower triangles.
@@ -170,21 +176,19 @@ def fit_factors(
         pattern = pattern.toarray()
         data = data.toarray()
     row_counts, column_counts = known.count_entries()
-    data_size = np.sqrt(np.mean(known.values**2))
-    i, j = np.tril_indices(start.left.means.shape[1])
-    multiplicity = np.where(i == j, 1.0, 2.0)  # of each entry of a lower triangle in its symmetric matrix
+    data_rms = np.sqrt(np.mean(known.values**2))
 
     def sweep(state: _Fitting, step: int) -> _Fitting:
         """Update the left factor, the right factor and the noise in turn, and test whether the fit has settled."""
-        # A model begins with its two factors and the noise variance of each column.
-        left, right, noise = state.model[:3]
-        left = _refit_prior(compute_row_posteriors(pattern, data, right, noise, left), row_counts > 0)
+        noise = state.model.noise
+        left = compute_row_posteriors(pattern, data, state.model.right, noise, prior=state.model.left)
+        left = _refit_prior(left, has_entries=row_counts > 0)
 
         # For each column, sum E[Lᵢ Lᵢᵀ] over its known rows i. These are the matrices of the right factor's
         # regressions.
         grams = pattern.T @ left.second_moments
-        right = _solve_posteriors(grams / noise[:, None], data.T @ left.means / noise[:, None], right)
-        right = _refit_prior(right, column_counts > 0)
+        right = _solve_posteriors(grams / noise[:, None], data.T @ left.means / noise[:, None], state.model.right)
+        right = _refit_prior(right, has_entries=column_counts > 0)
 
         # `errors` is the history of the root mean square residual, with one entry for each sweep.
         fitted = known.product_at_entries(left.means, right.means)
@@ -192,36 +196,32 @@ def fit_factors(
         errors = np.append(state.errors, np.sqrt(column_squares.sum() / len(fitted)))
 
         # The noise variance is the expected squared residual, which includes the uncertainty of both factors.
-        mean_products = right.second_moments - right.covariances
-        uncertainty = grams * right.covariances + (pattern.T @ left.covariances) * mean_products
-        expected_squares = column_squares + uncertainty @ multiplicity
-        pooled_noise = max(expected_squares.sum() / len(fitted), (_FLOAT64_LEVEL * data_size) ** 2)
-        noise = np.full(len(column_counts), pooled_noise)
-        if noise_by_column:
-            # Shrink each column's variance toward the pooled one.
-            noise = (np.maximum(expected_squares, 0) + _PSEUDO_COUNT * pooled_noise) / (column_counts + _PSEUDO_COUNT)
+        expected_squares = column_squares + _sum_product_variances(left, right, grams, pattern)
+        noise = _estimate_noise_variances(expected_squares, column_counts, data_rms, noise_by_column)
 
         fit_change = np.sqrt(np.mean((fitted - state.fitted) ** 2))
-        has_settled = _has_settled(float(fit_change), errors, float(data_size))
+        has_settled = _has_settled(float(fit_change), errors, float(data_rms))
 
         # A fit that settles without being exact may have lost weak components. Try to restart these from the residuals,
-        # but only if the residual has fallen by a tenth since the last attempt.
-        revived_at = state.revived_at
-        if has_settled and _FLOAT32_LEVEL * data_size < errors[-1] < 0.9 * revived_at and step < steps:
-            revived_at = errors[-1]
+        # but only if the residual has fallen since the last attempt.
+        error_at_revival = state.revived_at
+        is_inexact = errors[-1] > _FLOAT32_LEVEL * data_rms
+        has_improved = errors[-1] < _REVIVAL_PROGRESS * error_at_revival
+        if has_settled and is_inexact and has_improved and step < steps:
+            error_at_revival = errors[-1]
             revived = _revive_components(known, left.means, right.means, known.values - fitted, state.random)
             if revived:
-                left, right, noise = revived[:3]
+                left, right, noise = revived.left, revived.right, revived.noise
                 has_settled = False
         model = FactorModel(left, right, noise, has_settled, steps=step)
-        return _Fitting(model, fitted, errors, revived_at, state.random)
+        return _Fitting(model, fitted, errors, revived_at=error_at_revival, random=state.random)
 
     def get_factors(state: _Fitting) -> tuple[np.ndarray, np.ndarray]:
         return state.model.left.means, state.model.right.means
 
     fitted = known.product_at_entries(start.left.means, start.right.means)
     errors = np.sqrt(np.mean((fitted - known.values) ** 2, keepdims=True))
-    first = _Fitting(start._replace(has_settled=False, steps=0), fitted, errors, np.inf, rng)
+    first = _Fitting(start._replace(has_settled=False, steps=0), fitted, errors, revived_at=np.inf, random=rng)
     last = (sweeps or Sweeps()).run(
         first,
         sweep,
@@ -231,6 +231,43 @@ def fit_factors(
         point=get_factors,
     )
     return last.model
+
+
+def _sum_product_variances(
+    left: Side, right: Side, grams: np.ndarray, pattern: np.ndarray | sparse.csr_array
+) -> np.ndarray:
+    """Sum the posterior variances of the products Lᵢ · Rⱼ over the known entries of each column j.
+
+    For independent rows, with the Frobenius inner product ⟨·, ·⟩,
+
+        Var(Lᵢ · Rⱼ) = ⟨E[Lᵢ Lᵢᵀ], Cov(Rⱼ)⟩ + ⟨Cov(Lᵢ), E[Rⱼ] E[Rⱼ]ᵀ⟩.
+
+    `pattern` has ones at the known entries, and `grams` has each column's sum of E[Lᵢ Lᵢᵀ]. Symmetric matrices are
+    stored as flattened lower triangles.
+    """
+    outer_products_of_means = right.second_moments - right.covariances
+    terms = grams * right.covariances + (pattern.T @ left.covariances) * outer_products_of_means
+
+    # An entry below the diagonal occurs twice in its symmetric matrix.
+    rank = left.means.shape[1]
+    i, j = np.tril_indices(rank)
+    return terms @ np.where(i == j, 1.0, 2.0)
+
+
+def _estimate_noise_variances(
+    expected_squares: np.ndarray, entry_counts: np.ndarray, data_rms: float, by_column: bool
+) -> np.ndarray:
+    """Estimate each column's noise variance from its expected sum of squared residuals and its number of entries.
+
+    All columns get the pooled variance, unless `by_column` is set. The pooled variance is at least that of rounding
+    errors in data with the root mean square `data_rms`.
+    """
+    pooled_variance = max(expected_squares.sum() / int(entry_counts.sum()), (_FLOAT64_LEVEL * data_rms) ** 2)
+    if not by_column:
+        return np.full(len(entry_counts), pooled_variance)
+
+    # Shrink each column's variance toward the pooled one.
+    return (np.maximum(expected_squares, 0) + _PSEUDO_COUNT * pooled_variance) / (entry_counts + _PSEUDO_COUNT)
 
 
 def _has_settled(change: float, errors: np.ndarray, size: float) -> bool:
@@ -260,16 +297,19 @@ def compute_row_posteriors(
     )
 
 
-def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, prior: Side) -> Side:
-    """Return the factor `prior` with the normal posterior of each of its rows, under its prior.
+def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, factor: Side) -> Side:
+    """Return a copy of `factor` with a new normal posterior for each of its rows.
 
     `grams` and `targets` are the matrices and right-hand sides of each row's normal equations, divided by the noise
-    variance. With the prior's mean m and precision P, a row has the covariance S = (gram + P)⁻¹ and the mean S (target
-    + P m). The Gram matrices and covariances are stored as flattened lower triangles.
+    variance. All rows share the factor's prior, with the mean m and the precision P. A row's posterior has
+
+        covariance = (gram + P)⁻¹,    mean = covariance · (target + P m).
+
+    The Gram matrices and covariances are stored as flattened lower triangles.
     """
     rank = targets.shape[1]
     i, j = np.tril_indices(rank)
-    targets = targets + prior.prior_precision @ prior.prior_mean
+    targets = targets + factor.prior_precision @ factor.prior_mean
     means = np.empty_like(targets)
     covariances = np.empty_like(grams)
 
@@ -277,7 +317,7 @@ def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, prior: Side) -> Si
     block_length = max(_BLOCK_SIZE // rank**2, 1)
     for block_start in range(0, len(grams), block_length):
         block = slice(block_start, block_start + block_length)
-        precisions = unpack_triangles(grams[block], rank) + prior.prior_precision
+        precisions = unpack_triangles(grams[block], rank) + factor.prior_precision
 
         # Raise the diagonal slightly: for exact data, a row with fewer entries than the rank is singular to rounding.
         precisions[:, range(rank), range(rank)] *= 1 + 1e-14
@@ -288,7 +328,7 @@ def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, prior: Side) -> Si
         residuals = targets[block] - np.einsum("nrs,ns->nr", precisions, means[block])
         means[block] += np.einsum("nrs,ns->nr", inverses, residuals)
         covariances[block] = inverses[:, i, j]
-    return prior._replace(means=means, covariances=covariances)
+    return factor._replace(means=means, covariances=covariances)
 
 
 def _refit_prior(side: Side, has_entries: np.ndarray) -> Side:
@@ -345,23 +385,27 @@ def balance_factors(left: np.ndarray, right: np.ndarray) -> tuple[np.ndarray, np
 
 
 def residual_structure_ratio(known: KnownEntries, residuals: np.ndarray, rng: np.random.Generator) -> float:
-    """Divide the largest singular value of the residuals by that after random sign flips. Noise gives about 1."""
+    """Measure how much low-rank structure the residuals have, as a ratio that is about 1 for pure noise.
+
+    The ratio is ‖R‖₂ / ‖R with random signs‖₂ for the sparse matrix R of residuals. Random signs destroy any structure,
+    but keep the sizes of the entries.
+    """
     random_signs = rng.choice([-1.0, 1.0], len(residuals))
     unit = np.max(np.abs(residuals)) or 1.0  # so that float32 suffices
 
-    def compute_spectral_norm(problem: tuple[np.ndarray, np.ndarray]) -> float:
-        """Run the subspace iteration of `truncated_svd`. The largest value alone needs fewer factorizations."""
-        values, right = problem
+    def compute_spectral_norm(values_and_start: tuple[np.ndarray, np.ndarray]) -> float:
+        """Estimate the spectral norm of the matrix with these values, by subspace iteration from a start block."""
+        values, basis = values_and_start
         matrix = known.to_sparse_matrix((values / unit).astype(np.float32))
-        for _ in range(4):
-            right = np.linalg.qr(matrix.T @ (matrix @ right))[0]
-        image = matrix @ right
+        for _ in range(_NORM_ITERATIONS):
+            basis, _ = np.linalg.qr(matrix.T @ (matrix @ basis))
+        image = matrix @ basis
         return np.sqrt(np.linalg.eigvalsh(image.T @ image)[-1])
 
-    starts = rng.standard_normal((2, known.shape[1], min(*known.shape, 11))).astype(np.float32)
-    problems = zip((residuals, random_signs * residuals), starts, strict=True)
+    starts = rng.standard_normal((2, known.shape[1], min(*known.shape, _NORM_BLOCK_WIDTH))).astype(np.float32)
+    inputs = zip((residuals, random_signs * residuals), starts, strict=True)
     with one_blas_thread():
-        norm, norm_of_noise = map_in_threads(compute_spectral_norm, problems)
+        norm, norm_of_noise = map_in_threads(compute_spectral_norm, inputs)
     return float(norm / norm_of_noise)
 
 
@@ -401,7 +445,7 @@ def _replace_vanished_components(
 def try_exact_fit(
     known: KnownEntries, model: FactorModel, steps: int, rng: np.random.Generator
 ) -> tuple[np.ndarray, np.ndarray] | None:
-    """Try to fit all entries to rounding, by alternating least squares without a ridge, starting from the model.
+    """Try to fit all known entries exactly, by alternating least squares without a ridge, starting from the model.
 
     The factor model can mistake few but exact entries for noisy ones. If the entries clearly outnumber the unknowns, a
     perfect fit is no coincidence. Return the left and right factor of such a fit. Return None if there are too few
@@ -415,10 +459,13 @@ def try_exact_fit(
     data_norm = np.linalg.norm(known.values)
     residual_norms = np.array([np.linalg.norm(residuals)])
 
+    # The data may have been rounded to float32, so a residual of that size counts as exact.
+    exact_residual_norm = _FLOAT32_LEVEL * data_norm
+
     # A matrix of rank r has r (n1 + n2 − r) degrees of freedom. Require a fifth more entries, or all of them.
     fewest_entries = min(counts.min() for counts in known.count_entries())
     is_determined = fewest_entries >= rank and len(residuals) >= min(1.2 * rank * (n1 + n2 - rank), n1 * n2)
-    if residual_norms[0] <= _FLOAT32_LEVEL * data_norm or not is_determined:
+    if residual_norms[0] <= exact_residual_norm or not is_determined:
         return None
 
     left, right, _ = _replace_vanished_components(known, left, right, residuals, rng)
@@ -436,21 +483,28 @@ def try_exact_fit(
             np.append(residual_norms, np.linalg.norm(known.product_at_entries(left, right) - known.values)),
         )
 
-    def is_done(residual_norms: np.ndarray) -> bool:
-        """Return whether the fit is exact, or has gained less than 2% over the last three sweeps."""
-        has_stalled = len(residual_norms) > 4 and residual_norms[-1] > 0.98 * residual_norms[-4]
-        return residual_norms[-1] <= _FLOAT64_LEVEL * data_norm or has_stalled
+    def is_done(state: tuple[PyTree, PyTree, np.ndarray]) -> bool:
+        """Return whether further sweeps are useless, because the fit has stalled or reached the limit of float64."""
+        _, _, norms = state
+        sweep_count = len(norms) - 1
+        has_stalled = sweep_count > _STALL_SWEEPS and norms[-1] > _STALL_RATIO * norms[-1 - _STALL_SWEEPS]
+        return norms[-1] <= _FLOAT64_LEVEL * data_norm or has_stalled
+
+    def compute_metrics(state: tuple[PyTree, PyTree, np.ndarray]) -> dict[str, float]:
+        """Return half the squared residual, scaled up from the known entries to all n1 · n2 entries."""
+        _, _, norms = state
+        return {"value": norms[-1] ** 2 / 2 * n1 * n2 / len(residuals)}
 
     left, right, residual_norms = run_host_loop(
         "exact fit",
         (left, right, residual_norms),
         sweep,
         steps,
-        is_done=lambda state: is_done(state[2]),
-        compute_metrics=lambda state: {"value": state[2][-1] ** 2 / 2 * n1 * n2 / len(residuals)},
+        is_done=is_done,
+        compute_metrics=compute_metrics,
         get_point=lambda state: Factors._make(state[:2]),
     ).state
-    return (left, right) if residual_norms[-1] <= _FLOAT32_LEVEL * data_norm else None
+    return (left, right) if residual_norms[-1] <= exact_residual_norm else None
 
 
 def _initial_model(known: KnownEntries, rank: int, rng: np.random.Generator) -> FactorModel:
@@ -492,19 +546,27 @@ def _initial_model(known: KnownEntries, rank: int, rng: np.random.Generator) -> 
 
 
 def _make_model_from_factors(known: KnownEntries, left: np.ndarray, right: np.ndarray, variance: float) -> FactorModel:
-    """Return a model that starts at the factors `left` and `right`, with a fraction of `variance` as its noise."""
+    """Return a model that starts at the factors `left` and `right`.
+
+    `variance` is the scale of the squared data. The initial noise variance is a fixed fraction of it.
+    """
     rank = left.shape[1]
 
-    # Each row gets the same small covariance, stored as a lower triangle. It keeps the prior proper where the data have
-    # a lower rank than is asked for.
-    covariance = 1e-6 * np.sqrt(variance) * np.eye(rank)[np.tril_indices(rank)]
+    # The data are products of two factors, so the squared entries of one factor have the scale √variance.
+    factor_variance = np.sqrt(variance)
 
-    def make_side(factor: np.ndarray, indices: np.ndarray) -> Side:
-        """Wrap a factor with its covariances and a fitted prior. `indices` has its row for each known entry."""
-        has_entries = np.bincount(indices, minlength=len(factor)) > 0
+    # Each row gets the same tiny covariance, stored as a lower triangle. Without it, the covariance of the prior would
+    # be singular if the data have a lower rank than the factors.
+    covariance = 1e-6 * factor_variance * np.eye(rank)[np.tril_indices(rank)]
+
+    def add_distributions(factor: np.ndarray, row_of_each_entry: np.ndarray) -> Side:
+        """Bundle a factor with the covariances of its rows, and with a prior fitted to the rows that have data."""
+        has_entries = np.bincount(row_of_each_entry, minlength=len(factor)) > 0
         covariances = np.tile(covariance, (len(factor), 1))
         with_placeholder_prior = Side(factor, covariances, prior_mean=factor[0], prior_precision=np.eye(rank))
         return _refit_prior(with_placeholder_prior, has_entries)
 
     noise = np.full(len(right), _INITIAL_NOISE_FRACTION * variance)
-    return FactorModel(make_side(left, known.rows), make_side(right, known.columns), noise, has_settled=False)
+    return FactorModel(
+        add_distributions(left, known.rows), add_distributions(right, known.columns), noise, has_settled=False
+    )

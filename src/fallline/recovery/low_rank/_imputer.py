@@ -85,11 +85,13 @@ class LowRankImputer(TableTransformer):
     def fit(self, X: ArrayLike, y: object = None) -> LowRankImputer:
         """Learn how the columns of `X`, of shape (n, d) with NaN for missing entries, predict each other."""
         table = self._convert_table(X, reset=True)
-        random = check_settings_and_seed(self.rank, self.max_iter, self.random_state, table.shape)
-        is_empty = self._warn_of_empty_columns(X, table)
+
+        # The check also returns the seeded generator, and the warning also returns the mask of the empty columns.
+        rng = check_settings_and_seed(self.rank, self.max_iter, self.random_state, table.shape)
+        is_empty_column = self._warn_of_empty_columns(X, table)
 
         # Fill the columns without any known entry with 0, so that their statistics are defined.
-        table_without_empty_columns = np.where(is_empty, 0, table)
+        table_without_empty_columns = np.where(is_empty_column, 0, table)
         _warn_of_outliers(X, table_without_empty_columns)
 
         minima = np.nanmin(table_without_empty_columns, axis=0)
@@ -104,18 +106,17 @@ class LowRankImputer(TableTransformer):
         self._nearest_to_zero = np.select([is_nonnegative, is_nonpositive], [minima, maxima], np.nan)
 
         # The model is fitted to centered columns, each divided by its standard deviation.
-        self._scales = choose_column_scales(KnownEntries.from_table(table), True)[0]
+        self._scales, _ = choose_column_scales(KnownEntries.from_table(table), standardize=True)
         self._means = np.nanmean(table_without_empty_columns, axis=0)
-        self._fit_best_model((table - self._means) / self._scales, random)
+        self._fit_best_model((table - self._means) / self._scales, rng)
         return self
 
     def _fit_best_model(self, standardized: Table, random: np.random.Generator) -> None:
         """Choose between a normal model and factor models by held-out entries, and fit the winner.
 
-        A normal model has a full covariance of the rows, and a factor model a low rank. A long table is represented by
-        a sample of its rows; a winning normal model is then refitted to as many rows as is cheap. This sets `_model`,
-        `n_iter_`, `rank_`, `held_out_error_`, and `_trust`, the factor from 0 to 1 by which the predicted deviations
-        from the means are shrunk.
+        A normal model has a full covariance of the rows, and a factor model has a low rank. The models are compared on
+        a sample of the rows. The winner is stored in `_model`. `_trust` is the factor from 0 to 1 by which its
+        predicted deviations from the column means are shrunk.
         """
         width = standardized.shape[1]
         sample = sample_rows(standardized, max(_SAMPLE_ENTRIES // width, _SAMPLE_ROWS_PER_COLUMN * width), random)
@@ -125,50 +126,57 @@ class LowRankImputer(TableTransformer):
         training = known.subset(~is_held_out)
         tested = known.subset(is_held_out)
 
-        # These defaults hold for a normal model without held-out entries.
         self._model: NormalModel | FactorModel
-        self.n_iter_ = 1
-        self.rank_ = standardized.shape[1]
         self.held_out_error_ = np.nan
         self._trust = 1.0
-        if not known.values.any() or (self.rank is None and not is_held_out.any()):
-            # There is nothing to compare models on. Use a normal model with the shrinkage of a prior that is worth one
-            # row.
-            self._model = fit_normal_model(standardized, 1 / len(standardized))
-            if len(known.values) >= _MIN_CROSS_VALIDATED and known.values.any():
-                self._trust = trust_and_error(_cross_validate(known, 1 / len(standardized), random))[0]
+        has_nothing_to_compare = not known.values.any() or (self.rank is None and not is_held_out.any())
+        if has_nothing_to_compare:
+            self._fit_default_model(standardized, known, random)
             return
 
-        def fit(entries: KnownEntries, start: int | FactorModel) -> FactorModel:
-            return fit_factors(entries, start, int(self.max_iter), random, noise_by_column=True)
+        def fit(entries: KnownEntries, rank_or_model: int | FactorModel) -> FactorModel:
+            return fit_factors(entries, rank_or_model, int(self.max_iter), random, noise_by_column=True)
 
         # The trial is None if the user has fixed the rank, or if normal models would take too long.
         normal_trial = select_normal_model(training, tested) if self.rank is None else None
-        # A factor model is a normal model with a restricted covariance. With many rows the restriction gains nothing,
-        # unless the rank is exact and the shrinkage of the covariance is what limits the error.
+
+        # On a long table, a factor model can beat the normal model only if the data have almost exactly a low rank.
+        normal_model_suffices = normal_trial and is_long and normal_trial.error > _NEARLY_EXACT
         factor_model = None
-        if not (normal_trial and is_long and normal_trial.error > _NEARLY_EXACT):
+        if not normal_model_suffices:
             factor_model, self.held_out_error_ = best_factor_model(functools.partial(fit, training), tested, self.rank)
 
         if normal_trial and (factor_model is None or normal_trial.error <= self.held_out_error_):
-            row_count = max(count_affordable_rows(sample), len(sample))
-            self._model = fit_normal_model(
-                sample_rows(standardized, row_count, random), normal_trial.shrinkage, normal_trial.model
-            )
-            predictions = fill_conditional_means(training.to_dense_table(), normal_trial.model)[
-                tested.rows, tested.columns
-            ]
+            # Refit the normal model to as many rows as is cheap.
+            rows = sample_rows(standardized, max(count_affordable_rows(sample), len(sample)), random)
+            self._store_model(fit_normal_model(rows, normal_trial.shrinkage, normal_trial.model), rank=width)
+            filled_table = fill_conditional_means(training.to_dense_table(), normal_trial.model)
+            predictions = filled_table[tested.rows, tested.columns]
         else:
             assert factor_model is not None
-            self._model = fit(known, factor_model)
-            self.n_iter_ = self._model.steps
-            warn_if_unsettled(self._model.has_settled, self.max_iter)
-            self.rank_ = factor_model.left.means.shape[1]
+            final_model = fit(known, factor_model)
+            self._store_model(final_model, rank=factor_model.left.means.shape[1])
+            warn_if_unsettled(final_model.has_settled, self.max_iter)
             predictions = tested.product_at_entries(factor_model.left.means, factor_model.right.means)
 
         if is_held_out.any():
-            trial = HeldOut(tested.values, predictions, column_means(training)[tested.columns])
-            self._trust, self.held_out_error_ = trust_and_error(trial)
+            validation = HeldOut(tested.values, predictions, means=column_means(training)[tested.columns])
+            self._trust, self.held_out_error_ = trust_and_error(validation)
+
+    def _fit_default_model(self, standardized: Table, known: KnownEntries, random: np.random.Generator) -> None:
+        """Fit a normal model without comparing models. `known` has the known entries of a sample of the rows."""
+        shrinkage = 1 / len(standardized)  # of the covariance, as by a prior that is worth one row
+        self._store_model(fit_normal_model(standardized, shrinkage), rank=standardized.shape[1])
+
+        # With enough entries, cross-validation gives the factor by which to shrink predictions toward the means.
+        if len(known.values) >= _MIN_CROSS_VALIDATED and known.values.any():
+            self._trust, _ = trust_and_error(_cross_validate(known, shrinkage, random))
+
+    def _store_model(self, model: NormalModel | FactorModel, rank: int) -> None:
+        """Store a fitted model with its rank and its number of iterations, which counts as 1 for a normal model."""
+        self._model = model
+        self.rank_ = rank
+        self.n_iter_ = 1 if isinstance(model, NormalModel) else model.steps
 
     def transform(self, X: ArrayLike) -> Table | pd.DataFrame:
         """Fill in the NaN of `X`. Each row is filled in alone, and one without a known entry gets the means."""
@@ -184,15 +192,16 @@ class LowRankImputer(TableTransformer):
             # Infer each row's left factor from its known entries, and multiply by the fitted right factor.
             pattern = (~np.isnan(standardized)).astype(float)
             data = np.nan_to_num(standardized)
-            predictions = (
-                compute_row_posteriors(pattern, data, model.right, model.noise, model.left).means @ model.right.means.T
-            )
+            new_left = compute_row_posteriors(pattern, data, model.right, model.noise, prior=model.left)
+            predictions = new_left.means @ model.right.means.T
 
         # Shrink toward the means by the factor `_trust` that the held-out entries supported, and restore the units.
         predictions = np.where(self._is_constant, 0, self._trust * predictions) * self._scales + self._means
 
-        # A column of one sign stores its known entry nearest to 0 (the others NaN), which replaces wrong signs.
-        has_wrong_sign = (np.sign(predictions) != np.sign(self._means)) & ~np.isnan(self._nearest_to_zero)
+        # Some columns, such as prices, had only one sign in training. There a prediction of the wrong sign is replaced
+        # by the training entry nearest to 0. For all other columns, `_nearest_to_zero` is NaN.
+        has_fixed_sign = ~np.isnan(self._nearest_to_zero)
+        has_wrong_sign = (np.sign(predictions) != np.sign(self._means)) & has_fixed_sign
         predictions = np.where(has_wrong_sign, self._nearest_to_zero, predictions)
         return self._label_like(X, np.where(np.isnan(table), predictions, table))
 

@@ -110,9 +110,11 @@ def fit_mean_field(
     random: np.random.Generator,
     sweeps: Sweeps | None = None,
 ) -> MeanFieldModel:
-    """Fit entries that are sorted by rows and then by columns, in at most `steps` sweeps, which `sweeps` records.
+    """Fit the known entries by L Rᵀ plus noise, by variational EM with independent entries of L and R.
 
-    `start` is a rank, or a model of the same matrix to continue from. The fit also ends where it is nearly exact.
+    The entries must be sorted by rows and then by columns. `start` is a rank, or a model of the same matrix to continue
+    from. Each of at most `steps` iterations, called a sweep, updates L, R and the noise variance. `sweeps` runs and
+    records the iterations. The fit ends early once it hardly changes, or is nearly exact.
     """
     if isinstance(start, int):
         start = _initial_model(known, start, random)
@@ -127,12 +129,15 @@ def fit_mean_field(
 
     def sweep(state: _Fitting, step: int) -> _Fitting:
         model = state.model
+
+        # Both updates change `residuals` in place.
         residuals = state.residuals.copy()
         left, _ = _update_side(model.left, model.right, model.noise, by_row, residuals)
-        right, uncertainty = _update_side(model.right, left, model.noise, by_column, residuals)
+        right, fit_variance = _update_side(model.right, left, model.noise, by_column, residuals)
 
+        # The noise variance is the expected squared residual, which includes the posterior variance of the fit.
         residual_norm = float(np.linalg.norm(residuals))
-        noise = (residual_norm**2 + uncertainty) / len(residuals)
+        noise = (residual_norm**2 + fit_variance) / len(residuals)
         change = float(np.linalg.norm(residuals - state.residuals))
         has_settled = change <= _SETTLED_CHANGE * residual_norm or residual_norm <= least_residual
         return _Fitting(MeanFieldModel(left, right, noise, has_settled, step), residuals)
@@ -141,82 +146,122 @@ def fit_mean_field(
         return state.model.left.means, state.model.right.means
 
     def measure(state: _Fitting) -> dict[str, float]:
+        """Return the loss ‖E‖² / 2 and its gradient's norm, for the residuals E, scaled up to the whole matrix."""
         left, right = (factor.astype(np.float32, order="C") for factor in get_factors(state))
-        residuals = by_row.matrix(state.residuals)
-        gradients = map_in_threads(lambda pair: pair[0] @ pair[1], [(residuals, right), (residuals.T, left)])
+        residual_matrix = by_row.matrix(state.residuals)
+
+        # Up to their sign, the gradients with respect to L and R are E R and Eᵀ L.
+        operands = [(residual_matrix, right), (residual_matrix.T, left)]
+        gradients = map_in_threads(lambda matrices: operator.matmul(*matrices), operands)
         gradient_norm = math.hypot(*map(np.linalg.norm, gradients))
         value = float(state.residuals @ state.residuals) / 2
         return {"value": value / known_fraction, "gradient_norm": gradient_norm / known_fraction}
 
     residuals = known.values - known.product_at_entries(start.left.means, start.right.means)
     first = _Fitting(start._replace(has_settled=False, steps=0), residuals.astype(np.float32))
-    last = (sweeps or Sweeps()).run(first, sweep, steps, lambda state: state.model.has_settled, measure, get_factors)
+    last = (sweeps or Sweeps()).run(
+        first, sweep, steps, is_done=lambda state: state.model.has_settled, measure=measure, point=get_factors
+    )
     return last.model
 
 
 def _update_side(
     side: _Side, other: _Side, noise: float, layout: _Layout, residuals: np.ndarray
 ) -> tuple[_Side, float]:
-    """Update each component of one factor in turn, and then its prior. The `residuals` are updated in place.
+    """Update the posterior and the prior of one factor L of the model L Rᵀ + noise, while R (`other`) stays fixed.
 
-    Also return what the variances of both factors add to the expected sum of the squared residuals.
+    Each entry of L has an independent normal posterior, and each column of L (a component) has a normal prior. `noise`
+    is the noise variance, and `layout` says where the known entries are. `residuals` has the known entries minus the
+    fit, and is updated in place.
+
+    Return the new factor, and the posterior variance of the fit, summed over the known entries.
     """
-    # Each component is a contiguous row of these arrays. The sums are over the known entries of each row of the factor.
+    # From here on, arrays have the shape (components, rows), so that each component is contiguous.
     means = side.means.T.copy()
     other_means = other.means.T.astype(np.float32, order="C")
-    sums = layout.pattern @ np.hstack([other.means**2, other.variances], dtype=np.float32)
-    square_sums, variance_sums = np.split(sums.T.astype(np.float64, order="C"), 2)
+    square_sums, variance_sums = _sum_moments_by_row(other, layout)
+
+    # Each entry L[i, k] minimizes a quadratic: half the expected squared residuals, plus a ridge from the prior.
     ridges = noise / side.prior_variance
     curvatures = square_sums + variance_sums + ridges[:, None]
 
-    residual_matrix = layout.matrix(residuals)
-    for k, component in enumerate(means):
-        shrinkage = variance_sums[k] * component + ridges[k] * (component - side.prior_mean[k])
-        move = (residual_matrix @ other_means[k] - shrinkage) / curvatures[k]
-        component += move
-        fit_change = move.astype(np.float32).take(layout.own, mode="wrap")  # the indices are valid, and need no check
-        fit_change *= other_means[k].take(layout.other, mode="wrap")
-        residuals -= fit_change
+    residual_matrix = layout.matrix(residuals)  # shares its memory with `residuals`, and so stays up to date
+    for k in range(len(means)):
+        # One Newton step minimizes the quadratics of component k exactly.
+        penalty_gradient = variance_sums[k] * means[k] + ridges[k] * (means[k] - side.prior_mean[k])
+        step = (residual_matrix @ other_means[k] - penalty_gradient) / curvatures[k]
+        means[k] += step
+        residuals -= _outer_product_at_entries(step.astype(np.float32), other_means[k], layout)
 
+    # For independent l and r, Var(l r) = Var(l) E[r²] + E[l]² Var(r).
     variances = noise / curvatures
-    uncertainty = np.vdot(variances, square_sums + variance_sums) + np.vdot(means**2, variance_sums)
+    fit_variance = np.vdot(variances, square_sums + variance_sums) + np.vdot(means**2, variance_sums)
 
     # The prior gets the mean and the variance of the rows that have entries.
     weights = layout.has_entries / np.count_nonzero(layout.has_entries)
     prior_mean = means @ weights
     prior_variance = ((means - prior_mean[:, None]) ** 2 + variances) @ weights
-    return _Side(means.T, variances.T, prior_mean, prior_variance), float(uncertainty)
+    return _Side(means.T, variances.T, prior_mean, prior_variance), float(fit_variance)
+
+
+def _sum_moments_by_row(other: _Side, layout: _Layout) -> tuple[np.ndarray, np.ndarray]:
+    """Return Σⱼ E[R[j, k]]² and Σⱼ Var(R[j, k]) for the factor R = `other`, each of shape (components k, rows i).
+
+    The sums run over those j for which the entry (i, j) is known.
+    """
+    # One product with the matrix of ones at the known entries gives both sums side by side.
+    both_sums = layout.pattern @ np.hstack([other.means**2, other.variances], dtype=np.float32)
+    square_sums, variance_sums = np.split(both_sums.T.astype(np.float64, order="C"), 2)
+    return square_sums, variance_sums
+
+
+def _outer_product_at_entries(u: np.ndarray, v: np.ndarray, layout: _Layout) -> np.ndarray:
+    """Return u[i] · v[j] for each known entry (i, j) of the layout."""
+    rows, columns = layout.own, layout.other
+
+    # The indices are valid, so the mode "wrap" only skips the check of their bounds.
+    products = u.take(rows, mode="wrap")
+    products *= v.take(columns, mode="wrap")
+    return products
 
 
 def _initial_model(known: KnownEntries, rank: int, random: np.random.Generator) -> MeanFieldModel:
-    """Start with the offsets of the columns and of the rows, where they matter, and leading directions of the rest."""
+    """Build an initial model L Rᵀ from the offsets of the columns and rows, and from singular vectors of the rest."""
     n1, n2 = known.shape
     column_offsets = column_means(known)
     centered = known._replace(values=known.values - column_offsets[known.columns])
-    row_offsets = column_means(KnownEntries(known.columns, known.rows, centered.values, (n2, n1)))
+    transposed = KnownEntries(rows=known.columns, columns=known.rows, values=centered.values, shape=(n2, n1))
+    row_offsets = column_means(transposed)
     residuals = centered.values - row_offsets[known.rows]
 
     # If the offsets explain all entries, the size of the data stands in for their variance.
     variance = float(np.mean(residuals**2) or np.mean(known.values**2))
-    offset_pairs = [(np.ones(n1), column_offsets), (row_offsets, np.ones(n2))]
-    offset_pairs = [
-        (left, right)
-        for left, right in offset_pairs
-        if np.mean(left**2) * np.mean(right**2) > _MIN_OFFSET_SIGNAL * variance
-    ][:rank]
+
+    # A vector of offsets times a vector of ones is a component u vᵀ. Keep it if its mean square is large enough.
+    candidates = [(np.ones(n1), column_offsets), (row_offsets, np.ones(n2))]
+    min_mean_square = _MIN_OFFSET_SIGNAL * variance
+    strong_pairs = [(u, v) for u, v in candidates if np.mean(u**2) * np.mean(v**2) > min_mean_square]
+    offset_pairs = strong_pairs[:rank]
 
     # The left factor of the other components starts at 0, and the first half of a sweep fits it.
-    count = rank - len(offset_pairs)
-    directions = np.sqrt(n2) * _find_leading_directions(known, residuals, count, random)
-    left = np.column_stack([*(left for left, _ in offset_pairs), np.zeros((n1, count))])
-    right = np.column_stack([*(right for _, right in offset_pairs), directions])
+    other_count = rank - len(offset_pairs)
+    directions = np.sqrt(n2) * _find_leading_directions(known, residuals, other_count, random)
+    left = np.column_stack([*(u for u, _ in offset_pairs), np.zeros((n1, other_count))])
+    right = np.column_stack([*(v for _, v in offset_pairs), directions])
 
+    # Each component's prior gets the variance of its entries. A floor lets the vectors of ones change too.
     left_variance = np.maximum(left.var(axis=0), _CONSTANT_VARIANCE * variance / np.mean(right**2, axis=0))
-    left_variance[len(offset_pairs) :] = _FIRST_SIGNAL * variance
     right_variance = np.maximum(right.var(axis=0), _CONSTANT_VARIANCE)
+
+    # The components that start at 0 are each expected to explain a small fraction of the variance.
+    left_variance[len(offset_pairs) :] = _FIRST_SIGNAL * variance
     return MeanFieldModel(
-        left=_Side(left, np.zeros_like(left), left.mean(axis=0), left_variance),
-        right=_Side(right, np.zeros_like(right), right.mean(axis=0), right_variance),
+        left=_Side(
+            means=left, variances=np.zeros_like(left), prior_mean=left.mean(axis=0), prior_variance=left_variance
+        ),
+        right=_Side(
+            means=right, variances=np.zeros_like(right), prior_mean=right.mean(axis=0), prior_variance=right_variance
+        ),
         noise=_FIRST_NOISE * variance,
     )
 

@@ -28,6 +28,7 @@ __all__ = ["RatingPredictor"]
 
 _MAX_LOG_RANK = 8  # on a logarithmic scale, further components refine the small values, which add little to the error
 _TRIAL_SWEEPS = 30  # enough to tell a model that suits the data; on heavy tails it would creep on for hundreds
+_DECISIVE_ERROR_RATIO = 0.2  # a fit with less than this fraction of another's error wins without a statistical test
 
 
 class RatingPredictor(RegressorMixin, BaseEstimator):
@@ -81,68 +82,86 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         rows, self.users_ = pd.factorize(pairs.iloc[:, 0])
         columns, self.items_ = pd.factorize(pairs.iloc[:, 1])
         shape = len(self.users_), len(self.items_)
-        random = check_settings_and_seed(self.rank, self.max_iter, self.random_state, shape)
+
+        # The check also returns the seeded generator.
+        rng = check_settings_and_seed(self.rank, self.max_iter, self.random_state, shape)
         self._names = list(pairs.columns)
         self._range = (ratings.min(), ratings.max())
 
         # Average the ratings of repeated pairs, in units of the largest rating.
         flat_indices, entry_of_pair = np.unique(rows.astype(np.int64) * shape[1] + columns, return_inverse=True)
-        rating_scale = np.abs(ratings).max() or 1.0
-        mean_ratings = np.bincount(entry_of_pair, ratings / rating_scale) / np.bincount(entry_of_pair)
+        unit = np.abs(ratings).max() or 1.0
+        mean_ratings = np.bincount(entry_of_pair, ratings / unit) / np.bincount(entry_of_pair)
         if not mean_ratings.any():
             raise InputError("y", got="all zeros", expected="ratings other than 0")
         known = KnownEntries(flat_indices // shape[1], flat_indices % shape[1], mean_ratings, shape)
 
-        # Choose the rank and the scale by held-out ratings. `_trust` is the factor from 0 to 1 by which the predicted
-        # deviations from the items' means are shrunk.
-        is_held_out = draw_held_out_mask(known, random)
-        model, predictions, compression = self._best_scale(
-            known.subset(~is_held_out), known.subset(is_held_out), random
-        )
+        # Held-out ratings decide the rank, and whether heavy tails call for a compression, a logarithmic transform.
+        is_held_out = draw_held_out_mask(known, rng)
+        training = known.subset(~is_held_out)
+        held_out = known.subset(is_held_out)
+        model, predictions, compression = self._best_scale(training, held_out, rng)
+
+        # `_trust` is the factor from 0 to 1 by which the predicted deviations from the items' means are shrunk.
         self._trust = 1.0
         self.held_out_error_ = np.nan
         if is_held_out.any():
-            trial = HeldOut(
-                mean_ratings[is_held_out],
-                predictions,
-                column_means(known.subset(~is_held_out))[known.columns[is_held_out]],
-            )
-            self._trust, error = trust_and_error(trial, compression)
-            self.held_out_error_ = rating_scale * error
-        self._item_means = rating_scale * np.append(
-            column_means(known), mean_ratings.mean()
-        )  # the last is for unknown items
+            validation = HeldOut(held_out.values, predictions, means=column_means(training)[held_out.columns])
+            self._trust, error = trust_and_error(validation, compression)
+            self.held_out_error_ = unit * error
 
-        # Fit all ratings on the chosen scale. A compression is stored in the user's units, so the factors need no
-        # rescaling then.
+        # The overall mean is appended as the mean of an unknown item.
+        self._item_means = unit * np.append(column_means(known), mean_ratings.mean())
+        self._fit_all_ratings(known, model, compression, unit, rng)
+        return self
+
+    def _fit_all_ratings(
+        self,
+        known: KnownEntries,
+        start: FactorModel | MeanFieldModel,
+        compression: Compression | None,
+        unit: float,
+        rng: np.random.Generator,
+    ) -> None:
+        """Continue the fit of the model `start` on all ratings, and store its factors.
+
+        `known` has the ratings divided by `unit`. `compression` is the logarithmic transform that is applied to them
+        before the fit, or None.
+        """
+        # Predictions must be in the user's units. So `unit` goes into the compression, or else into the user factors.
         self.is_logarithmic_ = compression is not None
-        self._compression = None
-        if compression is not None:
-            known = known._replace(values=compression.compress(mean_ratings))
-            self._compression = Compression(rating_scale * compression.center, rating_scale * compression.width)
-            rating_scale = 1.0
-        if isinstance(model, MeanFieldModel):
-            model = fit_mean_field(known, model, int(self.max_iter), random)
+        if compression is None:
+            targets = known
+            self._compression = None
+            factor_unit = unit
         else:
-            model = fit_factors(known, model, int(self.max_iter), random)
+            targets = known._replace(values=compression.compress(known.values))
+            self._compression = Compression(unit * compression.center, unit * compression.width)
+            factor_unit = 1.0
+
+        if isinstance(start, MeanFieldModel):
+            model = fit_mean_field(targets, start, int(self.max_iter), rng)
+        else:
+            model = fit_factors(targets, start, int(self.max_iter), rng)
         warn_if_unsettled(model.has_settled, self.max_iter)
         self.n_iter_ = model.steps
-        self.user_factors_ = rating_scale * model.left.means
+        self.user_factors_ = factor_unit * model.left.means
         self.item_factors_ = model.right.means
+        self.rank_ = model.left.means.shape[1]
 
         # The prior means of the factors stand for an unknown user and an unknown item.
-        self._averages = rating_scale * model.left.prior_mean, model.right.prior_mean
-        self.rank_ = model.left.means.shape[1]
-        return self
+        average_user = factor_unit * model.left.prior_mean
+        average_item = model.right.prior_mean
+        self._averages = average_user, average_item
 
     def _best_scale(
         self, training: KnownEntries, held: KnownEntries, random: np.random.Generator
     ) -> tuple[FactorModel | MeanFieldModel, np.ndarray, Compression | None]:
-        """Fit a factor model to the `training` ratings, on a compressed (logarithmic) scale if they have heavy tails.
+        """Fit a factor model to the `training` ratings, after a logarithmic compression if they have heavy tails.
 
-        The given scale is kept if it predicts the `held` out ratings clearly better.
+        The compression is dropped if a plain fit predicts the held-out ratings, `held`, clearly better.
 
-        **Returns:** the model, its predictions of `held` on the given scale, and the compression, or None without one.
+        **Returns:** the model, its uncompressed predictions of `held`, and the compression or None.
         """
         compression = choose_compression(training.values) if len(held.values) else None
         if compression is None:
@@ -155,15 +174,18 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         predictions = compression.expand(held.product_at_entries(model.left.means, model.right.means))
         predictions = np.clip(predictions, training.values.min(), training.values.max())
 
-        # Compare with a short fit on the given scale. That must win clearly, by two standard errors or a fifth of the
-        # error, since its rare large errors are seldom among the held-out ratings.
+        # Compare with a short fit without compression.
         steps = min(self.max_iter, _TRIAL_SWEEPS)
         plain_model = fit_factors(training, model.left.means.shape[1], steps, random)
-        plain_against_compressed = HeldOut(
-            held.values, held.product_at_entries(plain_model.left.means, plain_model.right.means), predictions
-        )
-        if plain_against_compressed.is_better_than_means_by(2) or plain_against_compressed.relative_error < 0.2:
-            return plain_model, plain_against_compressed.predictions, None
+        plain_predictions = held.product_at_entries(plain_model.left.means, plain_model.right.means)
+
+        # `HeldOut` compares predictions with a baseline that it calls `means`. Here the baseline is the compressed fit.
+        comparison = HeldOut(held.values, plain_predictions, means=predictions)
+
+        # The plain fit must win clearly, because a small held-out sample tends to miss its rare large errors.
+        is_significantly_better = comparison.is_better_than_means_by(standard_errors=2)
+        if is_significantly_better or comparison.relative_error < _DECISIVE_ERROR_RATIO:
+            return plain_model, plain_predictions, None
         return model, predictions, compression
 
     def _best_rank(

@@ -111,8 +111,11 @@ def recover_in_blocks(
     those of `robust_pca`. The fit starts from that of a sample of the rows. Return None if the matrix is small or
     narrow, if the run resumes a checkpoint of sweeps over the whole matrix, or if the sample gives no good start.
     """
-    # Release 0.4.0 used `fit_robust_factors` at every size.
-    if y.size < _MIN_ENTRIES or min(y.shape) < _MIN_WIDTH or resumes_state_without("next_left"):
+    if y.size < _MIN_ENTRIES or min(y.shape) < _MIN_WIDTH:
+        return None
+
+    # Only checkpoints of this method have the field "next_left". A run with another checkpoint must keep its method.
+    if resumes_state_without(field="next_left"):
         return None
     check_count("steps", steps, 0)
 
@@ -140,7 +143,8 @@ def recover_in_blocks(
         left, right = (x.right, x.left) if is_wide else (x.left, x.right)
         return Factors(left * math.sqrt(data.unit), right * math.sqrt(data.unit))
 
-    # A sweep's state holds the factors that it has measured, and the improved ones that the next sweep measures.
+    # A sweep evaluates the factors `left` and `right`, and computes improved ones, `next_left` and `next_right`.
+    # Callbacks see the factors in the units of `y`.
     with using_point_transform(restore_units):
         last_sweep = sweeps.run(
             _sweep(data, *start, floor),
@@ -150,7 +154,7 @@ def recover_in_blocks(
             measure=lambda state: state.measures,
             point=lambda state: (state.left, state.right),
         )
-    x = restore_units(last_sweep)
+    x = restore_units(Factors(last_sweep.left, last_sweep.right))
     solution = sweeps.solution(x, last_sweep.has_settled, dtype)
     return make_recovered_result(
         solution, last_sweep.misfit, _compare_with_means(y, is_observed, x, floor * data.unit), noise
@@ -198,64 +202,67 @@ def _start_from_sample(
 
 
 def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
-    """Mark the errors of two factors, and correct the left and then the right one by ridge regressions without these.
+    """Improve the factors L and R by one sweep of alternating ridge regressions, in which outliers count little.
 
-    The corrections are fitted to the residuals, so that the factors gain the precision of float64 from data in float32.
+    An outlier is a residual that is far above the medians of both its row and its column, and also above `floor`. The
+    regressions fit corrections to the residuals. So the factors reach the precision of float64 even for data in
+    float32.
     """
     dtype = data.y.dtype
-    basis, triangle = np.linalg.qr(right)
-    coefficients = left @ triangle.T  # of the fit in the orthonormal basis
+    # With the QR decomposition R = basis · r_factor, the fit is L Rᵀ = coefficients · basisᵀ.
+    basis, r_factor = np.linalg.qr(right)
+    coefficients = left @ r_factor.T
     rounded_basis = basis.astype(dtype)
 
-    def compute_residuals(rows: slice | np.ndarray) -> tuple[Matrix, Matrix, Mask | None]:
-        values, seen = data.read_rows(rows)
-        residuals = values - coefficients[rows].astype(dtype) @ rounded_basis.T
-        if seen is not None:
-            residuals *= seen
-        return values, residuals, seen
+    # A sample of the rows gives each column's limit for outliers, and the norm of the other residuals.
+    sample_rows = np.sort(np.random.default_rng(0).permutation(len(left))[:_MEDIAN_ROWS])
+    _, sample_residuals, is_sample_seen = _read_residuals(data, sample_rows, coefficients, rounded_basis)
+    column_medians = line_quantiles(np.abs(sample_residuals), is_sample_seen, axis=0)
+    column_limits = np.maximum(OUTLIER_CUTOFF * column_medians, floor).astype(dtype)
+    sample_norm = float(np.linalg.norm(sample_residuals[np.abs(sample_residuals) <= column_limits]))
 
-    median_rows = np.sort(np.random.default_rng(0).permutation(len(left))[:_MEDIAN_ROWS])
-    _, residuals, seen = compute_residuals(median_rows)
-    column_limits = np.maximum(OUTLIER_CUTOFF * line_quantiles(np.abs(residuals), seen, 0), floor).astype(dtype)
-
-    # The same rows tell the norm of the residuals without errors, on which the ridges depend.
     seen_fraction = 1.0 if data.seen is None else float(data.seen.mean())
-    sample_norm = float(np.linalg.norm(residuals[np.abs(residuals) <= column_limits]))
-    ridges = find_ridges(left, right, sample_norm * math.sqrt(len(left) / len(median_rows)), seen_fraction)
+    ridges = find_ridges(left, right, sample_norm * math.sqrt(len(left) / len(sample_rows)), seen_fraction)
 
-    # The right factor's normal equations are summed in variables that make the left factor's columns equally long.
+    # The regression for R uses coefficients with normalized columns. Its unknowns are then basis · column_norms.
     column_norms = np.maximum(np.linalg.norm(coefficients, axis=0), np.finfo(dtype).tiny)
     next_coefficients = np.empty_like(coefficients)
 
     def sweep_block(block: slice) -> _BlockSums:
-        """Set these rows of `next_coefficients`."""
-        values, residuals, seen = compute_residuals(block)
-        sizes = np.abs(residuals)
-        is_trusted = (sizes <= column_limits) | (sizes <= OUTLIER_CUTOFF * line_quantiles(sizes, seen, 1))
-        trust = is_trusted.astype(dtype)
-        residuals *= trust
-        values *= trust
-        weights = OUTLIER_WEIGHT + (1 - OUTLIER_WEIGHT) * trust
-        if seen is not None:
-            weights *= seen
+        """Fill these rows of `next_coefficients`, and return their part of the regression for R and of the metrics."""
+        values, residuals, is_seen = _read_residuals(data, block, coefficients, rounded_basis)
+        inlier_mask, weights = _weigh_inliers(residuals, is_seen, column_limits)
 
+        # Set the outliers to 0, in place to save memory.
+        residuals *= inlier_mask
+        values *= inlier_mask
+
+        # Correct each row's coefficients by a ridge regression.
         row_grams, row_targets = form_normal_equations(weights, residuals, rounded_basis)
         correction = solve_rows(row_grams, row_targets - ridges * coefficients[block], ridges)
         next_coefficients[block] = coefficients[block] + correction
-        squared_residuals = float(np.vdot(residuals, residuals))
-        squared_left_gradient = float(np.sum((row_targets @ triangle) ** 2))
-        right_gradient = residuals.T @ left[block].astype(dtype)
 
-        residuals -= weights * (correction.astype(dtype) @ rounded_basis.T)
+        # The regression for R fits the residuals that this correction leaves.
+        remaining = (residuals - weights * (correction.astype(dtype) @ rounded_basis.T)).astype(dtype, copy=False)
         normalized_left = (next_coefficients[block] / column_norms).astype(dtype)
-        grams, targets = form_normal_equations(weights.T, residuals.T, normalized_left)
-        squared_data = float(np.vdot(values, values))
-        return _BlockSums(grams, targets, right_gradient, squared_left_gradient, squared_residuals, squared_data)
+        grams, targets = form_normal_equations(weights.T, remaining.T, normalized_left)
+        return _BlockSums(
+            grams=grams,
+            targets=targets,
+            right_gradient=residuals.T @ left[block].astype(dtype),
+            squared_left_gradient=float(np.sum((row_targets @ r_factor) ** 2)),
+            squared_residuals=float(np.vdot(residuals, residuals)),
+            squared_data=float(np.vdot(values, values)),
+        )
 
     sums = functools.reduce(_add_sums, map_in_threads(sweep_block, data.list_blocks()))
 
-    right_correction = solve_rows(sums.grams, sums.targets - ridges * basis * column_norms, ridges)
-    next_left, next_right = balance_factors(next_coefficients, basis + right_correction / column_norms)
+    # Solve the ridge regression for R, and convert its correction back to one of the basis.
+    ridge_gradient = ridges * basis * column_norms
+    basis_correction = solve_rows(sums.grams, sums.targets - ridge_gradient, ridges) / column_norms
+    next_left, next_right = balance_factors(next_coefficients, basis + basis_correction)
+
+    # The fit has settled if its change is small beside the residual, or is only a rounding error.
     residual_norm = math.sqrt(sums.squared_residuals)
     rounding = 4 * np.finfo(dtype).eps * np.linalg.norm(coefficients)
     change = product_distance((left, right), (next_left, next_right))
@@ -270,6 +277,36 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
         next_right=next_right,
         has_settled=bool(change <= max(SETTLED_CHANGE * residual_norm, rounding)),
     )
+
+
+def _read_residuals(
+    data: _Data, rows: slice | np.ndarray, left: Matrix, right: Matrix
+) -> tuple[Matrix, Matrix, Mask | None]:
+    """Return some rows of the data, their residuals from the fit left · rightᵀ, and the mask of their seen entries.
+
+    The residuals have the precision of the data, and are 0 at unseen entries. The mask is None if all are seen.
+    """
+    values, is_seen = data.read_rows(rows)
+    residuals = values - left[rows].astype(data.y.dtype) @ right.T
+    if is_seen is not None:
+        residuals *= is_seen
+    return values, residuals, is_seen
+
+
+def _weigh_inliers(residuals: Matrix, is_seen: Mask | None, column_limits: np.ndarray) -> tuple[Matrix, Matrix]:
+    """Return a mask with 1 for inliers and 0 for outliers, and the weight of each entry in a regression.
+
+    An inlier's residual is within its column's limit, or within a multiple of its row's median. Inliers have the
+    weight 1, outliers have `OUTLIER_WEIGHT`, and unseen entries have 0.
+    """
+    magnitudes = np.abs(residuals)
+    row_limits = OUTLIER_CUTOFF * line_quantiles(magnitudes, is_seen, axis=1)
+    is_inlier = (magnitudes <= column_limits) | (magnitudes <= row_limits)
+    inlier_mask = is_inlier.astype(column_limits.dtype)
+    weights = OUTLIER_WEIGHT + (1 - OUTLIER_WEIGHT) * inlier_mask
+    if is_seen is not None:
+        weights *= is_seen
+    return inlier_mask, weights
 
 
 def _add_sums(first: _BlockSums, second: _BlockSums) -> _BlockSums:

@@ -66,16 +66,22 @@ OUTLIER_WEIGHT = 0.02  # weight that ties an error to the present fit; it keeps 
 # noise. About τ² / s is best for independent noise; more pays where the residuals are correlated, as in real spectra.
 _MAX_SHRINKAGE = 0.5
 _SHRINKAGE = 3.0
+_COUNT_TOLERANCE = 1e-6  # a count that exceeds an integer only by rounding errors is not rounded up
+_SPREAD_SAMPLE_ROWS = 4 * _SAMPLE_SIZE  # evenly spaced rows from which the spreads of the columns are estimated
+_GOOD_MISFIT = SETTLED_CHANGE  # a fit whose rows have a smaller relative residual needs no second attempt
+_UNIT_SAMPLE_SIZE = 100_000  # about so many entries tell the size of a typical entry
 
 
 def line_quantiles(
     magnitudes: np.ndarray, is_observed: Mask | None, axis: int, fraction: float | None = None
 ) -> np.ndarray:
-    """Return for each column (axis 0) or row (axis 1) of `magnitudes` the entry that a `fraction` of its entries exceed.
+    """Return the median, or an upper quantile, of each column (axis 0) or each row (axis 1) of `magnitudes`.
 
-    Only the entries marked in `is_observed` count, or all if that is None. Without a fraction the result is the median,
-    which for long, fully observed rows or columns comes from a sample. A row or column without entries gives 0. The
-    result keeps the reduced axis, with the length 1.
+    `fraction` is the fraction of entries above the result: 0.1 gives the 90% quantile. None gives the median, which for
+    long, fully observed rows or columns comes from a sample. Only the entries marked in `is_observed` count, or all if
+    that is None. A row or column without entries gives 0.
+
+    The result keeps the reduced axis, with the length 1.
     """
     if fraction is None and is_observed is None and magnitudes.shape[axis] > 2 * _SAMPLE_SIZE:
         sample = np.random.default_rng(0).choice(magnitudes.shape[axis], _SAMPLE_SIZE, replace=False)
@@ -83,12 +89,14 @@ def line_quantiles(
 
     # From here on, each row of `lines` is one of the rows or columns to reduce.
     lines = magnitudes if axis == 1 else magnitudes.T
-    length = lines.shape[1]
-    counts = np.array([length]) if is_observed is None else np.maximum(is_observed.sum(axis=axis), 1)
-    counts_above = (counts - 1) // 2 if fraction is None else np.ceil(fraction * counts - 1e-6).astype(int)
+    line_length = lines.shape[1]
+    last_position = line_length - 1
 
-    # The position of each quantile in its line, after sorting in ascending order.
-    positions = length - 1 - np.minimum(counts_above, counts - 1)
+    # Count the observed entries of each line. If all are observed, one count holds for all lines.
+    counts = np.array([line_length]) if is_observed is None else np.maximum(is_observed.sum(axis=axis), 1)
+
+    # In a sorted line, the quantile is followed by the entries above it.
+    positions = last_position - _count_entries_above(counts, fraction)
 
     # If all entries are seen, all lines share one position, and a partial sort suffices.
     if is_observed is None:
@@ -99,6 +107,17 @@ def line_quantiles(
     ascending = np.sort(np.where(is_observed if axis == 1 else is_observed.T, lines, -np.inf), axis=1)
     quantiles = ascending[np.arange(len(lines)), positions]
     return np.expand_dims(np.where(np.isfinite(quantiles), quantiles, 0), axis)
+
+
+def _count_entries_above(counts: np.ndarray, fraction: float | None) -> np.ndarray:
+    """Return how many of `counts` entries lie above their median, or how many make up the top `fraction` of them.
+
+    The fraction is rounded up to whole entries, but at least one entry remains to serve as the quantile.
+    """
+    if fraction is None:
+        return (counts - 1) // 2
+    rounded_up = np.ceil(fraction * counts - _COUNT_TOLERANCE).astype(int)
+    return np.minimum(rounded_up, counts - 1)
 
 
 def find_gross_errors(residuals: Matrix, is_observed: Mask | None, fraction: float | None, floor: float = 0.0) -> Mask:
@@ -326,16 +345,19 @@ def fit_robust_factors(
 def _refit_from_clean_rows(
     y: Matrix, is_observed: Mask | None, left: Matrix, right: Matrix
 ) -> tuple[Matrix, Matrix] | None:
-    """Refit a narrow table `y` from its rows without gross errors, and return the new left and right factor.
+    """Refit a table `y` with few columns from its rows without gross errors, and return the new two factors.
 
-    A wide table is treated as its transpose. `is_observed` marks the observed entries (None for all). Return None if
-    the table is not narrow, or if no subspace is found that is clearly better than that of `right`.
+    A table with more columns than rows is treated as its transpose. `is_observed` marks the observed entries (None for
+    all). Return None if there are too many columns, or if no subspace is found that is clearly better than that of
+    `right`.
     """
     if len(y) < y.shape[1]:
         transposed_factors = _refit_from_clean_rows(y.T, None if is_observed is None else is_observed.T, right, left)
 
-        # Swap the factors back, unless the refit gave None.
-        return transposed_factors and (transposed_factors[1], transposed_factors[0])
+        if transposed_factors is None:
+            return None
+        new_right, new_left = transposed_factors
+        return new_left, new_right
 
     if not is_narrow(y.shape, right.shape[1]):
         return None
@@ -344,11 +366,12 @@ def _refit_from_clean_rows(
     if better_right is None:
         return None
 
-    # Fit each row robustly in the new subspace. The ranges of ordinary entries come from the previous fit, so a second
-    # pass uses ranges that gross errors no longer distort.
+    # Fit each row robustly in the new subspace. That needs each column's typical residual and range of values, which
+    # come from the previous fit. The first fit is distorted by gross errors, so a second pass follows.
     fitted = solve_weighted_rows(is_observed.astype(float), y, better_right) @ better_right.T
     for _ in range(2):
-        left = fit_rows_robustly(y, is_observed, better_right, compute_column_spreads(y, is_observed, fitted))
+        spreads = compute_column_spreads(y, is_observed, fitted)
+        left = fit_rows_robustly(y, is_observed, better_right, spreads)
         fitted = left @ better_right.T
     return left, better_right
 
@@ -356,34 +379,46 @@ def _refit_from_clean_rows(
 def _repair_short_lines(
     y: Matrix, is_observed: Mask | None, left: Matrix, right: Matrix, residuals: Matrix
 ) -> tuple[Matrix, Matrix] | None:
-    """Refit the short rows, or columns, whose fit has followed their errors. Return the factors, or None if none has.
+    """Refit the rows that were fitted to their own gross errors. Return the new factors, or None if no row improves.
 
-    All residuals of such a row are large, so that its errors do not stand out, and the sweeps leave it as it is.
+    In a row with few entries, gross errors can pull the fit away from the other entries. All residuals of the row are
+    then large, so the errors do not stand out, and further sweeps do not help. A table with more columns than rows is
+    treated as its transpose.
     """
     if len(y) < y.shape[1]:
         transposed_factors = _repair_short_lines(
             y.T, None if is_observed is None else is_observed.T, right, left, residuals.T
         )
-        return transposed_factors and (transposed_factors[1], transposed_factors[0])
+        if transposed_factors is None:
+            return None
+        new_right, new_left = transposed_factors
+        return new_left, new_right
     if y.shape[1] > _MAX_SHORT_LINE:
         return None
 
-    medians = line_quantiles(np.abs(residuals), is_observed, axis=1)[:, 0]
-    rows = np.flatnonzero(medians > OUTLIER_CUTOFF * max(float(np.median(medians)), 1e-9))  # above the rounding errors
-    if not len(rows):
+    # A row is suspect if its median residual is far above that of a typical row, and above rounding errors.
+    medians = _median_magnitudes_by_row(residuals, is_observed)
+    suspect_rows = np.flatnonzero(medians > OUTLIER_CUTOFF * max(float(np.median(medians)), 1e-9))
+    if not len(suspect_rows):
         return None
     is_observed = np.ones(y.shape, bool) if is_observed is None else is_observed
-    sample = slice(None, None, max(len(y) // (4 * _SAMPLE_SIZE), 1))
-    spreads = compute_column_spreads(y[sample], is_observed[sample], left[sample] @ right.T)
-    new_rows = fit_rows_robustly(y[rows], is_observed[rows], right, spreads)
+    stride = max(len(y) // _SPREAD_SAMPLE_ROWS, 1)
+    spreads = compute_column_spreads(y[::stride], is_observed[::stride], left[::stride] @ right.T)
+    new_rows = fit_rows_robustly(y[suspect_rows], is_observed[suspect_rows], right, spreads)
 
-    new_medians = line_quantiles(np.abs(y[rows] - new_rows @ right.T), is_observed[rows], axis=1)[:, 0]
-    is_better = new_medians < medians[rows] / 2
+    # Keep a refit only if it halves the row's median residual.
+    new_medians = _median_magnitudes_by_row(y[suspect_rows] - new_rows @ right.T, is_observed[suspect_rows])
+    is_better = new_medians < medians[suspect_rows] / 2
     if not is_better.any():
         return None
     left = left.copy()
-    left[rows[is_better]] = new_rows[is_better]
+    left[suspect_rows[is_better]] = new_rows[is_better]
     return left, right
+
+
+def _median_magnitudes_by_row(table: Matrix, is_observed: Mask | None) -> np.ndarray:
+    """Return a vector with the median magnitude of the observed entries of each row."""
+    return line_quantiles(np.abs(table), is_observed, axis=1)[:, 0]
 
 
 def has_uneven_rows(y: Matrix, is_observed: Mask | None) -> bool:
@@ -398,23 +433,30 @@ def _refit_with_scaled_rows(
 ) -> tuple[Matrix, Matrix] | None:
     """Refit a table whose rows differ much in size, with each row divided by its median magnitude.
 
-    Least squares favors the largest rows, and an error in a small row then looks like an ordinary entry. Return the new
-    left and right factor, in the units of `y`. Return None if the rows are of similar size, if the fit `left`, `right`
-    is good already, or if the new one does not halve its misfit.
+    Least squares favors the largest rows, and an error in a small row then looks like an ordinary entry. The refit
+    takes at most `steps` sweeps. `fraction` bounds the fraction of gross errors in each row and column, if it is given.
+
+    Return the new left and right factor, in the units of `y`. Return None if the rows are of similar size, if the fit
+    `left`, `right` is good already, or if the new fit does not halve its misfit.
     """
     if not has_uneven_rows(y, seen):
         return None
-    sizes = line_quantiles(np.abs(y), seen, axis=1)
+    sizes = _median_magnitudes_by_row(y, seen)[:, None]
 
     def relative_misfit(left: Matrix, right: Matrix) -> float:
         """Average the rows' median residuals, each relative to its row's size and capped at 1."""
-        return float(np.mean(np.minimum(line_quantiles(np.abs(y - left @ right.T), seen, axis=1) / sizes, 1)))
+        median_residuals = _median_magnitudes_by_row(y - left @ right.T, seen)[:, None]
+        return float(np.mean(np.minimum(median_residuals / sizes, 1)))
 
     current_misfit = relative_misfit(left, right)
-    if current_misfit < SETTLED_CHANGE:
+    if current_misfit < _GOOD_MISFIT:
         return None
-    fit = fit_robust_factors(y / sizes, seen, right.shape[1], fraction, steps, np.random.default_rng(0))
-    return (fit.left * sizes, fit.right) if relative_misfit(fit.left * sizes, fit.right) < current_misfit / 2 else None
+
+    rank = right.shape[1]
+    fit = fit_robust_factors(y / sizes, seen, rank, fraction, steps, rng=np.random.default_rng(0))
+    new_left = fit.left * sizes
+    halves_misfit = relative_misfit(new_left, fit.right) < current_misfit / 2
+    return (new_left, fit.right) if halves_misfit else None
 
 
 def compute_robust_residuals(y: Matrix, is_observed: Mask | None, fit: RobustFit) -> tuple[float, BesideMean]:
@@ -443,10 +485,12 @@ def run_robust_recovery(
     `is_observed` marks the observed entries of `y` (None for all). At most a `fraction` of each row and column counts
     as gross errors; None lets the size of the residuals decide. The other arguments are those of `robust_pca`.
     """
-    # Scale the data so that the typical nonzero entry is 1. A sample of them suffices for that; an odd stride avoids
-    # skipping every second column.
-    stride = max(y.size // 100_000, 1) | 1
-    unit = float(np.median(np.abs(y[y != 0][::stride])))
+    # Scale the data so that the typical nonzero entry is 1. A sample of the entries suffices for that.
+    stride = max(y.size // _UNIT_SAMPLE_SIZE, 1)
+    if stride % 2 == 0:
+        stride += 1  # an even stride could skip every second column
+    nonzero_entries = y[y != 0]
+    unit = float(np.median(np.abs(nonzero_entries[::stride])))
     y = y / unit
 
     floor = 4 * float(jnp.finfo(dtype).eps)  # smaller residuals are the rounding errors of the data
@@ -456,10 +500,12 @@ def run_robust_recovery(
     def restore_units(x: PyTree) -> Factors:
         return Factors(x.left * math.sqrt(unit), x.right * math.sqrt(unit))
 
+    # Callbacks see the factors in the user's units.
     with using_point_transform(restore_units):
-        fit = fit_robust_factors(y, is_observed, rank, fraction, int(steps), rng, sweeps, floor)
+        fit = fit_robust_factors(y, is_observed, rank, fraction, steps=int(steps), rng=rng, sweeps=sweeps, floor=floor)
     solution = sweeps.solution(restore_units(fit), fit.has_settled, dtype)
-    return make_recovered_result(solution, *compute_robust_residuals(y, is_observed, fit), noise)
+    misfit, comparison_with_means = compute_robust_residuals(y, is_observed, fit)
+    return make_recovered_result(solution, misfit, comparison_with_means, noise)
 
 
 def product_distance(a: tuple[Matrix, Matrix], b: tuple[Matrix, Matrix]) -> float:
@@ -504,13 +550,11 @@ def compute_column_spreads(y: Matrix, is_observed: Mask, fitted: Matrix) -> Colu
 def fit_rows_robustly(y: Matrix, is_observed: Mask, right: Matrix, spreads: ColumnSpreads) -> Matrix:
     """Return the left factor that fits each row of `y` by the columns of `right`, in spite of gross errors.
 
-    `is_observed` marks the observed entries. `spreads` has each column's median absolute residual (`residual`) and its
-    range
-    of ordinary entries (`low`, `high`). `solve_weighted_rows(weights, weights * data, right)` solves a weighted
-    least-squares problem for each row.
+    `is_observed` marks the observed entries. `spreads` has each column's median absolute residual (`residual`), and the
+    range of its ordinary entries (`low`, `high`).
     """
-    # Residuals cannot reveal an error in a column that has a component nearly to itself. So entries outside their
-    # column's range are clipped and get a small weight, unless they make up half of their row.
+    # If one component fits little else than a single column, it absorbs an error there, and no residual shows it. So
+    # entries outside their column's range are clipped and get a small weight, unless they make up half of their row.
     is_far = is_observed & ((y < spreads.low) | (y > spreads.high))
     is_far &= 2 * is_far.sum(axis=1, keepdims=True) < is_observed.sum(axis=1, keepdims=True)
     clipped = np.where(is_far, np.clip(y, spreads.low, spreads.high), y)
@@ -523,14 +567,15 @@ def fit_rows_robustly(y: Matrix, is_observed: Mask, right: Matrix, spreads: Colu
         left = solve_weighted_rows(weights, weights * clipped, right)
 
     # Try exact fits to subsets of the columns for rows that still have several large residuals.
-    left = refit_rows_on_subsets(y, is_observed, right, left, 2 * OUTLIER_CUTOFF * spreads.residual)
+    large_residuals = 2 * OUTLIER_CUTOFF * spreads.residual  # twice the limit for a gross error in each column
+    left = refit_rows_on_subsets(y, is_observed, right, left, noise=large_residuals)
 
     # Then least squares without the gross errors makes the fit precise.
     for _ in range(_SWEEPS_PER_STAGE):
         residuals = is_observed * (y - left @ right.T)
         absolute_residuals = np.abs(residuals)
-        is_error = absolute_residuals > OUTLIER_CUTOFF * np.maximum(
-            spreads.residual, line_quantiles(absolute_residuals, is_observed, 1)
-        )
-        left = solve_weighted_rows(*_weigh_entries(y, residuals, is_error, is_observed), right)
+        row_medians = line_quantiles(absolute_residuals, is_observed, axis=1)
+        is_error = absolute_residuals > OUTLIER_CUTOFF * np.maximum(spreads.residual, row_medians)
+        weights, weighted_targets = _weigh_entries(y, residuals, is_error, is_observed)
+        left = solve_weighted_rows(weights, weighted_targets, right)
     return left

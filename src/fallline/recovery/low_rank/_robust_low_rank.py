@@ -74,8 +74,11 @@ class RobustLowRank(TableTransformer):
         table = self._convert_table(X, reset=True)
         check_count("rank", self.rank, 1)
         check_positive("noise", self.noise)
-        check_flag("standardize", False if self.standardize is None else self.standardize)
-        random = check_settings_and_seed(self.rank, self.max_iter, self.random_state, table.shape)
+        if self.standardize is not None:
+            check_flag("standardize", self.standardize)
+
+        # The check also returns the seeded generator.
+        rng = check_settings_and_seed(self.rank, self.max_iter, self.random_state, table.shape)
         self._warn_of_empty_columns(X, table)
 
         is_observed = ~np.isnan(table)
@@ -83,24 +86,23 @@ class RobustLowRank(TableTransformer):
         if not table.any():
             raise InputError("X", got="all zeros", expected="data of a signal other than 0")
 
-        # All columns share one scale, unless they are to be standardized or some vary far more than the others.
-        median_magnitudes = median_magnitudes_by_column(table, is_observed)
-        deviations = median_deviations(table, is_observed)
-        self._scales = np.full(len(median_magnitudes), np.median(median_magnitudes[median_magnitudes > 0]))
-        varies = deviations > 1e-9 * median_magnitudes  # by more than rounding errors
-        if self.standardize or (self.standardize is None and len(find_large_columns(varies * deviations))):
-            # Each column takes its median deviation, or if it is constant its magnitude, or else the shared scale.
-            self._scales = np.select([varies, median_magnitudes > 0], [deviations, median_magnitudes], self._scales)
+        self._scales = self._choose_scales(table, is_observed)
         table = table / self._scales
 
         fit = fit_robust_factors(
-            table, None if is_observed.all() else is_observed, int(self.rank), None, self.max_iter, random
+            table,
+            None if is_observed.all() else is_observed,
+            int(self.rank),
+            fraction=None,
+            steps=self.max_iter,
+            rng=rng,
         )
         warn_if_unsettled(fit.has_settled, self.max_iter)
 
         # Warn if the entries without gross errors are fitted poorly, or hardly better than by the columns' means.
         misfit, comparison_with_means = compute_robust_residuals(table, is_observed, fit)
-        cause = explain_poor_fit(misfit, float(comparison_with_means.share), self.noise)
+        ratio_to_misfit_of_means = float(comparison_with_means.share)
+        cause = explain_poor_fit(misfit, ratio_to_misfit_of_means, self.noise)
         if cause:
             warn_user(f"X: a matrix of rank {self.rank} does not explain the table ({cause}); raise `rank`, or `noise`")
 
@@ -110,6 +112,24 @@ class RobustLowRank(TableTransformer):
         self._spreads = compute_column_spreads(table, is_observed, fit.left @ fit.right.T)
         self.components_ = np.linalg.qr(fit.right * self._scales[:, None])[0].T
         return self
+
+    def _choose_scales(self, table: np.ndarray, is_observed: np.ndarray) -> np.ndarray:
+        """Return the number by which to divide each column. Without standardization, it is the same for all."""
+        magnitudes = median_magnitudes_by_column(table, is_observed)
+        deviations = median_deviations(table, is_observed)
+        shared_scales = np.full(len(magnitudes), np.median(magnitudes[magnitudes > 0]))
+        varies = deviations > 1e-9 * magnitudes  # by more than rounding errors
+
+        # By default, standardize if some columns vary far more than the others.
+        should_standardize = self.standardize
+        if should_standardize is None:
+            large_columns = find_large_columns(varies * deviations)
+            should_standardize = len(large_columns) > 0
+        if not should_standardize:
+            return shared_scales
+
+        # A column that varies takes its median deviation. A constant column takes its magnitude, unless that is 0.
+        return np.select([varies, magnitudes > 0], [deviations, magnitudes], shared_scales)
 
     def transform(self, X: ArrayLike) -> Table | pd.DataFrame:
         """Return the low-rank part of each row of `X`. The rest of `X` is gross errors and noise."""

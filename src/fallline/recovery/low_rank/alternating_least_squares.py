@@ -60,18 +60,27 @@ class AlternatingLeastSquares(Solver):
 
     def step(self, problem: Any, state: State, *, key: Array | None) -> State:
         """Solve for the right factor and then for the left one, each with the other made orthonormal."""
+        # Factors in half precision are converted to the precision of the computation.
         left, right = (factor.astype(trees.real_dtype(factor)) for factor in state.x)
-        left_basis, triangle = jnp.linalg.qr(left)
-        right, right_products = self._solve(problem, for_left=False, basis=left_basis, guess=right @ triangle.T)
-        right_basis, triangle = jnp.linalg.qr(right)
-        left, left_products = self._solve(problem, for_left=True, basis=right_basis, guess=left_basis @ triangle.T)
 
-        u, singular_values, vt = jnp.linalg.svd(left, full_matrices=False)
-        x = Factors(u * jnp.sqrt(singular_values), right_basis @ vt.T * jnp.sqrt(singular_values))
-        evaluated = evaluate(problem, trees.cast_like(x, state.x))
-        return State(
-            **evaluated, calls=state.calls + ONE_GRADIENT_CALL + Calls(gradient=right_products + left_products)
+        # Each solve starts from the current product L Rᵀ, expressed in the orthonormal basis of the fixed factor. It
+        # also returns its number of products with the operator.
+        left_basis, left_triangle = jnp.linalg.qr(left)
+        new_right, right_product_count = self._solve(
+            problem, for_left=False, basis=left_basis, guess=right @ left_triangle.T
         )
+        right_basis, right_triangle = jnp.linalg.qr(new_right)
+        new_left, left_product_count = self._solve(
+            problem, for_left=True, basis=right_basis, guess=left_basis @ right_triangle.T
+        )
+
+        # Balance the product new_left · right_basisᵀ, by giving each factor the roots of its singular values.
+        u, singular_values, vt = jnp.linalg.svd(new_left, full_matrices=False)
+        x = Factors(u * jnp.sqrt(singular_values), right_basis @ vt.T * jnp.sqrt(singular_values))
+
+        evaluated = evaluate(problem, trees.cast_like(x, state.x))
+        calls = state.calls + ONE_GRADIENT_CALL + Calls(gradient=right_product_count + left_product_count)
+        return State(**evaluated, calls=calls)
 
     def _solve(self, problem: Recovery, for_left: bool, basis: Array, guess: Array) -> tuple[Array, Array]:
         """Solve the normal equations for one factor by conjugate gradients, with the orthonormal `basis` as the other.

@@ -48,19 +48,18 @@ def restore_column_units(
 ) -> Recovered:
     """Convert the result for a matrix whose columns were divided by `units` into factors of the original matrix.
 
-    `deviations` are the standard deviations of the original columns. A successful result gets a warning for the columns
-    that vary so little, relative to their unit, that the fit cannot resolve the variation. The warning calls the matrix
-    `argument`, and the columns by their `names`.
+    `deviations` are the standard deviations of the original columns. A column with a large offset can vary so little,
+    relative to its unit, that the fit misses the variation. A successful result then gets a warning that advises the
+    user to subtract the offset. In the warning, `argument` is the name of the matrix, and `names` are the names of its
+    columns.
     """
     left, right = result.x
     result = dataclasses.replace(result, x=Factors(left, right * units[:, None].astype(right.dtype)))
 
-    # The fit resolves a relative variation of a few times its misfit, which is at least the machine epsilon.
-    min_variation = min(
-        _MIN_RELATIVE_VARIATION,
-        _MIN_VARIATION_OVER_MISFIT * max(float(result.misfit), float(np.finfo(right.dtype).eps)),
-    )
-    unresolved_columns = np.flatnonzero((deviations > 0) & (deviations < min_variation * units))
+    # The fit resolves a relative variation of a few times its misfit. A large variation always counts as resolved.
+    misfit = max(float(result.misfit), float(np.finfo(right.dtype).eps))
+    resolution = min(_MIN_RELATIVE_VARIATION, _MIN_VARIATION_OVER_MISFIT * misfit)
+    unresolved_columns = np.flatnonzero((deviations > 0) & (deviations < resolution * units))
     if not len(unresolved_columns) or not result.success:
         return result
     return _add_warning(
@@ -98,11 +97,11 @@ def solve_or_retry_standardized(
     options: Mapping[str, Any],
     names: Names = None,
 ) -> Recovered:
-    """Call `solve(standardize, options)`. For None, try the given units, then standardized columns if that fails.
+    """Call `solve(standardize, options)`, and by default retry a failed fit with standardized columns.
 
-    `sizes` has the typical magnitude of each column. There is a second attempt only if some columns are so large that
-    they hide the others, and not for a run whose checkpoint comes from an earlier release. If the fit still fails, a
-    warning gives the `names` of these columns, and calls the matrix `argument`. `options` are those of `minimize`.
+    `sizes` has the typical magnitude of each column. The retry happens only if `standardize` is None, and some columns
+    are so large that they hide the others. A fit that still fails gets a warning about these columns. In the warning,
+    `argument` is the name of the matrix, and `names` are the names of its columns. `options` are those of `minimize`.
     """
 
     def solve_standardized(options: Mapping[str, object]) -> Recovered:
@@ -117,35 +116,39 @@ def solve_or_retry_standardized(
     if not len(large_column_indices):
         return solve(False, options)
 
-    # If a second attempt may follow, a failure of the first must neither raise nor warn.
+    def explain_failure(advice: str) -> str:
+        cause = f"in these units the other columns are outweighed by {_name_columns(large_column_indices, names)}"
+        return f"{argument}: {cause}; {advice}"
+
+    # There is no retry if the user refuses to standardize, or if the run resumes a checkpoint of an earlier release.
+    if standardize is not None or is_legacy_checkpoint(options.get("checkpoint")):
+        result = solve(False, options)
+        return _add_warning(result, explain_failure("pass standardize=True")) if _has_failed(result) else result
+
+    # A failure of one attempt must neither raise nor warn, since the other attempt may succeed.
     trial_options = {**options, "throw": False}
-    may_repeat = standardize is None and not is_legacy_checkpoint(options.get("checkpoint"))
-    with suppress_divergence_warnings() if may_repeat else contextlib.nullcontext():
-        result = solve(False, trial_options if may_repeat else options)
-    if is_traced(result.status) or result.success or current_stop_reason():
+    with suppress_divergence_warnings():
+        first = solve(False, trial_options)
+        if not _has_failed(first):
+            return first
+        second = solve_standardized(trial_options)
+    better = second if second.success else first
+    result = mark_if_stopped(dataclasses.replace(better, calls=first.calls + second.calls))
+
+    if options.get("throw"):
+        result.raise_for_status()
+    warn_if_diverged(result.status)
+    if second.success or current_stop_reason():
         return result
 
-    advice = "pass standardize=True"
-    if may_repeat:
-        with suppress_divergence_warnings():
-            standardized_result = solve_standardized(trial_options)
-        better = standardized_result if standardized_result.success else result
-        result = mark_if_stopped(dataclasses.replace(better, calls=result.calls + standardized_result.calls))
-        advice = "standardizing them does not help, so raise `rank` or `noise`"
+    # Both attempts have failed. Store the explanation in the result, without issuing a Python warning.
+    message = explain_failure("standardizing them does not help, so raise `rank` or `noise`")
+    return dataclasses.replace(result, warnings=(*result.warnings, message))
 
-        # Raise or warn now, since both attempts have held that back.
-        if options.get("throw"):
-            result.raise_for_status()
-        warn_if_diverged(result.status)
-        if standardized_result.success or current_stop_reason():
-            return result
 
-    # The fit has failed. The warning is always stored, but issued only if there was no second attempt.
-    cause = f"in these units the other columns are outweighed by {_name_columns(large_column_indices, names)}"
-    message = f"{argument}: {cause}; {advice}"
-    if may_repeat:
-        return dataclasses.replace(result, warnings=(*result.warnings, message))
-    return _add_warning(result, message)
+def _has_failed(result: Recovered) -> bool:
+    """Return whether a fit is known to have failed. A traced fit has not, nor has one that was stopped from outside."""
+    return not (is_traced(result.status) or result.success or current_stop_reason())
 
 
 def _name_columns(columns: np.ndarray, names: Names) -> str:

@@ -119,6 +119,7 @@ _MIN_OVERSAMPLING = 4.0
 _MIN_OVERSAMPLING_TO_PROJECT = 10.0
 _LARGE_MEAN = 3.0  # standard deviations from 0, from which on the mean of the entries is one large singular value
 _MAX_RELATIVE_DEGREE = 2.0  # times the average number of entries: rows and columns with more are left out of the start
+_EXACT_FIT_MISFIT = 1e-6  # a fit with a smaller misfit counts as exact
 
 
 def observed(
@@ -378,7 +379,7 @@ def _complete_on_host(
     row_indices, column_indices, rounded_values, shape = _convert_entries(rows, columns, values, shape)
     row_indices = np.asarray(as_indices("rows", row_indices, shape[0]))
     column_indices = np.asarray(as_indices("columns", column_indices, shape[1]))
-    check_once(row_indices, column_indices, shape[1])
+    check_once(row_indices, column_indices, width=shape[1])  # no entry may be listed twice
     check_count("rank", rank, 1)
     if rank > min(shape):
         raise InputError("rank", got=rank, expected=f"at most the smaller dimension, {min(shape)}")
@@ -401,20 +402,33 @@ def _complete_on_host(
         options=options,
     )
 
-    # Warn if there are few entries for the degrees of freedom. After a success that held-out entries have confirmed,
-    # only store a note, and only if the fit is not exact.
-    free_parameters, matrix_entries = degrees_of_freedom(shape, rank, psd=False)
-    if result.held_out_error is None or not result.success:
-        _warn_of_few_entries(len(row_indices), shape, rank, False, _MIN_OVERSAMPLING)
-    elif result.misfit > 1e-6 and len(row_indices) < _MIN_OVERSAMPLING * free_parameters < matrix_entries:
-        message = "the entries are too few to tell weak components from noise: `held_out_error` says what was reached"
-        result = dataclasses.replace(result, warnings=(*result.warnings, message))
+    result = _report_few_entries(result, len(row_indices), shape, rank)
 
     # Warn of columns whose variation is lost in rounding, and of rows and columns that the entries do not determine.
     result = warn_of_lost_columns("values", result, known.columns, known.values)
     result = flag_undetermined_lines(result, row_indices, column_indices, shape, rank, is_symmetric=False)
     if options.get("throw"):
         result.raise_for_status()
+    return result
+
+
+def _report_few_entries(result: Recovered, entry_count: int, shape: tuple[int, int], rank: int) -> Recovered:
+    """Tell the user if the known entries are few for the degrees of freedom of a matrix of this shape and rank.
+
+    A warning is issued unless held-out entries have confirmed the fit. A confirmed fit only gets a stored note, and a
+    confirmed exact fit gets nothing.
+    """
+    is_confirmed = result.held_out_error is not None and result.success
+    if not is_confirmed:
+        _warn_of_few_entries(entry_count, shape, rank, psd=False, min_oversampling=_MIN_OVERSAMPLING)
+        return result
+
+    free_parameters, matrix_size = degrees_of_freedom(shape, rank, psd=False)
+    needed_count = _MIN_OVERSAMPLING * free_parameters
+    could_know_enough = needed_count < matrix_size
+    if result.misfit > _EXACT_FIT_MISFIT and entry_count < needed_count and could_know_enough:
+        message = "the entries are too few to tell weak components from noise: `held_out_error` says what was reached"
+        return dataclasses.replace(result, warnings=(*result.warnings, message))
     return result
 
 

@@ -94,21 +94,22 @@ class OverparamMatrixSensing(StepSolver):
         return self._state_at(problem, x, state.calls + ONE_GRADIENT_CALL, state.switched_at, state.steps + 1)
 
     def _state_at(
-        self, problem: Recovery, x: Factors, calls: Calls, switched_at: Array, steps: Array
+        self, problem: Recovery, x: Factors, calls: Calls, rescaled_at: Array, step_number: Array
     ) -> OverparamMatrixSensingState:
         """Return the state at the factors `x`, after rescaling them if the relative residual has reached the threshold.
 
         The rescaling happens only once. It keeps the product, and gives the left factor orthogonal columns of the norm
-        β √σ₁, where σ₁ (`problem.unit`) estimates the matrix's largest singular value. `switched_at` is the step of the
-        rescaling, or −1 before it, and `steps` the number of the current step.
+        β √σ₁, where σ₁ estimates the matrix's largest singular value. `rescaled_at` is the number of the step that
+        rescaled, or −1 before that step.
         """
-        unpenalized = _without_balance(problem)
+        unpenalized = _without_balance(problem)  # without the penalty that keeps the two factors equally large
         value, gradient = unpenalized.value_and_gradient(x)
 
-        # The value is ‖residual‖² / (2 · gain · unit).
-        relative_residual = jnp.sqrt(2 * value * problem.gain * problem.unit) / jnp.linalg.norm(problem.y)
-        should_rescale = (switched_at < 0) & (relative_residual <= self.threshold)
-        column_norm = self.beta * jnp.sqrt(problem.unit)
+        # The value is ‖residual‖² / (2 · gain · σ₁), where the gain is the mean eigenvalue of A*A.
+        sigma_1 = problem.unit
+        relative_residual = jnp.sqrt(2 * value * problem.gain * sigma_1) / jnp.linalg.norm(problem.y)
+        should_rescale = (rescaled_at < 0) & (relative_residual <= self.threshold)
+        column_norm = self.beta * jnp.sqrt(sigma_1)
 
         def rescale(current: tuple[Factors, Factors, Calls]) -> tuple[Factors, Factors, Calls]:
             factors, _, calls = current
@@ -116,15 +117,14 @@ class OverparamMatrixSensing(StepSolver):
             _, gradient = unpenalized.value_and_gradient(rescaled)
             return rescaled, gradient, calls + ONE_GRADIENT_CALL
 
-        # Apply `rescale` only if it is due. `counts_as_int32` fixes the dtypes of the counts, which both cases must
-        # share.
+        # `in_place` is a conditional that copies no arrays. Both of its outcomes must have counts of the same dtype.
         x, gradient, calls = in_place(should_rescale, rescale, (x, gradient, counts_as_int32(calls)))
         return OverparamMatrixSensingState(
             x,
             calls,
             residual=relative_residual,
-            switched_at=jnp.where(should_rescale, steps, switched_at),
-            steps=steps,
+            switched_at=jnp.where(should_rescale, step_number, rescaled_at),
+            steps=step_number,
             value=value,
             gradient=gradient,
             gradient_norm=trees.norm(gradient),

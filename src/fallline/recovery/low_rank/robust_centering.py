@@ -50,11 +50,12 @@ class _Centered(Recovery):
 
 
 def solve_with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recovered], noise: float) -> Recovered:
-    """Call `solve` with centered measurement matrices and a free offset, then test that the answer explains the offset.
+    """Call `solve` with centered measurement matrices, and then test that the answer also explains their mean.
 
-    The problem has a `Dense` operator, a `PSD` structure and the loss `Absolute`. Centering discards what the mean of
-    the measurements says about the matrix. If the answer would have to change by more than the fraction `noise` to
-    explain that mean, its status becomes "poor fit".
+    The problem has a `Dense` operator, a `PSD` structure and the loss `Absolute`. Centering shifts all measurements by
+    an unknown constant, so the centered problem fits a free offset too. This discards what the mean of the measurements
+    says about the matrix. If the answer would have to change by more than the fraction `noise` to explain that mean,
+    its status becomes "poor fit".
     """
     assert isinstance(problem.op, Dense)
     rows = np.asarray(problem.op.rows)
@@ -65,9 +66,10 @@ def solve_with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recove
     if not centered_y.any():
         return solve(problem)
 
-    # Keeping the share 0 of the mean over the rows subtracts that mean.
-    centered_op = Dense(scale_mean(rows, 0, 0.0), problem.op.signal)
-    result = solve(_Centered(centered_op, centered_y, problem.structure))
+    centered_rows = scale_mean(rows, axis=0, factor=0.0)  # the rows minus their mean
+    signal_shape = problem.op.signal
+    problem_with_offset = _Centered(Dense(centered_rows, signal_shape), centered_y, problem.structure)
+    result = solve(problem_with_offset)
     result = flag_unmeasured_unknowns(result, problem.op, problem.structure)
 
     factor = np.asarray(result.x, np.float64)
@@ -82,6 +84,8 @@ def solve_with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recove
 
     cause = f"the answer explains how the measurements vary, but not their mean, to noise={noise:g}"
     status = dataclasses.replace(result.status, code=np.int32(Ending.POOR_FIT), cause=cause)
+
+    # With `is_final`, the result would count as a success in spite of its status.
     return dataclasses.replace(result, status=status, is_final=False)
 
 

@@ -106,6 +106,8 @@ _MAX_TIE_FACTOR = (
     2  # if ties make T keep more than so many times its share of a row or column, they do not count as errors
 )
 _ROUNDING_SLACK = 1e-6  # so that ⌈0.1 · 300⌉ is 30 in spite of rounding errors
+_DEFAULT_GAMMA = 1.5  # the default of `robust_pca`
+_VALID_ALPHA = 0.1  # stands in for a missing `alpha` while `gamma` is checked
 
 
 @jax.jit
@@ -537,52 +539,63 @@ def _solve_on_host(
     The arguments are those of `robust_pca`.
     """
     # The matrix rounded to the run's precision gives only the shape and the result's dtype.
-    rounded, observed = _convert_matrix(y, observed)
-    seen = None if observed is None else np.asarray(observed)
+    rounded, observed_mask = _convert_matrix(y, observed)
+    is_observed = None if observed_mask is None else np.asarray(observed_mask)
 
     # The loss and the structure are created only to check `alpha`, `gamma` and `rank`.
-    Trimmed(0.1 if alpha is None else alpha, gamma)
-    warn_of_ignored_options("without `alpha`", gamma=alpha is None and gamma != 1.5)
+    Trimmed(_VALID_ALPHA if alpha is None else alpha, gamma)
+    is_gamma_ignored = alpha is None and gamma != _DEFAULT_GAMMA
+    warn_of_ignored_options("without `alpha`", gamma=is_gamma_ignored)
     TwoFactors(rank).check(ObservedMatrix(rounded.shape, None))
     check_positive("noise", noise)
 
-    matrix = _read_known_entries(y, seen)
+    matrix = _read_known_entries(y, is_observed)
     if not matrix.any():
         raise InputError("y", got="all zeros", expected="data of a signal other than 0")
 
     # Standardizing divides each column by its median magnitude in a sample of the rows.
     column_sizes = _column_sizes(matrix[:: math.ceil(len(matrix) / _SAMPLE_ROWS)].astype(np.float64))
     names = getattr(y, "columns", None)
-    units = np.where(column_sizes > 0, column_sizes, 1)
+    column_divisors = np.where(column_sizes > 0, column_sizes, 1)  # a column of zeros is not scaled
 
-    def solve(standardize: bool, options: Mapping[str, Any]) -> Recovered:
-        """Fit the matrix, with each column divided by its typical entry if `standardize` says so."""
-        scaled = matrix / units if standardize else matrix
-        settings: dict[str, Any] = {"noise": noise, "steps": steps, "dtype": rounded.dtype, "options": options}
+    def solve(is_standardized: bool, run_options: Mapping[str, Any]) -> Recovered:
+        """Fit the matrix, with each column divided by its typical entry if `is_standardized`."""
+        scaled = matrix / column_divisors if is_standardized else matrix
+        settings: dict[str, Any] = {"noise": noise, "steps": steps, "dtype": rounded.dtype, "options": run_options}
 
         # Without `alpha`, a large matrix is fitted in blocks of rows. That returns None where it does not apply.
         result = None
         if alpha is None:
-            result = recover_in_blocks(scaled, seen, int(rank), rng=generator(key, "the initial point"), **settings)
+            result = recover_in_blocks(
+                scaled, is_observed, int(rank), rng=generator(key, "the initial point"), **settings
+            )
         if result is None:
             error_fraction = None if alpha is None else gamma * alpha
             random = generator(key, "the initial point")
             result = run_robust_recovery(
-                np.asarray(scaled, np.float64), seen, int(rank), error_fraction, rng=random, **settings
+                np.asarray(scaled, np.float64), is_observed, int(rank), error_fraction, rng=random, **settings
             )
 
         # Convert the factors back to the given units, with a warning about columns whose variation the fit misses.
-        if standardize:
-            masked_data = np.ma.masked_array(matrix, False if seen is None else ~seen, np.float64)
-            result = restore_column_units("y", result, units, np.ma.filled(masked_data.std(axis=0), 0), names)
-        if options.get("throw"):
+        if is_standardized:
+            result = restore_column_units(
+                "y", result, column_divisors, _compute_column_deviations(matrix, is_observed), names
+            )
+        if run_options.get("throw"):
             result.raise_for_status()
         return result
 
     result = solve_or_retry_standardized("y", solve, standardize, column_sizes, options, names)
 
     # Report the rows and columns that the observed entries leave undetermined.
-    return result if seen is None else _flag_undetermined_lines(result, seen, rank)
+    return result if is_observed is None else _flag_undetermined_lines(result, is_observed, rank)
+
+
+def _compute_column_deviations(matrix: np.ndarray, is_observed: np.ndarray | None) -> np.ndarray:
+    """Return the standard deviation of the observed entries of each column, or 0 for a column without any."""
+    is_missing = False if is_observed is None else ~is_observed
+    observed_entries = np.ma.masked_array(matrix, mask=is_missing, dtype=np.float64)
+    return np.ma.filled(observed_entries.std(axis=0), 0)
 
 
 serve_old_names(__name__)

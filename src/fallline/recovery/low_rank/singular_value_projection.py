@@ -86,20 +86,23 @@ class SingularValueProjection(Solver):
     ) -> SingularValueProjectionState:
         return self._state_at(problem, state.following, state.block, state.calls + ONE_GRADIENT_CALL)
 
-    def _state_at(self, problem: Recovery, x: Factors, block: Array, calls: Calls) -> SingularValueProjectionState:
+    def _state_at(self, problem: Recovery, x: Factors, previous_v: Array, calls: Calls) -> SingularValueProjectionState:
         """Evaluate the problem at `x`, and compute the next point: the truncated SVD of a gradient step on the matrix.
 
-        With x = (L, R) and the gradient E = A*(A(L Rᵀ) − y) / gain, the step leads to L Rᵀ − step_size · E. That matrix
-        is only multiplied with vectors. Its subspace iteration starts from `block`, the right singular vectors of the
-        previous step. All this takes one product with the operator A and one with its adjoint.
+        With x = (L, R) and the gradient E = A*(A(L Rᵀ) − y) / gain, the step leads to L Rᵀ − step_size · E. The gain is
+        the mean eigenvalue of A*A. The SVD comes from subspace iteration, which starts at the previous step's right
+        singular vectors, `previous_v`. All this takes one product with A and one with its adjoint.
         """
         op = problem.op
         structure = problem.structure
         rank = x.left.shape[1]
         residual = structure.measure(op, x) - problem.y
 
-        # These functions multiply by E and by Eᵀ. The gradient with respect to the factors is needed only for its norm.
+        # These functions multiply by E and by Eᵀ.
         multiply_gradient, multiply_gradient_transposed = op.backproject(residual / problem.gain)
+
+        # The value and the gradient's norm are reported as the problem defines them: with the structure's penalty, and
+        # divided by the constant `problem.unit`. The step uses neither.
         penalty, penalty_gradient = structure.penalty(x)
         assert penalty_gradient is not None
         gradient = Factors(
@@ -112,21 +115,23 @@ class SingularValueProjection(Solver):
         # A residual far above that of the zero matrix is reported as an infinite value, which ends the run.
         has_diverged = squared_residual > _DIVERGENCE_FACTOR**2 * jnp.sum(problem.y**2)
 
-        u, singular_values, block = subspace_svd(
-            lambda v: x.left @ (x.right.T @ v) - self.step_size * multiply_gradient(v),
-            lambda u: x.right @ (x.left.T @ u) - self.step_size * multiply_gradient_transposed(u),
-            block,
-            self.sweeps,
-        )
+        def multiply_stepped(vectors: Array) -> Array:
+            return x.left @ (x.right.T @ vectors) - self.step_size * multiply_gradient(vectors)
+
+        def multiply_stepped_transposed(vectors: Array) -> Array:
+            return x.right @ (x.left.T @ vectors) - self.step_size * multiply_gradient_transposed(vectors)
+
+        iteration_count = self.sweeps
+        u, singular_values, v = subspace_svd(multiply_stepped, multiply_stepped_transposed, previous_v, iteration_count)
 
         # Split the leading singular values evenly between the two factors.
         singular_value_roots = jnp.sqrt(singular_values[:rank])
-        next_point = Factors(u[:, :rank] * singular_value_roots, block[:, :rank] * singular_value_roots)
+        next_point = Factors(u[:, :rank] * singular_value_roots, v[:, :rank] * singular_value_roots)
         return SingularValueProjectionState(
             x,
             calls,
             following=trees.cast_like(next_point, x),
-            block=block,
+            block=v,
             value=jnp.where(has_diverged, jnp.inf, value),
             gradient_norm=trees.norm(gradient) / problem.unit,
         )

@@ -133,51 +133,60 @@ class SubGM(Solver):
         return SubGMState(**self._fields_at(problem, x, length, size), size=size, calls=ONE_GRADIENT_CALL)
 
     def step(self, problem: Any, state: SubGMState, *, key: Array | None) -> SubGMState:
-        """Take the step U ← U − η Q U, where Q is the subgradient with respect to UUᵀ, and η follows the schedule.
+        """Take the step U ← U − η Q U, where Q is the subgradient of the loss with respect to UUᵀ.
 
-        `state.length` is the scheduled part of η. The geometric and the spectral schedule divide it by the Frobenius or
-        the spectral norm of Q, and shrink it by the factor `decay` in each step. The schedule "loss" multiplies it by
-        the loss. `state.size` is the estimated norm of the true matrix.
+        The step size η is a base rate c, adjusted according to the schedule:
+
+            "geometric":  c / ‖Q‖_F        "loss":     c · loss
+            "spectral":   c / ‖Q‖₂         otherwise:  c
+
+        In the two schedules on the left, c shrinks by the factor `decay` in each step.
         """
+        base_rate = state.length
+        true_norm_estimate = state.size
         subgradient_matrix = state.signal_gradient
         if self.schedule == "geometric":
-            step_size = state.length / jnp.linalg.norm(subgradient_matrix)
+            step_size = base_rate / jnp.linalg.norm(subgradient_matrix)
         elif self.schedule == "spectral":
-            step_size = state.length / jnp.linalg.norm(subgradient_matrix, 2)
+            step_size = base_rate / jnp.linalg.norm(subgradient_matrix, 2)
         elif self.schedule == "loss":
-            step_size = state.length * state.value
+            step_size = base_rate * state.value
         else:
-            step_size = state.length
+            step_size = base_rate
 
         x = (state.x - step_size * (subgradient_matrix @ state.x)).astype(state.x.dtype)
-        next_length = state.length * self.decay if self.schedule in _DECAYING_SCHEDULES else state.length
-        fields = self._fields_at(problem, x, next_length, state.size)
-        return SubGMState(**fields, size=state.size, calls=state.calls + ONE_GRADIENT_CALL)
+        next_rate = base_rate * self.decay if self.schedule in _DECAYING_SCHEDULES else base_rate
+        state_fields = self._fields_at(problem, x, next_rate, true_norm_estimate)
+        return SubGMState(**state_fields, size=true_norm_estimate, calls=state.calls + ONE_GRADIENT_CALL)
 
-    def _fields_at(self, problem: Any, x: Float[Array, "n r"], length: Array, size: Array) -> dict[str, Any]:
-        """Return the state's fields at the factor `x` = U, for the next step's `length`.
+    def _fields_at(
+        self, problem: Any, x: Float[Array, "n r"], base_rate: Array, true_norm_estimate: Array
+    ) -> dict[str, Any]:
+        """Evaluate the problem at the factor `x` = U, and return the fields of the solver's state.
 
-        `size` is the estimated Frobenius norm of the true matrix, and `growth` is ‖UUᵀ‖ relative to it. The run is done
-        when the length of a decaying schedule has fallen below the tolerance, and the relative misfit is at most
-        `noise`.
+        `base_rate` is the factor of the next step size that the schedule controls. `true_norm_estimate` estimates the
+        Frobenius norm of the true matrix. The run is done when a decaying rate has fallen below the tolerance, and the
+        relative misfit is at most `noise`.
         """
-        value, signal_gradient = problem.signal_gradient(x)
-        symmetric_subgradient = _symmetrize(signal_gradient).astype(length.dtype)
-        growth = (jnp.linalg.norm(x.T @ x) / size).astype(length.dtype)
-        has_schedule_ended = (length < self.tolerance) if self.schedule in _DECAYING_SCHEDULES else jnp.bool_(False)
+        dtype = base_rate.dtype
 
-        # The misfit is costly, so it counts as infinite until the schedule has ended. Adding `length` to the infinity
-        # gives both branches the same dtype.
+        # The problem returns the loss, and its subgradient with respect to the matrix UUᵀ.
+        value, subgradient_matrix = problem.signal_gradient(x)
+        symmetric_subgradient = _symmetrize(subgradient_matrix).astype(dtype)
+        relative_norm = (jnp.linalg.norm(x.T @ x) / true_norm_estimate).astype(dtype)
+        has_schedule_ended = (base_rate < self.tolerance) if self.schedule in _DECAYING_SCHEDULES else jnp.bool_(False)
+
+        # The misfit is costly, so it counts as infinite until the schedule has ended.
         misfit = jax.lax.cond(
-            has_schedule_ended, lambda x: problem.misfit(x).astype(length.dtype), lambda x: length + jnp.inf, x
+            has_schedule_ended, lambda x: problem.misfit(x).astype(dtype), lambda _: jnp.full((), jnp.inf, dtype), x
         )
         return {
             "x": x,
             "value": value,
             "gradient_norm": 2 * jnp.linalg.norm(symmetric_subgradient @ x).astype(value.dtype),
             "signal_gradient": symmetric_subgradient,
-            "length": length,
-            "growth": growth,
+            "length": base_rate,
+            "growth": relative_norm,
             "done": has_schedule_ended & (misfit <= self.noise),
         }
 
@@ -243,15 +252,20 @@ def _sufficient_decay(needed: float, step_size: Any) -> float:
 def sign_rip(
     op: Operator, rank: int, *, key: Array, noise: Float[Array, " m"] | None = None, samples: int = 50
 ) -> Float[np.ndarray, " samples"]:
-    """How well the signs of the measurements determine a matrix, tested at random matrices X of this rank and norm 1.
+    """Measure how well the signs of the measurements determine a matrix, at random matrices X of norm 1.
 
-        sup over Y of rank ≤ `rank`, ‖Y‖_F = 1:   ⟨Q(X) − φ(X) X, Y⟩ / φ(X),     Q(X) = (1/m) Σ sign(⟨Aᵢ, X⟩ + sᵢ) Aᵢ
+    Let the m measurement matrices Aᵢ be scaled so that their entries have the variance 1 on average, and let sᵢ be the
+    noise of measurement i. For X of the given rank, the matrix Q should be close to φ X, where
 
-    where the Aᵢ are scaled so that their entries have variance 1 on average, and φ = √(2/π) · mean exp(−s²/2). The
-    largest value over all X is the constant of Sign-RIP, which must be small for the theory. The values at random X are
-    lower bounds of it.
+        Q = (1/m) Σ sign(⟨Aᵢ, X⟩ + sᵢ) Aᵢ,      φ = √(2/π) · mean of exp(−sᵢ²/2).
 
-    **Arguments:** `op` — on square matrices; `noise` — s, in units of ‖X‖; by default none.
+    The deviation at X is the supremum of ⟨Q − φ X, Y⟩ / φ over all Y of rank at most `rank` with ‖Y‖_F = 1. The largest
+    deviation over all X is the constant of Sign-RIP, which must be small for the theory. The deviations at random X are
+    lower bounds of that constant.
+
+    **Arguments:**
+    - `op`: an operator on square matrices.
+    - `noise`: the sᵢ, in units of ‖X‖. By default there is no noise.
 
     **Returns:** the deviation of each sample.
     """
@@ -266,8 +280,9 @@ def sign_rip(
     if s.shape != op.out_shape:
         raise InputError("noise", got=trees.describe_array(s), expected=expected)
 
-    # The formula is for measurement matrices whose entries have the variance 1.
-    entry_size = jnp.sqrt(op.gain / op.count)
+    # The gain is the mean squared norm of a column of the operator, so this is the root mean square of an entry.
+    measurement_count = op.count
+    entry_rms = jnp.sqrt(op.gain / measurement_count)
     phi = math.sqrt(2 / math.pi) * jnp.mean(jnp.exp(-(s**2) / 2))
 
     def deviation(key: Array) -> Array:
@@ -275,7 +290,9 @@ def sign_rip(
         u = jax.random.normal(key, (op.shape[0], rank), s.dtype)
         x = u @ u.T
         x = x / jnp.linalg.norm(x)
-        q = _symmetrize(op.adjoint(jnp.sign(op.mv(x) / entry_size + s))) / (op.count * entry_size)
+        signs = jnp.sign(op.mv(x) / entry_rms + s)
+        signed_sum = _symmetrize(op.adjoint(signs))
+        q = signed_sum / (measurement_count * entry_rms)
 
         # The supremum of ⟨M, Y⟩ over Y of this rank and norm 1 is the norm of M's leading singular values.
         values = jnp.linalg.svd(q / phi - x, compute_uv=False)
@@ -346,12 +363,14 @@ def subgm_robust_recovery(
     - `y`: the measurements. Fewer than half of them may be outliers of any size.
     - `rank`: at least the rank of the matrix.
     - `alpha`: the size of the initial point relative to the signal. A smaller one gives a smaller error.
-    - `step_size`, `decay`: see `subgradient`. By default the decay is 0.99, or slower if the signal needs more time. If
-      the data are not explained then, further runs take twice and four times as many steps, as long as that halves the
-      misfit: a part of the signal had no time to grow. If neither is given, measurement matrices with a large mean are
-      centered, and the offset that this leaves in `y` is fitted too; variables in different units are made even.
-    - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`, but a run ends with its schedule, and the misfit
-      leaves out the outliers.
+    - `step_size`, `decay`: see `subgradient`. The default decay is 0.99, or slower if the signal needs more steps to
+      grow. If the fit is still poor, further runs take twice and four times as many steps, as long as that halves the
+      misfit.
+    - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`, with two differences. A run ends when its step
+      length has decayed to a tolerance, and the misfit leaves out the outliers.
+
+    If neither `step_size` nor `decay` is given, the problem is preprocessed. Variables in different units are rescaled.
+    Measurement matrices with a large mean are centered, and the offset that this leaves in `y` is fitted too.
 
     **Returns:** the `Solution`, with its `misfit`; the matrix is `x @ x.T`.
 
@@ -374,15 +393,15 @@ def subgm_robust_recovery(
     problem = Recovery(op, y, PSD(rank), Absolute())
     start = small_signs(alpha)
     checked_key = as_random_key(key, "the initial point")
-    has_defaults = step_size is None and decay is None and isinstance(stop, str)
+    has_default_stop = isinstance(stop, str)  # the only valid string is "auto"
+    has_defaults = step_size is None and decay is None and has_default_stop
     step_size = _DEFAULT_STEP_SIZE if step_size is None else step_size
     throw = options.pop("throw", False)
 
-    # With an infinite limit on the misfit, the solver ends when its schedule does. `run_recovery` tests the misfit
-    # afterward.
-    solver = eqx.tree_at(
-        lambda s: s.noise, subgradient(step_size, _DEFAULT_DECAY if decay is None else decay), math.inf
-    )
+    # The solver's `noise` is the largest misfit at which it may end. Without that limit, it ends as soon as its step
+    # length has decayed. `run_recovery` tests the misfit afterward.
+    limited_solver = subgradient(step_size, _DEFAULT_DECAY if decay is None else decay)
+    solver = eqx.tree_at(lambda solver: solver.noise, limited_solver, math.inf)
     settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": checked_key, **options}
 
     # There is a single run if the user chose the decay, for a checkpoint of an earlier release, and under JAX's
@@ -391,23 +410,32 @@ def subgm_robust_recovery(
         return run_recovery(problem, make_initial_point(problem, start, checked_key), solver, throw=throw, **settings)
     solve = functools.partial(_run_with_slow_enough_decay, start=start, solver=solver, settings=settings)
 
-    def solve_centered(op: Operator) -> Recovered:
-        """Solve with this operator, after centering its measurement matrices if they have a large mean."""
-        posed_problem = problem if op is problem.op else Recovery(op, problem.y, problem.structure, problem.loss)
-        return solve_with_free_offset(posed_problem, solve, noise) if has_large_mean(op) else solve(posed_problem)
-
-    # With default settings, solve in variables in which the measurement matrices are evenly scaled.
-    result = solve_with_equilibrated_factor(problem.op, solve_centered) if has_defaults else solve(problem)
+    result = _solve_preprocessed(problem, solve, noise) if has_defaults else solve(problem)
     if throw:
         result.raise_for_status()
     return result
 
 
-def _run_with_slow_enough_decay(problem: Recovery, start: Start, solver: SubGM, settings: dict[str, Any]) -> Recovered:
-    """Run with a decay that is slow enough for the signal to grow, and with slower ones while they halve the misfit.
+def _solve_preprocessed(problem: Recovery, solve: Callable[[Recovery], Recovered], noise: float) -> Recovered:
+    """Call `solve` after rescaling the variables evenly, and centering measurement matrices that have a large mean.
 
-    The decay is the factor by which the step length shrinks in each step. `start` computes the initial point, and
-    `settings` are the keywords of `run_recovery`.
+    `noise` is the largest acceptable relative error. The result is in the original variables.
+    """
+
+    def solve_rescaled(op: Operator) -> Recovered:
+        rescaled_problem = problem if op is problem.op else Recovery(op, problem.y, problem.structure, problem.loss)
+        if has_large_mean(op):
+            return solve_with_free_offset(rescaled_problem, solve, noise)
+        return solve(rescaled_problem)
+
+    return solve_with_equilibrated_factor(problem.op, solve_rescaled)
+
+
+def _run_with_slow_enough_decay(problem: Recovery, start: Start, solver: SubGM, settings: dict[str, Any]) -> Recovered:
+    """Run the solver with a decay that is slow enough for the signal to grow, and retry with slower decays if needed.
+
+    The decay is the factor by which the step length shrinks in each step. A retry replaces the result only if it halves
+    the misfit. `start` computes the initial point, and `settings` are the keywords of `run_recovery`.
     """
     x0 = make_initial_point(problem, start, settings["key"])
 
@@ -420,13 +448,13 @@ def _run_with_slow_enough_decay(problem: Recovery, start: Start, solver: SubGM, 
     # A part of the signal may have had no time to grow. Dividing 1 − decay by the slowdown stretches the schedule.
     for slowdown in (2, 4):
         # Stop if the fit is good, or if the last run did not reach the end of its schedule.
-        if result.misfit <= _SUFFICIENT_RESIDUAL or result.status.ending not in (Ending.CONVERGED, Ending.POOR_FIT):
+        if result.misfit <= _SUFFICIENT_MISFIT or result.status.ending not in (Ending.CONVERGED, Ending.POOR_FIT):
             break
         longer_result = attempt(1 - (1 - first_decay) / slowdown)
 
-        # Without a clear gain, go on only if the fit is still poor and the call has not been stopped.
         if longer_result.misfit <= result.misfit / 2:
             result = longer_result
         elif result.status.converged or current_stop_reason():
+            # The longer run has not helped, and the fit is acceptable or the call was stopped.
             break
     return mark_if_stopped(result)

@@ -24,6 +24,7 @@ __all__ = ["Dense", "gaussian_measurements"]
 
 _PART_BYTES = 2**19  # a part of a matrix of this size stays in the processor's cache
 _MIN_PARTS = 16  # a smaller matrix stays in the cache as a whole
+_MAX_PART_SHRINKAGE = 4  # parts that must be more than this factor shorter than the cache allows are not worth a loop
 
 
 class Dense(Operator):
@@ -107,53 +108,61 @@ class Dense(Operator):
         if not (self.is_complex or jnp.iscomplexobj(v)):
             return (v @ self.rows).reshape(self.shape)
 
-        # A large matrix is taken in blocks of rows that stay in the cache for both products. Their results add up.
+        # A large matrix is split into blocks of rows, so that a block is still in the cache for its second real
+        # product.
         parts = self._parts_for(v)
         if parts is not None:
-            stacked_operators, stack_measurements = parts
+            stacked_operators, split_into_blocks = parts
 
-            def add_part(total: Array, part: tuple[Operator, Array]) -> tuple[Array, None]:
-                operator, measurements = part
+            def add_block(total: Array, block: tuple[Operator, Array]) -> tuple[Array, None]:
+                operator, measurements = block
                 return total + operator.adjoint(measurements), None
 
             zeros = jnp.zeros(self.shape, jnp.result_type(self.dtype, v.dtype))
-            total, _ = jax.lax.scan(add_part, zeros, (stacked_operators, stack_measurements(v)))
+            total, _ = jax.lax.scan(add_block, zeros, (stacked_operators, split_into_blocks(v)))
             return total
 
-        from_real = jnp.real(v) @ self.rows
-        from_imag = jnp.imag(v) @ self.rows
+        # Write v = p + iq. For a real matrix, A* v = Aᵀp + i Aᵀq.
+        from_p = jnp.real(v) @ self.rows
+        from_q = jnp.imag(v) @ self.rows
         if not self.is_complex:
-            return jax.lax.complex(from_real, from_imag).reshape(self.shape)
+            return jax.lax.complex(from_p, from_q).reshape(self.shape)
 
-        # The even columns of `rows` hold the matrix's real part B, and the odd ones its imaginary part C. For v = p +
-        # iq, A* v = (Bᵀp + Cᵀq) + i (Bᵀq − Cᵀp).
-        return jax.lax.complex(from_real[::2] + from_imag[1::2], from_imag[::2] - from_real[1::2]).reshape(self.shape)
+        # A complex matrix B + iC is stored as a real one, with B in the even columns of `rows` and C in the odd
+        # columns.
+        real_part = from_p[::2] + from_q[1::2]  # Bᵀp + Cᵀq
+        imaginary_part = from_q[::2] - from_p[1::2]  # Bᵀq − Cᵀp
+        return jax.lax.complex(real_part, imaginary_part).reshape(self.shape)
 
     def squared_row_norms(self) -> Float[Array, " m"]:
         return jnp.sum(jnp.square(self.rows), axis=1)
 
     @property
     def parts(self) -> tuple[Operator, Callable[[Array], Array]] | None:
-        """The matrix as a stack of equal blocks of rows that fit the cache, and a function to stack data alike.
+        """The matrix split into parts, which are equally long runs of rows that each fit the processor's cache.
 
-        It is None if the whole matrix fits the cache, or if its number of rows has no suitable divisor.
+        The first element is a copy of this operator whose `rows` have the shape (parts, rows of a part, width). The
+        second is a function that splits a vector of measurements into the same parts.
+
+        The property is None if the matrix is too small to gain from a split, or if its number of rows has no suitable
+        divisor.
         """
         row_count, width = self.rows.shape
         row_bytes = width * self.rows.dtype.itemsize
         max_rows = max(_PART_BYTES // row_bytes, 1)
 
-        # The blocks must be equally long, so their length is the largest divisor of the row count that fits.
+        # The parts must be equally long, so their length is the largest divisor of the row count that fits.
         part_rows = max(divisor for divisor in range(1, min(max_rows, row_count) + 1) if row_count % divisor == 0)
 
-        is_small = row_count * row_bytes < _MIN_PARTS * _PART_BYTES
-        has_only_tiny_parts = part_rows < max_rows / 4
-        if is_small or has_only_tiny_parts:
+        has_too_few_parts = row_count * row_bytes < _MIN_PARTS * _PART_BYTES
+        has_only_tiny_parts = part_rows < max_rows / _MAX_PART_SHRINKAGE
+        if has_too_few_parts or has_only_tiny_parts:
             return None
 
         part_count = row_count // part_rows
         stacked_rows = jnp.asarray(self.rows).reshape(part_count, part_rows, width)
-        stacked_operators = eqx.tree_at(lambda op: op.rows, self, stacked_rows)
-        return stacked_operators, lambda measurements: measurements.reshape(part_count, part_rows)
+        split_operator = eqx.tree_at(lambda op: op.rows, self, stacked_rows)
+        return split_operator, lambda measurements: measurements.reshape(part_count, part_rows)
 
 
 def gaussian_measurements(

@@ -35,15 +35,15 @@ class _Pieces(eqx.Module):
     owners: Int[Array, " pieces"]
     count: int = eqx.field(static=True)
 
-    def __init__(self, rows: Int[np.ndarray, " m"], columns: Int[np.ndarray, " m"], count: int):
+    def __init__(self, rows: Int[np.ndarray, " m"], columns: Int[np.ndarray, " m"], row_count: int):
         """Sort the m entries at (`rows`, `columns`) into pieces of `_PIECE_SIZE` slots, each from a single row.
 
-        `count` is the number of rows of the matrix. For each slot, `entries` gives the position of its value among the
-        m values, and `others` its column. `owners` gives the row of each piece.
+        With pieces of 8 slots, a row of 11 entries fills one piece and 3 slots of a second. The other 5 slots are
+        padding.
         """
         m = len(rows)
         order = np.argsort(rows, kind="stable").astype(np.int32)
-        row_lengths = np.bincount(rows, minlength=count)
+        row_lengths = np.bincount(rows, minlength=row_count)
 
         # This is the division rounded up.
         pieces_per_row = -(-row_lengths // _PIECE_SIZE)
@@ -53,20 +53,25 @@ class _Pieces(eqx.Module):
         padding_before = np.cumsum(row_padding) - row_padding
         slots = np.arange(m) + np.repeat(padding_before, row_lengths)
 
-        # The arrays have the size of the worst case, so that their shapes depend only on m and `count`. Unused slots
-        # point to the position m, where products append a zero to the values.
-        piece_count = (m + count * (_PIECE_SIZE - 1)) // _PIECE_SIZE
+        # The arrays have the size of the worst case, so that their shapes depend only on m and the number of rows.
+        piece_count = (m + row_count * (_PIECE_SIZE - 1)) // _PIECE_SIZE
+
+        # For each slot, store the position of its value among the m values. Padding gets m, which stands for the value
+        # 0.
         value_indices = np.full(piece_count * _PIECE_SIZE, m, np.int32)
         value_indices[slots] = order
+        self.entries = jnp.asarray(value_indices.reshape(piece_count, _PIECE_SIZE))
+
+        # For each slot, store its column.
         column_indices = np.zeros(piece_count * _PIECE_SIZE, np.int32)
         column_indices[slots] = columns[order]
-        piece_rows = np.full(piece_count, count - 1, np.int32)
-        piece_rows[: pieces_per_row.sum()] = np.repeat(np.arange(count, dtype=np.int32), pieces_per_row)
-
-        self.entries = jnp.asarray(value_indices.reshape(piece_count, _PIECE_SIZE))
         self.others = jnp.asarray(column_indices.reshape(piece_count, _PIECE_SIZE))
+
+        # For each piece, store its row. Unused pieces at the end get the last row, so that the rows stay sorted.
+        piece_rows = np.full(piece_count, row_count - 1, np.int32)
+        piece_rows[: pieces_per_row.sum()] = np.repeat(np.arange(row_count, dtype=np.int32), pieces_per_row)
         self.owners = jnp.asarray(piece_rows)
-        self.count = count
+        self.count = row_count
 
     def times(self, v: Float[Array, " m"], right: Float[Array, "n r"]) -> Float[Array, "count r"]:
         """Multiply the sparse matrix with the values v by `right`."""

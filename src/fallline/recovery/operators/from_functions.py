@@ -55,17 +55,17 @@ class FromFunctions(Operator):
     ):
         """Try both functions on a random signal x, to learn the output's shape and the adjoint's factor.
 
-        This sets `signal` and `measured`, the shapes of the input and the output; `kind`, the output's dtype; and
-        `factor`, by which `backward` must be multiplied to be the adjoint A* of `forward`, A.
+        `forward` is a linear map A on signals of the given `shape`. `backward` must be its adjoint A* up to a positive
+        factor, which is determined here. `tolerance` is the relative error that the final test of the adjoint allows.
         """
         check_positive("tolerance", tolerance)
-        self.signal = signal_shape("shape", shape)
-        x = np.random.default_rng(0).standard_normal(self.signal)
+        input_shape = signal_shape("shape", shape)
+        x = np.random.default_rng(0).standard_normal(input_shape)
         measurements = _try_function("forward", forward, x)
         backprojection = _try_function("backward", backward, measurements)
-        if backprojection.shape != self.signal:
+        if backprojection.shape != input_shape:
             got = f"a function that returns {trees.describe_array(backprojection)}"
-            raise InputError("backward", got, expected=f"shape {self.signal}")
+            raise InputError("backward", got, expected=f"shape {input_shape}")
 
         # For the true adjoint, ⟨Ax, Ax⟩ = ⟨x, A*Ax⟩.
         squared_norm = float(np.vdot(measurements, measurements).real)
@@ -77,11 +77,16 @@ class FromFunctions(Operator):
             )
         factor = squared_norm / inner_product
 
-        self.measured = measurements.shape
-        self.kind = jax.dtypes.canonicalize_dtype(np.result_type(measurements.dtype, np.float32))
-        self.functions = _Linear(forward, x, measurements), _Linear(backward, measurements, backprojection)
+        output_shape = measurements.shape
+        output_dtype = jax.dtypes.canonicalize_dtype(np.result_type(measurements.dtype, np.float32))
+        self.signal, self.measured, self.kind = input_shape, output_shape, output_dtype
 
-        # A factor within rounding of 1 is taken to be exactly 1.
+        # Wrap each function with an example of its input and output, so that JAX can call and differentiate it.
+        wrapped_forward = _Linear(forward, x, measurements)
+        wrapped_backward = _Linear(backward, measurements, backprojection)
+        self.functions = wrapped_forward, wrapped_backward
+
+        # The functions may compute in float32, so a factor within such rounding errors of 1 is taken to be exactly 1.
         self.factor = 1.0 if abs(factor - 1) < _HOST_ROUNDING else factor
         check_adjoint(self, "backward", tolerance)
 

@@ -57,6 +57,8 @@ _MAX_NOISE_KURTOSIS = 10.0
 _EXACT_MISFIT = 1e-4
 
 _JUDGED_MEASUREMENTS = 100_000  # which tell the misfit of their mean to a fraction of a percent
+_ROUNDING_EPSILONS = 8  # a relative gradient of so many machine epsilons is a rounding error
+_TINY_MAGNITUDE = 1e-20  # avoids a division by 0
 
 
 class _Patterns(NamedTuple):
@@ -106,23 +108,29 @@ def retrieve_on_host(
     check_count("steps", steps, 0)
     sweeps = Sweeps("phase_retrieval", options)
     intensities = np.asarray(convert_data(y, op, Amplitude()))
+
+    # `patterns` has the masks and the measured magnitudes in normalized units. `loss_unit` converts their loss to the
+    # user's units, and `patterns.signal_units` converts each pixel of a signal.
     patterns, loss_unit = _normalize(np.asarray(op.masks), intensities, real)
     start = _find_start(patterns, generator(key, "the initial point"))
     if start is None:
         return None
 
     data_norm = _norm(patterns.magnitudes)
-    least_gradient = max(_EXACT_GRADIENT, 8 * float(np.finfo(intensities.dtype).eps)) * data_norm
-    inverse_units = 1 / np.where(patterns.signal_units > 0, patterns.signal_units, np.inf)
+    negligible_gradient_norm = (
+        max(_EXACT_GRADIENT, _ROUNDING_EPSILONS * float(np.finfo(intensities.dtype).eps)) * data_norm
+    )
+    inverse_units = 1 / np.where(patterns.signal_units > 0, patterns.signal_units, np.inf)  # 0 for unmeasured pixels
 
     def descend(state: _Descent, _: int) -> _Descent:
         velocity = _MOMENTUM * state.velocity - _STEP_SIZE * state.gradient
         return _evaluate(patterns, state.signal + velocity, velocity)
 
     def has_settled(state: _Descent) -> bool:
-        # Of the noise in L masks, the fit takes about one part, and leaves L − 1 in the residuals.
+        # L masks give L measurements for each unknown. So the fit absorbs about 1/L of the noise's energy, and the
+        # residuals keep (L − 1)/L. The ratio of the two gives the error that noise causes in the signal.
         statistical_error = state.residual_norm / math.sqrt(len(patterns.masks) - 1)
-        return _norm(state.gradient) <= max(_SETTLED_GRADIENT * statistical_error, least_gradient)
+        return _norm(state.gradient) <= max(_SETTLED_GRADIENT * statistical_error, negligible_gradient_norm)
 
     def measure(state: _Descent) -> dict[str, float]:
         """Return the value and the gradient's norm of the problem `Recovery`, in the user's units."""
@@ -134,11 +142,17 @@ def retrieve_on_host(
         last = sweeps.run(first, descend, min(int(steps), _MAX_STEPS), has_settled, measure, lambda state: state.signal)
 
     misfit = last.residual_norm / data_norm
+
+    # A run that ended by itself must have settled at a small misfit, with residuals that look like noise.
     is_stopped = sweeps.is_cut_short or sweeps.steps == steps
     if not is_stopped:
-        is_small = has_settled(last) and misfit <= max(noise, _MAX_NOISY_MISFIT)
-        if not is_small or (misfit > _EXACT_MISFIT and _measure_kurtosis(patterns, last) > _MAX_NOISE_KURTOSIS):
+        has_good_fit = has_settled(last) and misfit <= max(noise, _MAX_NOISY_MISFIT)
+        if not has_good_fit:
             return None
+        has_outliers = misfit > _EXACT_MISFIT and _measure_kurtosis(patterns, last) > _MAX_NOISE_KURTOSIS
+        if has_outliers:
+            return None
+
     solution = sweeps.solution(patterns.signal_units * last.signal, has_settled(last), intensities.dtype)
     result = flag_unmeasured_unknowns(
         make_recovered_result(solution, misfit, _compare_with_mean(patterns, last.signal), noise), op
@@ -157,12 +171,16 @@ def _suits_host(op: CodedDiffraction, *arguments: object) -> bool:
 
 
 def _normalize(masks: np.ndarray, intensities: np.ndarray, real: bool) -> tuple[_Patterns, float]:
-    """Return the scaled patterns, and the factor from their loss to that of the problem `Recovery`."""
-    squared_exposures = np.zeros(masks.shape[1:])
+    """Rescale the masks and the data, so that the operator has orthonormal columns and the mean intensity is 1.
+
+    Each pixel is divided by its norm across all masks. Return the rescaled masks and magnitudes, and the factor that
+    converts their loss to the loss that is reported to the user.
+    """
+    squared_pixel_norms = np.zeros(masks.shape[1:])
     for mask in masks:
-        squared_exposures += np.abs(mask).astype(np.float64) ** 2
-    inverse_exposures = np.zeros(masks.shape[1:], intensities.dtype)
-    np.divide(1, np.sqrt(squared_exposures), out=inverse_exposures, where=squared_exposures > 0)
+        squared_pixel_norms += np.abs(mask).astype(np.float64) ** 2
+    inverse_pixel_norms = np.zeros(masks.shape[1:], intensities.dtype)
+    np.divide(1, np.sqrt(squared_pixel_norms), out=inverse_pixel_norms, where=squared_pixel_norms > 0)
 
     mean_intensity = float(intensities.mean(dtype=np.float64))
     magnitudes = np.sqrt(intensities)
@@ -170,43 +188,53 @@ def _normalize(masks: np.ndarray, intensities: np.ndarray, real: bool) -> tuple[
 
     # The operator's transform is √n times the unitary one.
     unit = math.sqrt(mean_intensity / masks[0].size)
-    scaled_masks = np.multiply(masks, inverse_exposures, dtype=np.result_type(intensities.dtype, np.complex64))
-    patterns = _Patterns(scaled_masks, magnitudes, unit * inverse_exposures, real)
-    return patterns, unit**2 / float(squared_exposures.mean() or 1)
+    scaled_masks = np.multiply(masks, inverse_pixel_norms, dtype=np.result_type(intensities.dtype, np.complex64))
+    patterns = _Patterns(masks=scaled_masks, magnitudes=magnitudes, signal_units=unit * inverse_pixel_norms, real=real)
+
+    # The reported loss is in the units of the data, and is divided by the mean eigenvalue of A*A. For n pixels these
+    # are the factors n · unit² and n · mean(squared_pixel_norms), in which n cancels.
+    loss_unit = unit**2 / float(squared_pixel_norms.mean() or 1)
+    return patterns, loss_unit
 
 
 @one_blas_thread()
 def _find_start(patterns: _Patterns, random: np.random.Generator) -> Signal | None:
-    """Return the leading eigenvector of z ↦ A*(w ⊙ A z) at the signal's norm, or None if it does not stand out."""
+    """Compute the spectral initial point: the leading eigenvector of z ↦ A*(w ⊙ A z), scaled to the signal's norm.
+
+    A measures a signal through all masks, and the weights w grow with the measured intensities. Return None if ARPACK
+    fails to find the eigenvector.
+    """
     from scipy.sparse.linalg import ArpackError, LinearOperator, eigsh  # here, because the import takes long
 
     mask_count = len(patterns.masks)
-    weights = patterns.magnitudes**2
-    for pattern in weights:
-        pattern /= pattern.mean() or 1
-        pattern[...] = (pattern - 1) / (pattern + math.sqrt(mask_count) - 1)
+    weights = _compute_spectral_weights(patterns.magnitudes)
+
+    real_dtype = weights.dtype
 
     # ARPACK sees the real and imaginary parts of a signal as one real vector.
     template = patterns.zeros()
 
+    def as_real_vector(signal: Signal) -> np.ndarray:
+        return signal.ravel().view(real_dtype)
+
     def as_signal(vector: np.ndarray) -> Signal:
-        return np.ascontiguousarray(vector.ravel(), weights.dtype).view(template.dtype).reshape(template.shape)
+        return np.ascontiguousarray(vector.ravel(), real_dtype).view(template.dtype).reshape(template.shape)
 
     def apply_covariance(vector: np.ndarray) -> np.ndarray:
         signal = as_signal(vector)
 
-        def apply_part(index: int) -> Signal:
-            waves = patterns.measure(index, signal)
-            waves *= weights[index]
-            return patterns.back_project(index, waves)
+        def apply_one_mask(index: int) -> Signal:
+            measurements = patterns.measure(index, signal)
+            measurements *= weights[index]
+            return patterns.back_project(index, measurements)
 
         product = patterns.zeros()
-        for part in map_in_threads(apply_part, range(mask_count)):
-            product += part
-        return product.ravel().view(weights.dtype)
+        for term in map_in_threads(apply_one_mask, range(mask_count)):
+            product += term
+        return as_real_vector(product)
 
-    guess = random.standard_normal(template.ravel().view(weights.dtype).shape).astype(weights.dtype)
-    covariance = cast(Any, LinearOperator)((len(guess), len(guess)), matvec=apply_covariance, dtype=weights.dtype)
+    guess = random.standard_normal(as_real_vector(template).shape).astype(real_dtype)
+    covariance = cast(Any, LinearOperator)((len(guess), len(guess)), matvec=apply_covariance, dtype=real_dtype)
     try:
         _, vectors = cast(Any, eigsh)(
             covariance, 1, which="LA", v0=guess, ncv=_LANCZOS_VECTORS, maxiter=_LANCZOS_RESTARTS, tol=_LANCZOS_TOLERANCE
@@ -216,23 +244,43 @@ def _find_start(patterns: _Patterns, random: np.random.Generator) -> Signal | No
     return _norm(patterns.magnitudes) * as_signal(vectors)
 
 
+def _compute_spectral_weights(magnitudes: np.ndarray) -> np.ndarray:
+    """Return the weights (t − 1) / (t + √L − 1) for the measured magnitudes of L masks.
+
+    t is an intensity divided by the mean intensity of its mask. The weight is positive above that mean, and stays
+    below 1, so that no single measurement dominates.
+    """
+    mask_count = len(magnitudes)
+    intensities = magnitudes**2
+    weights = np.empty_like(intensities)
+    for index in range(mask_count):
+        t = intensities[index] / (intensities[index].mean() or 1)
+        weights[index] = (t - 1) / (t + math.sqrt(mask_count) - 1)
+    return weights
+
+
 def _evaluate(patterns: _Patterns, signal: Signal, velocity: Signal) -> _Descent:
-    """Compute the residuals |A z| − √y, and the gradient of half their squared norm."""
+    """Return the state of the descent at the signal z, with the norm of the residuals |A z| − √y and the gradient.
 
-    def evaluate_part(index: int) -> tuple[float, Signal]:
-        waves = patterns.measure(index, signal)
-        sizes = np.abs(waves)
-        residuals = sizes - patterns.magnitudes[index]
+    The loss is half the squared norm of the residuals, and its gradient is A*(residuals · phase of A z). `velocity` is
+    the step that led to z, and is only stored in the state.
+    """
 
-        # A wave of the size 0 has no phase, and adds nothing to the gradient.
-        waves *= residuals / np.maximum(sizes, 1e-20, out=sizes)
-        return _norm(residuals) ** 2, patterns.back_project(index, waves)
+    def evaluate_one_mask(index: int) -> tuple[float, Signal]:
+        measurements = patterns.measure(index, signal)
+        magnitudes = np.abs(measurements)
+        residuals = magnitudes - patterns.magnitudes[index]
+
+        # Turn the measurements into residual · phase, in place to save memory. A measurement of 0 stays 0.
+        np.maximum(magnitudes, _TINY_MAGNITUDE, out=magnitudes)
+        measurements *= residuals / magnitudes
+        return _norm(residuals) ** 2, patterns.back_project(index, measurements)
 
     squared_residual = 0.0
     gradient = patterns.zeros()
-    for squares, part in map_in_threads(evaluate_part, range(len(patterns.masks))):
-        squared_residual += squares
-        gradient += part
+    for mask_squared_residual, mask_gradient in map_in_threads(evaluate_one_mask, range(len(patterns.masks))):
+        squared_residual += mask_squared_residual
+        gradient += mask_gradient
     return _Descent(signal, velocity, gradient, math.sqrt(squared_residual))
 
 

@@ -122,22 +122,26 @@ class Alternating(Solver):
         return AlternatingState(**evaluate(problem, x), calls=ONE_GRADIENT_CALL, products=jnp.int32(0))
 
     def step(self, problem: Any, state: AlternatingState, *, key: Array | None) -> AlternatingState:
-        """Fix the phases of the measurements A x, and solve the least-squares problem for x by conjugate gradients.
+        """Fix the phases of the measurements A x, and solve the least-squares problem for x by conjugate gradients."""
 
-        These run until the residual has fallen by the factor `tolerance`, or for `most` iterations.
-        """
+        max_iterations = self.most
 
         def apply_normal_matrix(vector: Array) -> Array:
-            """Multiply a flattened signal by A*A, scaled as the problem's gradient is. `pull` applies the adjoint."""
+            """Multiply a flattened signal by A*A, and divide by the constant by which the problem divides its loss."""
             signal = trees.unflatten(vector, state.x)
+
+            # `pull` applies A*. Its second argument is the point of linearization, which a vector signal ignores.
             product = problem.structure.pull(problem.op, signal, problem.op.mv(signal))
-            return trees.flatten(product) / (problem.gain * problem.unit)
+            loss_scale = problem.gain * problem.unit
+            return trees.flatten(product) / loss_scale
 
         # With the phases of A x, the residual of the normal equations at x is minus the gradient of the loss.
         start = trees.flatten(state.x)
         residual = -trees.flatten(state.gradient)
-        solution, iterations = conjugate_gradient(apply_normal_matrix, start, residual, self.tolerance, self.most)
+        solution, iterations = conjugate_gradient(apply_normal_matrix, start, residual, self.tolerance, max_iterations)
         evaluated = evaluate(problem, trees.unflatten(solution, state.x))
+
+        # An iteration costs as much as a gradient. `products` reports the number of iterations on its own.
         calls = state.calls + ONE_GRADIENT_CALL + Calls(gradient=iterations)
         return AlternatingState(**evaluated, calls=calls, products=state.products + iterations)
 

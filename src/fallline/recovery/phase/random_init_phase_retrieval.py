@@ -200,23 +200,27 @@ def _trace_distances(
     """
     op = problem.op
     y = jnp.asarray(problem.y)
-    scale = problem.gain * problem.unit
+    loss_scale = problem.gain * problem.unit  # the problem divides its loss by this, to remove the units
+    no_measurement = jnp.int32(y.size)  # an index out of range, which `mode="drop"` ignores
 
     def step(x: Array, left_out: Int[Array, ""]) -> Array:
-        """Take a gradient step without the measurement `left_out`. An index out of range leaves out none."""
+        """Take a gradient step without the measurement `left_out`."""
         measurements = op.mv(x)
 
         # The gradient of the intensity loss is A*((|u|² − y) u) with u = A x. `pull` applies the adjoint A*.
         weighted_residuals = ((squared_modulus(measurements) - y) * measurements).reshape(-1)
         weighted_residuals = weighted_residuals.at[left_out].set(0, mode="drop").reshape(y.shape)
-        return (x - step_size * problem.structure.pull(op, x, weighted_residuals) / scale).astype(x.dtype)
+        gradient = problem.structure.pull(op, x, weighted_residuals)
+        next_x = x - step_size * gradient / loss_scale
+        return next_x.astype(x.dtype)
 
     def step_all_runs(points: tuple[Array, Array], _: None) -> tuple[tuple[Array, Array], Array]:
         x, leave_one_out_points = points
         distances = jax.vmap(trees.norm)(leave_one_out_points - x) / trees.norm(x)
 
-        # The full run leaves out the index y.size, which is out of range.
-        return (step(x, jnp.int32(y.size)), jax.vmap(step)(leave_one_out_points, rows)), distances
+        next_x = step(x, left_out=no_measurement)
+        next_leave_one_out_points = jax.vmap(step)(leave_one_out_points, rows)
+        return (next_x, next_leave_one_out_points), distances
 
     leave_one_out_points = jnp.broadcast_to(x0, (len(rows), *x0.shape))
     _, distances = jax.lax.scan(step_all_runs, (x0, leave_one_out_points), length=steps + 1)

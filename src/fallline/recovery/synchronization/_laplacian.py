@@ -181,24 +181,26 @@ class _Laplacian:
     def bound_dual(self, point: _Point) -> tuple[float, bool]:
         """Bound the least eigenvalue of the dual matrix S = L − Λ from below, and say whether that proves optimality.
 
-        L is the connection Laplacian, and Λ the block diagonal of the Lagrange multipliers at the point. If S + δI is
-        positive definite, −δ is such a bound, and no other point has a misfit lower by more than δ times the size of L.
+        L is the connection Laplacian, of order N, and Λ is the block diagonal of the Lagrange multipliers at the point.
+        If S + δI is positive definite, then −δ is such a bound. No other point can then lower the misfit by more than
+        δN.
         """
-        # The two index arrays put one block of multipliers on each position of the diagonal.
-        block_indices = np.arange(len(point.x) + 1)
+        # In the block sparse format, block row i has exactly one block, which is in block column i.
         multipliers = _hermitian_part(self.multiply(point.x) @ _adjoint(point.x))
-        dual_matrix = self.matrix - scipy.sparse.bsr_array((multipliers, block_indices[:-1], block_indices))
+        row_starts = np.arange(len(point.x) + 1)
+        block_columns = row_starts[:-1]
+        dual_matrix = self.matrix - scipy.sparse.bsr_array((multipliers, block_columns, row_starts))
 
-        # The point is optimal if a shift δ suffices that is negligible beside both the misfit and the value (tr D minus
-        # the misfit), or that is only the rounding error of a factorization.
-        objective_scale = min(point.misfit, self.total_degree - point.misfit)
-        low_shift = max(_OPTIMALITY_TOLERANCE * objective_scale / len(self.degrees), self.rounding)
-        if _is_definite(dual_matrix, low_shift):
-            return -low_shift, True
+        # A shift is negligible if δN is tiny beside both the misfit and the value, or if δ is only a rounding error.
+        value = self.total_degree - point.misfit
+        order = len(self.degrees)
+        negligible_shift = max(_OPTIMALITY_TOLERANCE * min(point.misfit, value) / order, self.rounding)
+        if _is_definite(dual_matrix, negligible_shift):
+            return -negligible_shift, True
 
-        # Otherwise bisect in the logarithm for the least shift, up to a factor of 2. Gershgorin's bound is the upper
-        # end.
-        high_shift = 2 * float(self.degrees.max())
+        # Otherwise find the least sufficient shift up to a factor of 2, by bisection of its logarithm.
+        low_shift = negligible_shift
+        high_shift = 2 * float(self.degrees.max())  # Gershgorin's bound
         while high_shift > 2 * low_shift:
             shift = math.sqrt(low_shift * high_shift)
             if _is_definite(dual_matrix, shift):

@@ -30,6 +30,7 @@ _MAX_RELATIVE_SLACK = 0.1  # a negative bound proves nothing, so it need not be 
 
 _Blocks = Inexact[Array, "n d d"]
 _Product = Callable[[Array], Array]
+_MIN_COVERED_FRACTION = 1e-3  # keeps the estimate of the spectrum's width finite after few steps
 
 
 def compute_dual_bound(matrix: _Product, x: _Blocks, rng: np.random.Generator) -> tuple[float, float]:
@@ -48,10 +49,12 @@ def compute_dual_bound(matrix: _Product, x: _Blocks, rng: np.random.Generator) -
 
 
 def _bound_on_complement(matrix: _Product, x: _Blocks, rng: np.random.Generator) -> tuple[float, float, float]:
-    """Bound the dual matrix S from below on the orthogonal complement of X, by Lanczos' method.
+    """Bound the dual matrix S = Λ − C from below on the orthogonal complement of X, by Lanczos' method.
 
-    The bound holds with high probability over the random start. The number of steps doubles until the bound is positive
-    or tight. Return the bound, the value tr(XᴴCX) for the `matrix` C, and the residual ‖SX‖/√n for n blocks.
+    C is `matrix`, and Λ is the block diagonal of the Lagrange multipliers at X. The bound holds with high probability
+    over the random start. The number of steps doubles until the bound is positive or tight.
+
+    Return the bound, the value tr(XᴴCX), and the residual ‖SX‖/√n for n blocks.
     """
     # Lanczos' method works on real vectors of the size of one column of X.
     vector_length = trees.flat_size(x[:, :, :1])
@@ -64,13 +67,16 @@ def _bound_on_complement(matrix: _Product, x: _Blocks, rng: np.random.Generator)
         ritz_values, _, _ = tridiagonal_eigh(lanczos)
         least_ritz_value = float(ritz_values[0])
 
-        # The least Ritz value is too high by at most a fraction of the spectrum's width, which falls with the steps. It
-        # is exact once the Krylov space is exhausted, which ends the run (`alive` becomes false).
-        is_exact = not bool(lanczos.alive)
+        # An extreme Ritz value is off by at most `error_fraction` times the spectrum's width. It is exact once the
+        # Krylov space is exhausted.
+        can_extend_krylov_space = bool(lanczos.alive)
+        is_exact = not can_extend_krylov_space
         error_fraction = 0.0 if is_exact else lanczos_gap(vector_length, int(lanczos.steps), _FAILURE_PROBABILITY)
 
-        # The Ritz values may miss that fraction of the width at both ends, so their range is widened first.
-        slack = error_fraction * float(ritz_values[-1] - ritz_values[0]) / max(1 - 2 * error_fraction, 1e-3)
+        # With that error at both ends, the width is at most ritz_range / (1 − 2 · error_fraction).
+        ritz_range = float(ritz_values[-1] - ritz_values[0])
+        covered_fraction = max(1 - 2 * error_fraction, _MIN_COVERED_FRACTION)
+        slack = error_fraction * ritz_range / covered_fraction
         bound = least_ritz_value - slack
 
         is_good_enough = bound > 0 or slack <= _MAX_RELATIVE_SLACK * abs(least_ritz_value)
@@ -93,26 +99,28 @@ def _extend_lanczos(matrix: _Product, x: _Blocks, run: Lanczos, steps: Array) ->
     """
     n, d, _ = x.shape
     matrix_times_x = matrix(x)
-    products = jnp.einsum("nab,ncb->nac", matrix_times_x, jnp.conj(x))
-    multipliers = (products + jnp.conj(jnp.swapaxes(products, 1, 2))) / 2
-    value = jnp.sum(jnp.real(jnp.trace(products, axis1=1, axis2=2)))
+    raw_multipliers = jnp.einsum("nab,ncb->nac", matrix_times_x, jnp.conj(x))
+    multipliers = (raw_multipliers + jnp.conj(jnp.swapaxes(raw_multipliers, 1, 2))) / 2
+    value = jnp.sum(jnp.real(jnp.trace(raw_multipliers, axis1=1, axis2=2)))
     residual = trees.norm(jnp.einsum("nab,nbc->nac", multipliers, x) - matrix_times_x) / math.sqrt(n)
 
     # Before the first step, move the start vector into the complement and normalize it. The run stores flat real
     # vectors, for which one column of X serves as the template.
     one_column = x[:, :, :1]
-    start = trees.flatten(_project_out(x, trees.unflatten(run.current, one_column)))
-    run = run._replace(current=jnp.where(run.steps > 0, run.current, start / jnp.linalg.norm(start)))
+    lanczos_vector = run.current
+    start = trees.flatten(_project_out(x, trees.unflatten(lanczos_vector, one_column)))
+    run = run._replace(current=jnp.where(run.steps > 0, lanczos_vector, start / jnp.linalg.norm(start)))
 
-    # The operator maps the span of X to itself times the mean multiplier. If it mapped that span to 0, rounding errors
-    # would make 0 appear as the least eigenvalue.
+    # With the projection P on the complement, Lanczos' method runs on P S P + c (I − P), where c is the mean
+    # multiplier. Without the second term, rounding errors in the span of X would make 0 appear as the least eigenvalue.
     mean_multiplier = value / (n * d)
 
     def apply_dual_matrix(flat: Float[Array, " m"]) -> Float[Array, " m"]:
         vector = trees.unflatten(flat, one_column)
-        v = _project_out(x, vector)
-        dual_image = jnp.einsum("nab,nbc->nac", multipliers, v) - matrix(v)
-        return trees.flatten(_project_out(x, dual_image) + (mean_multiplier * (vector - v)).astype(v.dtype))
+        in_complement = _project_out(x, vector)
+        in_span = vector - in_complement
+        dual_image = jnp.einsum("nab,nbc->nac", multipliers, in_complement) - matrix(in_complement)
+        return trees.flatten(_project_out(x, dual_image) + (mean_multiplier * in_span).astype(in_complement.dtype))
 
     return extend_lanczos(apply_dual_matrix, run, steps), value, residual
 

@@ -73,17 +73,20 @@ def _sweep(
 ) -> tuple[Indices, list[Level]]:
     """Shift groups of items while that raises the score, then merge the groups, and repeat until only one is left.
 
-    `scores[k, d]` is the score of the pair (i[k], j[k]) for the difference d of its labels `x`. The first groups are
-    the single items. Gains up to `tolerance` count as none. Return the new labels, and for each grouping the group of
-    each item with the gain of each shift of each group.
+    To shift a group is to add the same number to all its labels `x`. The first groups are the single items. `scores[k,
+    d]` is the score of the pair (i[k], j[k]) if its labels differ by d. Gains up to `tolerance` count as none.
+
+    Return the new labels, and one pair (group_of_item, gains) for each grouping that was tried. `gains[g, s]` is the
+    change of the total score if group g is shifted by s.
     """
     label_count = scores.shape[1]
     group_of_item = np.arange(len(x))
 
-    # A link joins two groups. Its row of `table` has its score for each shift of the first group against the second, so
-    # column 0 is the score of the current labels.
-    links = _Links(i, j, _roll_rows(scores, x[i] - x[j]), group_count=len(x))
-    levels = []
+    # A link joins two groups. `table[k, s]` is the score of link k if its first group is shifted by s. So each row of
+    # scores is rotated until the current difference of the labels is in column 0.
+    current_differences = x[i] - x[j]
+    links = _Links(i, j, table=_roll_rows(scores, current_differences), group_count=len(x))
+    groupings = []
     while links.group_count > 1:
         gains = _compute_gains(links)
         if gains.max() > tolerance:
@@ -92,12 +95,12 @@ def _sweep(
             x = (x + shifts[group_of_item]) % label_count
             links = links._replace(table=_roll_rows(links.table, shifts[links.i] - shifts[links.j]))
         else:
-            # No shift gains at this level. Merge each group with the neighbor that best supports the current labels.
-            levels.append((group_of_item, gains))
+            # No shift gains any more. Merge each group with the neighbor that best supports the current labels.
+            groupings.append((group_of_item, gains))
             new_count, new_groups = _merge_groups(links, rng, tolerance)
             group_of_item = new_groups[group_of_item]
             links = _contract_links(links, new_groups, new_count)
-    return x, levels
+    return x, groupings
 
 
 def _compute_gains(links: _Links) -> Table:

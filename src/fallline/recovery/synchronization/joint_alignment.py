@@ -134,14 +134,14 @@ def joint_alignment(
     **Arguments:**
     - `first`, `second`: the items of each pair, integers from 0, of shape (pairs,). Pairs may be missing, as long as
       the others connect all items.
-    - `differences`: the label of the first item minus that of the second, integers from 0 to m − 1 of shape (pairs,);
-      or the score of each difference 0, …, m − 1, real numbers of shape (pairs, m): log-likelihoods up to a constant
-      and a factor, or what stands for them, such as a cross-correlation.
-    - `labels`: m, at least 2; not needed for scores.
-    - `noise`: the probabilities of the errors 0, …, m − 1 of a difference, all above 0. By default an error is as
-      likely as any other.
-    - `step_size`: c; larger ones are safe.
-    - `starts`: the number of runs, each from another column; the likeliest answer counts.
+    - `differences`: the label of the first item minus that of the second, as integers from 0 to m − 1 of shape
+      (pairs,). Alternatively, the score of each difference 0, …, m − 1, as real numbers of shape (pairs, m). Scores are
+      log-likelihoods up to a constant and a factor, or a substitute such as a cross-correlation.
+    - `labels`: m, the number of possible labels, at least 2. It is not needed for scores.
+    - `noise`: the probabilities of the errors 0, …, m − 1 of a difference, all above 0. By default all wrong
+      differences are equally likely.
+    - `step_size`: the step size of the projected power method, which the paper calls c. Larger values are safe.
+    - `starts`: the number of runs from different initial points. The answer with the highest likelihood is returned.
     - `steps`: the maximum number of steps of a run.
     - `key`: a JAX PRNG key or an integer seed, for the initial point.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
@@ -171,8 +171,7 @@ def joint_alignment(
     check_positive("step_size", step_size)
     check_count("starts", starts, 1)
 
-    # This checks `steps`; there is no tolerance.
-    check_stopping_settings(0.0, steps)
+    check_stopping_settings(tolerance=0.0, steps=steps)
     item_count = int(max(i.max(), j.max())) + 1
     pair_count, label_count = scores.shape
     check_connected("first and second", i, j, item_count)
@@ -181,14 +180,16 @@ def joint_alignment(
     # Run the projected power method, then improve its labels by shifting whole groups of items.
     matrix, _ = make_score_operator(i, j, scores, item_count)
     x, run = _run_from_several_starts(matrix, item_count, step_size, starts, steps, rng)
-    x, levels = shift_groups(i, j, scores, x, rng)
+    x, groupings = shift_groups(i, j, scores, x, rng)
 
-    # With a given distribution of the noise the scores are log-likelihoods. Otherwise their factor is estimated.
+    # The log-likelihoods are the scores times an inverse temperature, which is 1 if the noise distribution is given.
     answer_scores = scores[np.arange(pair_count), (x[i] - x[j]) % label_count]
     inverse_temperature = 1.0 if noise is not None else _estimate_inverse_temperature(scores, answer_scores, item_count)
 
     # An item's chance of being wrong is the largest over all groupings that were tried.
-    error_probabilities = np.max([_compute_error_probabilities(level, inverse_temperature) for level in levels], axis=0)
+    error_probabilities = np.max(
+        [_compute_error_probabilities(grouping, inverse_temperature) for grouping in groupings], axis=0
+    )
 
     # Only differences of labels are determined, so the first item gets the label 0.
     return Aligned(
@@ -207,11 +208,12 @@ def _run_from_several_starts(
 ) -> tuple[Int[np.ndarray, " n"], PowerRun]:
     """Run the projected power method from several starts. Return the labels with the highest score, and their run.
 
-    `matrix` multiplies by the pairs' scores, times its factor `mu`; it has one Hermitian n × n matrix for each nonzero
-    frequency of the labels. Each start is the column of a random item in the approximation by the leading eigenvector
-    of each frequency.
+    `matrix` is the matrix L of the pairs' scores for n items. A Fourier transform over the labels splits L into one
+    Hermitian n × n matrix for each frequency. Their leading eigenvectors give a low-rank approximation of L. Each run
+    starts from a random column of that approximation.
     """
-    real, imaginary = rng.standard_normal((2, matrix.labels // 2, n))
+    label_count = matrix.labels
+    real, imaginary = rng.standard_normal((2, label_count // 2, n))
     random_vectors = (real + 1j * imaginary).astype(jax.dtypes.canonicalize_dtype(complex))
     start_items = rng.permutation(n)[:starts].astype(np.int32)
     eigenvalues, eigenvectors = _compiled_leading_eigenpairs(matrix, random_vectors)
@@ -222,17 +224,18 @@ def _run_from_several_starts(
     scaled_matrix = eqx.tree_at(lambda matrix: matrix.mu, matrix, mu)
 
     best = None
-    best_likelihood = -math.inf
+    best_score = -math.inf
     for item in start_items:
+        # As in the paper, the column is multiplied by n, since a product with L sums over n such columns.
         start = n * _low_rank_column(scaled_matrix, eigenvalues, eigenvectors, item)
         run = run_power_iteration(scaled_matrix, RowSimplex().project, start, shift=0.0, tolerance=0.0, steps=steps)
 
         # Round the iterate to labels. `label_scores[i, a]` is the score of label a for item i, given the other labels.
         labels, label_scores = map(np.asarray, _compiled_vote(matrix, run.x))
-        likelihood = float(np.sum(label_scores[np.arange(n), labels], dtype=np.float64))
-        if likelihood > best_likelihood:
+        total_score = float(np.sum(label_scores[np.arange(n), labels], dtype=np.float64))
+        if total_score > best_score:
             best = labels, run
-            best_likelihood = likelihood
+            best_score = total_score
         if run.interrupted:
             break
     assert best is not None
@@ -293,21 +296,24 @@ _compiled_vote = QuickCompileJit(_vote, ())
 
 
 def _estimate_inverse_temperature(
-    scores: Float[np.ndarray, "pairs m"], answer_scores: Float[np.ndarray, " pairs"], items: int
+    scores: Float[np.ndarray, "pairs m"], answer_scores: Float[np.ndarray, " pairs"], item_count: int
 ) -> float:
-    """Find the factor β for which exp(β · score) is proportional to the probability of a pair's difference.
+    """Estimate the factor β that turns scores into log-likelihoods, so that probabilities are ∝ exp(β · score).
 
-    `scores` has a row for each pair and a column for each difference. `answer_scores` has each pair's score under the
-    answer's labels. β is chosen by bisection so that the expected score of a pair matches the answer's average score.
-    Both are measured from each pair's mean score.
+    `scores[k, d]` is the score of pair k if its two labels differ by d. `answer_scores[k]` is its score for the labels
+    that were found. Bisection finds the β at which a pair's expected score equals the average of the found scores. All
+    scores are measured from their pair's mean score.
     """
-    # Any labels can be chosen to give the pairs of a spanning tree their best scores, so these pairs are no evidence
-    # and their share is removed. The denominator adds one pair with the score of chance, which is 0.
     mean_scores = scores.mean(axis=1)
-    tree_pairs = items - 1
-    other_pairs = len(scores) - tree_pairs
-    tree_total = tree_pairs * np.mean(scores.max(axis=1) - mean_scores)
-    target_score = (np.sum(answer_scores - mean_scores) - tree_total) / (other_pairs + 1)
+
+    # Even for random data, the labels can give the best score to all pairs of a spanning tree. These pairs are no
+    # evidence, so the average leaves them out.
+    tree_pair_count = item_count - 1
+    other_pair_count = len(scores) - tree_pair_count
+    tree_total = tree_pair_count * np.mean(scores.max(axis=1) - mean_scores)
+
+    # One extra pair with the score 0 shrinks the average toward chance, and avoids a division by 0.
+    target_score = (np.sum(answer_scores - mean_scores) - tree_total) / (other_pair_count + 1)
 
     stride = max(len(scores) // _SAMPLED_PAIRS, 1)
     sampled_scores = (scores - mean_scores[:, None])[::stride]

@@ -56,10 +56,11 @@ class PairScores(eqx.Module):
 def make_score_operator(i: np.ndarray, j: np.ndarray, scores: np.ndarray, n: int) -> tuple[PairScores, float]:
     """Build the operator that multiplies by the score matrix of n items, from the scores of the pairs (i, j).
 
-    `scores[k, d]` is the score of pair k for the difference d of its labels. A Fourier transform over the differences
-    turns the score matrix into one Hermitian n × n matrix for each nonzero frequency. These are stored densely if many
-    pairs are known, and else by their entries. Return the operator, divided by its largest Fourier coefficient, and
-    that coefficient.
+    `scores[k, d]` is the score of pair k if its labels differ by d. The score matrix has a circulant block for each
+    pair, with the entry `scores[k, a − b]` for the labels a and b. A Fourier transform over the differences turns it
+    into one Hermitian n × n matrix for each nonzero frequency.
+
+    Return the operator divided by its largest Fourier coefficient, and that coefficient.
     """
     label_count = scores.shape[1]
 
@@ -69,22 +70,22 @@ def make_score_operator(i: np.ndarray, j: np.ndarray, scores: np.ndarray, n: int
     if scale == 0:
         raise InputError("differences", got="the same score for all differences", expected="scores that differ")
     spectra = (spectra / scale).astype(jax.dtypes.canonicalize_dtype(complex))
-    initial_factor = np.ones((), trees.real_dtype(spectra))
+    mu = np.ones((), trees.real_dtype(spectra))  # the operator multiplies by μ, which the solver sets later
 
-    # Each pair fills two entries, (i, j) and its conjugate (j, i).
+    # With many pairs, store the matrices densely. Each pair fills two entries, (i, j) and its conjugate (j, i).
     if 2 * len(i) >= _MIN_DENSE_FRACTION * n**2:
         matrices = np.zeros((len(spectra), n, n), spectra.dtype)
         matrices[:, i, j] = spectra
         matrices[:, j, i] = spectra.conj()
-        return PairScores(Rows(matrices), op=None, mu=initial_factor, labels=label_count), scale
+        return PairScores(spectra=Rows(matrices), op=None, mu=mu, labels=label_count), scale
 
-    # Sparse products are fastest with the entries sorted by rows.
+    # Otherwise store the nonzero values, with their positions as `op`. Products are fastest if they are sorted by rows.
     rows = np.concatenate([i, j])
     columns = np.concatenate([j, i])
     order = np.lexsort((columns, rows))
     values = np.concatenate([spectra, spectra.conj()], axis=1)[:, order]
     entries = Entries(rows[order], columns[order], (n, n))
-    return PairScores(jnp.asarray(values), op=entries, mu=initial_factor, labels=label_count), scale
+    return PairScores(spectra=jnp.asarray(values), op=entries, mu=mu, labels=label_count), scale
 
 
 def read_pair_scores(
@@ -96,8 +97,12 @@ def read_pair_scores(
 ) -> tuple[_Indices, _Indices, _Scores]:
     """Check the arguments of `joint_alignment`. Return each pair once, as i < j, with the score of each difference.
 
-    `differences` holds one observed difference for each pair, or else a row of scores. In the result, `scores[k, d]` is
-    the score of pair k for label[i] − label[j] = d, modulo the number of labels.
+    **Arguments:**
+    - `differences`: a vector with the observed difference of each pair, or a matrix with a row of scores for each pair.
+    - `labels`: the number m of possible labels.
+    - `noise`: the probability of each error 0, …, m − 1 in an observed difference.
+
+    In the result, `scores[k, d]` is the score of pair k for label[i] − label[j] = d, modulo m.
     """
     i = np.asarray(as_indices("first", first, _MAX_ITEMS))
     j = np.asarray(as_indices("second", second, _MAX_ITEMS))
@@ -110,14 +115,17 @@ def read_pair_scores(
         item = i[i == j][0]
         raise InputError("second", got=f"the pair ({item}, {item})", expected="two different items")
 
-    if differences.ndim == 2:
+    has_given_scores = differences.ndim == 2
+    if has_given_scores:
         scores = _read_scores(differences, labels, noise)
     else:
         scores = _score_differences(differences, labels, noise)
 
-    # The difference d of (i, j) is the difference −d of (j, i). Reversing a row and rolling it by 1 maps d to −d.
+    # Swapping the items of a pair negates its difference, so the score of d moves to −d modulo m.
     is_reversed = i > j
-    scores[is_reversed] = np.roll(scores[is_reversed, ::-1], 1, axis=1)
+    label_count = scores.shape[1]
+    negated_differences = -np.arange(label_count) % label_count
+    scores[is_reversed] = scores[is_reversed][:, negated_differences]
     return _drop_repeated_pairs(np.minimum(i, j), np.maximum(i, j), scores)
 
 

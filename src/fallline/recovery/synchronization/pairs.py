@@ -115,25 +115,28 @@ def read_pair_matrix(name: str, value: PyTree) -> Pairs:
     asymmetry = matrix - matrix.conj().T
     _check_hermitian(name, float(np.linalg.norm(asymmetry)), matrix)
     matrix -= asymmetry / 2
-    matrix.reshape(n, d, n, d)[np.arange(n), :, np.arange(n)] = 0
+    block_view = matrix.reshape(n, d, n, d)  # shares its memory with `matrix`
+    items = np.arange(n)
+    block_view[items, :, items, :] = 0
 
     # A block of zeros is a pair that was not measured.
-    known_blocks = int(np.count_nonzero(block_norms))
-    possible_blocks = n * (n - 1)
-    if known_blocks < possible_blocks:
+    known_block_count = int(np.count_nonzero(block_norms))
+    possible_block_count = n * (n - 1)
+    if known_block_count < possible_block_count:
         i, j = np.nonzero(block_norms)
         check_connected(name, i, j, n)
 
-    is_mostly_missing = 2 * known_blocks < possible_blocks
+    is_mostly_missing = 2 * known_block_count < possible_block_count
 
-    # `max_value` is the value tr(XᴴCX) if all pairs agree, and `vector_template` describes a vector that the matrix
-    # multiplies.
+    # The objective tr(XᴴCX) sums ⟨Cᵢⱼ, Xᵢ Xⱼᴴ⟩ over the blocks. Each term is at most √d ‖Cᵢⱼ‖, by Cauchy–Schwarz.
+    max_objective = math.sqrt(d) * float(np.sum(block_norms, dtype=np.float64)) / scale
+    column_of_x = jax.ShapeDtypeStruct((n, d, 1), matrix.dtype)  # the shape and dtype of one column of X
     return Pairs(
         matrix=PairMatrix(Rows(matrix)),
-        vector_template=jax.ShapeDtypeStruct((n, d, 1), matrix.dtype),
+        vector_template=column_of_x,
         scale=scale,
-        num_pairs=known_blocks // 2,
-        max_value=math.sqrt(d) * float(np.sum(block_norms, dtype=np.float64)) / scale,
+        num_pairs=known_block_count // 2,
+        max_value=max_objective,
         sparse=_to_hermitian_float64(scipy.sparse.csr_array(matrix)) if is_mostly_missing else None,
     )
 
@@ -159,38 +162,40 @@ def _read_blocks(name: str, value: npt.ArrayLike) -> tuple[np.ndarray, int, int]
     return blocks, n, d
 
 
-def _read_sparse_pairs(name: str, value: PyTree) -> Pairs:
-    """Check a SciPy sparse matrix of relative phases or signs, remove its diagonal, and scale its largest entry to 1.
+def _read_sparse_pairs(name: str, matrix: PyTree) -> Pairs:
+    """Check a SciPy sparse matrix C of relative phases or signs, remove its diagonal, and scale its largest entry to 1."""
+    is_square = len(matrix.shape) == 2 and matrix.shape[0] == matrix.shape[1]
+    if not is_square or matrix.shape[0] < 2:
+        raise InputError(name, got=f"a sparse matrix of shape {matrix.shape}", expected=_EXPECTED_PAIRS)
+    n = int(matrix.shape[0])
 
-    In the result, `num_pairs` is the number of measured pairs, and `max_value` the sum of the scaled moduli.
-    `vector_template` describes a vector that the matrix multiplies. `sparse` is a float64 copy on the host, kept only
-    if most pairs are missing.
-    """
-    is_square = len(value.shape) == 2 and value.shape[0] == value.shape[1]
-    if not is_square or value.shape[0] < 2:
-        raise InputError(name, got=f"a sparse matrix of shape {value.shape}", expected=_EXPECTED_PAIRS)
-    n = int(value.shape[0])
-
-    entries = value.tocsr().tocoo()  # the conversion adds up repeated entries
+    entries = matrix.tocsr().tocoo()  # the conversion adds up repeated entries
     is_pair = (entries.row != entries.col) & (entries.data != 0)
     i = entries.row[is_pair]
     j = entries.col[is_pair]
     check_connected(name, i, j, n)
 
-    values = np.asarray(as_floats(name, entries.data[is_pair], _EXPECTED_PAIRS, allows_complex=True))
-    scale = float(np.max(np.abs(values)))
-    _check_hermitian(name, float(abs(value - value.conj().T).max()) / scale, values)
+    pair_values = np.asarray(as_floats(name, entries.data[is_pair], _EXPECTED_PAIRS, allows_complex=True))
+    scale = float(np.max(np.abs(pair_values)))
+    asymmetry = abs(matrix - matrix.conj().T)
+    relative_asymmetry = float(asymmetry.max()) / scale
+    _check_hermitian(name, relative_asymmetry, pair_values)
 
+    # If most pairs are missing, keep a sparse float64 copy on the host too.
     sparse = None
     is_mostly_missing = 2 * len(i) < n * (n - 1)
     if is_mostly_missing:
-        sparse = _to_hermitian_float64(scipy.sparse.csr_array((values / scale, (i, j)), (n, n)))
+        sparse = _to_hermitian_float64(scipy.sparse.csr_array((pair_values / scale, (i, j)), (n, n)))
+
+    # The objective xᴴCx is largest if all pairs agree with the unknown vector x. It is then Σ |Cᵢⱼ|.
+    max_objective = float(np.sum(np.abs(pair_values), dtype=np.float64)) / scale
+    shape_and_dtype_of_x = jax.ShapeDtypeStruct((n, 1, 1), pair_values.dtype)
     return Pairs(
-        matrix=PairMatrix(Entries(i, j, (n, n)), jnp.asarray(values / scale)),
-        vector_template=jax.ShapeDtypeStruct((n, 1, 1), values.dtype),
+        matrix=PairMatrix(Entries(i, j, (n, n)), jnp.asarray(pair_values / scale)),
+        vector_template=shape_and_dtype_of_x,
         scale=scale,
         num_pairs=len(i) // 2,
-        max_value=float(np.sum(np.abs(values), dtype=np.float64)) / scale,
+        max_value=max_objective,
         sparse=sparse,
     )
 

@@ -137,12 +137,14 @@ def phase_synchronization(
     - `pairs`: C, Hermitian, of shape (n, n) with Cᵢⱼ ≈ xᵢ x̄ⱼ, or (n, n, d, d) with blocks Cᵢⱼ ≈ Xᵢ Xⱼᵀ; 0 for a pair
       that was not measured. Larger entries weigh more. Also a `scipy.sparse` matrix of shape (n, n).
     - `group`: one of `GROUPS`; by default phases for a complex matrix, signs for a real one, rotations for blocks.
-    - `x0`: `"spectral"` or `"random"`, for the paper's power method. `"auto"` is the first, unless few pairs join the
-      items by long paths and no `shift` is given: then start, steps and proof use the connection Laplacian.
-    - `shift`: α, at least 0, in the units of C; by default 0, and −λ_min(C) after half of the steps.
+    - `x0`: `"spectral"` or `"random"`, the start of the paper's power method. `"auto"` usually means `"spectral"`. But
+      the power method is slow if few pairs join the items by long paths. Unless a `shift` is given, `"auto"` then uses
+      the connection Laplacian for the start, the steps and the proof of optimality.
+    - `shift`: the α ≥ 0 of the power method's step x ← project((C + αI) x), in the units of C. By default it is 0, and
+      −λ_min(C) after half of the steps.
     - `tolerance`: the run ends when a step is at most this times √n (at least 8 machine epsilons).
     - `steps`: the maximum number of steps.
-    - `key`: a JAX PRNG key or an integer seed, for the initial point and the proof.
+    - `key`: a JAX PRNG key or an integer seed, for the initial point and the randomized proof of optimality.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
     **Returns:** a `Synchronized`: `x`, `agreement`, `noise`, `value`, `gap`, `dual`, `status`.
@@ -164,7 +166,8 @@ def phase_synchronization(
     """
     check_options(options, WatchOptions)
     measurements = read_pair_matrix("pairs", pairs)
-    group = _choose_group(measurements.vector_template, group)
+    column_of_x = measurements.vector_template  # the shape (n, d, 1) and the dtype of one column of the unknowns
+    group = _choose_group(column_of_x, group)
     check_choice("x0", x0, ("auto", "spectral", "random"))
     if shift is not None:
         check_nonnegative("shift", shift)
@@ -180,17 +183,22 @@ def phase_synchronization(
     if sparse is None or x0 != "auto" or shift is not None:
         return _make_result(measurements, group, run_power_method())
 
-    # There are n items with d × d blocks. A small bandwidth shows long paths, on which the power method is slow.
-    n, d, _ = measurements.vector_template.shape
+    # There are n items with d × d blocks.
+    n, d, _ = column_of_x.shape
+
+    def run_laplacian_method() -> Estimate:
+        return synchronize(sparse, d, group, tolerance, steps, rng)
+
+    # A small bandwidth shows long paths, on which the power method is slow.
     matrix_bandwidth = bandwidth(sparse)
     has_long_paths = matrix_bandwidth <= min(_MAX_RELATIVE_BANDWIDTH * n * d, _MAX_BANDWIDTH)
     if has_long_paths:
-        return _make_result(measurements, group, synchronize(sparse, d, group, tolerance, steps, rng))
+        return _make_result(measurements, group, run_laplacian_method())
 
     # Hubs and uneven weights hide long paths from the bandwidth, so the Laplacian is still tried after a failure.
     estimate = run_power_method()
     if not estimate.is_proved and not current_stop_reason() and matrix_bandwidth <= _MAX_BANDWIDTH:
-        second_estimate = synchronize(sparse, d, group, tolerance, steps, rng)
+        second_estimate = run_laplacian_method()
         if second_estimate.is_proved or second_estimate.value > estimate.value:
             estimate = second_estimate
     return _make_result(measurements, group, estimate)
@@ -199,13 +207,11 @@ def phase_synchronization(
 def _make_result(pairs: Pairs, group: str, estimate: Estimate) -> Synchronized:
     """Express an estimate relative to the first item and in the user's units, with its gap, noise level and status.
 
-    The estimate is for the matrix divided by `pairs.scale`. It has n blocks of d × d, and `estimate.dual` is a lower
-    bound on the least eigenvalue of the dual matrix.
+    The estimate has n blocks of d × d, and is for the matrix divided by `pairs.scale`.
     """
-    n, d, _ = pairs.vector_template.shape
-    dtype = (
-        np.result_type(pairs.vector_template.dtype, np.complex64) if group == "phases" else pairs.vector_template.dtype
-    )
+    column_of_x = pairs.vector_template  # the shape and dtype of one column of the unknowns
+    n, d, _ = column_of_x.shape
+    dtype = np.result_type(column_of_x.dtype, np.complex64) if group == "phases" else column_of_x.dtype
 
     # The elements are determined up to a common factor, which is chosen to make the first one the identity.
     relative_elements = (estimate.x @ estimate.x[0].conj().T).astype(dtype)
@@ -214,15 +220,17 @@ def _make_result(pairs: Pairs, group: str, estimate: Estimate) -> Synchronized:
     agreement = estimate.value / pairs.max_value
     noise = _estimate_noise(agreement, pairs.num_pairs, n)
 
-    # By duality, no other answer has a value that is higher by more than this.
-    max_improvement = n * d * max(0.0, -estimate.dual)
+    # A lower bound on the least eigenvalue of the dual matrix limits how much any other answer can raise the value.
+    eigenvalue_bound = estimate.dual
+    max_improvement = n * d * max(0.0, -eigenvalue_bound)
+    relative_gap = max_improvement / estimate.value if estimate.value > 0 else math.inf
     return Synchronized(
         x=relative_elements[:, 0, 0] if d == 1 else relative_elements,
         agreement=agreement,
         noise=noise,
         value=pairs.scale * estimate.value,
-        gap=max_improvement / estimate.value if estimate.value > 0 else math.inf,
-        dual=pairs.scale * estimate.dual,
+        gap=relative_gap,
+        dual=pairs.scale * eigenvalue_bound,
         status=_judge_estimate(estimate, noise),
     )
 

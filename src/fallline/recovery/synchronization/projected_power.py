@@ -174,8 +174,9 @@ def run_power_iteration(
     """Iterate x ← project(product(x) + shift · x) until x settles, for at most `steps` steps.
 
     Under a JAX transformation this is one compiled loop. Otherwise it runs in compiled chunks of steps, between which
-    the host can report progress and be interrupted. A run's `values` are the pair of the objective xᴴ product(x) at its
-    start and at its current point.
+    the host can report progress and be interrupted.
+
+    The result's field `values` has two numbers: the objective xᴴ product(x) at the start, and at the end.
     """
     dtype = trees.real_dtype(x0)
     shift_array = np.asarray(shift, dtype)
@@ -189,13 +190,24 @@ def run_power_iteration(
         """Continue the run up to the step `limit`, and keep its step count and its initial value."""
         steps_taken = int(previous.steps)
         chunk = _run(product, project, previous.x, shift_array, tolerance_array, np.int32(limit - steps_taken))
-        first_chunk = previous if steps_taken else chunk
-        values = np.array([np.asarray(first_chunk.values)[0], np.asarray(chunk.values)[1]])
+        chunk_start_value, end_value = np.asarray(chunk.values)
+        previous_start_value, _ = np.asarray(previous.values)
+        start_value = chunk_start_value if steps_taken == 0 else previous_start_value
+        values = np.array([start_value, end_value])
         return dataclasses.replace(chunk, steps=np.int32(steps_taken + int(chunk.steps)), values=values)
 
-    # Before the first step: the point x0, no steps, an infinite change, and not settled.
-    unknown_values = np.full(2, np.nan)
-    start = PowerRun(*jax.device_put((x0, np.int32(0), np.full_like(shift_array, np.inf), np.False_, unknown_values)))
+    def compute_metrics(run: PowerRun) -> dict[str, float]:
+        _, end_value = np.asarray(run.values)
+        return {"value": float(end_value), "change": float(run.change)}
+
+    initial_fields = {
+        "x": x0,
+        "steps": np.int32(0),
+        "change": np.full_like(shift_array, np.inf),
+        "settled": np.False_,
+        "values": np.full(2, np.nan),  # not known yet
+    }
+    start = PowerRun(**jax.device_put(initial_fields))
     loop = _host_loop.run_host_loop(
         "projected_power",
         start,
@@ -204,7 +216,7 @@ def run_power_iteration(
         chunk=_STEPS_PER_CHUNK,
         count=lambda run: int(run.steps),
         is_done=lambda run: bool(run.settled) or math.isnan(run.change),
-        compute_metrics=lambda run: {"value": float(np.asarray(run.values)[1]), "change": float(run.change)},
+        compute_metrics=compute_metrics,
         get_point=lambda run: run.x,
     )
 
