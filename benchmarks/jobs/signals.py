@@ -157,7 +157,7 @@ def deblurring_job(method, scene, width, noise):
 
     def blur_of(side, xp):
         gains = np.fft.rfft2(np.roll(np.pad(spread, (0, side - 15)), (-7, -7), (0, 1))).real
-        return lambda image: xp.fft.irfft2(gains * xp.fft.rfft2(image))
+        return lambda image: xp.fft.irfft2(gains * xp.fft.rfft2(image), (side, side))
 
     def measured(image):
         return blur_of(image.shape[-1], np)(image) + noise * draw.normal(size=image.shape)
