@@ -29,6 +29,8 @@ PEER = 1
 # Loading the data and computing the error count toward the time that a process may live, but not toward its limit.
 _WALL_TIME_FACTOR = 5
 
+_MIN_SECONDS = 0.001  # the resolution of the process's clock while its timer runs
+
 
 class Measurement(NamedTuple):
     """One call. `seconds` are CPU seconds, and `megabytes` is the peak of the process. NaN stands for no answer."""
@@ -88,7 +90,7 @@ def _measure_here(
         signal.setitimer(signal.ITIMER_PROF, max_seconds)  # ends the process, also inside compiled code
         start = time.process_time()
         answer = jax.block_until_ready(calls[side]())
-        seconds = time.process_time() - start
+        seconds = max(time.process_time() - start, _MIN_SECONDS)
         signal.setitimer(signal.ITIMER_PROF, 0)
 
         megabytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024

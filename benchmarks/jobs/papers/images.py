@@ -63,14 +63,14 @@ def motorcycle():
     return transform.resize(color.rgb2gray(data.stereo_motorcycle()[0]), (FRAME_SIDE, FRAME_SIDE))
 
 
-def land_cover_job(seed, copies=1):
+def land_cover_job(seed, side=145):
     """Random pixels of Indian Pines have labels, at most half of a class. The other surveyed pixels are the test.
 
-    Further `copies` of the scene lie below it without labels, and serve to measure time and memory only.
+    A smaller `side` takes a corner of the scene, to measure growth.
     """
     survey = np.load(package_folder("tensorly") / "datasets/data/Indian_pines_gt.npy").astype(int)
-    image = np.tile(np.float32(indian_pines()).reshape(*survey.shape, -1), (copies, 1, 1))
-    survey = np.pad(survey, ((0, len(image) - len(survey)), (0, 0)))
+    image = np.float32(indian_pines()).reshape(*survey.shape, -1)[:side, :side]
+    survey = survey[:side, :side]
 
     generator = np.random.default_rng(seed)
     is_known = np.zeros(survey.shape, bool)
@@ -149,8 +149,9 @@ compare(
     "an SVM on local means",
     development=("Indian Pines", lambda: land_cover_job(seed=0)),
     # No second surveyed scene is at hand.
-    new=("other labels of Indian Pines, which served the development too", lambda scale: land_cover_job(1, scale)),
+    new=("other labels of Indian Pines, which served the development too", lambda _scale: land_cover_job(seed=1)),
     size="pixels",
+    scaled=lambda scale: land_cover_job(seed=1, side=round(145 * (scale / 10) ** 0.5)),
     test_size=7943,  # the surveyed pixels without a label
     imports="scipy.ndimage sklearn.svm",
 )
@@ -162,4 +163,5 @@ compare(
     development=("sandals of Fashion-MNIST", lambda: one_class_job(*fashion(10_000), label=5)),
     new=("letters B of notMNIST", lambda scale: one_class_job(*not_mnist(10_000), label=1, restored=RESTORED * scale)),
     size="restored images",
+    scaled=lambda scale: one_class_job(*not_mnist(10_000), label=1, restored=RESTORED * scale // 10),
 )
