@@ -106,26 +106,37 @@ class Encoding(NamedTuple):
 def choose_encoding(codec: Codec, size: int) -> Encoding:
     """Choose how CO2 encodes a model difference of `size` entries, given the user's codec.
 
-    A `TopK` codec is replaced by `GroupMaxima` if that gives a shorter message. `GroupMaxima` splits the entries into
-    about k groups, and sends the largest entry of each group.
-
-    Return the codec to use, the gain by which a worker multiplies its difference before encoding, and the weight of the
-    mean message.
+    A worker sends encode(gain · difference), and all workers add mean_weight · (mean of the decoded messages) to their
+    models. Return the codec to use, the gain and the mean weight.
     """
     if type(codec) is TopK:
-        k = codec.count(size)
-        group_size = round(size / k)
-        group_count = -(-size // group_size)  # This division rounds up.
-        layout = GroupLayout(rows=group_size, columns=group_count)
-        words_of_groups = layout.code_words + layout.rows
-        words_of_top_k = 2 * k  # `TopK` sends k indices and k values.
-        if group_size >= _MIN_GROUP_SIZE and words_of_groups < words_of_top_k:
+        layout = _find_compact_layout(codec.count(size), size)
+        if layout is not None:
+            # Both factors are above 1. A rarely sent entry usually keeps drifting one way, which the gain anticipates.
+            # The mean bears a longer step since the workers' noise partly cancels in it.
             return Encoding(GroupMaxima(layout), gain=_OVERSHOOTING_GAIN, mean_weight=_SPARSE_MEAN_WEIGHT)
 
-    # For a codec with the relative variance ω, a message with the gain λ multiplies the squared difference by
-    # (1 − λ)² + λ²ω. This factor is smallest at λ = 1 / (1 + ω).
+    # A message takes effect a round late, so the gain is damped to keep the run stable. A noisy codec needs a still
+    # smaller gain λ. For the codec's relative variance ω, the expected squared error of a message is
+    #     ((1 − λ)² + λ²ω) ‖difference‖²,
+    # which is smallest at λ = 1 / (1 + ω).
     gain = min(_DAMPED_GAIN, 1 / (1 + _relative_variance(codec, size)))
     return Encoding(codec, gain=gain, mean_weight=1.0)
+
+
+def _find_compact_layout(k: int, size: int) -> GroupLayout | None:
+    """Divide `size` entries into about k groups, so that sending the largest entry of each group can replace top-k.
+
+    Return None if the groups would be too small, or if their message would not be shorter than that of top-k.
+    """
+    group_size = round(size / k)
+    group_count = -(-size // group_size)  # This division rounds up.
+    layout = GroupLayout(rows=group_size, columns=group_count)
+
+    # Compare the lengths of the messages, in words of 32 bits.
+    grouped_length = layout.code_words + layout.rows  # the packed positions and signs, and a magnitude for each row
+    top_k_length = 2 * k  # k indices and k values
+    return layout if group_size >= _MIN_GROUP_SIZE and grouped_length < top_k_length else None
 
 
 def _relative_variance(codec: Codec, size: int) -> float:

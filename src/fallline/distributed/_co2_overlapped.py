@@ -51,26 +51,38 @@ class OverlappedRun:
     def run(self, rounds: int, checkpoint: Checkpoint | str | Path | None) -> PyTree:
         """Take rounds until `rounds` are done, resuming from the checkpoint if it has a state. Return the final model.
 
-        `HostLoop` repeats a round and serves the callbacks, the progress display, the time limit and the checkpoints.
-        The second thread exchanges the workers' changes while this one computes.
+        A second thread exchanges the workers' changes while this thread computes. `HostLoop` repeats the rounds, calls
+        the user's callbacks, shows the progress and watches the time limit.
         """
-        hosts = ProcessTeam((self._problem, self._setup.x))
-        with ThreadPoolExecutor(1) as thread, HostLoop("co2", rounds, self._make_callback_view, hosts=hosts) as loop:
-            # `keeper` is the writer of checkpoints, or None. Its `run_header` is the header that identifies this run.
-            keeper = loop.enable_checkpoints(
-                self._checkpoint_header, lambda: loop.write(self._rounds_taken, self._state)
-            )
-            if keeper is not None and checkpoint is not None:
-                self._state = _resume(Checkpoint.of(checkpoint), keeper.run_header, self._state, self._setup.steps)
 
-            loop.run(lambda: self._take_round(thread), lambda: self._rounds_taken < rounds)
+        def has_rounds_left() -> bool:
+            return self._rounds_taken < rounds
+
+        processes = ProcessTeam((self._problem, self._setup.x))  # all processes that hold a part of these arrays
+        with (
+            ThreadPoolExecutor(1) as thread,
+            HostLoop("co2", rounds, self._make_callback_view, hosts=processes) as loop,
+        ):
+            self._set_up_checkpoints(loop, checkpoint)
+            loop.run(lambda: self._take_round(thread), has_rounds_left)
             loop.report_final_progress()
             if loop.stop_reason:
                 warn_user(f"co2_overlapped was stopped after {self._rounds_taken} of {rounds} rounds")
 
             # The changes of the last round have not been sent yet.
-            self._advance(self._state, self._solver.last_exchange(self._problem, self._state))
+            last_mean_change = self._solver.last_exchange(self._problem, self._state)
+            self._advance(self._state, last_mean_change)
         return self._export_model()
+
+    def _set_up_checkpoints(self, loop: HostLoop, checkpoint: Checkpoint | str | Path | None) -> None:
+        """Let the loop save the state in checkpoints, and restore the state of the latest checkpoint if there is one."""
+
+        def save_state() -> None:
+            loop.write(self._rounds_taken, self._state)
+
+        manager = loop.enable_checkpoints(self._checkpoint_header, save_state)
+        if manager is not None and checkpoint is not None:
+            self._state = _resume(Checkpoint.of(checkpoint), manager.run_header, self._state, rounds=self._setup.steps)
 
     def _take_round(self, thread: Executor) -> None:
         """Take the local steps of a round, while `thread` exchanges the changes of the round before."""
@@ -123,21 +135,27 @@ def _warn_of_column_scales(problem: Sharded, dtype: DTypeLike) -> None:
 
     Only the rows on the first device of this process are examined. `dtype` is the precision of the run.
     """
-    # Collect the data with one example in each row. A federation of clients has them so in `rows`; in any other
-    # problem, the leading axes (workers, examples) must be merged.
-    has_pooled_rows = hasattr(problem, "rows")
+    floating_arrays = [np.asarray(array) for array in _get_local_examples(problem) if trees.is_floating(array)]
+
+    # Each cause is a sentence about columns that may spoil the training. The arrays need no conversion.
+    incurable_causes, scaling_causes = causes_in(parts=[floating_arrays], convert=lambda parts: parts, dtype=dtype)
+    for cause in incurable_causes:
+        warn_user(f"data: {cause}")
+    for cause in scaling_causes:
+        warn_user(f"data: {cause}: standardize the columns, or use `train`")
+
+
+def _get_local_examples(problem: Sharded) -> list[PyTree]:
+    """Return the data arrays on the first device of this process, with one example in each row."""
+    # The subclass `Clients` stores its examples in that form, as `rows`. It cannot be imported in this package.
+    is_clients_problem = hasattr(problem, "rows")
     leaves = jax.tree.leaves(getattr(problem, "rows", problem.data))
     arrays = [leaf.addressable_data(0) if isinstance(leaf, jax.Array) else leaf for leaf in leaves]
-    if not has_pooled_rows:
-        arrays = [array.reshape(-1, *array.shape[2:]) for array in map(np.asarray, arrays) if array.ndim > 1]
-    floating_arrays = [np.asarray(array) for array in arrays if trees.is_floating(array)]
+    if is_clients_problem:
+        return arrays
 
-    # `causes_in` takes a list of parts of the data, here a single one, and a conversion, which is not needed here.
-    causes = causes_in([floating_arrays], lambda parts: parts, dtype)
-    for cause in causes.lasting:  # these would remain after standardizing
-        warn_user(f"data: {cause}")
-    for cause in causes.of_units:
-        warn_user(f"data: {cause}: standardize the columns, or use `train`")
+    # Merge the leading axes (workers, examples).
+    return [array.reshape(-1, *array.shape[2:]) for array in map(np.asarray, arrays) if array.ndim > 1]
 
 
 def _tune_solver(setup: RunSetup, checkpoint: Checkpoint | str | Path | None) -> Solver:
@@ -150,14 +168,20 @@ def _tune_solver(setup: RunSetup, checkpoint: Checkpoint | str | Path | None) ->
     has_sharded_arrays = any(map(is_sharded, jax.tree.leaves((setup.problem, setup.x))))
     if jax.process_count() > 1 or has_sharded_arrays:  # the trials run only on one device
         return solver
-    tuned = solver.tuned(setup.problem, setup.x)
-    if not isinstance(tuned, Tuned):  # the model is too small to need trials
+
+    # This call runs the trials, and wraps the solver in a `Tuned` object. A small model needs no trials or wrapper.
+    wrapper = solver.tuned(setup.problem, setup.x)
+    if not isinstance(wrapper, Tuned):
         return solver
 
     stored_step_size = _read_step_size(checkpoint)
     if stored_step_size is None:
-        return tuned.tuning.solver(solver)  # a copy with the step size of the trials
-    return numbers_as_arrays(solver.with_step_size(stored_step_size), trees.real_dtype(setup.x))
+        apply_trial_step_size = wrapper.tuning.solver
+        return apply_trial_step_size(solver)
+
+    # A run holds the solver's numbers as arrays in the model's precision, so the stored number is converted too.
+    resumed_solver = solver.with_step_size(stored_step_size)
+    return numbers_as_arrays(resumed_solver, trees.real_dtype(setup.x))
 
 
 def _read_step_size(checkpoint: Checkpoint | str | Path | None) -> float | None:

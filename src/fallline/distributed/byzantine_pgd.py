@@ -129,39 +129,60 @@ class ByzantinePGD(Solver):
     def step(self, problem: Problem, state: EscapeState, *, key: Array | None) -> EscapeState:
         """Aggregate the workers' gradients; then descend, perturb a possible minimum, or accept that minimum.
 
-        A point with a small aggregate becomes the `candidate`. An attempt to escape from it starts at a random point
-        nearby, the `anchor`, and descends from there. It succeeds when the iterate is `distance` away from the anchor,
-        and fails after `patience` steps, which `age` counts. After `attempts` failures the run ends at the candidate.
+        A point with a small gradient becomes the `candidate` for a minimum. The method then tries to escape from it, by
+        descending from random points nearby. If all attempts fail, the run ends at the candidate.
         """
         assert key is not None
         round_key, perturbation_key = jax.random.split(key)
-        round_state = self.round.step(problem, dataclasses.replace(state.round, x=state.x), key=round_key)
-        gradient_norm = trees.norm(round_state.x)  # the round's "model" is the aggregate of the gradients
+        state = self._aggregate_gradients(problem, state, round_key)
+        state, begins_escape, should_perturb, is_minimum = self._update_escape_status(state)
+        should_descend = ~should_perturb & ~is_minimum
 
-        # Decide what to do. `state.attempt` is the number of the current attempt, or 0 if none is under way.
-        has_escaped = trees.norm(jax.tree.map(jnp.subtract, state.x, state.anchor)) >= self.distance
-        is_escaping = (state.attempt > 0) & ~has_escaped
-        begins_escape = ~is_escaping & (gradient_norm <= self.gradient_threshold)
-        has_attempt_failed = is_escaping & (state.age >= self.patience)
-        is_minimum = has_attempt_failed & (state.attempt >= self.attempts)
-        perturbs = begins_escape | (has_attempt_failed & ~is_minimum)
+        apply_if = in_place  # `apply_if(condition, change, state)` changes the state only if the condition holds.
+        state = apply_if(begins_escape, lambda state: dataclasses.replace(state, candidate=state.x), state)
+        state = apply_if(should_perturb, lambda state: self._perturb(state, perturbation_key), state)
+        state = apply_if(should_descend, self._descend, state)
+        return apply_if(is_minimum, lambda state: dataclasses.replace(state, x=state.candidate), state)
 
-        state = dataclasses.replace(
+    def _aggregate_gradients(self, problem: Problem, state: EscapeState, key: Array) -> EscapeState:
+        """Run one round of communication at `state.x`, and store the robust aggregate of the workers' gradients.
+
+        The inner solver `self.round` reads the point from the field `x` of its state, and writes the aggregate there.
+        """
+        round_at_point = dataclasses.replace(state.round, x=state.x)
+        finished_round = self.round.step(problem, round_at_point, key=key)
+        aggregate = finished_round.x
+        return dataclasses.replace(
             state,
-            round=round_state,
-            batch_value=round_state.batch_value,
-            calls=round_state.calls,
-            aggregate_norm=gradient_norm,
-            attempt=jnp.where(is_escaping, state.attempt + perturbs, begins_escape.astype(jnp.int32)),
-            age=state.age + 1,
-            done=is_minimum,
+            round=finished_round,
+            batch_value=finished_round.batch_value,
+            calls=finished_round.calls,
+            aggregate_norm=trees.norm(aggregate),
         )
 
-        # `in_place(condition, change, state)` applies the change only if the condition holds.
-        state = in_place(begins_escape, lambda state: dataclasses.replace(state, candidate=state.x), state)
-        state = in_place(perturbs, lambda state: self._perturb(state, perturbation_key), state)
-        state = in_place(~perturbs & ~is_minimum, self._descend, state)
-        return in_place(is_minimum, lambda state: dataclasses.replace(state, x=state.candidate), state)
+    def _update_escape_status(self, state: EscapeState) -> tuple[EscapeState, Array, Array, Array]:
+        """Decide how the escape from a possible minimum goes on, and advance its counters.
+
+        An attempt to escape starts at the point `anchor`. It succeeds when the iterate is `distance` away from there,
+        and fails after `patience` steps, which `age` counts. `state.attempt` is the number of the attempt, or 0 if none
+        is under way.
+
+        Return the state and three flags: whether a new escape begins, whether an attempt begins, and whether the last
+        allowed attempt has failed.
+        """
+        max_attempts = self.attempts
+        has_escaped = trees.norm(jax.tree.map(jnp.subtract, state.x, state.anchor)) >= self.distance
+        is_escaping = (state.attempt > 0) & ~has_escaped
+        begins_escape = ~is_escaping & (state.aggregate_norm <= self.gradient_threshold)
+
+        has_attempt_failed = is_escaping & (state.age >= self.patience)
+        is_minimum = has_attempt_failed & (state.attempt >= max_attempts)
+        begins_attempt = begins_escape | (has_attempt_failed & ~is_minimum)
+
+        # Within an escape, a new attempt raises the number by 1. Outside, the number is 1 if an escape begins, else 0.
+        attempt = jnp.where(is_escaping, state.attempt + begins_attempt, begins_escape.astype(jnp.int32))
+        new_state = dataclasses.replace(state, attempt=attempt, age=state.age + 1, done=is_minimum)
+        return new_state, begins_escape, begins_attempt, is_minimum
 
     def _descend(self, state: EscapeState) -> EscapeState:
         """Take a step along the aggregate of the last round."""

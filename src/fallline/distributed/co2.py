@@ -91,6 +91,43 @@ from .sharded import Sharded
 __all__ = ["CO2", "co2", "co2_overlapped"]
 
 
+class _RoundInputs(NamedTuple):
+    """What all workers need for the local steps of a round."""
+
+    x: PyTree  # the common model
+    step_size: PyTree
+    steps: int
+    key: Array | None
+
+
+def _map_over_workers(
+    problem: Sharded,
+    train_worker: Callable[[Array, PyTree, PyTree, PyTree, PyTree], tuple[PyTree, PyTree]],
+    worker_inputs: PyTree,
+    optimizer_states: PyTree,
+    shared: PyTree,
+) -> tuple[PyTree, PyTree]:
+    """Call `train_worker(number, data, worker_input, optimizer_state, shared)` for each worker, on its own device.
+
+    `worker_inputs` and `optimizer_states` have a row for each worker. Each call returns a result and a new optimizer
+    state. Return both of these, stacked by worker.
+    """
+    workers = problem.workers
+
+    def train_one(row: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
+        number, data, worker_input = row
+        return train_worker(number, data, worker_input, optimizer_state, shared)
+
+    def train_on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, None]:
+        local_data, local_optimizer_states, local_inputs = local
+        rows = workers.local_worker_ids(), local_data, local_inputs
+        return workers.map_with_memory(train_one, rows, local_optimizer_states, shared), None
+
+    stacked = problem.data, optimizer_states, worker_inputs
+    results_and_states, _ = workers.run_on_devices(train_on_device)(stacked, shared)
+    return results_and_states
+
+
 class _DefaultPenalty(str):
     """The default penalty, which can be told from the same word given by the user."""
 
@@ -190,41 +227,49 @@ class CO2(Method):
 
             change = (start − end) / step size.
         """
-        workers = problem.workers
-
-        def train_worker(worker: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
-            """Return one worker's change and its new optimizer state."""
-            number, data, last_change = worker
-            x, step_size, steps, key, lookahead_inputs = shared
-            start = x
-            if self.lookahead and self.overlap:
-                # The last mean change has not arrived yet. The worker predicts the outer step from its own last change.
-                solver, outer_state, last_step_size = lookahead_inputs
-                expected_move, _ = solver._outer_step(outer_state, last_change, last_step_size)
-                start = trees.unflatten(trees.flatten(x) - expected_move, x)
-
-            gradient = _local_gradient(problem, data, key, first_draw=number * steps)
-            optimizer = self.optimizer(step_size)
-            end, new_optimizer_state, loss = run_optimizer_steps(gradient, start, optimizer, steps, optimizer_state)
-            displacement = trees.flatten(start) - trees.flatten(end)
-            change = displacement / jnp.where(step_size > 0, step_size, 1)  # A schedule may reach zero.
-            return _mark_failure(change, loss), new_optimizer_state  # The change is NaN if the loss is not finite.
-
-        def train_on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, None]:
-            """Train the workers of one device. `local` has a row for each of them, and `shared` is common to all."""
-            data, optimizer_states, last_changes = local
-            worker_inputs = workers.local_worker_ids(), data, last_changes
-            return workers.map_with_memory(train_worker, worker_inputs, optimizer_states, shared), None
-
         last_step_size = evaluate_schedule(self.step_size, jnp.maximum(state.rounds - 1, 0))
         solver_without_schedule = dataclasses.replace(self, step_size=None)  # The devices can receive only arrays.
-        lookahead_inputs = solver_without_schedule, state.outer, last_step_size
-        local = problem.data, state.inner, state.pending
-        shared = state.x, evaluate_schedule(self.step_size, state.rounds), self.local_steps, key, lookahead_inputs
-        (changes, optimizer_states), _ = workers.run_on_devices(train_on_device)(local, shared)
+        step_size = evaluate_schedule(self.step_size, state.rounds)
+        inputs = _RoundInputs(x=state.x, step_size=step_size, steps=self.local_steps, key=key)
+        shared = inputs, solver_without_schedule, state.outer, last_step_size
 
+        def train_worker(
+            number: Array, data: PyTree, last_change: Array, optimizer_state: PyTree, shared: PyTree
+        ) -> tuple[Array, PyTree]:
+            """Return one worker's change and its new optimizer state."""
+            inputs, solver, outer_state, last_step_size = shared
+            start = inputs.x
+            if self.lookahead and self.overlap:
+                # The last mean change has not arrived yet. The worker predicts the outer step from its own last change.
+                expected_move, _ = solver._outer_step(outer_state, last_change, last_step_size)
+                start = trees.unflatten(trees.flatten(inputs.x) - expected_move, inputs.x)
+
+            end, new_optimizer_state, loss = self._take_local_steps(
+                problem, number, data, start, optimizer_state, inputs
+            )
+            displacement = trees.flatten(start) - trees.flatten(end)
+            change = displacement / jnp.where(inputs.step_size > 0, inputs.step_size, 1)  # A schedule may reach zero.
+            return _mark_failure(change, loss), new_optimizer_state  # The change is NaN if the loss is not finite.
+
+        changes, optimizer_states = _map_over_workers(problem, train_worker, state.pending, state.inner, shared)
         calls = state.calls + self._calls_per_round(problem)
         return dataclasses.replace(state, calls=calls, rounds=state.rounds + 1, pending=changes, inner=optimizer_states)
+
+    def _take_local_steps(
+        self,
+        problem: Sharded,
+        number: Array,
+        data: PyTree,
+        start: PyTree,
+        optimizer_state: PyTree,
+        inputs: _RoundInputs,
+    ) -> tuple[PyTree, PyTree, Array]:
+        """Take the local steps of the worker `number`. Return its last model, its optimizer state and its loss."""
+        # The batches of all workers in a round are numbered consecutively, so that each batch has its own random key.
+        first_batch_number = number * inputs.steps
+        gradient = _local_gradient(problem, data, inputs.key, first_draw=first_batch_number)
+        optimizer = self.optimizer(inputs.step_size)
+        return run_optimizer_steps(gradient, start, optimizer, inputs.steps, optimizer_state)
 
     def _calls_per_round(self, problem: Sharded) -> Calls:
         oracle = "minibatch" if problem.random else "gradient"
@@ -321,48 +366,52 @@ class CompressedCO2(CO2):
     def compute(self, problem: Sharded, state: _CodecState, key: Array | None) -> _CodecState:  # type: ignore[override]
         """Let every worker take the local steps of a round and encode its next message.
 
-        A worker's model is the common model x plus the worker's row of `state.pending`, which is its offset. After the
-        worker has trained this model, it computes
+        A worker's model is the common model x plus an offset. After the worker has trained this model, it computes
 
             new offset = trained model − x − decode(last message),
             new message = encode(gain · new offset).
 
-        The mean of the last messages is still in transit. That mean will be added to x and to the worker's model alike,
-        so it does not affect the offset.
+        The gain is a constant factor that suits the codec. The mean of the last messages is still in transit. That mean
+        will be added to x and to the worker's model alike, so it does not affect the offset.
         """
-        workers = problem.workers
-        size = state.pending.shape[1]
+        offsets = state.pending
+        _, size = offsets.shape
         codec, gain, _ = choose_encoding(self.codec, size)
+        step_size = evaluate_schedule(self.step_size, state.rounds)
+        inputs = _RoundInputs(x=state.x, step_size=step_size, steps=self.local_steps, key=key)
+        offsets_and_messages = offsets, state.messages
 
-        def train_worker(worker: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
+        def train_worker(
+            number: Array, data: PyTree, offset_and_message: PyTree, optimizer_state: PyTree, inputs: PyTree
+        ) -> tuple[PyTree, PyTree]:
             """Return one worker's pair (new offset, new message), and its new optimizer state."""
-            number, data, offset, last_message = worker
-            x, step_size, steps, key = shared
+            offset, last_message = offset_and_message
+            x = inputs.x
             start = trees.unflatten(trees.flatten(x) + offset, x)
-            gradient = _local_gradient(problem, data, key, first_draw=number * steps)
-            optimizer = self.optimizer(step_size)
-            end, new_optimizer_state, loss = run_optimizer_steps(gradient, start, optimizer, steps, optimizer_state)
+            end, new_optimizer_state, loss = self._take_local_steps(
+                problem, number, data, start, optimizer_state, inputs
+            )
 
             unsent = trees.flatten(end) - trees.flatten(x) - codec.decode(last_message, size)
             new_offset = _mark_failure(unsent, loss)  # The offset is NaN if the loss is not finite.
 
-            # The batches fold the numbers below count · steps into the key, so the codec takes the next numbers.
-            codec_key = jax.random.fold_in(key, workers.count * steps + number) if codec.random else None
+            codec_key = None
+            if (
+                codec.random
+            ):  # Each batch of the round derives its key from its number. The codecs take the next numbers.
+                batch_count = problem.workers.count * inputs.steps
+                codec_key = jax.random.fold_in(inputs.key, batch_count + number)
             return (new_offset, codec.encode(gain * new_offset, key=codec_key)), new_optimizer_state
 
-        def train_on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, None]:
-            """Train the workers of one device. `local` has a row for each of them, and `shared` is common to all."""
-            data, optimizer_states, offsets, messages = local
-            worker_inputs = workers.local_worker_ids(), data, offsets, messages
-            return workers.map_with_memory(train_worker, worker_inputs, optimizer_states, shared), None
-
-        local = problem.data, state.inner, state.pending, state.messages
-        shared = state.x, evaluate_schedule(self.step_size, state.rounds), self.local_steps, key
-        ((offsets, messages), optimizer_states), _ = workers.run_on_devices(train_on_device)(local, shared)
-
-        calls = state.calls + self._calls_per_round(problem)
+        results, optimizer_states = _map_over_workers(problem, train_worker, offsets_and_messages, state.inner, inputs)
+        new_offsets, new_messages = results
         return _CodecState(
-            x=state.x, calls=calls, rounds=state.rounds + 1, pending=offsets, inner=optimizer_states, messages=messages
+            x=state.x,
+            calls=state.calls + self._calls_per_round(problem),
+            rounds=state.rounds + 1,
+            pending=new_offsets,
+            inner=optimizer_states,
+            messages=new_messages,
         )
 
     @eqx.filter_jit

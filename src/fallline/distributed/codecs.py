@@ -45,7 +45,7 @@ _WORD_BITS = 32
 _MAX_LEVELS = 127  # a signed level of QSGD then fits in a byte
 _MAX_UNROLLED_PAYLOADS = 64  # up to so many are summed in one fused pass
 _BLOCK_SIZE = 32  # entries of a block; `largest` first compares the maxima of blocks
-_MIN_BLOCKS_PER_ENTRY = 4  # with fewer blocks for each entry that it selects, that saves no time
+_MIN_BLOCKS_PER_RESULT = 4  # with fewer blocks for each entry that it selects, that saves no time
 _MIN_K_FOR_COUNTING = 256  # a CPU then counts faster than it keeps a heap, by enough to repay the longer compilation
 _MAX_EXACT_COUNT = 2**24  # float32 counts exactly up to here
 _INTEGER_DTYPES = {2: jnp.int16, 4: jnp.int32, 8: jnp.int64}
@@ -351,18 +351,21 @@ def unpack(words: UInt32[Array, " words"], bits: int, n: int) -> UInt32[Array, "
 
 
 def largest(v: Float[Array, " n"], k: int) -> Int[Array, " k"]:
-    """Return the indices of the k entries of largest magnitude, in ascending order.
+    """Return the indices of the k entries of largest magnitude, sorted from the lowest index to the highest.
 
     Ties go to the lower index, and NaN counts as the largest number. For a small k, the vector is first cut into
     blocks. The k blocks with the largest maxima contain all wanted entries, so only these blocks are searched.
     """
     n = v.shape[0]
 
-    # Take the block size that leaves fewer numbers to search: the maxima of all blocks, and the entries of k blocks.
-    prefers_large_blocks = k * _BLOCK_SIZE**2 < 2 * n
-    block_size = _BLOCK_SIZE if prefers_large_blocks else _BLOCK_SIZE // 2
+    # With blocks of b entries, the search reads n/b maxima and k·b candidates. Halving b adds n/b maxima, and saves
+    # k·b/2 candidates. So it pays only if k·b² ≥ 2n.
+    halving_pays = k * _BLOCK_SIZE**2 >= 2 * n
+    block_size = _BLOCK_SIZE // 2 if halving_pays else _BLOCK_SIZE
     block_count = -(-n // block_size)  # This division rounds up.
-    has_too_few_blocks = k * _MIN_BLOCKS_PER_ENTRY >= block_count
+
+    # The blocks save time only if there are several times more of them than the k results.
+    has_too_few_blocks = k * _MIN_BLOCKS_PER_RESULT >= block_count
     if has_too_few_blocks:
         return _select_top_k(jnp.abs(v), k)
 

@@ -137,44 +137,31 @@ class Dadao(OnGraph):
         """Draw a sequence of events, simulate them in order, and bring all nodes to the time of the last one.
 
         An event is a pair of nodes: (i, i) is a gradient step at node i, and (i, j) a gossip of two neighbors. Between
-        its events a node follows a linear flow. A node's state is six vectors, of which the one in row `_X` is its
-        model. The new `x` is the mean of these models.
+        its events a node follows a linear flow. Each node has a model and five auxiliary vectors. The new `x` is the
+        mean of the models.
         """
         assert isinstance(problem, Sharded) and key is not None
         workers = problem.workers
         dtype = state.smoothness.dtype
 
-        # χ₁ measures how slowly gossip spreads on the graph. `dynamics` has the coefficients of the flow and the
-        # events.
+        # χ₁ measures how slowly gossip spreads on the graph. `dynamics` has the coefficients of the flow and the jumps.
         graph, chi_1 = self._gossip_graph(workers.count)
         dynamics = _Dynamics.from_constants(state.strong_convexity, state.smoothness, chi_1)
 
         times, pairs = draw_events(graph, self.events or _EVENTS_PER_NODE * workers.count, key, dtype)
-        last_event_times, waiting_times = _compute_waiting_times(times, pairs, workers.count)
-        nodes = jnp.concatenate([state.replicas[:, None], state.others], axis=1)  # the model and five more vectors each
+        event_flows, closing_flows = _compute_event_flows(times, pairs, workers.count, dynamics)
 
-        # These 6 × 6 matrices advance a node along the flow: from its last event to its next one, and from its final
-        # event to the end of the step.
-        event_flows = compute_flow_matrices(waiting_times, dynamics.nu, dynamics.s)
-        final_flows = compute_flow_matrices(times[-1] - last_event_times, dynamics.nu, dynamics.s)
+        models, auxiliary_vectors = state.replicas, state.others
+        node_vectors = jnp.concatenate([models[:, None], auxiliary_vectors], axis=1)
+        new_vectors, x = _simulate_events(problem, dynamics, state.x, node_vectors, (pairs, event_flows), closing_flows)
 
-        # Each device gets the arrays of its own nodes as `local`, and the events as `shared`.
-        def simulate_on_device(local: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
-            data, nodes = local
-            pairs, event_flows, final_flows = shared
-            apply_event = functools.partial(_apply_event, problem, dynamics, state.x, data)
-            nodes, _ = jax.lax.scan(apply_event, nodes, (pairs, event_flows))
-            nodes = _follow_flow(final_flows[workers.local_worker_ids()], nodes)
-            return nodes, mean_model(workers.gather(nodes[:, _X]), state.x)
-
-        nodes, x = workers.run_on_devices(simulate_on_device)((problem.data, nodes), (pairs, event_flows, final_flows))
         gradient_count = jnp.sum(pairs[:, 0] == pairs[:, 1], dtype=jnp.int32)
         return dataclasses.replace(
             state,
             x=x,
             calls=state.calls + Calls(local_gradient=gradient_count),
-            replicas=nodes[:, _X],
-            others=nodes[:, 1:],
+            replicas=new_vectors[:, 0],
+            others=new_vectors[:, 1:],
             time=state.time + times[-1],
             messages=state.messages + 2 * (len(pairs) - gradient_count),  # a gossip is one in each direction
         )
@@ -241,52 +228,120 @@ def _compute_waiting_times(times: Array, pairs: Array, nodes: int) -> tuple[Arra
 def _apply_event(
     problem: Sharded, dynamics: _Dynamics, template: PyTree, data: PyTree, nodes: Array, event: tuple[Array, Array]
 ) -> tuple[Array, None]:
-    """Apply one event to the nodes of this device: a gradient step if its pair is (i, i), else a gossip of i and j.
+    """Apply one event to the nodes of this device: a gradient step at one node, or a gossip between two nodes.
 
-    `nodes` has the shape (nodes of this device, 6, d), for each node's vectors x, x̃, y, ỹ, z and z̃, which `_X`, `_Y`
-    and so on index. `data` has the nodes' examples, and the model `template` gives the shapes. The event is the pair
-    with the two matrices that advance its nodes to the time of the event. There, node i adds a jump and node j
-    subtracts it. As the body of a `scan`, the function returns (new nodes, None).
+    **Arguments:**
+    - `template`: a model that gives the shapes.
+    - `data`: the examples of this device's nodes.
+    - `nodes`: the six vectors of each of these nodes, with the shape (nodes, 6, d).
+    - `event`: the numbers of the two nodes, which are equal for a gradient step, and a flow matrix for each of them.
+
+    As the body of a `scan`, the function returns (new nodes, None).
     """
     workers = problem.workers
     pair, flows = event
 
-    # Each device holds a range of consecutive nodes. Find which nodes of the pair are here, and their local rows.
-    first_local_node = workers.local_worker_ids()[0]
-    is_local = pair // workers.workers_per_device * workers.workers_per_device == first_local_node
-    i, j = pair % workers.workers_per_device
-    node_i, node_j = _follow_flow(flows, jnp.stack([nodes[i], nodes[j]]))
+    # Bring both nodes to the time of the event. Each device stores a range of consecutive nodes as its rows.
+    first_row, second_row = pair % workers.workers_per_device
+    first, second = _follow_flow(flows, jnp.stack([nodes[first_row], nodes[second_row]]))
 
     def gradient_jump() -> Array:
-        """Return the change of node i's six vectors, each a multiple of ∇f_i(x) − ν x − ỹ."""
-        examples = jax.tree.map(lambda a: jnp.asarray(a)[i], data)
-        gradient = full_gradient(problem, examples, node_i[_X], template)
-        return jnp.outer(dynamics.gradient_factors, gradient - dynamics.nu * node_i[_X] - node_i[_Y_TILDE])
+        """Return the change of the first node's six vectors, each a multiple of ∇f(x) − ν x − ỹ."""
+        examples = jax.tree.map(lambda a: jnp.asarray(a)[first_row], data)
+        gradient = full_gradient(problem, examples, first[_X], template)
+        return jnp.outer(dynamics.gradient_factors, gradient - dynamics.nu * first[_X] - first[_Y_TILDE])
 
     def gossip_jump() -> Array:
-        """Return the change of node i's six vectors, each a multiple of (y + z)_i − (y + z)_j."""
-        if workers.mesh is None:
-            return jnp.outer(dynamics.gossip_factors, node_i[_Y] + node_i[_Z] - node_j[_Y] - node_j[_Z])
-        # Each device contributes the terms of its own nodes.
-        term_i = jnp.where(is_local[0], node_i[_Y] + node_i[_Z], 0)
-        local_terms = term_i - jnp.where(is_local[1], node_j[_Y] + node_j[_Z], 0)
-        spans_devices = pair[0] // workers.workers_per_device != pair[1] // workers.workers_per_device
+        """Return the change of the first node's six vectors, each a multiple of the nodes' difference in y + z."""
+        return jnp.outer(dynamics.gossip_factors, first[_Y] + first[_Z] - second[_Y] - second[_Z])
+
+    if workers.mesh is not None:
+        return _jump_on_mesh(problem, dynamics, nodes, pair, (first, second), gradient_jump), None
+
+    # The first node adds the jump, and the second subtracts it. The first is written last, so it wins if they coincide.
+    jump = jax.lax.cond(first_row == second_row, gradient_jump, gossip_jump)
+    nodes = jax.lax.dynamic_update_index_in_dim(nodes, second - jump, second_row, 0)
+    return jax.lax.dynamic_update_index_in_dim(nodes, first + jump, first_row, 0), None
+
+
+def _jump_on_mesh(
+    problem: Sharded,
+    dynamics: _Dynamics,
+    nodes: Array,
+    pair: Array,
+    pair_vectors: tuple[Array, Array],
+    gradient_jump: Callable[[], Array],
+) -> Array:
+    """Apply the jump of one event to this device's `nodes`, when the nodes are spread over several devices.
+
+    `pair` has the numbers of the event's two nodes, which are equal for a gradient step. `pair_vectors` has their six
+    vectors at the time of the event. The vectors of a node that is on another device are meaningless, and are ignored.
+    """
+    workers = problem.workers
+    first, second = pair_vectors
+    nodes_per_device = workers.workers_per_device
+    devices = pair // nodes_per_device
+    this_device = workers.local_worker_ids()[0] // nodes_per_device
+    is_local = devices == this_device
+
+    def gossip_jump() -> Array:
+        """Return multiples of the nodes' difference in y + z, to which each device contributes its own nodes."""
+        first_term = jnp.where(is_local[0], first[_Y] + first[_Z], 0)
+        local_terms = first_term - jnp.where(is_local[1], second[_Y] + second[_Z], 0)
+        spans_devices = devices[0] != devices[1]
         difference = jax.lax.cond(spans_devices, lambda: jax.lax.psum(local_terms, WORKER_AXIS), lambda: local_terms)
         return jnp.outer(dynamics.gossip_factors, difference)
 
-    # Node i is written last, so that its jump counts where i = j.
-    if workers.mesh is None:
-        jump = jax.lax.cond(i == j, gradient_jump, gossip_jump)
-        nodes = jax.lax.dynamic_update_index_in_dim(nodes, node_j - jump, j, 0)
-        return jax.lax.dynamic_update_index_in_dim(nodes, node_i + jump, i, 0), None
+    # All devices take part in a gossip, but only the node's own device computes a gradient.
+    idle_branch, gradient_branch, gossip_branch = range(3)
+    is_gradient_step = pair[0] == pair[1]
+    branch = jnp.where(is_gradient_step, jnp.where(is_local[0], gradient_branch, idle_branch), gossip_branch)
+    jump = jax.lax.switch(branch, (lambda: 0 * first, gradient_jump, gossip_jump))
 
-    # On a mesh, all devices take part in a gossip (branch 2). A gradient is computed only by the device of node i
-    # (branch 1), while the others do nothing (branch 0).
-    branch = jnp.where(pair[0] == pair[1], is_local[0], 2)
-    jump = jax.lax.switch(branch, (lambda: 0 * node_i, gradient_jump, gossip_jump))
-    i, j = jnp.where(is_local, jnp.stack([i, j]), workers.workers_per_device)  # an index out of range drops the write
-    nodes = nodes.at[j].set(node_j - jump, mode="drop")
-    return nodes.at[i].set(node_i + jump, mode="drop"), None
+    # A node on another device gets a row beyond the end, which drops the write. The first node is written last.
+    first_row, second_row = jnp.where(is_local, pair % nodes_per_device, nodes_per_device)
+    nodes = nodes.at[second_row].set(second - jump, mode="drop")
+    return nodes.at[first_row].set(first + jump, mode="drop")
+
+
+def _compute_event_flows(times: Array, pairs: Array, node_count: int, dynamics: _Dynamics) -> tuple[Array, Array]:
+    """Compute the 6 × 6 matrices that advance the nodes along their linear flow, for events at the given `times`.
+
+    Return two stacks of matrices. The first advances the two nodes of each event over the time that they have waited
+    for it. The second advances each node from its last event to the end of the whole sequence.
+    """
+    last_event_times, waiting_times = _compute_waiting_times(times, pairs, node_count)
+    event_flows = compute_flow_matrices(waiting_times, dynamics.nu, dynamics.s)
+    closing_flows = compute_flow_matrices(times[-1] - last_event_times, dynamics.nu, dynamics.s)
+    return event_flows, closing_flows
+
+
+def _simulate_events(
+    problem: Sharded,
+    dynamics: _Dynamics,
+    template: PyTree,
+    node_vectors: Array,
+    events: tuple[Array, Array],
+    closing_flows: Array,
+) -> tuple[Array, PyTree]:
+    """Apply a sequence of events to the nodes, and then advance each node by its matrix in `closing_flows`.
+
+    `node_vectors` has the shape (nodes, 6, d), and row `_X` of a node is its model. Return the new vectors, and the
+    mean of the models in the shapes of `template`.
+    """
+    workers = problem.workers
+    divided_inputs = problem.data, node_vectors  # Each device gets the rows of its own nodes.
+    shared_inputs = events, closing_flows
+
+    def simulate_on_device(local: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
+        local_data, initial_vectors = local
+        all_events, all_closing_flows = shared
+        apply_event = functools.partial(_apply_event, problem, dynamics, template, local_data)
+        vectors_after_events, _ = jax.lax.scan(apply_event, initial_vectors, all_events)
+        final_vectors = _follow_flow(all_closing_flows[workers.local_worker_ids()], vectors_after_events)
+        return final_vectors, mean_model(workers.gather(final_vectors[:, _X]), template)
+
+    return workers.run_on_devices(simulate_on_device)(divided_inputs, shared_inputs)
 
 
 def draw_events(graph: Graph, count: int, key: Array, dtype: DTypeLike) -> tuple[Float[Array, " n"], Int[Array, "n 2"]]:
@@ -305,28 +360,19 @@ def draw_events(graph: Graph, count: int, key: Array, dtype: DTypeLike) -> tuple
 def compute_flow_matrices(times: Float[Array, "*n"], nu: Scalar, s: Scalar) -> Float[Array, "*n 6 6"]:
     """Compute exp(tM) − I at each time t, for the matrix M of the linear flow of (x, x̃, y, ỹ, z, z̃) between events.
 
-    The differences x − x̃ and z − z̃ decay, and drive the damped oscillator (y, ỹ). So the flow is a sum of four fixed
-    matrices, with two exponentials, a damped cosine and a damped sine as their factors. The constants are ν = μ/2 and
-    s = √(ν/L), for the strong convexity μ and the smoothness L.
+    The constants are ν = μ/2 and s = √(ν/L), for the strong convexity μ and the smoothness L. With α = s/4 and
+    θ = 1/(2s), the flow is
+
+        x' = α/2 (x̃ − x),     y' = α (ỹ − y),             z' = α (z̃ − z),
+        x̃' = α/2 (x − x̃),     ỹ' = −θ (y + z + ν x̃),      z̃' = α/2 (z − z̃).
+
+    The differences x − x̃ and z − z̃ decay, and drive the damped oscillator (y, ỹ). So the result is a sum of four fixed
+    matrices, with two exponentials, a damped cosine and a damped sine as their factors.
     """
-    # Each name is the unit vector that selects this variable.
-    x, x_tilde, y, y_tilde, z, z_tilde = jnp.eye(6, dtype=times.dtype)
-    alpha = s / 4  # the rate of y
-    theta = 1 / (2 * s)  # the rate of ỹ
-
-    # These two matrices project on the modes of x − x̃ and of z − z̃, which decay at the rates α and 1.5 α. Each is the
-    # outer product of an eigenvector of M and the linear form that measures its share of a state.
-    z_to_y_gain = 1 / (1 + 3 * s**2 / 8)
-    x_mode = jnp.outer(x - x_tilde + nu * y, (x - x_tilde) / 2)
-    z_mode = jnp.outer(2 * z - z_tilde - z_to_y_gain * (2 * y - y_tilde), (z - z_tilde) / 3)
-
-    # Without those modes, y and ỹ oscillate about −(ν (x + x̃)/2 + (z + 2 z̃)/3). The linear forms u and v give their
-    # deviations from it, which follow u' = α (v − u) and v' = −θ u.
-    minus_equilibrium = nu * (x + x_tilde) / 2 + (z + 2 * z_tilde) / 3
-    u = y + minus_equilibrium - (x_mode + z_mode)[_Y]
-    v = y_tilde + minus_equilibrium - (x_mode + z_mode)[_Y_TILDE]
-    cosine_mode = jnp.outer(y, u) + jnp.outer(y_tilde, v)
-    sine_mode = jnp.outer(y, alpha * (v - u / 2)) + jnp.outer(y_tilde, alpha * v / 2 - theta * u)
+    alpha = s / 4
+    theta = 1 / (2 * s)
+    x_mode, z_mode = _compute_decaying_modes(nu, s, times.dtype)
+    cosine_mode, sine_mode = _compute_oscillating_modes(x_mode + z_mode, nu, alpha, theta, times.dtype)
 
     # Compute the factor of each of the four matrices at each time. The −1 in three of them subtracts the identity.
     frequency = jnp.sqrt(alpha * theta - alpha**2 / 4)
@@ -335,6 +381,42 @@ def compute_flow_matrices(times: Float[Array, "*n"], nu: Scalar, s: Scalar) -> F
     sine = damping * jnp.sin(frequency * times) / frequency
     factors = jnp.stack([jnp.expm1(-alpha * times), jnp.expm1(-1.5 * alpha * times), cosine, sine], axis=-1)
     return jnp.tensordot(factors, jnp.stack([x_mode, z_mode, cosine_mode, sine_mode]), 1, precision="highest")
+
+
+def _compute_decaying_modes(nu: Scalar, s: Scalar, dtype: DTypeLike) -> tuple[Array, Array]:
+    """Return the projections on the modes of the flow in which x − x̃ and z − z̃ decay, at the rates s/4 and 3s/8.
+
+    Each projection is the outer product of a right and a left eigenvector of the flow's matrix.
+    """
+    x, x_tilde, y, y_tilde, z, z_tilde = jnp.eye(6, dtype=dtype)  # the unit vector of each variable
+    x_right = x - x_tilde + nu * y
+    x_left = (x - x_tilde) / 2
+
+    # This amplitude of (y, ỹ) solves ỹ' = −(y + z) / 2s for a mode that decays at the rate 3s/8.
+    y_amplitude = 1 / (1 + 3 * s**2 / 8)
+    z_right = 2 * z - z_tilde - y_amplitude * (2 * y - y_tilde)
+    z_left = (z - z_tilde) / 3
+    return jnp.outer(x_right, x_left), jnp.outer(z_right, z_left)
+
+
+def _compute_oscillating_modes(
+    decaying_modes: Array, nu: Scalar, alpha: Scalar, theta: Scalar, dtype: DTypeLike
+) -> tuple[Array, Array]:
+    """Return the matrices that the damped cosine and the damped sine multiply in the flow of the oscillator (y, ỹ).
+
+    Both y and ỹ have the equilibrium −(ν (x + x̃)/2 + (z + 2 z̃)/3). Let u and v be their deviations from it, without the
+    parts that the projection `decaying_modes` accounts for. Then u' = α (v − u) and v' = −θ u.
+    """
+    x, x_tilde, y, y_tilde, z, z_tilde = jnp.eye(6, dtype=dtype)  # the unit vector of each variable
+
+    # The inner products of these vectors with a state give minus the equilibrium, u and v.
+    minus_equilibrium = nu * (x + x_tilde) / 2 + (z + 2 * z_tilde) / 3
+    u = y + minus_equilibrium - decaying_modes[_Y]
+    v = y_tilde + minus_equilibrium - decaying_modes[_Y_TILDE]
+
+    cosine_mode = jnp.outer(y, u) + jnp.outer(y_tilde, v)
+    sine_mode = jnp.outer(y, alpha * (v - u / 2)) + jnp.outer(y_tilde, alpha * v / 2 - theta * u)
+    return cosine_mode, sine_mode
 
 
 def _follow_flow(flows: Float[Array, "n 6 6"], nodes: Float[Array, "n 6 d"]) -> Float[Array, "n 6 d"]:
@@ -352,15 +434,22 @@ def dadao(
 ) -> Dadao:
     """DADAO (Nabli and Oyallon 2023), for `fallline.federated.train` and `Sharded` problems.
 
+    The nodes of a graph take gradient steps and gossip with their neighbors, all at random times. Convergence is
+    guaranteed for strongly convex and smooth losses if the rates of gossip are high enough that 2 χ₁ χ₂ ≤ 1. Here χ₁ is
+    the inverse spectral gap of the graph's Laplacian, and χ₂ is half the largest effective resistance of an edge.
+
     A gradient reads all rows of its node, whatever the batch size. The result is the mean of the nodes' models; its
     `state.models` has them all.
 
     **Arguments:**
-    - `graph`: a `Graph` or its edges. By default it is complete up to 16 nodes and exponential above, with equal rates.
-    - `rates`: `"proportional"` to the graph's weights or `"optimal"`, both scaled to 2 χ₁ χ₂ = 1 (see `gossip_rates`);
-      or `"given"`: the weights themselves, with a warning if they are too low for the guarantee.
+    - `graph`: a `Graph` or its edges. The default is the complete graph for up to 16 nodes, and the sparser graph
+      `named_graph("exponential", nodes)` for more. Its edges have equal rates.
+    - `rates`: how often each edge gossips. The rates are `"proportional"` to the graph's weights, or `"optimal"`. Both
+      are scaled to 2 χ₁ χ₂ = 1 (see `gossip_rates`). With `"given"` the rates are the weights themselves, and a warning
+      says if they are too low.
     - `strong_convexity`, `smoothness`: μ and L, the worst among the nodes. By default they are estimates of the least
-      and the largest curvature at `x0`, with μ at least L/1000; and `train` suits the variables to the data.
+      and the largest curvature at `x0`, with μ at least L/1000. If you give neither, `train` also rescales the model's
+      variables to improve the conditioning.
     - `events`: gradients and gossips in one step or round; by default 20 for each node.
 
     **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
@@ -393,8 +482,8 @@ def dadao(
         check_count("events", events, 1)
         events = int(events)
 
-    # The weights of the graph are its rates of gossip. χ₁ and χ₂ measure how slowly gossip at these rates spreads.
-    # Without a graph, the solver builds a default one when it knows the number of nodes.
+    # From here on, the weights of the graph are its rates of gossip. Without a graph, the solver builds the default one
+    # when it knows the number of nodes.
     chi_1 = None
     if graph is not None:
         graph = as_graph(graph) if rates == "given" else gossip_rates(graph, rates)
@@ -406,13 +495,16 @@ def dadao(
     elif rates != "proportional":
         raise InputError("graph", got=None, expected=f"a graph, for rates={rates!r}")
 
+    # Find which settings `train` may still choose from the data.
+    user_step_size = None  # DADAO derives its step sizes from μ and L.
+    tunable_settings = choose_tunable_settings(user_step_size, strong_convexity, smoothness)
     return Dadao(
         graph=graph,
         chi_1=chi_1,
         strong_convexity=strong_convexity,
         smoothness=smoothness,
         events=events,
-        measured=choose_tunable_settings(None, strong_convexity, smoothness),  # what `train` may choose from the data
+        measured=tunable_settings,
     )
 
 

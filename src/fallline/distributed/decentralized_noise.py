@@ -61,6 +61,12 @@ _DEFAULT_SCALE = 0.1
 _DEFAULT_STEP_SCALE = 0.01  # noise after every step accumulates in the weights, so it must be smaller
 
 
+def _draw_one_batch(client: Client, key: Array) -> Batch:
+    """Draw a single batch of a client's examples."""
+    batch_of_step = client.batches(steps=1, key=key)
+    return batch_of_step(jnp.int32(0))
+
+
 class Common(NamedTuple):
     """The server's memory: the last common `model`, and the number of `averagings` so far.
 
@@ -115,23 +121,29 @@ class DecentralizedNoise(Federation):
         batch_key, noise_key = jax.random.split(key)
 
         def draw_noise(weights: PyTree, k: Count) -> PyTree:
-            return self.draw_noise(weights, client.round * self.local_steps + k, jax.random.fold_in(noise_key, k))
+            """Draw the noise for the local step k of this round."""
+            step_of_run = client.round * self.local_steps + k
+            return self.draw_noise(weights, step_of_run, jax.random.fold_in(noise_key, k))
 
-        def gradient(weights: PyTree, k: Array) -> tuple[Array, PyTree]:
-            batch = client.batches(1, jax.random.fold_in(batch_key, k))(jnp.int32(0))
+        def compute_gradient(weights: PyTree, k: Array) -> tuple[Array, PyTree]:
+            batch = _draw_one_batch(client, jax.random.fold_in(batch_key, k))
             if self.placement == "gradient":
                 return client.gradient(optax.tree.add(weights, draw_noise(weights, k)), batch)
             return client.gradient(weights, batch)
 
-        start = optax.tree.where(was_averaged, common_model, memory)
+        initial_model = optax.tree.where(was_averaged, common_model, memory)
         optimizer = self.optimizer(evaluate_schedule(self.step_size, client.round))
         if self.placement == "step":
             optimizer = self._add_noise_to_updates(optimizer, draw_noise)
         elif self.placement in ("start", "averaging"):
-            is_noise_due = client.round == 0 if self.placement == "start" else was_averaged & (client.round > 0)
-            start = optax.tree.where(is_noise_due, optax.tree.add(start, draw_noise(start, 0)), start)
+            if self.placement == "start":
+                is_noise_due = client.round == 0
+            else:  # `was_averaged` is also true before the first round, which does not count.
+                is_noise_due = was_averaged & (client.round > 0)
+            noisy_model = optax.tree.add(initial_model, draw_noise(initial_model, k=0))
+            initial_model = optax.tree.where(is_noise_due, noisy_model, initial_model)
 
-        model, _, loss = run_optimizer_steps(gradient, start, optimizer, self.local_steps)
+        model, _, loss = run_optimizer_steps(compute_gradient, initial_model, optimizer, self.local_steps)
 
         # Periodic averaging has a negative threshold, so that every client counts as drifted in every round.
         has_drifted = trees.norm(optax.tree.sub(model, common_model)) ** 2 > self.threshold
@@ -196,18 +208,24 @@ def decentralized_noise(
 ) -> DecentralizedNoise:
     """Local training with noisy weights (Adilova et al. 2018), for `fallline.federated.train` and `Sharded` problems.
 
+    In each round, every client takes local steps with random noise on its weights. The models are then averaged.
+
     **Arguments:**
-    - `step_size`: η, a number or a schedule `round -> number`, by default as for `fed_avg`; `local_steps`: b.
-    - `scale`: s. By default 0.1, and 0.01 for the placement `"step"`. Against wrong labels try 1 to 2 at the gradient.
-    - `placement`: `"start"`, `"averaging"`, `"step"` or `"gradient"`.
+    - `step_size`: η, a number or a schedule `round -> number`, by default as for `fed_avg`.
+    - `local_steps`: b, the number of a client's steps in a round.
+    - `scale`: s, the size of the noise. By default 0.1, and 0.01 for the placement `"step"`. If many labels are wrong,
+      try a scale of 1 to 2 with the placement `"gradient"`.
+    - `placement`: where the noise enters. It is added to the weights once at the `"start"`, after each `"averaging"`,
+      or after each `"step"`. With `"gradient"`, each gradient is taken at noisy weights, which are not kept.
     - `distribution`: `"normal"` with the standard deviation s, or `"uniform"` between −s and s.
     - `relative_to`: s is multiplied by the current standard deviation of all entries of the `"model"`, biases
       included, or of each `"array"`. With None it is absolute.
     - `decay`: τ; at the local step t the scale is s / (1 + t/τ).
-    - `mirrored`: use −ε where a run with the same key uses ε.
-    - `threshold`: Δ, for dynamic averaging; None averages after each round.
-    - `local_models`: `train` returns and judges each learner's model before the last averaging. They are in
-      `state.clients` in any case.
+    - `mirrored`: whether to flip the sign of all noise. Two runs with the same key can thus have opposite noise.
+    - `threshold`: Δ, for dynamic averaging. The models are then averaged only when some client's squared distance from
+      the last common model exceeds Δ. With None they are averaged after each round.
+    - `local_models`: whether `train` returns and evaluates each client's own model from before the last averaging.
+      These models are in `state.clients` in any case.
     - `optimizer`: a function from η to an Optax optimizer. Its state is new in each round.
 
     **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
@@ -228,8 +246,8 @@ def decentralized_noise(
     [ 2. -1.]
     ```
     """
-    # `measured` says what `train` may choose from the data, which depends on the arguments that the user left out.
-    measured = choose_tunable_settings(step_size, scale, threshold, is_plain=optimizer is optax.sgd)
+    # Find which settings `train` may still choose from the data. That depends on the arguments that the user left out.
+    tunable_settings = choose_tunable_settings(step_size, scale, threshold, is_plain=optimizer is optax.sgd)
     if step_size is None:
         step_size = DEFAULT_STEP_SIZE
     check_choice("placement", placement, PLACEMENTS)
@@ -263,5 +281,5 @@ def decentralized_noise(
         relative_to=relative_to,
         local_models=local_models,
         optimizer=optimizer,
-        measured=measured,
+        measured=tunable_settings,
     )

@@ -89,6 +89,11 @@ _MAX_RELATIVE_DRIFT = 0.5
 _EPSILON_FRACTION_OF_ROUNDS = 0.8
 
 
+def _add_gaussian_noise(vector: Array, std: Array, key: Array) -> Array:
+    """Add independent normal noise with the standard deviation `std` to each entry, in the vector's dtype."""
+    return vector + std.astype(vector.dtype) * jax.random.normal(key, vector.shape, vector.dtype)
+
+
 class Plan(NamedTuple):
     """The number of `rounds` R, the period `restart` T, and the noise multipliers of the three kinds of release.
 
@@ -206,7 +211,7 @@ class Diff2(Federation):
 
     def _gradient_radius(self, x: PyTree) -> float | None:
         """Return the norm to which both gradients of a difference are clipped first, or None if they are not."""
-        return self.clip if _is_network(x) else None
+        return self.clip if _is_wide_network(x) else None
 
     def _descend(self, x: PyTree, estimate: Array, round_: Array) -> PyTree:
         return trees.unflatten(trees.flatten(x) - evaluate_schedule(self.step_size, round_) * estimate, x)
@@ -217,12 +222,15 @@ class Diff2(Federation):
         """Compute a client's contribution to the private estimate of the gradient.
 
         In a restart round, the client sends the mean of its examples' clipped gradients. In other rounds, it sends the
-        mean of the clipped differences between the gradients at x and at the previous model. The client adds noise
-        unless the server does. The reported loss is always 0, since the true loss would not be private.
+        mean of the clipped differences between the gradients at x and at the previous model. The reported loss is
+        always 0, since the true loss would not be private.
+
+        `self.noise_by` says who adds the noise. With "server" the client adds none. With "clients" it adds a share, whose
+        standard deviation is in the `message`. With "each" it adds enough noise to make its own reply private.
         """
-        x, previous_x, server_noise_std = message
+        x, previous_x, noise_share_std = message
         batch = client.full_batch()._replace(key=client.problem.dropout_key(key))
-        radius = self._difference_radius(x, previous_x)
+        difference_radius = self._difference_radius(x, previous_x)
 
         def send_zeros() -> Array:
             return jnp.zeros_like(trees.flatten(x))
@@ -231,20 +239,22 @@ class Diff2(Federation):
             return _mean_clipped_gradient(client, batch, x, reference_x=None, radius=self.clip)
 
         def send_differences() -> Array:
-            return _mean_clipped_gradient(client, batch, x, previous_x, radius, each_radius=self._gradient_radius(x))
+            gradient_radius = self._gradient_radius(x)  # If it is not None, both gradients are clipped to it first.
+            return _mean_clipped_gradient(client, batch, x, previous_x, difference_radius, each_radius=gradient_radius)
 
         # An example needs 0 gradients once the privacy budget is spent, 1 at a restart, and 2 for a difference.
         has_budget = client.round < self.plan.rounds
         gradients_per_example = jnp.where(self._is_restart(client.round), 1, 2) * has_budget
-        mean = jax.lax.switch(gradients_per_example, (send_zeros, send_gradients, send_differences))
+        senders_by_gradient_count = send_zeros, send_gradients, send_differences
+        mean = jax.lax.switch(gradients_per_example, senders_by_gradient_count)
 
-        noise_std = server_noise_std
-        if self.noise_by == "each":
-            # The client calibrates the noise to its own sensitivity, which is 2 clipping radii divided by its size.
-            is_restart = gradients_per_example == 1
-            noise_std = 2 * self._noise_scale(is_restart, radius) / client.size
-        if self.noise_by in ("clients", "each"):
-            mean += noise_std.astype(mean.dtype) * jax.random.normal(key, mean.shape, mean.dtype)
+        if self.noise_by == "clients":
+            mean = _add_gaussian_noise(mean, noise_share_std, key)
+        elif self.noise_by == "each":
+            # Replacing one example changes the client's mean by at most 2 clipping radii divided by the client's size.
+            is_restart = self._is_restart(client.round) & has_budget
+            own_noise_std = 2 * self._noise_scale(is_restart, difference_radius) / client.size
+            mean = _add_gaussian_noise(mean, own_noise_std, key)
 
         calls = _count_calls(client, rows=gradients_per_example * client.size)
         return Reply(mean, memory=None, value=jnp.zeros(()), calls=calls)
@@ -252,12 +262,14 @@ class Diff2(Federation):
     def walk(self, client: Client, memory: None, message: PyTree, key: Array) -> Reply:
         """Take all local steps on the chosen client, and reply with the resulting model.
 
-        The first step follows the server's gradient estimate. Before each further one, the client draws the fraction
-        `sampled` of its rows, and adds the noisy mean of their clipped gradient differences to the estimate. The
-        reported loss is always 0, since the true one would not be private.
+        The first step follows the server's gradient estimate. Before each further step, the client samples some of its
+        rows, and adds the noisy mean of their clipped gradient differences to the estimate. The reported loss is always
+        0, since the true one would not be private.
         """
-        x, estimate = message
-        sample_size = jnp.floor(self.sampled * client.size).astype(jnp.int32)
+        x, server_estimate = message
+        sampled_fraction = self.sampled
+        sample_size = jnp.floor(sampled_fraction * client.size).astype(jnp.int32)
+        noise_multiplier = self.plan.of_local_steps  # the noise's standard deviation divided by the sensitivity
 
         def step(k: Array, carry: PyTree) -> PyTree:
             y, previous_y, estimate = carry
@@ -265,20 +277,23 @@ class Diff2(Federation):
             sample_key, noise_key = jax.random.split(jax.random.fold_in(key, k))
             batch = self._sample_rows(client, sample_size, sample_key, dtype)
 
-            # The noise is the multiplier of the local steps times the sensitivity of the mean, 2 · radius / sample
-            # size.
+            # The differences are clipped to `radius`. So their mean has the sensitivity 2 · radius / sample size.
             radius = self._difference_radius(y, previous_y)
-            deviation = (self.plan.of_local_steps * 2 * radius / sample_size).astype(dtype)
-            difference = _mean_clipped_gradient(client, batch, y, previous_y, radius, self._gradient_radius(y))
-            estimate += difference + deviation * jax.random.normal(noise_key, estimate.shape, dtype)
+            noise_std = (noise_multiplier * 2 * radius / sample_size).astype(dtype)
+            gradient_radius = self._gradient_radius(y)  # If it is not None, both gradients are clipped to it first.
+            difference = _mean_clipped_gradient(client, batch, y, previous_y, radius, each_radius=gradient_radius)
+            estimate += difference + noise_std * jax.random.normal(noise_key, estimate.shape, dtype)
             return self._descend(y, estimate, client.round), y, estimate
 
         # Once the privacy budget is spent, the loop is empty, so that the client does not look at its data.
         has_budget = client.round < self.plan.rounds
-        steps = (self.local_steps - 1) * has_budget
-        estimate = estimate.astype(trees.real_dtype(x))
-        y, _, _ = jax.lax.fori_loop(0, steps, step, (self._descend(x, estimate, client.round), x, estimate))
-        return Reply(y, memory=None, value=jnp.zeros(()), calls=_count_calls(client, rows=2 * steps * sample_size))
+        further_steps = (self.local_steps - 1) * has_budget
+        initial_estimate = server_estimate.astype(trees.real_dtype(x))
+        after_first_step = self._descend(x, initial_estimate, client.round)
+        y, _, _ = jax.lax.fori_loop(0, further_steps, step, (after_first_step, x, initial_estimate))
+
+        example_gradient_count = 2 * further_steps * sample_size  # A difference takes two gradients.
+        return Reply(y, memory=None, value=jnp.zeros(()), calls=_count_calls(client, rows=example_gradient_count))
 
     def _sample_rows(self, client: Client, size: Array, key: Array, dtype: np.dtype) -> Batch:
         """Draw `size` of a client's rows without replacement. The batch is padded to the largest client's sample."""
@@ -356,21 +371,16 @@ class Diff2(Federation):
         typical initial weight. The product of the step size and the clipping radius is bounded too. The result is never
         below the default step size.
 
-        Return None if the model is no wide network, or if the user has set the step size.
+        Return None if the user has set the step size, or if the model is no wide network. A wide network has many
+        parameters in more than one matrix.
         """
-        if not (_is_network(x) and are_defaults(self.step_size)):
+        if not (_is_wide_network(x) and are_defaults(self.step_size)):
             return None
 
-        # The noise of a restart scales with the largest weight of an example in the mean. If each client adds all the
-        # noise that it needs, the variances of all clients add up instead.
-        example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)
-        effective_weight = np.linalg.norm(example_weights) if self.noise_by == "each" else example_weights.max()
-        sensitivity = 2 * float(self.clip) * effective_weight
-        restart_noise_std = sensitivity * self.plan.of_restarts
-
-        # A run of R rounds with the restart period T has R/T restarts, and the noise of each enters T steps.
-        # At the step size 1, a parameter therefore drifts by √(R T) standard deviations.
-        drift = restart_noise_std * math.sqrt(self.plan.rounds * self.plan.restart)
+        # Every T rounds, the gradient estimate restarts from a new noisy mean, whose noise then enters T steps. A run of
+        # R rounds has R/T restarts. At the step size 1, a parameter therefore drifts by √(R T) standard deviations.
+        restart_period = self.plan.restart
+        drift = self._compute_restart_noise_std(problem) * math.sqrt(self.plan.rounds * restart_period)
         typical_parameter = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
         noise_limit = _MAX_RELATIVE_DRIFT * typical_parameter / drift
         clip_limit = _MAX_STEP_TIMES_CLIP / float(self.clip)
@@ -378,6 +388,19 @@ class Diff2(Federation):
 
         rounded = float(f"{step_size:.2g}")  # With two digits, a checkpoint stores the step size without loss.
         return max(rounded, float(_DEFAULT_STEP_SIZE))
+
+    def _compute_restart_noise_std(self, problem: Sharded) -> float:
+        """Compute the standard deviation of the noise in the weighted mean of all examples' clipped gradients."""
+        example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)  # of one example of each client
+        if self.noise_by == "each":
+            # Each client adds independent noise in proportion to its entry, so the total is √(Σ entries²).
+            effective_weight = np.linalg.norm(example_weights)
+        else:
+            # The noise is added once, and must hide the example with the largest weight.
+            effective_weight = example_weights.max()
+        sensitivity = 2 * float(self.clip) * effective_weight
+        noise_multiplier = self.plan.of_restarts
+        return sensitivity * noise_multiplier
 
     def for_deployment(self) -> Diff2:
         return dataclasses.replace(self, noise_by=self.noise_by or "each")
@@ -410,7 +433,7 @@ class Diff2(Federation):
         return privacy, "this assumes a trusted server"
 
 
-def _is_network(x: PyTree) -> bool:
+def _is_wide_network(x: PyTree) -> bool:
     """Whether the model is a wide network: it has many parameters, and more than one matrix of them."""
     return trees.flat_size(x) >= MIN_WIDE_NETWORK_PARAMETERS and sum(np.ndim(a) > 1 for a in jax.tree.leaves(x)) > 1
 
@@ -468,20 +491,31 @@ def diff2(
 ) -> Diff2:
     """DIFF2 (Murata and Suzuki 2023), for `fallline.federated.train` and `Sharded` problems.
 
+    This is differentially private gradient descent. Every T rounds, the gradient estimate restarts from a noisy mean of
+    clipped gradients. In between, it is updated by clipped differences of gradients, which need less noise.
+
     Every round reads all rows, whatever the batch size. The module's docstring says what the privacy does not cover.
 
     **Arguments:**
-    - `step_size`: η, a number or a schedule `round -> number`. Nothing is measured from the data, which would spend
-      privacy: standardize the columns by figures that are public. For a network of 10,000 or more parameters `train`
-      raises the default up to 3/C₁, as far as the noise stays small beside the initial weights.
+    - `step_size`: η, a number or a schedule `round -> number`. It is not measured from the data, since that would spend
+      privacy. So standardize the columns yourself, by figures that are public. For a network of 10,000 or more
+      parameters, `train` raises the default to at most 3/C₁. It does so only while the accumulated noise stays small
+      compared with the initial weights.
     - `epsilon`, `delta`: the privacy of the whole run; δ should be well below one over the number of examples.
-    - `clip`: C₁, about the norm of an example's gradient; `difference_clip`: C₂, about its curvature.
-    - `rounds`: R, over which ε is spread; after them the model stays. By default those of `train`, and 100 elsewhere.
-    - `restart`: T, by default R/4; `restart_share`: the restarts' part of the budget Σ 1/z², in (0, 1).
-    - `local_steps`: K. If it is above 1, the rounds alone get the noise for 0.8 ε, and the local steps what is left.
+    - `clip`: C₁, the norm to which an example's gradient is clipped. Choose about the norm of such a gradient.
+    - `difference_clip`: C₂. A difference of gradients is clipped to C₂ times the distance between their points. Choose
+      about the curvature of an example's loss.
+    - `rounds`: R, the number of rounds over which ε is spread. Later rounds do not change the model. The default is the
+      number of rounds of `train`, or 100 outside of `train`.
+    - `restart`: T, by default R/4.
+    - `restart_share`: the fraction of the privacy budget that the restarts spend, in (0, 1). The budget is Σ 1/z² over
+      all noisy means, where z is the noise's standard deviation divided by the sensitivity of the mean.
+    - `local_steps`: K. If K > 1, one random client takes K − 1 further steps in each round. The noise of the rounds is
+      then calibrated to 0.8 ε, and the local steps spend the rest of ε.
     - `sampled`: the fraction of its rows that the client draws for a local step, without replacement, in (0, 1).
-    - `noise_by`: the `"server"`, the default in a simulation; the `"clients"`, each of whom adds a part; or `"each"`
-      client all that its own reply needs, the default on Flower. For P equal clients that is √P times as much noise.
+    - `noise_by`: who adds the noise. `"server"` is the default in a simulation. With `"clients"`, every client adds a
+      share of the noise. With `"each"`, the default on Flower, every client adds enough noise to make its own reply
+      private. For P equal clients that is √P times as much noise.
     - `accountant`: `"exact"`, or `"zcdp"`, which adds more noise than ε needs.
 
     **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
@@ -517,9 +551,8 @@ def diff2(
     check_count("local_steps", local_steps, 1)
     if noise_by is not None:
         check_choice("noise_by", noise_by, ("server", "clients", "each"))
-    warn_of_ignored_options(
-        "with local_steps=1", sampled=local_steps == 1 and differs_from_default(sampled, _DEFAULT_SAMPLED)
-    )
+    is_sampled_ignored = local_steps == 1 and differs_from_default(sampled, _DEFAULT_SAMPLED)
+    warn_of_ignored_options(reason="with local_steps=1", sampled=is_sampled_ignored)
 
     # The settings that may be integers are multiplied by 1.0 to make them floats.
     method = Diff2(

@@ -65,6 +65,25 @@ _MAX_GROUP_SIZE = 8
 _MAX_UNANSWERED = 10
 
 
+def _add_weighted_messages(total: PyTree, weights: Array, messages: PyTree) -> PyTree:
+    """Add the weighted sum of stacked messages to `total`, in the dtypes of `total`."""
+
+    def add_leaf(leaf_total: Array, stacked: Array) -> Array:
+        return leaf_total + _weighted_sum(weights, stacked, template=leaf_total)
+
+    return jax.tree.map(add_leaf, total, messages)
+
+
+def _make_zero_sum(stacked_shapes: PyTree, dtype: np.dtype) -> PyTree:
+    """Return zeros in the shapes of one message of a stack, with at least the precision of `dtype`."""
+    return jax.tree.map(lambda a: jnp.zeros(a.shape[1:], jnp.promote_types(a.dtype, dtype)), stacked_shapes)
+
+
+def _merge_groups(messages: PyTree, client_count: int) -> PyTree:
+    """Merge the leading axes (groups, clients of a group) of stacked messages, and drop the padding at the end."""
+    return jax.tree.map(lambda a: a.reshape(-1, *a.shape[2:])[:client_count], messages)
+
+
 class Answer(NamedTuple):
     """The outcome of a training: the `common` model, the `personal` ones (stacked, or None), and the last state.
 
@@ -315,24 +334,29 @@ class Network:
         mean = self.divide_by_weight(message_sum, xp.where(total_weight > 0, total_weight, 1))
         return AggregatedReplies(mean, total_weight, losses)
 
-    def _record_participation(self, asked: PyTree, has_replied: PyTree, bytes_per_reply: int) -> None:
+    def _record_participation(self, client_numbers: PyTree, has_replied: PyTree, bytes_per_reply: int) -> None:
         """Count the uploaded bytes of a request, and record which clients failed to reply.
 
-        `asked` has the numbers of the clients that got the request. `has_replied` is a mask over all clients.
+        `client_numbers` lists the clients that got the request. `has_replied` is a mask over all clients.
         """
-        was_asked = self.make_client_mask(asked)
+        state = self.state
+        was_asked = self.make_client_mask(client_numbers)
         reply_count = self.xp.sum(has_replied)
 
-        # `was_answered` stays true only if every request of this round gets some reply.
+        # The round counts as answered only if each of its requests gets at least one reply.
         self.was_answered &= reply_count > 0
 
-        state = self.state
+        # The state counts the bytes of an average client, and each client's failures to reply.
+        mean_bytes_up = state.bytes_up + reply_count * (bytes_per_reply / self.num_clients)
+        failure_counts = state.missed + (was_asked & ~has_replied)
+
+        # To detect a divergence, the state marks the clients that were asked in vain since the last reply of any client.
+        # Any reply clears all marks. A client without a weight is not expected to reply, so it is never marked.
+        nobody_replied = reply_count == 0
+        has_weight = self.problem.weights > 0
+        was_asked_in_vain = (state.unanswered | was_asked) & nobody_replied & has_weight
         self.state = dataclasses.replace(
-            state,
-            bytes_up=state.bytes_up + reply_count * (bytes_per_reply / self.num_clients),
-            missed=state.missed + (was_asked & ~has_replied),
-            # `unanswered` marks the clients that were asked since the last reply of any client.
-            unanswered=(state.unanswered | was_asked) & (reply_count == 0) & (self.problem.weights > 0),
+            state, bytes_up=mean_bytes_up, missed=failure_counts, unanswered=was_asked_in_vain
         )
 
     def divide_by_weight(self, total: PyTree, total_weight: Array) -> PyTree:
@@ -342,12 +366,16 @@ class Network:
     def collect(self, request: Request, chosen: Array) -> tuple[PyTree, Array, Calls, PyTree]:
         """Run a request on the chosen clients, one group after another.
 
-        **Returns:** the weighted sum of what they send, or the stacked messages if the request asks for these; the loss
-        of each client, which is NaN without a reply; their oracle calls; and the new memories of all clients.
+        **Returns:**
+        - the weighted sum of their messages, or the stacked messages if `request.is_stacked`. This result is compressed
+          if the request has a compression;
+        - the loss of each client, which is NaN without a reply;
+        - the oracle calls;
+        - the new memories of all clients.
         """
         dtype = trees.real_dtype(self.state.x)
         weights = jnp.asarray(self.problem.weights)
-        memories = self.state.clients
+        initial_memories = self.state.clients
 
         # The clients of a group run side by side. `groups` has a row of client numbers for each group, and the last row
         # is padded with the number `self.num_clients`, which no client has.
@@ -359,38 +387,35 @@ class Network:
 
         def add_group(carry: PyTree, group: Array) -> tuple[PyTree, tuple[Calls, PyTree]]:
             """Run one group, and record the finite replies of its clients of positive weight. Ignore all others."""
-            total, values, memories = carry
+            message_sum, losses, memories = carry
             replies, is_finite = run_group(group, memories)
             is_client = group < self.num_clients  # and not padding
             is_counted = is_finite & is_client & (weights[group] > 0)
 
             # Either keep each message, with zeros for those that are ignored, or add them to the weighted sum.
-            messages = None
+            kept_messages = None
             if request.is_stacked:
-                messages = jax.vmap(arrays.select_tree)(is_counted, replies.message, arrays.zeros_like(replies.message))
+                zeros = arrays.zeros_like(replies.message)
+                kept_messages = jax.vmap(arrays.select_tree)(is_counted, replies.message, zeros)
             else:
                 group_weights = jnp.where(is_counted, weights[group], 0)
-                total = jax.tree.map(lambda old, a: old + _weighted_sum(group_weights, a, old), total, replies.message)
+                message_sum = _add_weighted_messages(message_sum, group_weights, replies.message)
 
             indices = jnp.where(is_counted, group, self.num_clients)  # an index out of range drops the write
-            values = values.at[indices].set(jnp.asarray(replies.value).astype(dtype), mode="drop")
+            losses = losses.at[indices].set(jnp.asarray(replies.value).astype(dtype), mode="drop")
             memories = jax.tree.map(lambda a, new: a.at[indices].set(new, mode="drop"), memories, replies.memory)
             calls = jax.tree.map(lambda count: count * is_client, replies.calls)
-            return (total, values, memories), (calls, messages)
+            return (message_sum, losses, memories), (calls, kept_messages)
 
-        # The sum starts as zeros in the shapes of one message, with at least the precision of the model.
-        total = None
+        zero_sum = None  # A stacked request needs no sum.
         if not request.is_stacked:
-            shapes, _ = jax.eval_shape(run_group, groups[0], memories)
-            total = jax.tree.map(lambda a: jnp.zeros(a.shape[1:], jnp.promote_types(a.dtype, dtype)), shapes.message)
-        values = jnp.full(self.num_clients, jnp.nan, dtype)
+            reply_shapes, _ = jax.eval_shape(run_group, groups[0], initial_memories)
+            zero_sum = _make_zero_sum(reply_shapes.message, dtype)
+        initial_carry = zero_sum, jnp.full(self.num_clients, jnp.nan, dtype), initial_memories
+        (message_sum, losses, memories), (calls, kept_messages) = jax.lax.scan(add_group, initial_carry, groups)
 
-        # Stacked messages come out with the axes (groups, clients of a group). Merge these, and drop the padding.
-        (total, values, memories), (calls, messages) = jax.lax.scan(add_group, (total, values, memories), groups)
-
-        if request.is_stacked:
-            total = jax.tree.map(lambda a: a.reshape(-1, *a.shape[2:])[: len(chosen)], messages)
-        return request.compress_message(total), values, counts_as_int32(jax.tree.map(jnp.sum, calls)), memories
+        combined = _merge_groups(kept_messages, len(chosen)) if request.is_stacked else message_sum
+        return request.compress_message(combined), losses, counts_as_int32(jax.tree.map(jnp.sum, calls)), memories
 
     def _form_groups(self, request: Request, chosen: Array) -> Int[Array, "groups size"]:
         """Divide the chosen clients into groups of equal size, each of which fits in memory at once.

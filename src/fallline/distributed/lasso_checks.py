@@ -175,22 +175,36 @@ def _trial_points(
 
     # M has the rows of `axes` as its eigenvectors, and the squared singular values as its eigenvalues.
     _, singular_values, axes = np.linalg.svd(row_gradients / len(row_gradients) ** 0.5, full_matrices=False)
+
+    # A tiny floor keeps the damped matrix invertible where a singular value is 0.
     singular_values = np.maximum(singular_values, np.finfo(models.dtype).eps ** 2 * singular_values[0])
     dampings = np.unique(np.quantile(singular_values, np.linspace(0, 1, _DAMPING_COUNT), method="nearest"))
 
-    # The nodes move alone, by clusters, and all together. Those of a group all follow the sum of their residuals.
-    groupings = np.unique([np.arange(len(models)), clusters, np.zeros_like(clusters)], axis=0)
-    for groups in groupings:
-        group_residuals = np.zeros_like(residuals)
-        np.add.at(group_residuals, groups, residuals)
+    for summed_residuals in _sum_residuals_by_group(residuals, clusters):
         for damping in dampings:
-            coordinates = group_residuals[groups] @ axes.T / (singular_values**2 + damping**2)
+            step_in_eigenbasis = summed_residuals @ axes.T / (singular_values**2 + damping**2)
 
-            # Scale the step so that, to first order, it changes the loss of an example by about a typical loss.
-            loss_change = np.sqrt(np.mean((coordinates * singular_values) ** 2))
+            # To first order, a step p changes the examples' losses by √(pᵀ M p). Scale that to a typical loss.
+            loss_change = np.sqrt(np.mean((step_in_eigenbasis * singular_values) ** 2))
             if loss_change > 0:
-                step = typical_loss / loss_change * coordinates @ axes
+                scale = typical_loss / loss_change
+                step = (scale * step_in_eigenbasis) @ axes
                 yield from (models - _RELATIVE_STEP_LENGTHS[:, None, None] * step).astype(models.dtype)
+
+
+def _sum_residuals_by_group(residuals: np.ndarray, clusters: np.ndarray) -> Iterator[np.ndarray]:
+    """Yield arrays in which each node's row of `residuals` is replaced by the sum over the node's group.
+
+    There are three ways to group the nodes: each node alone, by the labels `clusters`, and all nodes together.
+    Groupings with the same labels are used only once.
+    """
+    each_alone = np.arange(len(residuals))
+    all_together = np.zeros_like(clusters)
+    distinct_labelings = np.unique([each_alone, clusters, all_together], axis=0)
+    for labels in distinct_labelings:
+        sums_by_label = np.zeros_like(residuals)
+        np.add.at(sums_by_label, labels, residuals)
+        yield sums_by_label[labels]
 
 
 def _constant_model_value(problem: Coupled, models: np.ndarray, template: PyTree) -> float:

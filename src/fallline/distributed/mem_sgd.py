@@ -148,19 +148,25 @@ def mem_sgd(
 ) -> MemSGD:
     """Mem-SGD (Stich et al. 2018, Algorithms 1 and 2), a solver of `Sharded` problems.
 
-    **Arguments:**
-    - `codec`: comp_k, a contraction; by default top-k of 0.4% of the entries, and at least one. `RandomK` is the
-      paper's random-k, not rescaled.
-    - `step_size`: η_t, a number or a schedule `round -> number`, instead of the theory's, which needs λ, a and γ.
-    - `strong_convexity`: λ, of the objective: the weight of its ℓ2 penalty (λ/2)‖x‖².
-    - `shift`: a; the theory has (α + 2) d/k with α > 4; the authors' experiments d (dense data) and 10 d/k (sparse).
-      With a `step_size` it is used only for the average, by default 1; a constant step is averaged only if it is given.
-    - `gamma`: γ; the theory has 8.
-    - `options`: `reads`, attack, channel, blocks, as for `Round`.
+    Each worker sends only k of the d entries of its step, and adds the other entries to its next step. By default the
+    step size in round t follows the paper's theory, and the result is a weighted average of the iterates x_t:
 
-    **Returns:** an `Averaged` solver: `x` is the average, or the last iterate for a constant `step_size` without a
-    `shift`. `state.inner` is the state of the round, and `state.inner.x` always the last iterate. A run warns if the
-    shift is below d/(kW) for W workers.
+        η_t = γ / (λ (t + a)),     average = Σ (t + a)² x_t / Σ (t + a)².
+
+    **Arguments:**
+    - `codec`: the compression, the paper's comp_k. Its error must be smaller than the vector. The default sends the
+      largest 0.4% of the entries, and at least one. `RandomK` is the paper's random-k, without rescaling.
+    - `step_size`: a number or a schedule `round -> number` that replaces the formula for η_t. Without it you must give
+      `strong_convexity` and `shift`.
+    - `strong_convexity`: λ, the strong convexity of the objective, such as the weight of its ℓ2 penalty (λ/2)‖x‖².
+    - `shift`: a. The theory asks for more than 6 d/k. The authors' experiments use d for dense data, and 10 d/k for
+      sparse data. If you give a `step_size`, the shift affects only the average, and is 1 by default.
+    - `gamma`: γ. The theory uses 8.
+    - `options`: the arguments `reads`, `attack`, `channel` and `blocks` of `Round`.
+
+    **Returns:** an `Averaged` solver, whose `x` is the average. For a constant `step_size` without a `shift`, `x` is
+    the last iterate instead. `state.inner` is the state of the round, and `state.inner.x` is always the last iterate.
+    A run with W workers warns if the shift is below d/(kW).
 
     **Raises:** `InputError` for numbers out of range, a codec without compression, and as `Round` does.
 
@@ -182,9 +188,8 @@ def mem_sgd(
         codec = TopK(1, min_density=_MIN_DEFAULT_DENSITY)
     if isinstance(codec, Plain):
         raise InputError("codec", got="Plain()", expected="a codec with compression, such as TopK(1) or RandomK(1)")
-    warn_of_ignored_options(
-        "with a `step_size`", gamma=step_size is not None and differs_from_default(gamma, _DEFAULT_GAMMA)
-    )
+    is_gamma_ignored = step_size is not None and differs_from_default(gamma, _DEFAULT_GAMMA)
+    warn_of_ignored_options(reason="with a `step_size`", gamma=is_gamma_ignored)
 
     # Without a step size, use the schedule of the theory, γ / (strong_convexity · (t + shift)).
     if step_size is None:
@@ -194,10 +199,9 @@ def mem_sgd(
         if shift is None:
             raise InputError("shift", got=None, expected=expected)
         step_size = ShiftedDecay(gamma, strong_convexity, shift)
-    elif strong_convexity is not None:
-        raise InputError(
-            "strong_convexity", got=strong_convexity, expected="None with a step_size, which it would determine"
-        )
+    elif strong_convexity is not None:  # It serves only to compute step sizes, so it conflicts with a given one.
+        expected = "None with a step_size, which it would determine"
+        raise InputError("strong_convexity", got=strong_convexity, expected=expected)
 
     # The workers apply the step size before they compress. So the server only subtracts the sum of their messages.
     sparse_round = Round(
@@ -210,6 +214,6 @@ def mem_sgd(
         **options,
     )
 
-    # The average of the iterates has the weights (t + shift)². With a constant step only a `shift` asks for it.
-    make_solver = MemSGD if callable(step_size) or shift is not None else _UnaveragedMemSGD
-    return make_solver(sparse_round, power=2.0, shift=1.0 if shift is None else shift)
+    is_averaged = callable(step_size) or shift is not None
+    solver_class = MemSGD if is_averaged else _UnaveragedMemSGD
+    return solver_class(sparse_round, power=2.0, shift=1.0 if shift is None else shift)  # the weights (t + shift)²

@@ -92,8 +92,10 @@ _BALANCE_UNTIL = 1000
 
 _RECORD_EVERY = 10  # rounds between two records of a path, each of which evaluates the objective
 
+_PENALTY_RESIDUAL_SLACK = 10  # The relative error of the penalty may be so many times the tolerance.
 
-def _nodes_and_model(problem: Problem, x: PyTree) -> tuple[Sharded, PyTree]:
+
+def _get_node_problem_and_template(problem: Problem, x: PyTree) -> tuple[Sharded, PyTree]:
     """Return the workers of a `Coupled` or a `Sharded` problem, and a single model that gives the shapes."""
     if isinstance(problem, Coupled):
         return problem.nodes, jax.tree.map(lambda a: a[0], x)
@@ -179,26 +181,33 @@ class NetworkLasso(OnGraph):
         return jnp.where(is_better_than_zero, root, 0)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> LassoState:
-        """Start ADMM with each edge's two copies equal to its nodes' models, or continue from the ADMM state `warm`.
+        """Start ADMM with each edge's two copies equal to its nodes' models, or continue from an earlier ADMM state.
 
-        The copies z and their scaled multipliers u have the shape (2, edges, d). `have_met` marks the edges whose
-        copies are equal, `force` is the largest dual residual so far, and `memories` belong to the solvers of the
-        nodes' subproblems. Only a run on a `Coupled` problem can end by `done`.
+        For a `Coupled` problem, x has a model for each node. For any other problem, all nodes start from the one model x.
         """
-        nodes, like = _nodes_and_model(problem, x)
-        is_coupled = isinstance(problem, Coupled)  # then x has a model for each node, else one for all
-        models = jax.vmap(trees.flatten)(x) if is_coupled else stack_copies(trees.flatten(x), nodes.workers.count)
+        node_problem, template = _get_node_problem_and_template(problem, x)
+        workers = node_problem.workers
+        is_coupled = isinstance(problem, Coupled)
+        models = jax.vmap(trees.flatten)(x) if is_coupled else stack_copies(trees.flatten(x), workers.count)
 
         endpoints, _ = self.edge_endpoints_and_strengths(len(models))
-        z = models[endpoints]
+        copies = models[endpoints]  # shape (2, edges, d)
         one = jnp.ones((), models.dtype)
-        memories = nodes.workers.map_and_gather(
-            lambda data: make_node_solver(nodes, data, like).initial_memory(), nodes.data
+        node_solver_memories = workers.map_and_gather(
+            lambda data: make_node_solver(node_problem, data, template).initial_memory(), node_problem.data
         )
-        if self.warm is None:
-            admm = Admm(z=z, u=0 * z, have_met=jnp.zeros(z.shape[1], bool), rho=one, force=0 * one, memories=memories)
+        earlier_admm = self.warm
+        if earlier_admm is None:
+            admm = Admm(
+                z=copies,
+                u=0 * copies,  # the scaled multipliers
+                have_met=jnp.zeros(copies.shape[1], bool),  # The penalty has not yet merged the copies of any edge.
+                rho=one,
+                force=jnp.zeros_like(one),  # the largest dual residual so far
+                memories=node_solver_memories,
+            )
         else:
-            admm = trees.copy_tree(self.warm)
+            admm = trees.copy_tree(earlier_admm)
 
         return LassoState(
             x=x,
@@ -207,7 +216,7 @@ class NetworkLasso(OnGraph):
             admm=admm,
             rounds=jnp.int32(0),
             residual=one,
-            done=jnp.bool_(False) if is_coupled else None,
+            done=jnp.bool_(False) if is_coupled else None,  # None switches the solver's test of convergence off.
         )
 
     def step(self, problem: Problem, state: LassoState, *, key: Array | None) -> LassoState:
@@ -216,18 +225,11 @@ class NetworkLasso(OnGraph):
         Each edge holds a copy z of the model at both of its ends, with scaled multipliers u. So z and u have the shape
         (2, edges, d). The run is done when the relative primal and dual residuals are both within the tolerance.
         """
-        nodes, template = _nodes_and_model(problem, state.x)
+        node_problem, template = _get_node_problem_and_template(problem, state.x)
         old = state.admm
         endpoints, strengths = self.edge_endpoints_and_strengths(len(state.replicas))
         centers, degrees, is_isolated = self._find_node_centers(state.replicas, endpoints, old)
-
-        def solve_node(data: PyTree, model: Array, memory: PyTree, weight: Array, center: Array) -> NodeSolution:
-            """Minimize one node's loss plus weight/2 ‖x − center‖², starting from its model."""
-            return make_node_solver(nodes, data, template).solve(model, memory, weight, center, self.local_steps)
-
-        solved = nodes.workers.map_and_gather(
-            solve_node, nodes.data, state.replicas, old.memories, old.rho * degrees, centers
-        )
+        solved = self._solve_node_problems(node_problem, template, state, old.rho * degrees, centers)
         models = solved.model
         new = self._update_edges(old, models[endpoints], strengths)._replace(memories=solved.memory)
 
@@ -235,7 +237,10 @@ class NetworkLasso(OnGraph):
         model_norm = jnp.sqrt(degrees @ jnp.sum(models**2, axis=1))
         subproblem_error = jnp.sqrt(degrees @ solved.error**2)
         primal = self._primal_residual(old, new, subproblem_error, model_norm, strengths)
-        dual, largest_dual = _dual_residual(old, new, is_isolated * (models - centers), model_norm)
+
+        # A node without edges has no copies whose movement shows its progress. So its own step enters the dual residual.
+        isolated_steps = is_isolated * (models - centers)
+        dual, largest_dual_so_far = _dual_residual(old, new, isolated_steps, model_norm)
         rounds = state.rounds + 1
         residual = jnp.maximum(primal, dual)
 
@@ -243,15 +248,34 @@ class NetworkLasso(OnGraph):
         balancing_factor = self._balancing_factor(old, new, primal, dual, strengths)
         is_due = (rounds % _BALANCE_EVERY == 0) & (rounds <= _BALANCE_UNTIL) & (residual > self.tolerance)
         rho_factor = jnp.where(is_due, balancing_factor, 1)
+        balanced = new._replace(u=new.u / rho_factor, rho=old.rho * rho_factor, force=largest_dual_so_far)
+
+        has_model_per_node = isinstance(problem, Coupled)
+        tests_convergence = state.done is not None
         return LassoState(
-            x=unflatten_replicas(models, template) if isinstance(problem, Coupled) else mean_model(models, template),
+            x=unflatten_replicas(models, template) if has_model_per_node else mean_model(models, template),
             calls=counts_as_int32(state.calls + Calls(local_gradient=jnp.sum(solved.gradients))),
             replicas=models,
-            admm=new._replace(u=new.u / rho_factor, rho=old.rho * rho_factor, force=largest_dual),
+            admm=balanced,
             rounds=rounds,
             residual=residual,
-            done=None if state.done is None else residual <= self.tolerance,
+            done=residual <= self.tolerance if tests_convergence else None,
         )
+
+    def _solve_node_problems(
+        self, node_problem: Sharded, template: PyTree, state: LassoState, weights: Array, centers: Array
+    ) -> NodeSolution:
+        """Let each node minimize its loss plus weight/2 ‖x − center‖², starting from its current model.
+
+        `weights` and `centers` have a row for each node, and `template` is a model that gives the shapes. Return the
+        solutions, stacked by node.
+        """
+
+        def solve_node(data: PyTree, model: Array, memory: PyTree, weight: Array, center: Array) -> NodeSolution:
+            return make_node_solver(node_problem, data, template).solve(model, memory, weight, center, self.local_steps)
+
+        models, memories = state.replicas, state.admm.memories
+        return node_problem.workers.map_and_gather(solve_node, node_problem.data, models, memories, weights, centers)
 
     def _find_node_centers(
         self, models: Float[Array, "nodes d"], endpoints: Int[np.ndarray, "2 edges"], admm: Admm
@@ -289,19 +313,32 @@ class NetworkLasso(OnGraph):
             residual = (‖models − copies‖ + node_error) / model_norm
 
         The copies are the edges' variables z. `node_error` estimates how inexactly the nodes solved their subproblems.
+        If the penalty uses a weighted norm, that norm can magnify a small mismatch. Then the result is the larger of this
+        residual and a residual in the weighted norm.
         """
         tiny = jnp.finfo(model_norm.dtype).tiny
         mismatch = new.u - old.u  # The multipliers change by the models minus their copies.
         residual = (trees.norm(mismatch) + node_error) / (model_norm + tiny)
-        if self.metric is None:
+        has_weighted_norm = self.metric is not None
+        if not has_weighted_norm:
             return residual
+        return jnp.maximum(residual, self._penalty_residual(new, mismatch, strengths))
 
-        # A weighted norm in the penalty can magnify a small mismatch. So also compare the penalty of the mismatch with
-        # ten times the penalty of the copies, unless the copies have met on all edges.
-        penalty = strengths @ self.edge_distances(new.z[0] - new.z[1])
-        mismatch_penalty = strengths @ self.edge_distances(mismatch[0] - mismatch[1])
-        penalty_residual = jnp.where(new.have_met.all(), 0, mismatch_penalty / (10 * penalty + tiny))
-        return jnp.maximum(residual, penalty_residual)
+    def _penalty_residual(self, admm: Admm, mismatch: Array, strengths: np.ndarray) -> Array:
+        """Compute the penalty of the `mismatch` between the models and their copies, relative to the copies' penalty.
+
+        The copies z and the mismatch have the shape (2, edges, d), where the first axis is for the two ends of an edge.
+        The result is 0 if the two copies are equal on every edge, since their penalty is then 0.
+        """
+
+        def total_penalty(ends: Array) -> Array:
+            return strengths @ self.edge_distances(ends[0] - ends[1])
+
+        copy_penalty = total_penalty(admm.z)
+        mismatch_penalty = total_penalty(mismatch)
+        are_all_copies_equal = admm.have_met.all()
+        tiny = jnp.finfo(mismatch.dtype).tiny
+        return jnp.where(are_all_copies_equal, 0, mismatch_penalty / (_PENALTY_RESIDUAL_SLACK * copy_penalty + tiny))
 
     def _balancing_factor(self, old: Admm, new: Admm, primal: Array, dual: Array, strengths: np.ndarray) -> Array:
         """Return the factor for ADMM's parameter ρ that balances the primal and the dual residual.
@@ -347,31 +384,43 @@ class NetworkLasso(OnGraph):
     def _scale_features(self, problem: Sharded, loss: LinearLoss, x: PyTree) -> tuple[Sharded, PyTree, NetworkLasso]:
         """Warn about badly scaled features, and standardize them where that is requested or harmless.
 
-        With `standardize`, the penalty applies to the models of the standardized features. Otherwise badly scaled
-        features are standardized only to speed up ADMM, and the solver gets a `metric` in which the penalty keeps its
-        value. Return the problem, the start x and the solver in the new units; `doubts` keeps the warnings.
+        Standardizing speeds up ADMM. It is harmless if a weighted norm in the penalty can undo its effect on the
+        objective. That holds for the plain penalty, but neither for the logarithmic penalty nor with a ridge.
+
+        Return the problem, the start x and the solver, all in the new units.
         """
         solver = self
         depends_on_units = self.strength > 0 or loss.ridge > 0
         if depends_on_units and not self.standardize:
-            warnings = warn_if_unscaled("data", get_feature_matrix(problem), origin_matters=True)
-            solver = dataclasses.replace(self, doubts=warnings)
+            # The warnings also cover features that are far from 0. The solver keeps them for the result.
+            scaling_warnings = warn_if_unscaled("data", get_feature_matrix(problem), origin_matters=True)
+            solver = dataclasses.replace(self, doubts=scaling_warnings)
 
-        # A change of the norm can preserve the plain penalty, but neither the logarithmic one nor a ridge.
-        can_keep_objective = self.log_scale is None and loss.ridge == 0
-        should_precondition = self.preconditions and bool(solver.doubts) and can_keep_objective
-        if not (self.standardize or should_precondition):
-            return problem, x, solver
+        is_badly_scaled = bool(solver.doubts)
+        is_harmless = self.log_scale is None and loss.ridge == 0
+        may_standardize_unasked = self.preconditions
+        if self.standardize or (is_badly_scaled and is_harmless and may_standardize_unasked):
+            return solver._standardize_features(problem, loss, x)
+        return problem, x, solver
 
+    def _standardize_features(
+        self, problem: Sharded, loss: LinearLoss, x: PyTree
+    ) -> tuple[Sharded, PyTree, NetworkLasso]:
+        """Return the problem, the start x and the solver for standardized features.
+
+        If the user has asked for `standardize`, the penalty applies to the models of the standardized features.
+        Otherwise the solver gets a weighted norm, its `metric`, in which the penalty has the same value as before.
+        """
         dtype = trees.real_dtype(x)
         scales = column_scales(get_feature_matrix(problem))
 
         # The one-class loss separates the rows from the origin, so its features must not be centered.
-        center = scales.center * (loss.kind != "one-class")
-        problem = standardize_problem(problem, dataclasses.replace(scales, center=center), dtype)
+        should_center = loss.kind != "one-class"
+        center = scales.center * should_center
+        new_problem = standardize_problem(problem, dataclasses.replace(scales, center=center), dtype)
         metric = None if self.standardize else penalty_metric(center, scales.scale, dtype)
-        solver = dataclasses.replace(solver, units=(center, scales.scale), metric=metric)
-        return problem, to_standard_units(x, center, scales.scale), solver
+        new_solver = dataclasses.replace(self, units=(center, scales.scale), metric=metric)
+        return new_problem, to_standard_units(x, center, scales.scale), new_solver
 
     def check(self, problem: Problem, x: PyTree) -> None:
         nodes = cast(Sharded, problem.nodes if isinstance(problem, Coupled) else problem)
@@ -390,7 +439,7 @@ class NetworkLasso(OnGraph):
         if not state.done:
             return ""
         models, labels = self.cluster_models(state)
-        _, like = _nodes_and_model(problem, state.x)
+        _, like = _get_node_problem_and_template(problem, state.x)
 
         # The multipliers of a node's edges add up to its subgradient of the penalty.
         endpoints, _ = self.edge_endpoints_and_strengths(len(models))
@@ -404,25 +453,29 @@ class NetworkLasso(OnGraph):
         return models if self.units is None else jnp.asarray(to_user_units(models, *self.units))
 
     def cause(self, problem: Problem, state: LassoState, *, key: Array | None) -> str:
-        nodes, like = _nodes_and_model(problem, state.x)
+        nodes, like = _get_node_problem_and_template(problem, state.x)
         return super().cause(nodes, dataclasses.replace(state, x=like), key=key)
 
     def answer(self, problem: Problem, state: LassoState, key: Array) -> Answer:
-        """Return the mean of the nodes' models as the common one, and each node's cluster mean as its personal one.
+        """Turn the last state into a common model and a personal model for each node, in the user's units.
 
-        `to_original_units` converts models of standardized features back to the user's units. `explain_failure` is
-        empty unless the run has met its tolerance and a trial step shows that the models are still no minimum.
+        The common model is the mean over all nodes. A node's personal model is the mean over the node's cluster. The
+        answer reports a failure if the run has converged, but a trial step shows that the models are no minimum.
         """
-        cluster_models, labels = self.cluster_models(state)
-        _, template = _nodes_and_model(problem, state.x)
-        mean_of_nodes = mean_model(state.replicas, template)
-        common = self.to_original_units(mean_of_nodes)
+        node_models = state.replicas
+        cluster_means, cluster_labels = self.cluster_models(state)
+        cluster_count = cluster_labels.max() + 1
+        _, template = _get_node_problem_and_template(problem, state.x)
+
+        common = self.to_original_units(mean_model(node_models, template))
+        personal = self.to_original_units(unflatten_replicas(cluster_means, template))
+        scaling_warnings = self.doubts
         return Answer(
             common=common,
-            personal=self.to_original_units(unflatten_replicas(cluster_models, mean_of_nodes)),
-            state=dataclasses.replace(state, x=common, replicas=self.to_original_units(state.replicas)),
-            remarks=(f"different models: {labels.max() + 1}; relative residual: {float(state.residual):.2g}",),
-            warnings=self.doubts,
+            personal=personal,
+            state=dataclasses.replace(state, x=common, replicas=self.to_original_units(node_models)),
+            remarks=(f"different models: {cluster_count}; relative residual: {float(state.residual):.2g}",),
+            warnings=scaling_warnings,
             failure=self.explain_failure(cast(Coupled, problem), state),
         )
 
@@ -450,24 +503,30 @@ def network_lasso(
 ) -> NetworkLasso:
     """The network lasso (Hallac et al. 2015), for `fallline.federated.train`, which returns a model for each client.
 
-    The loss is a `linear_loss`, or any smooth one. f_i is its mean over all rows of a node, whatever the batch size.
-    For a `Sharded` problem use `network_lasso_path`. `minimize` runs on one too, but there `x` and its value are those
-    of the mean model, the run never counts as converged, and the nodes' own models are `state.models`.
+    Each client is a node of a graph, and has its own model x_i. The method uses ADMM to minimize
+
+        Σ_i f_i(x_i) + λ Σ_{edges (j, k)} weight_jk ‖x_j − x_k‖.
+
+    f_i is the mean loss over all rows of node i, whatever the batch size. The loss is a `linear_loss`, or any smooth
+    one. The penalty makes similar neighbors share a model.
 
     **Arguments:**
     - `strength`: λ, in the units of a gradient of the loss.
-    - `graph`: a `Graph` or its edges. By default it is complete up to 16 nodes and exponential above, and the weights
-      at each node sum to 1. It may have several components, and nodes without an edge.
-    - `log_scale`: ε, for the non-convex penalty; None for the norm.
-    - `tolerance`: the run has converged when both relative residuals are below it.
+    - `graph`: a `Graph` or its edges. It may have several components, and nodes without an edge. The default is the
+      complete graph for up to 16 nodes, and the sparser graph `named_graph("exponential", nodes)` for more. Its weights
+      sum to 1 at each node.
+    - `log_scale`: ε. If it is given, the non-convex penalty log(1 + ‖x_j − x_k‖/ε) replaces the norm.
+    - `tolerance`: the run has converged when the relative primal and dual residuals of ADMM are both below it.
     - `local_steps`: the steps of a node on its own problem in a round; each counts as a `local_gradient`.
     - `standardize`: for a `linear_loss`, whether penalty and ridge are on the weights of standardized features. The
       models are returned for the features as they were given.
 
-    **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
+    **Returns:** a method for `federated.train`. It is also a solver of a `Sharded` problem for `minimize`, but with
+    limits: `x` and its value are those of the mean model, the nodes' own models are in `state.models`, and the run never
+    counts as converged. So prefer `network_lasso_path` for a `Sharded` problem.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for a graph with more nodes than there
-    are workers.
+    are clients.
 
     **Example:** Six clients on a ring, three with the slope 1 and three with the slope 3. Each group shares one model.
 
@@ -556,24 +615,29 @@ def _summarize_run(
     `rebuild` gives a model the form of the user's start, and `initial_value` is the objective at that start. A
     converged run gets the status of a poor fit if a trial step shows that its models are no minimum.
     """
-    vectors, labels = solver.cluster_models(state)
-    _, template = _nodes_and_model(problem, state.x)
-    models = unflatten_replicas(vectors, template)
+    model_vectors, labels = solver.cluster_models(state)
+    _, template = _get_node_problem_and_template(problem, state.x)
+    models = unflatten_replicas(model_vectors, template)
 
-    # The test is skipped if the user or the time limit has stopped the call.
-    failure = "" if current_stop_reason() else solver.explain_failure(problem, state)
+    # `explain_failure` takes the trial steps. They are skipped after an interruption by the user or the time limit.
+    was_interrupted = bool(current_stop_reason())
+    failure = "" if was_interrupted else solver.explain_failure(problem, state)
     if failure:
         status = dataclasses.replace(status, code=np.int32(Ending.POOR_FIT), cause=failure)
 
-    value = len(vectors) * float(_mean_objective(problem, models))
+    # The problem's value is a mean over the nodes, but the result reports the sum.
+    node_count = len(model_vectors)
+    value = node_count * float(_mean_objective(problem, models))
+    scaling_warnings = solver.doubts
+    initial_label = "the initial point"  # The summary compares the objective with its value at this baseline.
     return Clustered(
         strength=solver.strength,
         x=rebuild(solver.to_original_units(models)),
         clusters=labels,
         value=value,
         status=status,
-        warnings=solver.doubts,
-        quality=Quality("objective", value, initial_value, "the initial point"),
+        warnings=scaling_warnings,
+        quality=Quality("objective", value, initial_value, initial_label),
     )
 
 
@@ -588,57 +652,64 @@ def network_lasso_path(
     steps: int = 2000,
     **options: Unpack[_PathOptions],
 ) -> list[Clustered]:
-    """The network lasso for each strength in turn, from separate models to one; a run begins where the last one ended.
+    """Solve the network lasso for each of several strengths λ. Each run starts from the solution of the previous one.
+
+    At λ = 0 every node has a separate model. As λ grows, the nodes form clusters, and finally share a single model.
 
     **Arguments:**
     - `problem`: a `Sharded` one, or `fallline.federated.Clients`, whose weights are not used.
     - `x0`: the model with which all nodes start.
     - `strengths`: values of λ, best in rising order, such as `[0, 0.01, 0.1, 1, 10]`.
     - `steps`: the step limit of each run; a warning names the strengths that did not converge.
-    - `graph`, `options`: as for `network_lasso`, which names the errors too; and `progress`, `callback`, `checkpoint`
-      and `seconds`, as for `minimize`.
+    - `graph`: as for `network_lasso`.
+    - `options`: the keyword arguments of `network_lasso`; and `progress`, `callback`, `checkpoint` and `seconds`, as
+      for `minimize`.
 
     **Returns:** for each strength the fields `strength`, `x` (with a leading axis of nodes), `clusters` (a number for
     each node), `value` (the objective at `x`), `status`, `success`, `warnings` and `quality`. Ctrl-C ends the path.
+
+    **Raises:** `InputError` as `network_lasso` does.
     """
     if not isinstance(problem, Sharded):
         raise InputError("problem", got=trees.describe_array(problem), expected="a Sharded problem, or Clients")
     check_count("steps", steps, 1)
     inputs.as_floats("strengths", strengths, "a list of numbers of at least 0", ndim=1)
 
-    # Separate the options of the loop from those of the solver. Building all solvers now checks every strength.
+    # `WatchOptions` declares the options of the loop. All other options belong to the solver, which checks them.
     lasso_options: dict[str, Any] = dict(options)
-    loop_options = {name: lasso_options.pop(name) for name in WatchOptions.__optional_keys__ if name in options}
+    loop_option_names = WatchOptions.__optional_keys__
+    loop_options = {name: lasso_options.pop(name) for name in loop_option_names if name in options}
     solvers = [network_lasso(float(strength), graph, **lasso_options) for strength in strengths]
+    checked_strengths = [solver.strength for solver in solvers]
 
-    # `like` has the arrays of the start, and `rebuild` restores its form. The largest strength decides whether the
-    # features are standardized, so that all runs share their units.
-    like, rebuild = inputs.split_parameters(x0)
-    nodes = cast(Sharded, trace_problem(problem, like, rebuild))
+    # The largest strength decides whether the features are standardized, so that all runs share their units.
+    parameters, rebuild = inputs.split_parameters(x0)
+    node_problem = cast(Sharded, trace_problem(problem, parameters, rebuild))
     strongest = max(solvers, key=lambda solver: solver.strength)
-    coupled, start, prepared_solver = strongest.prepare_run(nodes, like, steps)
-    assert isinstance(coupled, Coupled)
-    initial_value = nodes.workers.count * float(_mean_objective(coupled, start))
+    prepared_problem, start, prepared_solver = strongest.prepare_run(node_problem, parameters, steps)
+    assert isinstance(prepared_problem, Coupled)
+    initial_value = node_problem.workers.count * float(_mean_objective(prepared_problem, start))
 
     path = []
-    state = None  # where the last run ended, unless it diverged
-    for strength in [solver.strength for solver in solvers]:
+    last_state = None  # where the previous run ended, unless it diverged
+    for strength in checked_strengths:
         solver = dataclasses.replace(prepared_solver, strength=strength)
-        coupled = Coupled(coupled.nodes, numbers_as_arrays(solver, trees.real_dtype(like)))
-        x = start if state is None else state.x
+        coupled = Coupled(prepared_problem.nodes, numbers_as_arrays(solver, trees.real_dtype(parameters)))
+        x = start if last_state is None else last_state.x
 
-        # Continue ADMM from the last run. But after a run with the strength 0, ρ is far below what any other strength
-        # needs, so ADMM then starts afresh.
-        warm = state.admm if state is not None and path[-1].strength > 0 else _initial_admm(coupled.method, coupled, x)
+        if last_state is not None and path[-1].strength > 0:
+            initial_admm = last_state.admm
+        else:  # ADMM starts afresh. After the strength 0, its parameter ρ is far below what any other strength needs.
+            initial_admm = _initial_admm(coupled.method, coupled, x)
 
         # Callbacks see the models in the user's units.
         with using_point_transform(solver.to_original_units):
-            warm_solver = dataclasses.replace(solver, warm=warm)
+            warm_solver = dataclasses.replace(solver, warm=initial_admm)
             run = loop.run(coupled, x, warm_solver, steps=steps, every=_RECORD_EVERY, **loop_options)
         path.append(_summarize_run(solver, coupled, run.state, run.status, rebuild, initial_value))
         if current_stop_reason():
             break
-        state = None if path[-1].status.ending is Ending.DIVERGED else run.state
+        last_state = None if path[-1].status.ending is Ending.DIVERGED else run.state
 
     unfinished = [f"{result.strength:g} ({result.status})" for result in path if not result.status.converged]
     if unfinished:

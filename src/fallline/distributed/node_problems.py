@@ -29,6 +29,73 @@ _DEFAULT_RIDGES = {"squared": 0.0, "logistic": 0.01, "hinge": 0.01, "one-class":
 _INITIAL_STEP_SIZE = 1e-4  # of a node's gradient steps; it is safe, and grows within a few steps
 
 
+def _count_real_rows(signed_rows: Array) -> Array:
+    """Count the rows that are not padding. Their last entry is a label ±1, where padding has 0."""
+    labels = signed_rows[:, -1]
+    return labels @ labels
+
+
+def _make_dual_hessian(
+    signed_rows: Array, gram: Array, curvatures: Array, offset_curvature: Array
+) -> tuple[Callable[[Array], Array], Array]:
+    """Return a function that multiplies by the Hessian H of a hinge loss's dual, and a bound on the norm of H.
+
+        H = signed_rows · diag(1 / curvatures) · signed_rowsᵀ
+
+    `signed_rows` has the feature columns F, which share one curvature, and then a column of labels for the offset.
+    `gram` is the smaller one of the matrices F Fᵀ and Fᵀ F.
+    """
+    feature_curvature = curvatures[0]
+    norm_bound = trees.norm(gram) / feature_curvature + _count_real_rows(signed_rows) / offset_curvature
+
+    # With few rows, `gram` is F Fᵀ. Then one product with H itself is cheaper than two products with the rows.
+    has_few_rows = len(gram) == len(signed_rows)
+    if has_few_rows:
+        labels = signed_rows[:, -1]
+        hessian = gram / feature_curvature + jnp.outer(labels, labels) / offset_curvature
+        return (lambda alpha: hessian @ alpha), norm_bound
+    return (lambda alpha: signed_rows @ (alpha @ signed_rows / curvatures)), norm_bound
+
+
+def _estimate_model_error(
+    margin_error: Array, required_margin: int, model: Array, signed_rows: Array, gram: Array
+) -> Array:
+    """Estimate the distance of a linear model from the solution, given the largest error of its margins.
+
+    A margin is the inner product of the model with a row. So its error is divided by the length of a typical row. The
+    trace of `gram` is the sum of all squared features, and each row has an additional entry ±1 for the offset.
+    """
+    typical_row_length = jnp.sqrt(1 + jnp.trace(gram) / _count_real_rows(signed_rows))
+    distance = margin_error / typical_row_length
+
+    # A single huge feature would make that distance tiny. If the required margin is 1, the margin error is a relative
+    # error, and 1% of it times the model's norm serves as a floor. If the required margin is 0, the floor is 0.
+    floor = required_margin * margin_error * trees.norm(model) / 100
+    return jnp.maximum(distance, floor)
+
+
+def _adapt_step_size(
+    step_size: Array, growth: Array, move: Array, gradient: Array, new_gradient: Array, max_size: Array
+) -> Array:
+    """Compute the next step size of gradient descent by the rule of Malitsky and Mishchenko.
+
+        new step size = min(√(1 + growth) · step size, ‖move‖ / (2 ‖new gradient − gradient‖), max_size)
+
+    `growth` is the factor by which the step size has last changed, and `move` is the last change of the point.
+    """
+    gradient_change = trees.norm(new_gradient - gradient)
+    distance = trees.norm(move)
+
+    # The step size does not grow at an exact solution.
+    max_growth = jnp.where(trees.norm(new_gradient) > 0, jnp.sqrt(1 + growth), 1)
+    grown_size = jnp.minimum(max_growth * step_size, max_size)
+
+    # The curvature is unknown if either difference is 0, which can happen by underflow.
+    knows_curvature = (gradient_change > 0) & (distance > 0)
+    curvature_limit = distance / (2 * gradient_change)
+    return jnp.where(knows_curvature, jnp.minimum(grown_size, curvature_limit), grown_size)
+
+
 @dataclasses.dataclass(frozen=True)
 class LinearLoss:
     """The loss that `linear_loss` returns."""
@@ -154,38 +221,29 @@ class NodeSolver:
     def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
         """Minimize loss(x) + a/2 ‖x − center‖² by adaptive gradient descent from x = v.
 
-        The step sizes follow the rule of Malitsky and Mishchenko:
-
-            new step size = min(√(1 + last growth factor) · step size, ‖Δx‖ / (2 ‖Δgradient‖), 1/a).
-
         `memory` is the last step size of the previous round. The reported error is ‖gradient‖ / a, which bounds the
         distance to the solution if the loss is convex.
         """
+        initial_x, initial_step_size = v, memory
+
+        def compute_gradient(x: Array) -> Array:
+            """Return the gradient of the objective at the flat vector x, which `self.template` turns into a model."""
+            return full_gradient(self.problem, self.local_data, x, self.template) + a * (x - center)
+
+        # The loop has an extra pass k = 0, which only computes the first gradient. That pass starts with a zero gradient,
+        # so it does not move. It also ignores the growth factor, for which any number of the right type will do.
+        initial_carry = initial_x, jnp.zeros_like(initial_x), initial_step_size, jnp.ones_like(initial_step_size)
 
         def step(k: Array, carry: PyTree) -> PyTree:
             x, gradient, step_size, growth = carry
             new_x = x - step_size * gradient
-            new_gradient = full_gradient(self.problem, self.local_data, new_x, self.template) + a * (new_x - center)
-            gradient_change = trees.norm(new_gradient - gradient)
-            distance = trees.norm(new_x - x)
-
-            # The step size does not grow at an exact solution.
-            max_growth = jnp.where(trees.norm(new_gradient) > 0, jnp.sqrt(1 + growth), 1)
-            grown_size = jnp.minimum(max_growth * step_size, 1 / a)
-
-            # The curvature is unknown if either difference is 0, which can happen by underflow.
-            knows_curvature = (gradient_change > 0) & (distance > 0)
-            curvature_limit = distance / (2 * gradient_change)
-            adapted_size = jnp.where(knows_curvature, jnp.minimum(grown_size, curvature_limit), grown_size)
-
+            new_gradient = compute_gradient(new_x)
+            adapted_size = _adapt_step_size(step_size, growth, new_x - x, gradient, new_gradient, max_size=1 / a)
             has_moved = k > 0
             new_size = jnp.where(has_moved, adapted_size, jnp.minimum(step_size, 1 / a))
             return new_x, new_gradient, new_size, new_size / step_size
 
-        # The loop starts with a zero gradient. So the extra pass k = 0 does not move, and only computes the gradient.
-        unused_growth = memory  # The pass k = 0 ignores this entry, which only needs the right type.
-        start = v, jnp.zeros_like(v), memory, unused_growth
-        x, gradient, step_size, _ = jax.lax.fori_loop(0, steps + 1, step, start)
+        x, gradient, step_size, _ = jax.lax.fori_loop(0, steps + 1, step, initial_carry)
         return NodeSolution(model=x, memory=step_size, error=trees.norm(gradient) / a, gradients=steps + 1)
 
 
@@ -267,34 +325,27 @@ class _HingeNode(_LinearNode):
     def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
         """Minimize loss(x) + a/2 ‖x − center‖² by accelerated projected gradient steps on the dual problem.
 
-        The dual is a quadratic in one multiplier α for each row, over the box 0 ≤ α ≤ `max_alpha`. Its gradient is the
-        amount by which each row's margin exceeds the required one. `memory` has the α of the last round, the rows
-        (features, 1) times their labels ±1, and the smaller Gram matrix of the signed features. The start `v` is not
-        used, since α determines the model.
+        The model x consists of coefficients and an offset. The dual is a quadratic in one multiplier α for each row, over
+        the box 0 ≤ α ≤ `max_alpha`. Its gradient is the amount by which each row's margin exceeds the required margin.
+
+        `memory` has the α of the last round, the signed rows (features, 1) · label, and a Gram matrix of their features.
+        The start `v` is not used, since α determines the model.
         """
-        alpha, signed_rows, gram = memory
-        labels = signed_rows[:, -1]
+        initial_alpha, signed_rows, gram = memory
+        row_weights = self.weights
         is_one_class = self.loss.kind == "one-class"
-        max_alpha = self.weights / self.loss.outliers if is_one_class else self.weights
+        max_alpha = row_weights / self.loss.outliers if is_one_class else row_weights
         required_margin = 0 if is_one_class else 1
+        offset_slope = 1 if is_one_class else 0  # The one-class loss has the offset as a linear term.
 
-        # The model for given multipliers is `base_model` + α @ signed_rows / `curvatures`. The one-class loss has the
-        # offset as a linear term, which shifts the last entry of `base_model`.
-        curvatures = self.ridge + a
-        base_model = (a * center).at[-1].add(-int(is_one_class)) / curvatures
+        # The model for given multipliers is `base_model` + α @ signed_rows / `curvatures`.
+        curvatures = self.ridge + a  # for each entry of the model
+        base_model = (a * center).at[-1].add(-offset_slope) / curvatures
         base_margins = signed_rows @ base_model - required_margin
-
-        # The dual's Hessian is signed_rows diag(1 / curvatures) signed_rowsᵀ, and `lipschitz` bounds its norm. All
-        # weights have the curvature `curvatures[0]`, and the offset has a.
-        lipschitz = trees.norm(gram) / curvatures[0] + labels @ labels / a
-        kernel = None
-        if len(gram) == len(signed_rows):  # with few rows, the dual's Hessian is cheaper than two products
-            kernel = gram / curvatures[0] + jnp.outer(labels, labels) / a
+        multiply_by_hessian, lipschitz = _make_dual_hessian(signed_rows, gram, curvatures, offset_curvature=a)
 
         def dual_gradient(alpha: Array) -> Array:
-            if kernel is None:
-                return base_margins + signed_rows @ (alpha @ signed_rows / curvatures)
-            return base_margins + kernel @ alpha
+            return base_margins + multiply_by_hessian(alpha)
 
         def step(k: Array, carry: PyTree) -> PyTree:
             alpha, extrapolated = carry
@@ -302,18 +353,14 @@ class _HingeNode(_LinearNode):
             momentum = jnp.asarray(k / (k + 3), self.dtype)
             return new_alpha, new_alpha + momentum * (new_alpha - alpha)
 
-        alpha, _ = jax.lax.fori_loop(0, steps, step, (alpha, alpha))
+        alpha, _ = jax.lax.fori_loop(0, steps, step, (initial_alpha, initial_alpha))
         model = base_model + alpha @ signed_rows / curvatures
 
-        # Estimate the distance to the solution. The largest projected gradient of the dual is the error of a score, and
-        # dividing it by the length of a typical row gives a distance between models.
+        # The largest projected gradient of the dual is the largest error of a margin.
         gradient = dual_gradient(alpha)
         can_move = jnp.where(gradient > 0, alpha > 0, alpha < max_alpha)
-        violation = jnp.max(jnp.where(can_move, jnp.abs(gradient), 0))
-        error = violation / jnp.sqrt(1 + jnp.trace(gram) / (labels @ labels))
-
-        # A single huge feature would make that distance tiny, so the error is also bounded below relative to the model.
-        error = jnp.maximum(error, required_margin * violation * trees.norm(model) / 100)
+        margin_error = jnp.max(jnp.where(can_move, jnp.abs(gradient), 0))
+        error = _estimate_model_error(margin_error, required_margin, model, signed_rows, gram)
         return NodeSolution(model=model, memory=(alpha, signed_rows, gram), error=error, gradients=steps + 1)
 
 

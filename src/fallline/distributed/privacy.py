@@ -81,26 +81,35 @@ def clipped_gradient(
     def row_loss(x: PyTree, row: PyTree) -> Array:
         return loss(x, jax.tree.map(lambda a: a[None], row))[0]
 
-    # `gradient(x, row)` returns the leaves of one example's gradient as a list. That of a dense layer comes as the two
-    # factors of an outer product, which take much less memory than the product.
-    gradient = FactoredGradient(jax.grad(row_loss), x, jax.tree.map(lambda a: a[0], rows))
+    # This callable object returns the leaves of one example's gradient as a list. The gradient of a dense layer comes
+    # as the two factors of an outer product, which take much less memory than the product.
+    first_row = jax.tree.map(lambda a: a[0], rows)
+    factored_gradient = FactoredGradient(jax.grad(row_loss), x, first_row)
+    reference_point = minus
 
     def clip_example(row: PyTree, weight: Array) -> list[_Leaf]:
         """Return the leaves of one example's clipped gradient times its weight, or zeros if it is not finite."""
-        leaves = _promote_gradient(gradient(x, row), dtype)
-        if minus is not None:
-            leaves = _subtract_gradients(leaves, _promote_gradient(gradient(minus, row), dtype), each_radius, dtype)
-        leaves, norm = _clip(leaves, radius, dtype, weight)
-        return jax.tree.map(lambda a: jnp.where(jnp.isfinite(norm), a, 0), leaves)
+        leaves = _promote_gradient(factored_gradient(x, row), dtype)
+        if reference_point is not None:
+            reference_leaves = _promote_gradient(factored_gradient(reference_point, row), dtype)
+            leaves = _subtract_gradients(leaves, reference_leaves, radius=each_radius, dtype=dtype)
+        weighted_leaves, original_norm = _clip(leaves, radius, dtype, weight=weight)
+        return jax.tree.map(lambda a: jnp.where(jnp.isfinite(original_norm), a, 0), weighted_leaves)
 
     def add_block(totals: list[Array], block: tuple[PyTree, Array]) -> tuple[list[Array], None]:
         """Add the clipped gradients of a block of (rows, weights) to the sums, one for each leaf of x."""
         leaves = jax.vmap(clip_example)(*block)
-        return [totals[index] + _sum_examples(gradient, index, leaf) for index, leaf in enumerate(leaves)], None
+        return [
+            totals[index] + _sum_examples(factored_gradient, index, leaf) for index, leaf in enumerate(leaves)
+        ], None
 
     # Work through the examples in blocks, which bounds the memory. The rows that pad the blocks have the weight 0.
-    block_count = math.ceil(row_count / max(_MAX_BLOCK_ENTRIES // gradient.size, _MIN_BLOCK_ROWS))
+    entries_per_example = factored_gradient.size
+    rows_per_block = max(_MAX_BLOCK_ENTRIES // entries_per_example, _MIN_BLOCK_ROWS)
+    block_count = math.ceil(row_count / rows_per_block)
     blocks = jax.tree.map(lambda a: _split_into_blocks(a, block_count), (rows, weights))
+
+    # The sums start as zeros, which are promoted to the same dtypes as the gradients.
     zeros = _promote_gradient([jnp.zeros_like(a) for a in jax.tree.leaves(x)], dtype)
     totals, _ = jax.lax.scan(add_block, zeros, blocks)
     return jax.tree.unflatten(jax.tree.structure(x), totals)
@@ -274,9 +283,12 @@ def _bisect(holds: Callable[[float], bool], low: float, high: float) -> float:
 def _renyi_divergences(multiplier: float, sampled: float) -> np.ndarray:
     """Bound the Rényi divergences of one Gaussian release on a random sample of the examples, for all `_RENYI_ORDERS`.
 
-    For the order α and the fraction q = `sampled`, the bound is log(1 + Σ_{j=2…α} binom(α, j) q^j B_j) / (α − 1), where
-    B_j bounds the j-th term of a binomial expansion (Wang, Balle and Kasiviswanathan 2019, Theorems 9 and 27). It is
-    computed in logarithms, and capped by the divergence without sampling, α / (2 multiplier²).
+    For the order α and the fraction q = `sampled`, the bound is
+
+        log(1 + Σ_{j=2…α} binom(α, j) q^j B_j) / (α − 1)
+
+    (Wang, Balle and Kasiviswanathan 2019, Theorems 9 and 27). It is computed in logarithms. It is also capped by the
+    divergence without sampling, which is ρ α for ρ = 1 / (2 multiplier²).
     """
     from scipy.special import binom, logsumexp
 
@@ -285,19 +297,30 @@ def _renyi_divergences(multiplier: float, sampled: float) -> np.ndarray:
     if sampled == 1:
         return without_sampling
 
-    # B_j is the smaller of two bounds. One is 4 times the geometric mean of the even moments of the likelihood ratio
-    # just below and above j; entry i of `even_moments` is for the power 2i + 2. The other is 2 exp(ρ j (j − 1)).
+    # B_j is the smaller of two bounds: 2 exp(ρ j (j − 1)), and a bound by the moments of the likelihood ratio.
     j = np.arange(2, _RENYI_ORDERS[-1] + 1)
-    even_moments = _log_even_moments(multiplier, j[::2])
-    by_moments = math.log(4) + (even_moments[j // 2 - 1] + even_moments[(j - 1) // 2]) / 2
-    by_divergence = math.log(2) + rho * j * (j - 1)
+    log_moment_bound = _log_moment_bound(multiplier, j)
+    log_exponential_bound = math.log(2) + rho * j * (j - 1)
 
     # There is a row for each order α and a column for each j. For j > α the binomial is 0, and its logarithm −∞.
     with np.errstate(divide="ignore", over="ignore"):
         log_binomials = np.log(binom(_RENYI_ORDERS[:, None], j))
-    log_terms = log_binomials + j * math.log(sampled) + np.minimum(by_moments, by_divergence)
+    log_terms = log_binomials + j * math.log(sampled) + np.minimum(log_moment_bound, log_exponential_bound)
     log_sums = np.asarray(logsumexp(log_terms, axis=1))
     return np.minimum(np.logaddexp(0, log_sums) / (_RENYI_ORDERS - 1), without_sampling)
+
+
+def _log_moment_bound(multiplier: float, powers: np.ndarray) -> np.ndarray:
+    """Compute log(4 √(m_below · m_above)) for each of the `powers` 2, 3, 4, …, whose last one must be even.
+
+    m_below and m_above are the moments E(L − 1)^k of the likelihood ratio L, for the nearest even k on either side of
+    the power. For the power 5 these are k = 4 and k = 6. For the power 4 both are k = 4.
+    """
+    even_powers = powers[::2]
+    log_moments = _log_even_moments(multiplier, even_powers)
+    log_moment_below = log_moments[np.searchsorted(even_powers, powers - powers % 2)]
+    log_moment_above = log_moments[np.searchsorted(even_powers, powers + powers % 2)]
+    return math.log(4) + (log_moment_below + log_moment_above) / 2
 
 
 def _log_even_moments(multiplier: float, powers: np.ndarray) -> np.ndarray:

@@ -67,7 +67,7 @@ def join() -> Mesh | None:
 def _connect(settings: LaunchSettings) -> None:
     """Initialize JAX's distributed runtime for processes that `fallline launch` has started on this machine.
 
-    The invitation has the folder of the run, the number of processes and the rank of this one. The timeouts are a week
+    `settings` has the folder of the run, the number of processes and the rank of this process. The timeouts are a week
     long, since the launcher itself detects processes that fail.
     """
     # JAX's preemption service would intercept SIGTERM, by which the launcher ends a process.
@@ -88,6 +88,9 @@ def _connect(settings: LaunchSettings) -> None:
         heartbeat_timeout_seconds=_WEEK_SECONDS,
         shutdown_timeout_seconds=_WEEK_SECONDS,
     )
+
+    # The socket serves only to coordinate the processes. They exchange arrays over network connections, which this call
+    # keeps on the loopback interface.
     _stay_on_loopback()
 
 

@@ -54,6 +54,40 @@ Link = Codec | ErrorFeedback
 _Blocks = TypeVar("_Blocks", bound=Array | None)
 
 
+def _call_on_single_block(
+    aggregate_block: Callable[..., PyTree], payloads: PyTree, errors: Array | None, shared: PyTree
+) -> tuple[PyTree, Array | None]:
+    """Call `aggregate_block((block number, payloads), errors, shared)` for messages that have only one block.
+
+    The axis of blocks is removed from the arguments, and added to the results.
+    """
+    block_number = jnp.int32(0)
+    block_payloads = jax.tree.map(lambda a: a[:, 0], payloads)  # The leading axes are (workers, blocks).
+    block_errors = _drop_leading_axis(errors)
+
+    # The barriers keep the compiler from fusing this with the workers' code, which could change its rounding.
+    arguments = jax.lax.optimization_barrier(((block_number, block_payloads), block_errors, shared))
+    results = jax.lax.optimization_barrier(aggregate_block(*arguments))
+    return _add_leading_axis(results)
+
+
+class _WorkerMemories(NamedTuple):
+    """The memories of a worker: of its rule, of the uplink's error feedback, and of the channel."""
+
+    rule: PyTree
+    uplink: PyTree
+    channel: PyTree
+
+
+class _SharedResults(NamedTuple):
+    """The results of a round that are equal on all devices."""
+
+    x: PyTree
+    server_memory: PyTree
+    downlink_memory: PyTree  # None if that memory is divided among the devices
+    mean_loss: Array
+
+
 @dataclasses.dataclass(frozen=True)
 class Account:
     """Bytes sent in one round.
@@ -258,28 +292,40 @@ class Round(Solver):
             devices = workers.num_devices
         size = trees.flat_size(x)
         dtype = trees.real_dtype(x)
-        number_bytes = jnp.dtype(dtype).itemsize
+        bytes_per_float = jnp.dtype(dtype).itemsize
         block_size = self._block_size(size)
 
-        # A codec's `sent` is the fraction of its payloads that are not empty.
-        message_bytes = self.blocks * get_codec(self.uplink).nbytes(block_size, dtype)
-        up = message_bytes * get_codec(self.uplink).sent
+        # A codec may send only a fraction of its messages, and leave the others empty.
+        uplink_codec = get_codec(self.uplink)
+        uplink_sent_fraction = uplink_codec.sent
+        message_bytes = self.blocks * uplink_codec.nbytes(block_size, dtype)
+        up = message_bytes * uplink_sent_fraction
         if self.downlink is None:  # every worker receives the messages of all others
             aggregate_bytes = 0
             down = (workers.count - 1) * up
         else:
-            aggregate_bytes = self.blocks * get_codec(self.downlink).nbytes(block_size, dtype)
-            down = aggregate_bytes * get_codec(self.downlink).sent
+            downlink_codec = get_codec(self.downlink)
+            downlink_sent_fraction = downlink_codec.sent
+            aggregate_bytes = self.blocks * downlink_codec.nbytes(block_size, dtype)
+            down = aggregate_bytes * downlink_sent_fraction
 
-        # Between devices, each block travels with one more number, the worker's loss. In a sliced exchange, each other
-        # device gets its share of the messages and this device's share of the aggregate; otherwise it gets all
-        # messages.
-        device_bytes = workers.count // devices * (message_bytes + self.blocks * number_bytes)
+        # Between devices, each block of a message travels with a copy of the worker's loss.
+        bytes_per_worker = message_bytes + self.blocks * bytes_per_float
+        bytes_of_local_workers = workers.count // devices * bytes_per_worker
+        transport = self._count_transport_bytes(bytes_of_local_workers, aggregate_bytes, devices)
+        return Account(up=up, down=down, dense=size * bytes_per_float, transport=transport)
+
+    def _count_transport_bytes(self, message_bytes: int, aggregate_bytes: int, devices: int) -> int:
+        """Count the bytes that one device sends to the other devices in a round.
+
+        `message_bytes` is the size of the messages of all its workers, and `aggregate_bytes` that of the whole aggregate.
+        """
+        other_devices = devices - 1
         if self.exchange == "sliced":
-            transport = (device_bytes + aggregate_bytes) * (devices - 1) // devices
-        else:
-            transport = device_bytes * (devices - 1)
-        return Account(up=up, down=down, dense=size * number_bytes, transport=transport)
+            # Each device aggregates the fraction 1 / devices of the coordinates. So every other device gets that fraction
+            # of the messages, and then that fraction of the aggregate.
+            return (message_bytes + aggregate_bytes) * other_devices // devices
+        return message_bytes * other_devices
 
     def _block_size(self, size: int) -> int:
         return math.ceil(size / self.blocks)
@@ -345,73 +391,89 @@ class Round(Solver):
     def step(self, problem: Problem, state: RoundState, *, key: Array | None) -> RoundState:
         """Run one round on all devices, and add its oracle calls and bytes to the counters.
 
-        The state has a memory for each part of the round, under the name of that part. `state.reads` is the history of
-        models from which workers with stale reads compute their messages.
+        The state has a memory for each part of the round, under the name of that part.
         """
         assert isinstance(problem, Sharded)
+        worker_memories = _WorkerMemories(rule=state.worker, uplink=state.uplink, channel=state.channel)
+        broadcast = _Broadcast(x=state.x, old_models=state.reads, round=state.rounds, key=key)
 
-        # The local inputs are divided among the devices, and the shared inputs are equal on all devices.
-        # The downlink's memory is local in a sliced exchange, and otherwise shared.
+        # The local inputs are divided among the devices, and the shared inputs are equal on all devices. The downlink's
+        # memory is local if each device aggregates its own slice of the messages, and otherwise shared.
+        is_sliced = self.exchange == "sliced"
         local_downlink, shared_downlink = self._split_downlink_memory(state.downlink)
-        local_inputs = problem.data, (state.worker, state.uplink, state.channel), local_downlink
-        shared_inputs = _Broadcast(state.x, state.reads, state.rounds, key), state.server, shared_downlink
+        local_inputs = problem.data, worker_memories, local_downlink
+        shared_inputs = broadcast, state.server, shared_downlink
 
         run_round = problem.workers.run_on_devices(functools.partial(self._step_on_device, problem))
-        local_results, shared_results = run_round(local_inputs, shared_inputs)
-        (worker_memory, uplink_memory, channel_memory), new_local_downlink = local_results
-        x, server_memory, new_shared_downlink, mean_loss = shared_results
+        (new_memories, new_local_downlink), results = run_round(local_inputs, shared_inputs)
 
         # Every round sends the same number of bytes, so the totals follow from the number of rounds.
         rounds = state.rounds + 1
         bytes_per_worker = self.account(problem, state.x)
         rounds_as_float = rounds.astype(state.bytes_up.dtype)
         return RoundState(
-            x=x,
+            x=results.x,
             calls=state.calls + self.worker.calls(problem),
             rounds=rounds,
-            batch_value=mean_loss.astype(state.batch_value.dtype),
+            batch_value=results.mean_loss.astype(state.batch_value.dtype),
             bytes_up=rounds_as_float * bytes_per_worker.up * problem.workers.count,
             bytes_down=rounds_as_float * bytes_per_worker.down * problem.workers.count,
-            worker=worker_memory,
-            uplink=uplink_memory,
-            channel=channel_memory,
-            downlink=new_local_downlink if self.exchange == "sliced" else new_shared_downlink,
-            server=server_memory,
-            reads=None if self.reads is None else self.reads.push(state.reads, x),
+            worker=new_memories.rule,
+            uplink=new_memories.uplink,
+            channel=new_memories.channel,
+            downlink=new_local_downlink if is_sliced else results.downlink_memory,
+            server=results.server_memory,
+            # If workers may read stale models, the new model joins the history of models.
+            reads=None if self.reads is None else self.reads.push(state.reads, results.x),
         )
 
     def _step_on_device(self, problem: Sharded, local: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
         """Do one device's part of a round: send its workers' messages, aggregate its blocks, and update the model.
 
-        `local` holds what belongs to this device's workers and blocks, and `shared` what is equal on all devices. The
-        result is such a pair too: (the workers' memories, the local downlink memory) and (the next model, the server's
-        memory, the shared downlink memory, the mean loss). The downlink's memory is local in a sliced exchange, and
-        otherwise shared; its other place is None.
+        `local` holds what belongs to this device, and `shared` what is equal on all devices. In a sliced exchange, each
+        device aggregates only some blocks of the messages, so the downlink's memory is local. Otherwise it is shared.
+
+        Return the device's new local memories, and the `_SharedResults`.
         """
-        data, memories, local_downlink = local
-        broadcast, server, shared_downlink = shared
+        data, worker_memories, local_downlink_memory = local
+        broadcast, server_memory, shared_downlink_memory = shared
 
         # A plain mean of gradients needs no single messages, and one backward pass can compute it.
         if self._averages_gradients and problem.can_pool(broadcast.x):
-            x, server, mean_loss = self._pooled_step(problem, broadcast, server)
-            return (memories, local_downlink), (x, server, None, mean_loss)
+            x, new_server_memory, mean_loss = self._pooled_step(problem, broadcast, server_memory)
+            results = _SharedResults(x, new_server_memory, downlink_memory=None, mean_loss=mean_loss)
+            return (worker_memories, local_downlink_memory), results
 
-        # Payloads have the leading axes (workers, blocks). A copy of each worker's loss travels with each of its
-        # blocks.
-        payloads, memories, losses = self._send_messages(problem, data, memories, broadcast)
-        (payloads, losses), first_block = self._exchange(problem, (payloads, stack_copies(losses, self.blocks).T))
+        payloads, new_worker_memories, losses = self._send_messages(problem, data, worker_memories, broadcast)
+        received_payloads, all_losses, first_block = self._exchange_with_losses(problem, payloads, losses)
 
-        # In a sliced exchange each device aggregates only its own blocks, so the results must then be gathered.
         is_sliced = self.exchange == "sliced"
-        downlink = local_downlink if is_sliced else shared_downlink
-        encoded_aggregate, downlink = self._aggregate(problem, payloads, downlink, broadcast, first_block)
+        downlink_memory = local_downlink_memory if is_sliced else shared_downlink_memory
+        aggregates, new_downlink_memory = self._aggregate(
+            problem, received_payloads, downlink_memory, broadcast, first_block
+        )
         if is_sliced and problem.workers.mesh is not None:
-            encoded_aggregate = _communicate_as_words(problem.workers.gather, encoded_aggregate, leading_axes=1)
+            # Gather the blocks of all devices, along the one leading axis. They travel packed into a single buffer.
+            aggregates = _communicate_as_words(problem.workers.gather, aggregates, leading_axes=1)
 
-        x, server = self._update_model(encoded_aggregate, broadcast.x, server)
-        mean_loss = self._mean_value(losses[:, 0])
-        local_downlink, shared_downlink = self._split_downlink_memory(downlink)
-        return (memories, local_downlink), (x, server, shared_downlink, mean_loss)
+        x, new_server_memory = self._update_model(aggregates, broadcast.x, server_memory)
+        new_local_memory, new_shared_memory = self._split_downlink_memory(new_downlink_memory)
+        results = _SharedResults(
+            x, new_server_memory, downlink_memory=new_shared_memory, mean_loss=self._mean_value(all_losses)
+        )
+        return (new_worker_memories, new_local_memory), results
+
+    def _exchange_with_losses(self, problem: Sharded, payloads: PyTree, losses: Array) -> tuple[PyTree, Array, Count]:
+        """Exchange the payloads and the losses of this device's workers with the other devices.
+
+        The payloads have the leading axes (workers, blocks). Return all workers' payloads for the blocks that this device
+        aggregates, all workers' losses, and the number of the first of these blocks.
+        """
+        # A device may receive only some blocks, so a copy of the worker's loss travels with each block.
+        losses_by_block = stack_copies(losses, self.blocks).T
+        received, first_block = self._exchange(problem, (payloads, losses_by_block))
+        received_payloads, received_losses = received
+        return received_payloads, received_losses[:, 0], first_block
 
     @property
     def _averages_gradients(self) -> bool:
@@ -445,33 +507,34 @@ class Round(Solver):
         `memories` has, stacked by worker, the memories of the worker's rule, of the uplink's error feedback and of the
         channel. Return the payloads with the leading axes (workers, blocks), the new memories, and the workers' losses.
         """
+        worker_rule = self.worker
 
-        def send(worker: PyTree, memories: PyTree, broadcast: _Broadcast) -> PyTree:
-            """Return one worker's (payload, loss) and its new memories. `worker` is its number and its examples."""
-            number, examples = worker
-            rule_memory, errors, channel_memory = memories
+        def send(number_and_examples: PyTree, own_memories: PyTree, broadcast: _Broadcast) -> PyTree:
+            """Return one worker's pair (payload, loss), and its new memories."""
+            number, examples = number_and_examples
+            rule_memory, errors, channel_memory = own_memories
             sample_key, codec_key, channel_key, read_key = _worker_keys(broadcast.key, number)
 
             # With stale reads, the worker computes its message at a random one of the last models.
             x = broadcast.x if self.reads is None else self.reads.read(broadcast.old_models, read_key)
-            message, rule_memory, value = self.worker.message(
+            message, new_rule_memory, loss = worker_rule.message(
                 problem, x, examples, rule_memory, broadcast.round, sample_key if problem.random else None
             )
 
             # `errors` is what the compression has left out, if the uplink has error feedback. Errors in the padding of
             # the last block are discarded.
-            payload, errors = _encode_blocks(self.uplink, self._split_into_blocks(message), errors, codec_key)
-            errors = self._zero_padding(errors, 0, message.size)
-            if self.channel is not None:
+            payload, padded_errors = _encode_blocks(self.uplink, self._split_into_blocks(message), errors, codec_key)
+            new_errors = self._zero_padding(padded_errors, first_block=0, size=message.size)
+
+            if self.channel is not None:  # The channel may lose, delay or corrupt each block.
                 block_keys = _split_key(channel_key, self.blocks)
                 payload, channel_memory = _map_blocks(self.channel.carry, payload, channel_memory, block_keys)
-            return (payload, value), (rule_memory, errors, channel_memory)
+            return (payload, loss), _WorkerMemories(rule=new_rule_memory, uplink=new_errors, channel=channel_memory)
 
         workers = problem.workers
-        (payloads, values), memories = workers.map_with_memory(
-            send, (workers.local_worker_ids(), data), memories, broadcast
-        )
-        return payloads, memories, values
+        numbers_and_data = workers.local_worker_ids(), data
+        (payloads, losses), new_memories = workers.map_with_memory(send, numbers_and_data, memories, broadcast)
+        return payloads, new_memories, losses
 
     def _exchange(self, problem: Sharded, payloads: PyTree) -> tuple[PyTree, Count]:
         """Collect all workers' payloads for the blocks that this device aggregates. Also return its first block."""
@@ -496,26 +559,25 @@ class Round(Solver):
         """
         model = trees.flatten(broadcast.x)
 
-        def aggregate_block(block: PyTree, errors: Array | None, shared: PyTree) -> PyTree:
-            """Return the aggregate of one block and its new errors. `block` is its number and all workers' payloads."""
-            number, payloads = block
-            model_blocks, key = shared
-            attack_key, codec_key = _server_keys(key, problem.workers.count, number)
-            payloads = self._apply_attack(payloads, model_blocks, number, attack_key)
+        def aggregate_block(number_and_payloads: PyTree, block_errors: Array | None, model_and_key: PyTree) -> PyTree:
+            """Return the aggregate of all workers' payloads for one block, and the block's new errors."""
+            block_number, honest_payloads = number_and_payloads
+            model_blocks, key = model_and_key
+            _, block_size = model_blocks.shape
+            attack_key, codec_key = _server_keys(key, problem.workers.count, block_number)
+            received_payloads = self._apply_attack(honest_payloads, model_blocks, block_number, attack_key)
 
-            aggregate = self.aggregator.of_payloads(payloads, get_codec(self.uplink), model_blocks.shape[1])
-            aggregate = self._zero_padding(aggregate.astype(model_blocks.dtype), number, model.size)
+            # The aggregator decodes and combines the payloads. Entries beyond the end of the model are then set to zero.
+            padded = self.aggregator.of_payloads(received_payloads, get_codec(self.uplink), block_size)
+            aggregate = self._zero_padding(padded.astype(model_blocks.dtype), first_block=block_number, size=model.size)
             if self.downlink is None:
                 return aggregate, None
-            answer, errors = _encode(self.downlink, aggregate, errors, codec_key)
-            return answer, self._zero_padding(errors, number, model.size)
+            encoded_aggregate, new_errors = _encode(self.downlink, aggregate, block_errors, codec_key)
+            return encoded_aggregate, self._zero_padding(new_errors, first_block=block_number, size=model.size)
 
         shared = self._split_into_blocks(model), broadcast.key
         if self.blocks == 1:
-            # The barriers keep the compiler from fusing this with the workers' code, which could change its rounding.
-            block = jnp.int32(0), jax.tree.map(lambda a: a[:, 0], payloads)
-            arguments = jax.lax.optimization_barrier((block, _drop_leading_axis(errors), shared))
-            return _add_leading_axis(jax.lax.optimization_barrier(aggregate_block(*arguments)))
+            return _call_on_single_block(aggregate_block, payloads, errors, shared)
 
         # `workers.map_with_memory` maps over a leading axis, which here is that of the blocks.
         payloads_by_block = jax.tree.map(lambda a: jnp.moveaxis(a, 1, 0), payloads)

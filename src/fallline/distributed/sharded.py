@@ -356,27 +356,37 @@ class Sharded(Problem):
     def subsample_for_records(self, x: PyTree) -> tuple[Problem, Calls] | None:
         """Return the problem on a fixed subsample of each worker's rows, and the oracle calls of one pass over it.
 
-        A run estimates its recorded values from this subsample, to save passes over large data. The result is None for
-        subclasses, for problems without a batch size, and where a subsample would save too little.
+        A run estimates the losses for its history from this subsample, to save passes over large data. The result is
+        None for subclasses, for problems without a batch size, and where a subsample would save too little.
         """
         if type(self) is not Sharded or self.batch_size is None:
             return None
         worker_count = self.workers.count
 
-        # The subsample consists of whole blocks, which are the rows that are evaluated at once.
-        block_rows = self.rows_per_block(x, self._worker_data_shapes())
-        total_rows = choose_subsample_size(worker_count * self.size, worker_count * block_rows)
-        if total_rows is None:
+        # A worker evaluates its rows in blocks, whose size depends on the model and on the shapes of the data. The
+        # subsample consists of whole blocks.
+        worker_block_rows = self.rows_per_block(x, self._worker_data_shapes())
+        subsample_rows = choose_subsample_size(
+            num_rows=worker_count * self.size, block_rows=worker_count * worker_block_rows
+        )
+        if subsample_rows is None:
             return None
-        rows_per_worker = total_rows // worker_count
+        rows_per_worker = subsample_rows // worker_count
 
-        # Each device subsamples the rows of its own workers, so that no data move.
-        def on_device(data: PyTree, _: PyTree) -> tuple[PyTree, None]:
-            indices = evenly_spread_rows(rows_per_worker, self.size)  # evenly spread, and the same for every worker
-            return jax.tree.map(lambda a: jnp.take(a, indices, axis=1), data), None
-
-        subsample, _ = self.workers.run_on_devices(on_device)(self.data, ())
+        subsample = self._take_spread_rows(rows_per_worker)
         return eqx.tree_at(lambda p: p.data, self, subsample), Calls(minibatch=rows_per_worker // self.batch_size)
+
+    def _take_spread_rows(self, count: int) -> PyTree:
+        """Return `count` evenly spread rows of each worker's data. Each device takes its own rows, so no data move."""
+
+        # A function for the devices takes and returns a pair: arrays divided by worker, and arrays shared by all.
+        def on_device(local_data: PyTree, _shared: PyTree) -> tuple[PyTree, None]:
+            indices = evenly_spread_rows(count, self.size)  # the same for every worker
+            return jax.tree.map(lambda a: jnp.take(a, indices, axis=1), local_data), None
+
+        nothing_shared = ()
+        rows, _ = self.workers.run_on_devices(on_device)(self.data, nothing_shared)
+        return rows
 
     def minibatch(self, x: PyTree, key: Array) -> tuple[Float[Array, ""], PyTree]:
         """Compute the mean of `ask` over the workers, each of whom draws its own sample."""

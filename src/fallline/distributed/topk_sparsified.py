@@ -70,12 +70,18 @@ def topk_sparsified(
 ) -> Round:
     """TopK SGD (Alistarh et al. 2018, Algorithm 1), a solver of `Sharded` problems.
 
+    Each worker sends only the K largest entries of its step, and adds the other entries to its next step.
+
     **Arguments:**
-    - `step_size`: α_t, a number or a schedule `round -> number`, applied before the selection; by default as for
-      `double_squeeze`.
-    - `k`, `density`: K, or its fraction of all entries (at least one entry is sent); by default 1%, and of more than
-      10,000 entries 100 or 0.4%, whichever is more.
-    - `options`: channel, attack, reads and blocks, as for `Round`.
+    - `step_size`: α_t, a number or a schedule `round -> number`. It is applied before the entries are selected. The
+      default is the same as in the solver `double_squeeze`: 0.1, or the result of short trials for a large model.
+    - `k`: K, the number of entries that a worker sends.
+    - `density`: K as a fraction of all entries, instead of `k`. At least one entry is sent.
+    - `options`: keyword arguments of `Round`. `channel` simulates an unreliable network, `attack` Byzantine workers,
+      and `reads` stale models. `blocks` is the number of pieces in which a message is encoded.
+
+    By default K is 1% of the entries for a model with up to 10,000 entries. For a larger model, K is the larger of 100
+    and 0.4% of the entries.
 
     **Returns:** a solver of a `Sharded` problem, for `minimize`.
 
@@ -97,7 +103,7 @@ def topk_sparsified(
     """
     round_class = Round
     if step_size is None:
-        round_class = MeasuredRound  # `minimize` replaces its step size by trials
+        round_class = MeasuredRound  # With this subclass, `minimize` may tune the step size in short trial runs.
         step_size = DEFAULT_STEP_SIZE
     if not callable(step_size):
         check_positive("step_size", step_size)

@@ -104,15 +104,22 @@ class UnreliableNetwork(Replicated):
     def step(self, problem: Problem, state: UnreliableState, *, key: Array | None) -> UnreliableState:
         """Let each worker take a gradient step, and average over the lossy network.
 
-        `self.average` says whether the gradients are averaged before the step, or the models after the step. Each
-        worker's model is a row of `state.replicas`. The new `x` is the mean of these models.
+        Either the gradients are averaged before the step, or the models are averaged after the step. Each worker's model
+        is a row of `state.replicas`. The new `x` is the mean of these models.
         """
         assert isinstance(problem, Sharded) and key is not None
         workers = problem.workers
         averages_models = self.average == "models"
+        arrived = self._draw_arrivals(state, workers.count, key)
+
+        # `local` is divided among the devices by worker, and `shared` is common to all devices.
+        old_optimizer_states = state.inner
+        template = state.x  # It gives the shapes that turn a flat vector into a model.
+        local = problem.data, state.replicas, old_optimizer_states
+        shared = template, evaluate_schedule(self.step_size, state.rounds), arrived, key
 
         def on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
-            """Update the workers of one device. `local` has a row for each of them, and `shared` is common to all."""
+            """Update the workers of one device. Return their models and optimizer states, and the mean of all models."""
             data, models, optimizer_states = local
             template, step_size, arrived, key = shared
             compute_gradient = functools.partial(_stochastic_gradient, problem)
@@ -126,18 +133,19 @@ class UnreliableNetwork(Replicated):
             new_models = self._average(workers, stepped_models, arrived) if averages_models else stepped_models
             return (new_models, new_optimizer_states), mean_model(workers.gather(new_models), template)
 
-        # Draw which messages arrive. The workers fold the numbers below `workers.count` into the key.
-        worker_count, parameter_count = state.replicas.shape
-        block_count = self.blocks or min(worker_count, parameter_count)
-        network_key = jax.random.fold_in(key, workers.count)
-        arrived = draw_arrivals(workers.count, block_count, self.loss_rate, network_key)
-
-        local = problem.data, state.replicas, state.inner
-        shared = state.x, evaluate_schedule(self.step_size, state.rounds), arrived, key
         (models, optimizer_states), x = workers.run_on_devices(on_device)(local, shared)
 
         calls = state.calls + (ONE_MINIBATCH_CALL if problem.random else ONE_GRADIENT_CALL)
         return UnreliableState(x=x, calls=calls, replicas=models, rounds=state.rounds + 1, inner=optimizer_states)
+
+    def _draw_arrivals(self, state: UnreliableState, worker_count: int, key: Array) -> Arrivals:
+        """Draw which blocks of the workers' messages arrive in this round."""
+        _, parameter_count = state.replicas.shape
+        block_count = self.blocks or min(worker_count, parameter_count)
+
+        # Worker i draws its batch with `fold_in(key, i)`. The network takes the first number that no worker has.
+        network_key = jax.random.fold_in(key, worker_count)
+        return draw_arrivals(worker_count, block_count, self.loss_rate, network_key)
 
     def _local_step(self, worker: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
         """Apply the optimizer to one worker's model and gradient, which are vectors."""
@@ -173,11 +181,15 @@ class Mixing(NamedTuple):
 
 
 def mixing_constants(workers: int, loss_rate: float) -> Mixing:
-    """Compute the exact constants of the random matrix W by which a round multiplies a block of all replicas.
+    """Compute the exact constants that describe how well a round of lossy averaging mixes the workers' models.
 
-    With A = 11ᵀ/n they are defined by E[WWᵀ] = α₁ I + (1 − α₁) A and E[WAWᵀ] = α₂ I + (1 − α₂) A. Their difference β is
-    the fraction of the replicas' squared disagreement that is expected to survive a round. Each message is lost with
-    the probability `loss_rate`. A worker who gets the mean adopts it, and the others keep their own copy.
+    Each of the n workers sends its value of a coordinate to one owner, who sends the mean back. Each message is lost
+    with the probability `loss_rate`. A worker who gets the mean adopts it, and the others keep their own value. So a
+    round multiplies the n values by a random matrix W. With A = 11ᵀ/n, the constants are defined by
+
+        E[WWᵀ] = α₁ I + (1 − α₁) A,     E[WAWᵀ] = α₂ I + (1 − α₂) A,     β = α₁ − α₂.
+
+    β is the fraction of the workers' squared disagreement that is expected to survive a round.
 
     **Raises:** `InputError` for fewer than 2 workers, and a rate outside of [0, 1).
     """
@@ -186,18 +198,25 @@ def mixing_constants(workers: int, loss_rate: float) -> Mixing:
     n = int(workers)
     p = float(loss_rate)
 
-    # `weight` is E[1 / the number of copies in the mean]. The number of workers who miss the mean is binomial with n −
-    # 1 trials; `missed` and `missed_squared` are its first two moments.
-    weight = (1 - p**n) / (n * (1 - p))
-    missed = (n - 1) * p
-    missed_squared = missed * (1 - p) + missed**2
+    # Let c be the number of values in the mean, and m the number of workers who miss the mean. The two are independent,
+    # and m is binomial with n − 1 trials.
+    mean_inverse_c = (1 - p**n) / (n * (1 - p))
+    mean_m = (n - 1) * p
+    mean_m_squared = mean_m * (1 - p) + mean_m**2
 
-    # Compute the traces of E[WWᵀ] and E[WAWᵀ]. By the definitions, each of them equals 1 + (n − 1) α.
-    trace_1 = weight * (n - missed) + missed
-    cross_terms = 2 * (n * missed - missed_squared) * (1 - weight) / (n - 1)
-    trace_2 = ((n**2 - 2 * n * missed + missed_squared) * weight + missed + cross_terms) / n
-    alpha_1 = (trace_1 - 1) / (n - 1)
-    alpha_2 = (trace_2 - 1) / (n - 1)
+    # W has n − m columns that form the mean, each with the squared norm 1/c, and m columns that are unit vectors. The
+    # trace of WWᵀ is the sum of these squared norms.
+    trace_wwt = mean_inverse_c * (n - mean_m) + mean_m
+
+    # The trace of WAWᵀ is the squared norm of the sum of all columns, divided by n. That squared norm is the sum of
+    # (n − m)²/c from the first kind of columns, m from the second kind, and the cross terms between the two kinds.
+    averaging_terms = (n**2 - 2 * n * mean_m + mean_m_squared) * mean_inverse_c
+    cross_terms = 2 * (n * mean_m - mean_m_squared) * (1 - mean_inverse_c) / (n - 1)
+    trace_wawt = (averaging_terms + mean_m + cross_terms) / n
+
+    # By the definitions, each expected trace equals 1 + (n − 1) α.
+    alpha_1 = (trace_wwt - 1) / (n - 1)
+    alpha_2 = (trace_wawt - 1) / (n - 1)
     return Mixing(alpha_1, alpha_2, beta=alpha_1 - alpha_2)
 
 
@@ -220,17 +239,20 @@ def unreliable_network(
     blocks: int | None = None,
     optimizer: Callable[[Scalar], optax.GradientTransformation] = optax.sgd,
 ) -> UnreliableNetwork:
-    """RPS (Yu et al. 2019), for `fallline.federated.train` and for `Sharded` problems. A round is one gradient step.
+    """Train over a network that loses messages, by the algorithm RPS (Reliable Parameter Server; Yu et al. 2019).
 
-    The result is the mean of the replicas; its `state.models` has them all.
+    Each worker has its own copy of the model. In a round, it takes one gradient step and cuts its model into blocks.
+    Each block goes to one worker, who averages the copies that arrive and sends the mean back to all. The result is the
+    mean of the workers' models, and its `state.models` has them all.
 
     **Arguments:**
     - `step_size`: γ, a number or a schedule `round -> number`; by default as for `fed_avg`. For 10,000 or more
       parameters on one device, `minimize` chooses it by short trials.
-    - `loss_rate`: p, in [0, 1); or one for each sender and receiver, shape `(workers, workers)`.
-    - `average`: `"models"`; for comparison `"gradients"`, where a worker without an answer uses its own gradient, or
-      `"gradients or zero"`, where it uses zero.
-    - `blocks`: by default as many as there are workers, or coordinates if these are fewer.
+    - `loss_rate`: p, the probability that a message is lost, in [0, 1). It may also be an array of the shape
+      `(workers, workers)`, with a probability for each sender and receiver.
+    - `average`: what is averaged, by default the `"models"`. For comparison, the gradients can be averaged instead. A
+      worker who misses the mean then uses its own gradient with `"gradients"`, and zero with `"gradients or zero"`.
+    - `blocks`: the number of blocks. The default is the number of workers, or of coordinates if these are fewer.
     - `optimizer`: a function from γ to an Optax optimizer.
 
     **Returns:** a solver of a `Sharded` problem for `minimize`, and a method for `federated.train`.
@@ -251,8 +273,9 @@ def unreliable_network(
     [ 2. -1.]
     ```
     """
-    # `measured` says whether `train` may choose the step size from the data, as it may if the user gave none for SGD.
-    measured = choose_tunable_settings(step_size, is_plain=optimizer is optax.sgd)
+    # `train` may choose settings from the data only if the user has given no step size and the optimizer is plain SGD.
+    is_plain_sgd = optimizer is optax.sgd
+    tunable_settings = choose_tunable_settings(step_size, is_plain=is_plain_sgd)
     if step_size is None:
         step_size = DEFAULT_STEP_SIZE
     check_step_size("step_size", step_size)
@@ -268,5 +291,5 @@ def unreliable_network(
         average=average,
         blocks=blocks,
         optimizer=optimizer,
-        measured=measured,
+        measured=tunable_settings,
     )

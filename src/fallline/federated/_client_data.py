@@ -66,32 +66,48 @@ def read_clients(
 
     **Raises:** `InputError` for data that are not finite, unless a server can leave out the clients who have them.
     """
-    loaders = None
-    remarks = ()
-    weighting = weights
     if has_loaders(clients):
         # Outside the rounds, a sample of each loader's first batches stands in for the client's data.
         loaders = Loaders(clients, method, checkpoint)
-        original = loaders.sample
-        training = loaders.sample
+        unsplit_data = training = loaders.sample
         testing = loaders.read_held_out(held_out)
-        batch_size = loaders.rows
-        requested_weighting = resolve_client_weights(method, weights)
-        weighting, remarks = loaders.resolve_weights(requested_weighting, is_default=weights is None)
+        rows_per_batch = loaders.rows
+
+        # Weights by size must come from the lengths of the loaders, since the samples are shorter.
+        weights_argument, remarks = loaders.resolve_weights(
+            resolve_client_weights(method, weights), is_default=weights is None
+        )
     else:
-        original = clients
+        loaders = None
+        unsplit_data = clients
         training, testing = split_train_test(clients, DEFAULT_HELD_OUT_FRACTION if held_out is None else held_out)
+        rows_per_batch = batch_size
+        weights_argument, remarks = weights, ()
 
     are_finite = np.array([is_finite(rows) for rows in zip(training, testing, strict=True)])
-    sizes = np.array([count_examples(rows) for rows in training])
-    client_weights = normalize_client_weights(resolve_client_weights(method, weighting), sizes)
+    client_weights = _compute_client_weights(method, weights_argument, training)
 
     # A server can leave out clients whose data are not finite, as long as another client has a positive weight.
     can_leave_out = isinstance(method, Federation) and client_weights[are_finite].any()
     if not can_leave_out:
-        inputs.check_finite("clients", convert_client_data(original))
+        inputs.check_finite("clients", convert_client_data(unsplit_data))
         inputs.check_finite("held_out", testing)
-    return ClientData(original, training, testing, batch_size, client_weights, are_finite, loaders, remarks)
+    return ClientData(
+        original=unsplit_data,
+        training=training,
+        testing=testing,
+        batch_size=rows_per_batch,
+        weights=client_weights,
+        is_finite=are_finite,
+        loaders=loaders,
+        remarks=remarks,
+    )
+
+
+def _compute_client_weights(method: Solver, weights: str | ArrayLike | None, training: list[PyTree]) -> np.ndarray:
+    """Convert the argument `weights` of `train` to numbers that sum to 1, given each client's `training` rows."""
+    sizes = np.array([count_examples(rows) for rows in training])
+    return normalize_client_weights(resolve_client_weights(method, weights), sizes)
 
 
 def resolve_client_weights(method: Solver, weights: str | ArrayLike | None) -> str | ArrayLike:

@@ -86,36 +86,35 @@ def train_in_jax(
     problem, buffer_warnings = _pose_problem(user_model, data, method, is_evaluated=is_evaluated)
     plan = _plan_run(problem, user_model.x, method, rounds, options)
     run = _run_rounds(plan, problem, user_model, data, key, rounds=rounds, metrics=metrics, options=options)
-    answer, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
-    shortfall_messages = _find_failure_reasons(plan, answer, status, is_evaluated=is_evaluated)
+
+    # The method turns the last state of the run into its answer: a common model, and possibly a model for each client.
+    raw_answer, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
+    shortfalls = _find_failure_reasons(plan, raw_answer, status, is_evaluated=is_evaluated)
 
     # The steps may have run in other variables, such as weights for standardized inputs. Map the models back.
     variables = plan.conditioning.variables
-    answer = _to_model_variables(answer, variables)
+    answer = _to_model_variables(raw_answer, variables)
     models = _add_statistics(problem, user_model, answer, is_local=has_local_statistics)
 
-    # Test the models, and look in the data for reasons to doubt them.
+    # Test the models, and look for problems in the data.
     evaluation = Evaluation.unknown(len(data.training))
+    data_warnings = ()
     if is_evaluated:
         advice = None if _handles_units(method, variables) else _SCALING_ADVICE
-        doubts = find_data_warnings(data.original, trees.real_dtype(user_model.x), advice, shortfall_messages, status)
-        evaluation = _test_models(user_model, data, models)._replace(data_warnings=doubts)
+        data_warnings = find_data_warnings(data.original, trees.real_dtype(user_model.x), advice, shortfalls, status)
+        evaluation = _test_models(user_model, data, models)
+    loader_warnings = run.warnings if data.loaders else ()
 
     # `missed` counts for each client the requests to which it gave no finite reply.
     missed = np.asarray(answer.state.missed) if isinstance(method, Federation) else np.zeros(len(data.training), int)
     left_out = report_excluded_clients(missed, data.is_finite, data.weights)
 
-    # PyTorch's modules cannot be stacked, so the personal ones are exported on demand.
-    is_personal = models.personal is not None
-    exports_on_demand = bool(models.personal_statistics) or (is_personal and user_model.is_torch)
     common = user_model.export(models.common, models.common_statistics)
     finishing_calls = jax.tree.map(np.subtract, answer.state.calls, run.state.calls)
     return Trained(
-        x=user_model.export(models.personal, models.personal_statistics)
-        if is_personal and not user_model.is_torch
-        else common,
+        x=_export_result_model(user_model, models, common),
         common=common,
-        is_personal=is_personal,
+        is_personal=models.personal is not None,
         losses=evaluation.final_losses,
         losses_before=evaluation.initial_losses,
         is_tested=data.has_test_rows,
@@ -125,13 +124,34 @@ def train_in_jax(
         calls=plan.conditioning.calls + run.calls + finishing_calls,
         state=answer.state,
         remarks=(*answer.remarks, *caveats, *plan.conditioning.remarks, *data.remarks),
-        shortfalls=shortfall_messages,
-        doubts=(*answer.warnings, *evaluation.data_warnings, *buffer_warnings, *(run.warnings if data.loaders else ())),
+        shortfalls=shortfalls,
+        doubts=(*answer.warnings, *data_warnings, *buffer_warnings, *loader_warnings),
         baseline=evaluation.baseline,
         variables=variables,
         is_evaluated=is_evaluated,
-        own_model=functools.partial(_export_client_model, user_model, models) if exports_on_demand else None,
+        own_model=_make_client_exporter(user_model, models),
     )
+
+
+def _export_result_model(user_model: UserModel, models: _Models, common: PyTree) -> PyTree:
+    """Return the clients' stacked personal models in the user's form, or the `common` model if there is no such stack.
+
+    PyTorch modules cannot be stacked, so for them the result is always the common model.
+    """
+    if models.personal is None or user_model.is_torch:
+        return common
+    return user_model.export(models.personal, models.personal_statistics)
+
+
+def _make_client_exporter(user_model: UserModel, models: _Models) -> Callable[[int], PyTree] | None:
+    """Return a function that builds the model of a given client, or None if the result does not need one.
+
+    The function is needed if each client has its own running statistics, or its own PyTorch module.
+    """
+    has_personal_modules = models.personal is not None and user_model.is_torch
+    if models.personal_statistics or has_personal_modules:
+        return functools.partial(_export_client_model, user_model, models)
+    return None
 
 
 # ---- before the rounds
@@ -203,20 +223,29 @@ def _run_rounds(
     metrics: MetricLog | None,
     options: LoopOptions,
 ) -> Solution:
-    """Run the planned solver for so many rounds, and return the loop's solution in the variables of its steps.
+    """Run the planned solver for the given number of rounds, and return the loop's solution.
 
-    Callbacks and metrics get the model in the user's form instead: in its own variables, and with running statistics
-    that are estimated on `problem`.
+    The solver may work in preconditioned variables, such as weights for standardized inputs. The solution stays in
+    these variables, but callbacks and metrics get the model in the user's form. The user's original `problem` serves
+    only to estimate the running statistics of that model.
     """
     solver = plan.solver
-    to_model_variables = solver.to_original_units if isinstance(solver, NetworkLasso) else plan.conditioning.variables
-    has_statistics = user_model.statistics is not None and not isinstance(solver, NetworkLasso)
+    to_model_variables: Callable[[PyTree], PyTree]
+    if isinstance(solver, NetworkLasso):
+        # This solver scales the features itself. It has a model for each client, so no common statistics are estimated.
+        to_model_variables = solver.to_original_units
+        has_statistics = False
+    else:
+        to_model_variables = plan.conditioning.variables
+        has_statistics = user_model.statistics is not None
 
     def export(point: PyTree) -> PyTree:
         return user_model.export(point, problem.statistics(point) if has_statistics else None)
 
-    # With loaders, the loop gets a stream that reads new batches for each round.
-    loop_problem = data.loaders.make_stream_problem(plan.conditioning.problem) if data.loaders else plan.problem
+    if data.loaders:  # The loop then gets a stream that reads new batches for each round.
+        loop_problem = data.loaders.make_stream_problem(plan.conditioning.problem)
+    else:
+        loop_problem = plan.problem
     with using_point_transform(to_model_variables, export, metrics):
         return loop.run(
             loop_problem,
@@ -225,7 +254,7 @@ def _run_rounds(
             steps=rounds,
             key=key,
             default_every=DEFAULT_RECORD_INTERVAL,
-            measures_result=False,
+            measures_result=False,  # The loop need not compute its final metrics on all data.
             **options,
         )
 
@@ -314,8 +343,7 @@ def _test_models(user_model: UserModel, data: ClientData, models: _Models) -> Ev
         return evaluation
 
     # Restrict the problem and the personal models to the tested clients.
-    model_problem = Clients(user_model.loss, [rows[client] for client in tested_clients], data.batch_size)
-    problem = cast(Clients, model_problem.of_arrays(user_model.x, user_model.rebuild))
+    problem = _pose_test_problem(user_model, [rows[client] for client in tested_clients], data.batch_size)
     personal_on_host = jax.device_get((models.personal, models.personal_statistics))
     personal, personal_statistics = take_rows(personal_on_host, tested_clients)
     tested_models = models._replace(personal=personal, personal_statistics=personal_statistics)
@@ -325,13 +353,24 @@ def _test_models(user_model: UserModel, data: ClientData, models: _Models) -> Ev
     initial_losses, final_losses = np.asarray(_compute_losses(problem, initial_model, tested_models))
     evaluation.initial_losses[tested_clients] = initial_losses
     evaluation.final_losses[tested_clients] = mark_diverged(final_losses, initial_losses)
-
     # A model predicts a constant if all its inputs are replaced by their mean.
     constant_problem = problem.with_mean_inputs()
     if constant_problem is not None:
-        zeros, constant_losses = np.asarray(_compute_losses(constant_problem, None, tested_models))
-        evaluation.constant_losses[tested_clients] = mark_diverged(constant_losses, zeros)
+        evaluation.constant_losses[tested_clients] = _compute_final_losses(constant_problem, tested_models)
     return evaluation
+
+
+def _pose_test_problem(user_model: UserModel, client_rows: list[PyTree], batch_size: int | None) -> Clients:
+    """Build the problem on the given rows of each client, as a function of the model's parameter arrays."""
+    problem_of_whole_model = Clients(user_model.loss, client_rows, batch_size)
+    return cast(Clients, problem_of_whole_model.of_arrays(user_model.x, user_model.rebuild))
+
+
+def _compute_final_losses(problem: Clients, models: _Models) -> np.ndarray:
+    """Compute each client's loss at its trained model. A loss that is NaN is reported as infinite."""
+    no_initial_model = None
+    _, losses = np.asarray(_compute_losses(problem, no_initial_model, models))
+    return np.where(np.isnan(losses), np.inf, losses)
 
 
 @jit_run_once

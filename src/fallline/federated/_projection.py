@@ -30,6 +30,34 @@ _DEVICE_PIECE_SIZE = 2**24  # the same on an accelerator, where each call has a 
 _SIGNS_OF_BYTE = (1 - 2 * (np.arange(256)[:, None] >> np.arange(8) & 1)).astype(np.int8).view(np.int64).ravel()
 
 
+def _draw_sign_bytes(seed: Array, sign_count: int) -> Tensor:
+    """Draw a random bit for each of `sign_count` signs, and return the bits packed into a tensor of bytes."""
+    little_endian_words = np.asarray(_draw_bits(seed, sign_count), "<u4")
+    return as_tensor(little_endian_words.view(np.uint8))
+
+
+def _cut_into_matrices(tensors: list[PyTree], buckets: range) -> Iterator[tuple[Tensor, slice]]:
+    """Cut tensors into small matrix views, in which all entries of a column belong to the same bucket.
+
+    The entries of all tensors are dealt to the `buckets` in turn. With 3 buckets, a tensor of 8 entries gives a 2 × 3
+    matrix for all buckets and a 1 × 2 matrix for the first two. The next tensor then begins at the third bucket.
+
+    Yield each matrix with the slice of the buckets for its columns.
+    """
+    next_column = 0
+    for tensor in tensors:
+        remaining = tensor.reshape(-1)
+        max_entries = _CPU_PIECE_SIZE if tensor.is_cpu else _DEVICE_PIECE_SIZE
+        while len(remaining):
+            rows, columns = _piece_shape(min(len(remaining), max_entries), len(buckets), next_column)
+            entry_count = rows * columns
+            first_bucket = buckets[next_column]
+            yield remaining[:entry_count].view(rows, columns), slice(first_bucket, first_bucket + columns)
+
+            remaining = remaining[entry_count:]
+            next_column = (next_column + entry_count) % len(buckets)
+
+
 class Sketch(NamedTuple):
     """A change as it travels: the `seed` of its directions, their number for each block, and their coefficients."""
 
@@ -135,33 +163,35 @@ class Projection:
         return Projection(self.sizes, len(norms)).add_decoded(tree, sketch)
 
     def _signed_pieces(self, tree: PyTree, seed: Array, budget: Array) -> Iterator[tuple[Tensor, Tensor, slice]]:
-        """Cut a model's tensors into matrices, each of whose columns belongs to one of the sketch's sums.
+        """Cut a model's tensors into small matrices, so that a count sketch can be computed by column sums.
 
-        A block with a `budget` of K sums assigns its entry j to its sum j mod K, as if it were laid out in rows of
-        width K. The pieces are whole rows of that layout, or parts of one row where a tensor begins or ends within it.
-        Yield each piece as a view of the tensor, with its random signs from the `seed`, and the slice of its sums.
+        The model is divided into blocks of tensors, and `budget` has the number of buckets of each block. The sketch
+        multiplies each entry by a random sign from the `seed`, and adds it to one bucket of its block.
+
+        Yield triples: a matrix that is a view of a tensor, its signs, and the slice of the buckets for its columns.
         """
-        sign_bytes = as_tensor(np.asarray(_draw_bits(seed, sum(self.sizes)), "<u4").view(np.uint8))
-        offset = 0  # the index of the piece's first entry within the whole model
-        first_sum = 0  # the index of the block's first sum
-        for block, block_budget in zip(self.split_into_blocks(tree), budget.tolist(), strict=True):
-            width = max(1, min(block_budget, self.count - first_sum))  # a node's budgets may be malformed
-            column = 0
-            for tensor in block:
-                remaining = tensor.reshape(-1)
-                sign_table = as_tensor(_SIGNS_OF_BYTE).to(tensor.device)
-                max_length = _CPU_PIECE_SIZE if tensor.is_cpu else _DEVICE_PIECE_SIZE
-                while len(remaining):
-                    shape = _piece_shape(min(len(remaining), max_length), width, column)
-                    length = shape[0] * shape[1]
-                    signs = _read_signs(sign_bytes, sign_table, offset, length).to(tensor.dtype)
-                    sums = slice(first_sum + column, first_sum + column + shape[1])
-                    yield remaining[:length].view(shape), signs.view(shape), sums
+        sign_bytes = _draw_sign_bytes(seed, sum(self.sizes))
+        entries_done = 0
+        for block, block_buckets in zip(self.split_into_blocks(tree), self._assign_buckets(budget), strict=True):
+            for matrix, buckets in _cut_into_matrices(block, block_buckets):
+                sign_table = as_tensor(_SIGNS_OF_BYTE).to(matrix.device)
+                signs = _read_signs(sign_bytes, sign_table, offset=entries_done, length=matrix.numel())
+                yield matrix, signs.to(matrix.dtype).view(matrix.shape), buckets
+                entries_done += matrix.numel()
 
-                    remaining = remaining[length:]
-                    offset += length
-                    column = (column + length) % width
-            first_sum = min(first_sum + width, self.count - 1)
+    def _assign_buckets(self, budget: Array) -> Iterator[range]:
+        """Yield consecutive ranges of the sketch's `self.count` buckets, whose lengths are the entries of `budget`.
+
+        The budget may come from another machine and be invalid. So each range is clipped to the existing buckets, and
+        has at least one bucket.
+        """
+        last_bucket = self.count - 1
+        start = 0
+        for requested_length in budget.tolist():
+            available_length = self.count - start
+            length = max(1, min(requested_length, available_length))
+            yield range(start, start + length)
+            start = min(start + length, last_bucket)
 
 
 def _piece_shape(max_length: int, width: int, column: int) -> tuple[int, int]:

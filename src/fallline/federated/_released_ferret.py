@@ -26,6 +26,21 @@ from .local import ClientContext, FedAvg
 _SMALL_NOISE = 0.03  # noise of this fraction of the model's norm is always allowed
 _SMOOTHING = 0.7  # the weight of the past in the running means of slope and curvature
 
+_GRADIENTS_PER_PROBE = 3  # for the slope and the curvature: one at the model, and one on either side of it
+
+
+def _simulate_compression_error(change_blocks: list[Array], directions_per_block: Array, key: Array) -> Array:
+    """Draw a vector that is about as long as the error of compressing a change to random directions.
+
+    With K directions for a block Δ of the change, each entry of the error has the standard deviation ‖Δ‖ / √K.
+    """
+    # The entries of a random direction have the variance 1/3, which the factor √3 raises to 1.
+    scales = [
+        trees.norm(block) * jnp.sqrt(3 / direction_count)
+        for block, direction_count in zip(change_blocks, directions_per_block, strict=True)
+    ]
+    return jnp.concatenate([scale * generate_direction(key, i, change_blocks[i]) for i, scale in enumerate(scales)])
+
 
 class Update(NamedTuple):
     """All that a client needs to repeat a step of the server."""
@@ -76,33 +91,53 @@ class Ferret(FedAvg):
     ) -> tuple[PyTree, PyTree]:
         """Collect the coefficients of the clients' mean change along shared random directions, and step along it.
 
-        Return the new model and the server's new memory. `budget` divides the directions among the model's blocks, by
-        the norms of their last changes. Unless the user has set the server's step size, the clients also report the
-        loss's slope along the change and its curvature along the codec's noise.
+        Return the new model and the server's new memory.
         """
-        seed = jax.random.key_data(key) if self.redrawn else server.seed
-        budget = budgets(server.norms, self.directions)
-        replies = network.ask(work, (x, (seed, budget)), chosen, self.project, is_replayed=True)
-        (coefficients, norms), slope_and_curvature = replies.mean
+        # The model is divided into blocks. A block whose last change was larger gets more directions.
+        seed = jax.random.key_data(key) if self.redrawn else server.seed  # new directions, or those of the first round
+        directions_per_block = budgets(server.norms, self.directions)
 
-        # `server.shape` holds the running means of slope and curvature. The best step size η minimizes −η slope + η²
-        # (slope + curvature)/2.
-        running_means = server.shape
+        # `is_replayed` says that x does not travel, since the clients rebuild it from the server's updates.
+        replies = network.ask(work, (x, (seed, directions_per_block)), chosen, self.project, is_replayed=True)
+        compressed_change, slope_and_curvature = replies.mean
+        coefficients, block_norms = compressed_change
+        step_size, running_means = self._choose_server_step(network, server, slope_and_curvature)
+
+        # Every client downloads this compact update, unless the round has failed for lack of replies.
+        update = Update(seed, directions_per_block, coefficients, jnp.asarray(step_size, coefficients.dtype))
+        download_bytes = float(network.num_clients * count_bytes(update))
+        network.count_download(network.was_answered * download_bytes)
+
+        new_x, velocity = self.replay_update(x, server.velocity, update)
+        return new_x, Server(
+            seed=server.seed,
+            norms=block_norms if self.blockwise else server.norms,
+            velocity=velocity,
+            shape=running_means,  # the shape of the loss: its slope and its curvature
+            version=server.version + 1,
+            update=update,
+        )
+
+    def _choose_server_step(
+        self, network: Network, server: Server, slope_and_curvature: Array | None
+    ) -> tuple[PyTree, Array]:
+        """Return the server's step size, and the updated running means of the loss's slope and curvature.
+
+        `slope_and_curvature` has this round's measurements, or is None if the user has set the step size. Otherwise the
+        best step size η minimizes the quadratic model
+
+            −η · slope + η² (slope + curvature) / 2.
+        """
+        old_means = server.shape  # the shape of the loss: its slope and its curvature
         if slope_and_curvature is None:
-            step_size = evaluate_schedule(self.server_step_size, network.round)
-        else:
-            running_means = _SMOOTHING * server.shape + (1 - _SMOOTHING) * slope_and_curvature
-            slope, curvature = running_means
-            best_step_size = jnp.where(slope > 0, slope / (slope + jnp.maximum(curvature, 0)), 0)
-            step_size = (1 - self.momentum) * best_step_size
+            return evaluate_schedule(self.server_step_size, network.round), old_means
 
-        # Every client downloads this compact update, and repeats the server's step from it.
-        update = Update(seed, budget, coefficients, jnp.asarray(step_size, coefficients.dtype))
-        network.count_download(network.was_answered * float(network.num_clients * count_bytes(update)))
-        x, velocity = self.replay_update(x, server.velocity, update)
-        if not self.blockwise:
-            norms = server.norms
-        return x, Server(server.seed, norms, velocity, running_means, server.version + 1, update)
+        new_means = _SMOOTHING * old_means + (1 - _SMOOTHING) * slope_and_curvature
+        slope, curvature = new_means
+        best_step_size = jnp.where(slope > 0, slope / (slope + jnp.maximum(curvature, 0)), 0)
+
+        # In the long run, momentum multiplies each step by 1 / (1 − momentum). The step size makes up for that.
+        return (1 - self.momentum) * best_step_size, new_means
 
     def update_log(self, server: PyTree) -> UpdateLog:
         return UpdateLog(server.version, server.update, server.velocity)
@@ -120,49 +155,53 @@ class Ferret(FedAvg):
     ) -> tuple[Reply, PyTree]:
         """Take a client's local steps, and return its reply and its last local model.
 
-        The reply's message is a pair: the change, as `make_client_message` gives it, and the slope and curvature from
-        which the server chooses its step size. The second is None if the user has set that step size.
+        The reply's message has the client's change and the array [slope, curvature], from which the server chooses its
+        step size. The array is None if the user has set that step size.
+
+        `order` and `first` are an optional curriculum: step k draws only from the first `first[k]` examples of `order`.
         """
         reply, y = super().train_locally(context, key, order, first)
         if self.server_step_size is not None:
             return reply._replace(message=(reply.message, None)), y
 
-        # Probe on the batch of the first local step, whose sampling noise is then in the slope as it is in the change.
+        # Measure on the batch of the first local step, so that the slope has the same sampling noise as the change.
         client = context.client
         batch_key, noise_key = jax.random.split(key)
-        batch = client.batches(self.max_local_steps(client.problem), batch_key, order, first)(jnp.int32(0))
-        change_blocks, _ = reply.message
-        slope_and_curvature = self.measure_slope_and_curvature(context, change_blocks, batch, noise_key)
-        calls = reply.calls + Calls(local_gradient=3)
+        batch_of_step = client.batches(self.max_local_steps(client.problem), batch_key, order, first)
+        first_batch = batch_of_step(jnp.int32(0))
+        change_blocks, _block_norms = reply.message
+        slope_and_curvature = self.measure_slope_and_curvature(context, change_blocks, first_batch, noise_key)
+        calls = reply.calls + Calls(local_gradient=_GRADIENTS_PER_PROBE)
         return reply._replace(message=(reply.message, slope_and_curvature), calls=calls), y
 
     def measure_slope_and_curvature(
         self, context: ClientContext, blocks: list[Array], batch: Batch, key: Array
     ) -> Float[Array, " 2"]:
-        """Measure how fast the loss falls along the change `blocks`, and its curvature along the codec's noise.
+        """Measure how fast the loss falls along a client's change, and its curvature along the compression error.
 
-        Return both as one array. The curvature is a central difference at the longest step that the server may take.
-        The server's step size is slope / (slope + curvature), so the curvature is raised until that is no longer.
+        `blocks` is the change, as a list of vectors. Return the array [slope, curvature], from which the server computes
+
+            step size = slope / (slope + curvature).
         """
         x = context.x
-        _, budget = context.server_extras
-
-        # Simulate the codec's error for `count` directions by one random direction, whose entries have the variance
-        # 1/3.
-        scales = [trees.norm(block) * jnp.sqrt(3 / count) for block, count in zip(blocks, budget, strict=True)]
-        noise = jnp.concatenate([scale * generate_direction(key, i, blocks[i]) for i, scale in enumerate(scales)])
-        length = self.max_server_step_size(x, trees.norm(noise))
+        _seed, directions_per_block = context.server_extras
+        noise = _simulate_compression_error(blocks, directions_per_block, key)
+        max_step_size = self.max_server_step_size(x, trees.norm(noise))
 
         def value_and_derivative(sign: Array) -> tuple[Array, Array]:
-            point = trees.unflatten(trees.flatten(x) + sign * length * noise, x)
+            """Return the loss at x + sign · max_step_size · noise, and its derivative along the change."""
+            point = trees.unflatten(trees.flatten(x) + sign * max_step_size * noise, x)
             value, gradient = context.client.gradient(point, batch)
             return value, jnp.vdot(trees.flatten(gradient), jnp.concatenate(blocks), precision="highest")
 
-        # Evaluate at x itself, and at x ∓ length · noise.
+        # The slope is taken at x, and the curvature is a central difference around x.
         values, derivatives = jax.lax.map(value_and_derivative, jnp.array([0, -1, 1], noise.dtype))
         slope = -derivatives[0]
-        curvature = (values[1] + values[2] - 2 * values[0]) / length**2
-        return jnp.stack([slope, jnp.maximum(curvature, slope * (1 / length - 1))])
+        curvature = (values[1] + values[2] - 2 * values[0]) / max_step_size**2
+
+        # This bound solves slope / (slope + curvature) ≤ max_step_size for the curvature.
+        min_curvature = slope * (1 / max_step_size - 1)
+        return jnp.stack([slope, jnp.maximum(curvature, min_curvature)])
 
     def max_server_step_size(self, x: PyTree, noise: Array) -> Array:
         """Return the server's step size at which the noise is twice FedAvg's step, or small beside the model."""

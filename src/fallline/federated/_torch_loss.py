@@ -35,6 +35,15 @@ TORCH_CALL_LOCK = (
     threading.RLock()
 )  # a call changes the module and PyTorch's generator, and XLA may make several at once
 
+_MODE_WITHOUT_DROPOUT = "records"  # the mode that has no dropout, but uses the batch's statistics
+
+
+def _narrow_to_32_bits(array: Array) -> Array:
+    """Convert an array of 64-bit numbers to 32-bit numbers of the same kind, such as int64 to int32."""
+    if array.dtype.itemsize != 8:
+        return array
+    return array.astype(f"{array.dtype.kind}4")  # NumPy's code for a dtype is its kind and its bytes, such as "i4".
+
 
 def find_statistics(module: Module) -> list[str]:
     """List the names of the running statistics that training changes."""
@@ -132,18 +141,18 @@ class TorchLoss:
         if weights.inference:
             mode = "testing"
         elif key is None:
-            mode = "records"
+            mode = _MODE_WITHOUT_DROPOUT
         else:
             mode = "training"
         seed = jnp.uint32(0) if key is None else jax.random.bits(key, (), jnp.uint32)
 
         # A callback may run in a thread that does not know of 64-bit mode, so the batch is narrowed to 32 bits.
-        batch = jax.tree.map(lambda a: a.astype(f"{a.dtype.kind}4") if a.dtype.itemsize == 8 else a, batch)
+        batch = jax.tree.map(_narrow_to_32_bits, batch)
         row_count = len(jax.tree.leaves(batch)[0])
         statistics = weights.buffers.arrays
 
-        # The custom derivative calls back twice: for the forward pass, which then keeps its graph, and for the backward
-        # pass. `constants` is (running statistics, batch, seed), and is not differentiated.
+        # `constants` is (running statistics, batch, seed), and is not differentiated. With `keeps_graph`, PyTorch
+        # stores the graph of the forward pass, which the backward pass then uses up.
         def forward(parameters: PyTree, constants: PyTree, keeps_graph: bool) -> PyTree:
             results_like = np.empty(row_count), statistics  # only their shapes matter
             return _call_on_host(_Callback(self, mode, keeps_graph), results_like, parameters, constants)
@@ -154,12 +163,14 @@ class TorchLoss:
         def backward(residuals: PyTree, cotangents: PyTree) -> tuple[PyTree, None]:
             """Pull the cotangent of the losses back to the parameters. That of the running statistics is ignored."""
             parameters, constants = residuals
+            loss_cotangent, _statistics_cotangent = cotangents
+            gradient_like = parameters  # only their shapes matter
             callback = _Callback(self, mode, keeps_graph=False)
-            return _call_on_host(callback, parameters, parameters, constants, cotangents[0]), None
+            return _call_on_host(callback, gradient_like, parameters, constants, loss_cotangent), None
 
-        function = jax.custom_vjp(functools.partial(forward, keeps_graph=False))
-        function.defvjp(forward_for_gradient, backward)
-        losses, new_statistics = function(weights.parameters, (statistics, batch, seed))
+        differentiable_forward = jax.custom_vjp(functools.partial(forward, keeps_graph=False))
+        differentiable_forward.defvjp(forward_for_gradient, backward)
+        losses, new_statistics = differentiable_forward(weights.parameters, (statistics, batch, seed))
         return losses, Buffers(new_statistics)
 
     def run(

@@ -42,6 +42,27 @@ from .networks import UserModel
 __all__ = ["Agreement", "NodeMessage", "Party", "describe_data_layout", "make_zero_row"]
 
 
+class _RecordingNetwork(Network):
+    """A simulated network that appends each request, with the shapes of one client's reply, to the list `requests`."""
+
+    def __init__(self, requests: list[tuple[Request, PyTree]], problem: Clients, state: FederationState, key: Array):
+        super().__init__(problem, state, key)
+        self._recorded_requests = requests
+
+    def collect(self, request: Request, chosen: Array) -> tuple[PyTree, Array, Calls, PyTree]:
+        """Simulate a request as `Network.collect` does, and record the shapes of its message and of one reply."""
+        # A sum has the same shape for any number of clients, so one client is enough. A stack needs all clients.
+        simulated_clients = chosen if request.is_stacked else chosen[:1]
+        combined_messages, losses, calls, memories = super().collect(request, simulated_clients)
+
+        one_message = take_rows(combined_messages, 0) if request.is_stacked else combined_messages
+        one_reply = one_message, losses[0], calls
+        message_shapes = jax.eval_shape(lambda: request.message)
+        reply_shapes = jax.eval_shape(lambda: one_reply)
+        self._recorded_requests.append((request._replace(message=message_shapes, key=None), reply_shapes))
+        return combined_messages, losses, calls, memories
+
+
 class NodeMessage(NamedTuple):
     """A message between server and node: `header` that JSON can hold, and `arrays` as their bytes.
 
@@ -249,29 +270,19 @@ class Party:
         expected, like = self.requests(part)[number]
         return trees.cast_like(request.message, expected.message), like
 
-    def _trace_requests(self, part: str) -> list[tuple[Request, PyTree]]:
-        """Trace the method's `"round"` or `"finish"` without data, and list the requests that it makes.
+    def _trace_requests(self, phase: str) -> list[tuple[Request, PyTree]]:
+        """List the requests that the method makes in a phase, which is `"round"` or `"finish"`.
 
         Each request has shapes in place of its message, and comes with the shapes of one client's reply.
         """
         requests: list[tuple[Request, PyTree]] = []
+        make_network = functools.partial(_RecordingNetwork, requests)
 
-        class Recorder(Network):
-            def collect(self, request: Request, chosen: Array) -> tuple[PyTree, Array, Calls, PyTree]:
-                # One client is enough for the shapes of a sum. Stacked messages need all, since their number is an
-                # axis.
-                total, values, calls, memories = super().collect(request, chosen if request.is_stacked else chosen[:1])
-                one_message = take_rows(total, 0) if request.is_stacked else total
-                message_shapes, reply_shapes = jax.eval_shape(
-                    lambda: (request.message, (one_message, values[0], calls))
-                )
-                requests.append((request._replace(message=message_shapes, key=None), reply_shapes))
-                return total, values, calls, memories
+        def run_phase(problem: Clients, state: FederationState) -> FederationState:
+            return self.method.run_phase(phase, problem, state, self.key, make_network)
 
-        def play(problem: Clients, state: FederationState) -> FederationState:
-            return self.method.run_phase(part, problem, state, self.key, Recorder)
-
-        eqx.filter_eval_shape(play, self.problem, self.state_template)
+        # Tracing the phase computes nothing, but the network appends each request to the list.
+        eqx.filter_eval_shape(run_phase, self.problem, self.state_template)
         return requests
 
 

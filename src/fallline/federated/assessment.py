@@ -64,32 +64,43 @@ def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, 
     Return a tuple with one sentence that explains the failure, or an empty tuple if the training has worked.
     """
     problem = setup.problem
-    direction = None  # It stays None if no line search is possible.
+    search_direction = None  # It stays None if no line search is possible.
     if not is_personal:
-        direction = _whitened_gradient(setup, z, sample)
-        subsample = problem.subsample_for_records(z)
-        if subsample is not None:  # Large data are replaced by a subsample.
-            problem, _ = subsample
+        search_direction = _whitened_gradient(setup, z, sample)
+        problem = _subsample_large_data(problem, z)
 
     value = float(_training_loss(problem, z, is_personal))
-    start_value = float(_training_loss(problem, setup.start, False))
+    start_is_personal = False  # All clients start from one model.
+    start_value = float(_training_loss(problem, setup.start, start_is_personal))
     constant_problem = problem.with_mean_inputs()
     constant_value = None if constant_problem is None else float(_training_loss(constant_problem, z, is_personal))
 
-    # If the line search can confirm a minimum, the model need not beat a constant. The inputs may predict nothing.
-    failures = explain_loss_failure(value, start_value, constant_value, must_gain=direction is None)
-    if failures or direction is None:
+    # If the inputs say nothing about the targets, even the best model does not beat a constant prediction. So the model
+    # must beat that prediction only where no line search can test for a minimum.
+    must_beat_constant = search_direction is None
+    failures = explain_loss_failure(value, start_value, constant_value, must_gain=must_beat_constant)
+    if failures or search_direction is None:
         return failures
 
     # The model is no minimum if the line search achieves a large part of the total possible decrease.
-    best_value = np.fmin.reduce([value, *_evaluate_along_line(problem, z, direction)])
-    if constant_value is None:
+    trial_values = _evaluate_along_line(problem, z, search_direction)
+    best_value = np.fmin.reduce([value, *trial_values])  # the minimum, ignoring NaN
+    if constant_value is None:  # The start may be very poor, so the tolerance on the decrease from there is tiny.
         allowed_excess = _START_GAIN_TOLERANCE * (start_value - best_value)
     else:
         allowed_excess = _gain_tolerance(setup.method, sample) * (constant_value - best_value)
     if _is_clearly_above(value, best_value, allowed_excess):
         return (f"no minimum: one step on all clients' data lowers the training loss {value:.4g} to {best_value:.4g}",)
     return ()
+
+
+def _subsample_large_data(problem: Clients, z: PyTree) -> Clients:
+    """Return the problem on a fixed subsample of its rows if the data are large, and otherwise the problem itself."""
+    subsample_and_cost = problem.subsample_for_records(z)
+    if subsample_and_cost is None:
+        return problem
+    subsample, _ = subsample_and_cost
+    return subsample
 
 
 def _evaluate_along_line(problem: Clients, z: PyTree, direction: np.ndarray) -> list[float]:
@@ -105,17 +116,12 @@ def _whitened_gradient(setup: ConditionedSetup, z: PyTree, sample: Sample) -> np
     or the model, or if the gradients cannot be computed.
     """
     method = setup.method
-    differentiates = True
-    if isinstance(method, Method):
-        differentiates = method.differentiates
-        may_use_finite_differences = method.measured == "variables"
-        if not (differentiates or may_use_finite_differences):
-            return None
-        if method.inherited_variables():  # A method that protects earlier tasks stops short of a minimum on purpose.
-            return None
+    if isinstance(method, Method) and not _allows_minimum_test(method):
+        return None
     if not is_small_model(setup.problem, z, sample):
         return None
 
+    differentiates = method.differentiates if isinstance(method, Method) else True
     try:
         whitening = find_whitening_basis(setup.problem, z, sample.pooled_batch, differentiates)
     except NO_DERIVATIVE_ERRORS:
@@ -123,8 +129,22 @@ def _whitened_gradient(setup: ConditionedSetup, z: PyTree, sample: Sample) -> np
     if whitening is None:
         return None
 
+    # The derivatives are in units of the loss. Dividing them by a typical loss leaves a step in the units of z.
     basis, derivatives_along_basis, typical_loss, _ = whitening
     return basis @ derivatives_along_basis / typical_loss
+
+
+def _allows_minimum_test(method: Method) -> bool:
+    """Return whether the result of a method may be tested for a minimum by a step along the gradient."""
+    # Without derivatives the test needs finite differences. These are allowed only if `train` may also use them to
+    # choose a change of variables, which `method.measured` says.
+    may_choose_variables = method.measured == "variables"
+    if not (method.differentiates or may_choose_variables):
+        return False
+
+    # A method that continues an earlier training protects the earlier tasks, and stops short of a minimum on purpose.
+    continues_earlier_training = bool(method.inherited_variables())
+    return not continues_earlier_training
 
 
 def _gain_tolerance(method: Solver, sample: Sample) -> float:

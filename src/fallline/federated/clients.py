@@ -60,6 +60,16 @@ _MAX_NETWORK_BLOCK_ROWS = 256  # fewer for a network in training mode, whose act
 _MAX_AVERAGED_CLIENTS = 32  # the running statistics of more clients would hardly change their mean
 
 
+def _shuffle_within_clients(owners: Int[Array, "blocks rows"], row_count: int) -> Int[Array, "blocks rows"]:
+    """Permute the row indices so that each row moves only among the places of its own client.
+
+    `owners` has the client of each place, in ascending order. Only the first `row_count` places are not padding.
+    """
+    # Sort by client first, and then by fixed quasi-random numbers, which shuffle without a random key.
+    quasi_random_numbers = evenly_spread_rows(owners.size, row_count)
+    return jnp.lexsort((quasi_random_numbers, owners.ravel())).reshape(owners.shape)
+
+
 class Clients(Sharded):
     """The weighted mean of the clients' mean losses, for `fallline.minimize`, `sweep` and `race`; `train` makes one.
 
@@ -91,11 +101,7 @@ class Clients(Sharded):
         batch_size: int | None = None,
         weights: str | ArrayLike = "size",
     ):
-        """Check the clients' data, and concatenate their rows on the device.
-
-        `self.rows` has the examples of all clients. `self.data` has each client's first index in these rows, and its
-        number of rows. `self.shares` has the clients' weights, which sum to 1.
-        """
+        """Check the clients' data, and concatenate their rows on the device."""
         if not callable(loss):
             expected = "a callable loss(x, batch) -> per-example losses"
             raise InputError("loss", got=type(loss).__name__, expected=expected)
@@ -107,12 +113,14 @@ class Clients(Sharded):
         self.loss = loss
         self.batch_size = None if batch_size is None else int(batch_size)
         self.workers = Workers(len(client_arrays))
-        self.declared_bound = None
-        self.rebuild = None
+        self.declared_bound = None  # No lower bound on the objective is known.
+        self.rebuild = None  # The function that builds a model from its parameter arrays is set when a run begins.
+
+        # `rows` holds the examples of all clients. `data` only says where each client's examples lie within `rows`.
         self.data = (first_rows, sizes)
-        self.longest = int(sizes.max())
+        self.longest = int(sizes.max())  # the number of rows of the largest client
         self.rows = jax.device_put(jax.tree.map(_concatenate, *client_arrays))
-        self.shares = normalize_client_weights(weights, sizes)
+        self.shares = normalize_client_weights(weights, sizes)  # the clients' weights, which sum to 1
 
     @property
     def size(self) -> int:
@@ -157,9 +165,10 @@ class Clients(Sharded):
         return 1  # only clients with small models are simulated side by side
 
     def subsample_for_records(self, x: PyTree) -> tuple[Clients, Calls] | None:
-        """Return a problem with equally many rows of each client, on which a run's records are estimated, and its cost.
+        """Subsample the clients' rows, so that a run can estimate the losses for its history cheaply.
 
-        Return None if the records are to use all rows: for a subclass, without minibatches, or if the data are small.
+        Return the problem on equally many rows of each client, and the oracle calls of one pass over these rows.
+        Return None if all rows are to be used: for a subclass, without minibatches, or if the data are small.
         """
         if type(self) is not Clients or self.batch_size is None:
             return None
@@ -168,18 +177,24 @@ class Clients(Sharded):
         if total_rows is None or total_rows < client_count:
             return None
 
-        # `data` is each client's first index in `rows`, and its size. Take rows that are spread over that range.
+        # The rows of all clients are stored one after another. Spread the chosen rows over each client's range.
         rows_per_client = total_rows // client_count
         first_rows, sizes = self.data
         indices = first_rows[:, None] + evenly_spread_rows(rows_per_client, sizes[:, None])
-        new_first_rows = rows_per_client * jnp.arange(client_count, dtype=jnp.int32)
-        new_sizes = jnp.full(client_count, rows_per_client, jnp.int32)
-
-        subsample = copy.copy(self)  # the module is frozen, hence `object.__setattr__`
-        object.__setattr__(subsample, "rows", self._take_rows(indices.ravel()))
-        object.__setattr__(subsample, "data", (new_first_rows, new_sizes))
-        object.__setattr__(subsample, "longest", rows_per_client)
+        subsample = self._with_equal_clients(self._take_rows(indices.ravel()), rows_per_client)
         return subsample, Calls(minibatch=math.ceil(rows_per_client / self.batch_size))
+
+    def _with_equal_clients(self, rows: PyTree, rows_per_client: int) -> Clients:
+        """Return a copy of the problem with other `rows`, of which each client owns `rows_per_client` consecutive ones."""
+        client_count = self.workers.count
+        first_rows = rows_per_client * jnp.arange(client_count, dtype=jnp.int32)
+        sizes = jnp.full(client_count, rows_per_client, jnp.int32)
+
+        problem = copy.copy(self)  # This is a frozen dataclass, so its fields are set by `object.__setattr__`.
+        object.__setattr__(problem, "rows", rows)
+        object.__setattr__(problem, "data", (first_rows, sizes))  # where each client's examples lie within `rows`
+        object.__setattr__(problem, "longest", rows_per_client)  # the number of rows of the largest client
+        return problem
 
     def size_of(self, own: PyTree) -> Count:
         _, size = own
@@ -230,8 +245,9 @@ class Clients(Sharded):
         the last row.
         """
         row_count = self._row_count
-        has_dropout_or_normalization = self.draws or has_running_statistics(self.rebuild)
-        max_rows = _MAX_NETWORK_BLOCK_ROWS if has_dropout_or_normalization else _MAX_BLOCK_ROWS
+        has_dropout = self.draws
+        has_batch_normalization = has_running_statistics(self.rebuild)  # `rebuild` carries the model's flags.
+        max_rows = _MAX_NETWORK_BLOCK_ROWS if has_dropout or has_batch_normalization else _MAX_BLOCK_ROWS
         if self.batch_size is not None:
             max_rows = min(max_rows, self.rows_per_block(x, self.rows))
         block_count = math.ceil(row_count / max_rows)
@@ -239,17 +255,15 @@ class Clients(Sharded):
         indices = jnp.arange(padded_count).reshape(block_count, -1)
 
         # The owner of a row is the number of clients who begin at or before that row, minus 1.
-        first_rows, _ = self.data
+        first_rows, _sizes = self.data  # where each client's examples lie within `self.rows`
         is_first_row = jnp.zeros(padded_count, jnp.int32).at[first_rows].set(1)
         owners = is_first_row.cumsum().reshape(block_count, -1) - 1
 
         # Batch normalization needs mixed rows in each block, but a client's rows may be sorted by class.
-        needs_shuffle = block_count > 1 and self.batch_size is not None and has_running_statistics(self.rebuild)
-        if not needs_shuffle:
-            return indices, owners
-        shuffle_keys = evenly_spread_rows(padded_count, row_count)
-        shuffled_within_clients = jnp.lexsort((shuffle_keys, owners.ravel()))
-        return shuffled_within_clients.reshape(block_count, -1), owners
+        needs_shuffle = block_count > 1 and self.batch_size is not None and has_batch_normalization
+        if needs_shuffle:
+            return _shuffle_within_clients(owners, row_count), owners
+        return indices, owners
 
     def personal_values(self, models: PyTree, statistics: Statistics | None = None) -> Float[Array, " clients"]:
         """Compute each client's mean loss at its own model, with its own running statistics if given."""

@@ -158,15 +158,18 @@ def condition_problem(
     Return the problem and the start in the new variables, together with the adapted method.
     """
     setup = ConditionedSetup(problem, start=x, method=method, variables=Variables(), calls=Calls(), remarks=())
-    if not isinstance(method, Method):
+    if not isinstance(method, Method):  # Only the federated methods, a subclass of `Solver`, can be adapted.
         return setup
     is_torch = isinstance(problem.loss, TorchLoss)
-    may_change_variables = not (keep_variables or is_torch or model_state.has_running_statistics(problem.rebuild))
+    has_batch_normalization = model_state.has_running_statistics(problem.rebuild)
+    may_change_variables = not (keep_variables or is_torch or has_batch_normalization)
+    user_left_variables_open = method.measured == "variables"  # `measured` names what may be chosen from the data.
 
     inherited = method.inherited_variables()
-    if inherited is not None:  # The method continues an earlier training, and must use the same variables.
-        setup = _standardize(setup, inherited, sample, may_restart=False)
-    elif method.measured == "variables" and may_change_variables:
+    if inherited is not None:
+        # The method continues an earlier training. It must use the same variables, and start from the same model.
+        setup = _standardize(setup, inherited, sample, may_skip_conversion=False)
+    elif user_left_variables_open and may_change_variables:
         setup = _choose_variables(setup, method, sample)
 
     # `default_step_size` is None if the user has chosen the step size.
@@ -182,7 +185,7 @@ def _choose_variables(setup: ConditionedSetup, method: Method, sample: Sample) -
     x = setup.start
     if len(_find_layers(original_problem, x)) >= method.least_layers:
         standard_layer = _measure_first_layer(original_problem, x, method, sample)
-        setup = _standardize(setup, Variables(standard_layer), sample, may_restart=True)
+        setup = _standardize(setup, Variables(standard_layer), sample, may_skip_conversion=True)
     if not method.needs_layers and is_small_model(original_problem, x, sample):
         with contextlib.suppress(*NO_DERIVATIVE_ERRORS):
             setup = _whiten(setup, method, sample)
@@ -276,38 +279,45 @@ def _batch_loss(problem: Clients, x: PyTree, batch: Batch) -> Float[Array, ""]:
 
 
 def _standardize(
-    setup: ConditionedSetup, variables: Variables, sample: Sample, *, may_restart: bool
+    setup: ConditionedSetup, variables: Variables, sample: Sample, *, may_skip_conversion: bool
 ) -> ConditionedSetup:
     """Change to variables in which the first layer has standardized inputs.
 
-    By default the initial weights are converted, so that the model computes the same function as before. But random
-    initial weights are meant for standardized inputs. So with `may_restart`, the initial weights are used unconverted,
-    unless the converted weights have a clearly lower loss.
+    The initial weights are converted, so that the model computes the same function as before. But random initial
+    weights are already meant for standardized inputs. With `may_skip_conversion`, such weights keep their values.
 
     The setup is returned unchanged if `variables` has no standardization.
     """
-    if variables.standard is None:
+    standardization = variables.standard
+    if standardization is None:
         return setup
 
     x = setup.start
-    standardized = _change_variables(setup, variables, variables.standard.inverse(x))
+    converted_x = standardization.inverse(x)  # the same model in the new variables
+    standardized = _change_variables(setup, variables, converted_x)
     remark = "the steps are those for standardized inputs of the first layer"
 
-    has_nonzero_weights = np.any(jax.tree.leaves(x)[variables.standard.layer.weights])
-    if not (may_restart and has_nonzero_weights):
-        return standardized._replace(remarks=(*standardized.remarks, remark))
+    # Weights that are all zero are no random initialization, so they are always converted.
+    first_layer_index = standardization.layer.weights
+    has_nonzero_weights = np.any(jax.tree.leaves(x)[first_layer_index])
+    if may_skip_conversion and has_nonzero_weights:
+        standardized = standardized._replace(calls=standardized.calls + Calls(value=2))  # for comparing two losses
+        if _looks_untrained(standardized.problem, x, converted_x, sample):
+            standardized = standardized._replace(start=x)
+            remark += ", and x0 is read as weights for standardized inputs"
+    return standardized._replace(remarks=(*standardized.remarks, remark))
 
-    converted_loss = float(_batch_loss(standardized.problem, standardized.start, sample.pooled_batch))
-    unconverted_loss = float(_batch_loss(standardized.problem, x, sample.pooled_batch))
-    calls = standardized.calls + Calls(value=2)
 
-    # Weights count as pretrained if converting them lowers the loss by more than a fifth.
+def _looks_untrained(problem: Clients, x: PyTree, converted_x: PyTree, sample: Sample) -> bool:
+    """Return whether the initial weights x can be used as they are in a `problem` with standardized inputs.
+
+    `converted_x` computes on the standardized inputs what x computes on the original ones. The weights count as
+    pretrained, and must be converted, if that lowers the loss by more than a fifth.
+    """
+    converted_loss = float(_batch_loss(problem, converted_x, sample.pooled_batch))
+    unconverted_loss = float(_batch_loss(problem, x, sample.pooled_batch))
     is_pretrained = converted_loss < unconverted_loss - abs(unconverted_loss) / 5
-    start = standardized.start
-    if np.isfinite(unconverted_loss) and not is_pretrained:
-        start = x
-        remark += ", and x0 is read as weights for standardized inputs"
-    return standardized._replace(start=start, calls=calls, remarks=(*standardized.remarks, remark))
+    return bool(np.isfinite(unconverted_loss)) and not is_pretrained
 
 
 # ---- a small model
@@ -316,46 +326,70 @@ def _standardize(
 def find_whitening_basis(
     problem: Clients, x: PyTree, batch: Batch, differentiates: bool
 ) -> tuple[Float[np.ndarray, "d d"], Float[np.ndarray, " d"], float, Calls] | None:
-    """Find a basis of steps in the parameters that whitens the examples' gradients.
+    """Find a basis of the parameter space in which the examples' gradients are uncorrelated and equally large.
 
-    To first order, each step changes the examples' losses by their typical size, and different steps do so without
-    correlation. Unless the method `differentiates`, central differences estimate the gradients in two passes: along the
-    coordinates, and then along the steps that this gives.
+    To first order, a step by one basis vector changes the examples' losses by about their root mean square. If the
+    method `differentiates`, the gradients are exact. Otherwise central differences estimate them.
 
-    **Returns:** the steps as columns, the derivatives of the mean loss along them, the root mean square of the losses,
-    and the oracle calls. None where the losses are 0, flat or not finite.
+    **Returns:** the basis vectors as columns, the derivatives of the mean loss along them, the root mean square of the
+    losses, and the oracle calls. None where the losses are 0, flat or not finite.
+    """
+    if not differentiates:
+        return _find_whitening_basis_by_differences(problem, x, batch)
+
+    losses, gradients = example_gradients(problem, x, batch.rows)
+    coordinate_axes = np.eye(trees.flat_size(x))
+    whitening = _whiten_directions(coordinate_axes, losses, gradients, batch, trees.real_dtype(x))
+    return None if whitening is None else (*whitening, Calls(gradient=1))
+
+
+def _find_whitening_basis_by_differences(
+    problem: Clients, x: PyTree, batch: Batch
+) -> tuple[np.ndarray, np.ndarray, float, Calls] | None:
+    """Compute the result of `find_whitening_basis` from central differences, in two passes.
+
+    The first pass starts from a rough basis along the coordinate axes. The second pass refines the result of the first.
     """
     dtype = trees.real_dtype(x)
-    size = trees.flat_size(x)
+
+    def refine(basis: np.ndarray) -> tuple[np.ndarray, np.ndarray, float] | None:
+        """Take differences over a fraction of each basis vector, and whiten them."""
+        steps = _DIFFERENCE_STEP * basis
+        losses, differences = compute_row_differences(problem, x, batch.rows, steps.astype(dtype))
+        return _whiten_directions(steps, losses, differences, batch, dtype)
+
+    # The vectors of the rough basis are a fraction of the parameters' magnitudes.
+    magnitudes = np.maximum(np.abs(np.asarray(trees.flatten(x))), 1)
+    first_pass = refine(np.diag(_DIFFERENCE_STEP * magnitudes))
+    if first_pass is None:
+        return None
+    first_basis, _, _ = first_pass
+    second_pass = refine(first_basis)
+
+    values_per_pass = 2 * trees.flat_size(x) + 1
+    return None if second_pass is None else (*second_pass, Calls(value=2 * values_per_pass))
+
+
+def _whiten_directions(
+    directions: np.ndarray, losses: Array | np.ndarray, derivatives: Array | np.ndarray, batch: Batch, dtype: np.dtype
+) -> tuple[np.ndarray, np.ndarray, float] | None:
+    """Combine the columns of `directions` into a basis along which the examples' derivatives are uncorrelated.
+
+    `losses` has an entry for each example of the batch. `derivatives` has a row for each example, and a column for each
+    direction. `dtype` is the precision in which they were computed.
+
+    Return the basis, the derivatives of the mean loss along its columns, and the root mean square of the losses.
+    Return None if the losses are 0, flat or not finite.
+    """
     weights = np.asarray(batch.weights, np.float64)
-    if differentiates:
-        steps = np.eye(size)
-        passes = 1
-        calls = Calls(gradient=1)
-    else:
-        steps = np.diag(_DIFFERENCE_STEP * np.maximum(np.abs(np.asarray(trees.flatten(x))), 1))
-        passes = 2
-        calls = Calls(value=passes * (2 * size + 1))
+    derivatives = np.asarray(derivatives, np.float64)
+    rms_loss = float(np.sqrt(weights @ np.asarray(losses, np.float64) ** 2))
+    is_usable = 0 < rms_loss < np.inf and np.isfinite(derivatives).all() and derivatives.any()
+    if not is_usable:
+        return None
 
-    mean_derivatives = np.zeros(size)
-    typical_loss = 0.0
-    for _ in range(passes):
-        if differentiates:
-            losses, derivatives = example_gradients(problem, x, batch.rows)
-        else:
-            steps = _DIFFERENCE_STEP * steps
-            losses, derivatives = compute_row_differences(problem, x, batch.rows, steps.astype(dtype))
-
-        # `derivatives` has a row for each example, and a column for each of the current steps.
-        derivatives = np.asarray(derivatives, np.float64)
-        typical_loss = float(np.sqrt(weights @ np.asarray(losses, np.float64) ** 2))
-        if not (0 < typical_loss < np.inf and np.isfinite(derivatives).all() and derivatives.any()):
-            return None
-
-        transform = typical_loss * find_whitening_matrix(np.sqrt(weights)[:, None] * derivatives, dtype)
-        steps = steps @ transform
-        mean_derivatives = weights @ derivatives @ transform
-    return steps, mean_derivatives, typical_loss, calls
+    transform = rms_loss * find_whitening_matrix(np.sqrt(weights)[:, None] * derivatives, dtype)
+    return directions @ transform, weights @ derivatives @ transform, rms_loss
 
 
 def _make_hessian_product(problem: Clients, x: PyTree, batch: Batch) -> Callable[[Array], Array]:
@@ -390,23 +424,29 @@ def _whiten(setup: ConditionedSetup, method: Method, sample: Sample) -> Conditio
     whitening = find_whitening_basis(setup.problem, x, batch, method.differentiates)
     if whitening is None:
         return setup
-    basis, _, typical_loss, calls = whitening
+    basis, _, root_mean_square_loss, calls = whitening
 
-    is_curved = True
+    is_loss_flat = False  # Only the Hessian can show that the loss has no notable curvature.
     if method.differentiates:
-        hessian = basis.T @ np.asarray(_hessian_times(setup.problem, x, batch, basis.astype(dtype)), np.float64)
-        if not np.isfinite(hessian).all():
+        hessian_times_basis = np.asarray(_hessian_times(setup.problem, x, batch, basis.astype(dtype)), np.float64)
+        hessian_in_basis = basis.T @ hessian_times_basis
+        if not np.isfinite(hessian_in_basis).all():
             return setup
-        basis, is_curved = _rescale_by_hessian(basis, hessian, typical_loss)
+        basis, has_curvature = _rescale_by_hessian(basis, hessian_in_basis, root_mean_square_loss)
+        is_loss_flat = not has_curvature
         calls = calls + Calls(hvp=len(basis))
-    charged = setup._replace(calls=setup.calls + calls)
+    setup_with_calls = setup._replace(calls=setup.calls + calls)
 
-    if _is_nearly_isotropic(basis, must_have_usual_scale=is_curved and not _is_scale_free(method)):
-        return charged
+    # A factor common to all variables is harmless if the loss is flat, or if the method finds its own step size.
+    is_any_scale_fine = is_loss_flat or _is_scale_free(method)
+    if _is_nearly_isotropic(basis, must_have_usual_scale=not is_any_scale_fine):
+        return setup_with_calls
 
+    # The whitening is applied on top of any standardization of the first layer's inputs.
+    standardization = setup.variables.standard
     whitened = Whitened(origin=np.asarray(trees.flatten(x)), matrix=basis.astype(dtype))
-    variables = Variables(setup.variables.standard, whitened)
-    changed = _change_variables(charged, variables, start=jax.tree.map(np.zeros_like, x))
+    variables = Variables(standardization, whitened)
+    changed = _change_variables(setup_with_calls, variables, start=jax.tree.map(np.zeros_like, x))
     return changed._replace(remarks=(*changed.remarks, "the steps are in variables that even out the loss's curvature"))
 
 
@@ -446,40 +486,55 @@ def _choose_step_size(
     """Replace the method's default step size by a step size that suits the data.
 
     Usually the default is capped at 1/L, where L is the largest curvature among the clients. For a wide network, short
-    trials may find a longer step. If such a network resumes from a checkpoint, it keeps the `stored_step_size`.
+    trials may find a longer step. `stored_step_size` is the step size in the run's checkpoint, if there is one.
 
     Return the setup with the adapted method, the oracle calls spent, and a remark for the user.
     """
     default_step_size = method.default_step_size
     assert default_step_size is not None
-    calls = setup.calls
 
     start = setup.start
     is_wide = trees.flat_size(start) >= MIN_WIDE_NETWORK_PARAMETERS and len(_find_layers(setup.problem, start)) > 1
-    trial_step_size = 0.0
     if is_wide:
-        trial_step_size, trial_calls = _run_step_size_trials(setup, sample, default_step_size)
-        calls += trial_calls
+        step_size, reason, new_calls = _choose_step_size_by_trials(setup, sample, default_step_size)
 
-    step_size, reason = trial_step_size, "by short trials"
-    if trial_step_size > default_step_size:
-        # The trials mix the rows of all clients. Their step size may be too long for an unusual client.
-        step_size = trial_step_size / 2
+        # A resumed run keeps the result of its first trials, which a checkpoint has rounded to float32.
+        if stored_step_size is not None and not math.isclose(stored_step_size, step_size, rel_tol=1e-6):
+            step_size, reason = stored_step_size, "as in the checkpoint"
     else:
-        # Near a minimum, short trials favor steps that are too short. So the stable step size serves as a floor.
-        stable_step_size = _cap_by_curvature(setup, sample, default_step_size)
-        calls += Calls(hvp=_POWER_ITERATIONS)
-        if stable_step_size > trial_step_size:
-            step_size, reason = stable_step_size, "by the largest curvature among the clients"
+        step_size, reason, new_calls = _choose_step_size_by_curvature(setup, sample, default_step_size)
 
-    # The comparison has a tolerance, since a checkpoint stores the step size in float32.
-    if is_wide and stored_step_size is not None and not math.isclose(stored_step_size, step_size, rel_tol=1e-6):
-        step_size, reason = stored_step_size, "as in the checkpoint"
-
+    calls = setup.calls + new_calls
     if step_size == default_step_size:
         return setup._replace(calls=calls)
     remark = f"the step size is {step_size:.3g}, {reason}"
     return setup._replace(method=method.with_step_size(step_size), calls=calls, remarks=(*setup.remarks, remark))
+
+
+def _choose_step_size_by_curvature(
+    setup: ConditionedSetup, sample: Sample, default_step_size: float
+) -> tuple[float, str, Calls]:
+    """Cap the default step size at 1 / curvature. Return the result, the reason for the user, and the oracle calls."""
+    step_size = _cap_by_curvature(setup, sample, default_step_size)
+    return step_size, "by the largest curvature among the clients", Calls(hvp=_POWER_ITERATIONS)
+
+
+def _choose_step_size_by_trials(
+    setup: ConditionedSetup, sample: Sample, default_step_size: float
+) -> tuple[float, str, Calls]:
+    """Choose a step size by short trials of SGD. Return the result, the reason for the user, and the oracle calls."""
+    trial_reason = "by short trials"
+    trial_step_size, trial_calls = _run_step_size_trials(setup, sample, default_step_size)
+    if trial_step_size > default_step_size:
+        # The trials mix the rows of all clients. Their step size may be too long for an unusual client.
+        return trial_step_size / 2, trial_reason, trial_calls
+
+    # Near a minimum, short trials favor steps that are too short. So take the stable step size if that is longer.
+    stable_step_size, stable_reason, stable_calls = _choose_step_size_by_curvature(setup, sample, default_step_size)
+    calls = trial_calls + stable_calls
+    if stable_step_size > trial_step_size:
+        return stable_step_size, stable_reason, calls
+    return trial_step_size, trial_reason, calls
 
 
 def _run_step_size_trials(setup: ConditionedSetup, sample: Sample, initial_step_size: float) -> tuple[float, Calls]:

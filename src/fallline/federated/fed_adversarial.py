@@ -168,18 +168,22 @@ class FedAdversarial(FedAvg):
 
     def _measure_input_units(self, inputs: np.ndarray) -> np.ndarray | None:
         """Return the standard deviation of each input, or None if all inputs are constant or already well scaled."""
-        columns = column_scales(inputs)
-        deviations = np.where(columns.constant, 0, columns.scale)
+        scales = column_scales(inputs)
+        is_constant = scales.constant
+        deviations = np.where(is_constant, 0, scales.scale)
         if not deviations.any():
             return None
-        has_usual_size = _MIN_USUAL_DEVIATION < deviations.max() < _MAX_USUAL_DEVIATION
-        needs_rescaling = not has_usual_size or unscaled(inputs)
-        if not needs_rescaling:
-            return None
+
+        # The inputs are well scaled if the widest one has a usual size, and no other one varies far less.
+        widest_has_usual_size = _MIN_USUAL_DEVIATION < deviations.max() < _MAX_USUAL_DEVIATION
+        if widest_has_usual_size:
+            has_uneven_scales = bool(unscaled(inputs))
+            if not has_uneven_scales:
+                return None
 
         # A constant input gets the smallest standard deviation among the varying inputs.
-        smallest_deviation = deviations[~columns.constant].min()
-        return np.where(columns.constant, smallest_deviation, deviations).astype(inputs.dtype)
+        smallest_deviation = deviations[~is_constant].min()
+        return np.where(is_constant, smallest_deviation, deviations).astype(inputs.dtype)
 
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
         if isinstance(self.adversary, ProjectedAscent) and self.adversary.units is not None:
@@ -251,24 +255,30 @@ def fed_adversarial(
 ) -> FedAdversarial:
     """Federated adversarial learning (Li et al. 2023), a method for `train`.
 
-    The inputs are the first floating array of a client's data: `X` of `(X, y)`. A dictionary is read in the order of
-    its sorted keys, without those whose last word is `label`, `labels`, `target`, `targets` or `mask`.
+    Before each local step, an attack moves the inputs of the batch to raise their losses. The default attack is
+    projected gradient ascent within a ball of the radius ρ around each input.
+
+    The inputs are the first floating-point array of a client's data, such as `X` in `(X, y)`. A dictionary is searched
+    in the order of its sorted keys. A key is skipped if it ends in the word `label`, `labels`, `target`, `targets` or
+    `mask`, as `attention_mask` does.
 
     **Arguments:**
-    - `radius`: ρ, in the units of the inputs and in the norm `p`, 2 or infinity. With 0 the method is FedAvg. By
-      default it is 0.1. If no step size is given either, and the inputs are far from standardized, `train` takes that
-      in standard deviations of each input, and says so.
-    - `attack_steps`, `attack_step_size`: the number of steps of the ascent, and their length; by default it falls.
+    - `radius`: ρ, in the units of the inputs. With 0 the method is FedAvg. The default is 0.1. If you give neither a
+      radius nor a step size, and the inputs are far from standardized, `train` uses 0.1 standard deviations of each
+      input instead. A remark in the result then reports this.
+    - `p`: the norm of the ball, 2 or infinity.
+    - `attack_steps`: the number of steps of the ascent.
+    - `attack_step_size`: the length of these steps. By default they get shorter during the ascent.
     - `lower`, `upper`: bounds on the inputs.
-    - `adversary`: your own instead, `(losses, inputs, key) -> inputs`, where `losses(inputs)` has one loss for each row
-      under the client's current model. It is taken to cost `attack_steps` gradients. For a module it gets
-      tensors and no key, and draws from PyTorch's generator.
+    - `adversary`: a function `(losses, inputs, key) -> inputs` that replaces the default attack. `losses(inputs)`
+      returns the loss of each row under the client's current model. A call is counted as `attack_steps` gradients.
+      For a PyTorch module, the function gets tensors and no key, and draws from PyTorch's generator.
     - `step_size`, `options`: as for `fed_avg`.
 
     **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 
-    **Raises:** `InputError` for a number out of range; and when a run begins, for data without a floating array,
-    or with several whole numbers a row before it, such as images of bytes.
+    **Raises:** `InputError` for a number out of range. When a run begins, it is also raised if the data have no
+    floating-point array, or if an earlier array has several integers in each row, as images of bytes do.
 
     **Example:** Linear regression over four clients, on inputs that an attack moves by up to 0.1.
 

@@ -137,7 +137,8 @@ class FedCurricula(Federation):
         ranking needs it.
         """
         base_memory, last_model = memory
-        context = ClientContext(client, base_memory, *message)
+        x, server_extras = message
+        context = ClientContext(client, base_memory, x, server_extras)
         ranking = None
         admitted_counts = None
         if self.order != "vanilla":
@@ -147,8 +148,12 @@ class FedCurricula(Federation):
             admitted_counts = self.count_admitted(progress, client.size, client.problem.batch_size or 1)
 
         reply, local_model = self.base.train_locally(context, key, ranking, admitted_counts)
-        new_memory = reply.memory, None if last_model is None else local_model
-        return reply._replace(memory=new_memory, calls=reply.calls + Calls(local_value=len(self.judges)))
+        remembered_model = None if last_model is None else local_model
+
+        # The ranking has evaluated the client's loss once under each of the models that score the examples.
+        scoring_models = self.judges
+        scoring_calls = Calls(local_value=len(scoring_models))
+        return reply._replace(memory=(reply.memory, remembered_model), calls=reply.calls + scoring_calls)
 
     def _rank_examples(self, context: ClientContext, last_model: PyTree, key: Array) -> Array:
         """Return the indices of a client's examples, in the order in which the curriculum admits them.

@@ -292,16 +292,25 @@ def fed_loge(
     warm_start: bool = True,
     **options: Unpack[LocalOptions],
 ) -> FedLoGe:
-    """FedLoGe (Xiao et al. 2024), a method for `train`: its `x` has the clients' models, and `common` the common one.
+    """FedLoGe (Xiao et al. 2024), a method for `train` on classes of which some are rare.
+
+    A head is the last dense layer of a classifier. The earlier layers are trained with a fixed sparse head. On their
+    features, two more heads are trained: a common head, and a personal head for each client. In the result of `train`,
+    `x` has the clients' personal models, and `common` has the common model.
 
     **Arguments:**
-    - `sparsity`, `norm`: β and γ of the fixed head. With a larger γ, such as 2, the features learn faster.
-    - `aligned_norm`: γ_g, the norm of each class in the common head at the end. By default it is 1.7, and that head
-      loses its bias. With a norm of your own or without `warm_start` it keeps the bias, as the authors' does.
-    - `head_rate`: a factor on the gradients of the two heads that learn. By default 0.5, but 0.1 with a `norm` of
-      your own or without `warm_start`. Take γ²/10 for γ < 1.
-    - `warm_start`: whether these heads begin from the fixed one. False is the paper's: they begin from that of `x0`.
+    - `sparsity`: β, the fraction of zeros in the fixed head.
+    - `norm`: γ, the norm of each class's weights in the fixed head. With a larger γ, such as 2, the features learn
+      faster.
+    - `aligned_norm`: γ_g, the norm that each class's weights in the common head get at the end. The default is 1.7.
+    - `head_rate`: a factor on the gradients of the common and the personal heads. The default is 0.5. It is 0.1 if you
+      set `norm` or turn off `warm_start`. For γ < 1, choose γ²/10.
+    - `warm_start`: whether the trained heads start from the fixed head. With False they start from the head of `x0`,
+      as in the paper.
     - `step_size`, `options`: as for `fed_avg`.
+
+    By default the bias of the common head is removed at the end. If you set `aligned_norm` or turn off `warm_start`,
+    the bias is kept, as in the authors' code.
 
     **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 
@@ -332,7 +341,7 @@ def fed_loge(
     check_flag("warm_start", warm_start)
 
     # A run that resumes a checkpoint of release 0.3.0 keeps that release's default rate.
-    released_rate = _CAUTIOUS_HEAD_RATE if head_rate is None else head_rate
+    legacy_head_rate = _CAUTIOUS_HEAD_RATE if head_rate is None else head_rate
     if head_rate is None:
         head_rate = _HEAD_RATE if warm_start and are_defaults(norm) else _CAUTIOUS_HEAD_RATE
     check_positive("norm", norm)
@@ -348,5 +357,5 @@ def fed_loge(
         sparsity=float(sparsity),
         warm_start=bool(warm_start),
         keeps_bias=not (warm_start and are_defaults(aligned_norm)),
-        released_rate=1.0 * released_rate,
+        released_rate=1.0 * legacy_head_rate,
     )

@@ -151,16 +151,23 @@ def fed_speed(
 ) -> FedSpeed:
     """FedSpeed (Sun et al. 2023), a method for `train`.
 
+    Client i starts its local model y at the server's model x. Its correction h_i is the sum of its changes y − x in
+    earlier rounds. A local step is
+
+        g₁ = ∇f_i(y),   g₂ = ∇f_i(y + ρ g₁/‖g₁‖),
+        y ← y − η ((1 − α) g₁ + α g₂ + (y − x + h_i)/λ).
+
     **Arguments:**
     - `step_size`: η, below λ; a number or a schedule `round -> number`. By default as for `fed_avg`.
     - `proximal_step`: λ, in the units of the step size, by default 10. The smaller, the nearer a client stays to x.
-    - `radius`: ρ, in the units of x; a number or a schedule, by default 0.1. With 0 the method is FedDyn. If λ or a
-      positive ρ is given, the steps are in the model's own variables.
-    - `mixing`: α, from 0 to 1.
-    - `relaxation`: β; a client starts from x + β (x − its last y). The authors' code offers 0.1.
+    - `radius`: ρ, in the units of x; a number or a schedule, by default 0.1. With 0 the method is FedDyn.
+    - `mixing`: α, the weight of the gradient g₂, from 0 to 1.
+    - `relaxation`: β; a client starts from x + β (x − its last y) instead of x. The authors' code offers 0.1.
     - `corrected`: False keeps h_i at 0. Then ρ = 0 is FedProx, λ = ∞ is FedSAM, and both together are FedAvg.
     - `server`: over which clients h_i is averaged, `"all"` or `"sampled"`.
     - `options`: as for `fed_avg`.
+
+    If you give λ or a positive ρ, `train` does not rescale the model's variables, since that would change their units.
 
     **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 
@@ -179,9 +186,11 @@ def fed_speed(
     [ 2. -1.]
     ```
     """
-    # A radius of 0 is the same in any units, so it still allows a change of variables.
+    # `with_units` lists the arguments that forbid rescaling the variables if they are given. A radius of 0 is the same
+    # in any units, so it counts as not given.
     has_zero_radius = isinstance(radius, int | float) and radius == 0
-    fields = make_fed_avg_fields(step_size, options, with_units=(proximal_step, None if has_zero_radius else radius))
+    radius_with_units = None if has_zero_radius else radius
+    fields = make_fed_avg_fields(step_size, options, with_units=(proximal_step, radius_with_units))
     if proximal_step is None:
         proximal_step = _DEFAULT_PROXIMAL_STEP
     if radius is None:
@@ -189,7 +198,8 @@ def fed_speed(
 
     check_flag("corrected", corrected)
     is_infinite = isinstance(proximal_step, float) and proximal_step == math.inf
-    if corrected or not is_infinite:  # without the correction, infinity switches the proximal term off
+    has_no_proximal_term = is_infinite and not corrected  # Only in this case is infinity allowed.
+    if not has_no_proximal_term:
         check_positive("proximal_step", proximal_step)
     check_rate_or_schedule("radius", radius)
     check_nonnegative("mixing", mixing)
@@ -204,6 +214,7 @@ def fed_speed(
         expected = f"less than proximal_step, {proximal_step}: or the local steps overshoot"
         raise InputError("step_size", got=first_step_size, expected=expected)
 
+    # A radius or a relaxation of 0 is stored as None, so that the code for it is not compiled.
     return FedSpeed(
         **fields,
         proximal_step=1.0 * proximal_step,

@@ -69,6 +69,12 @@ _PROBE_INTERVAL = 4
 # The slope is a secant over this fraction of the change: long beside rounding errors, and within 13% for a quadratic.
 _SECANT_LENGTH = 0.25
 
+_VALUES_PER_PROBE = 4  # evaluations of the loss that one measurement of slope and curvature takes
+
+# These numbers are folded into a client's key. The local steps have used the numbers 0 and 1.
+_SKETCH_KEY_TAG = 2
+_NOISE_KEY_TAG = 3
+
 
 class Update(NamedTuple):
     """All that a client needs to repeat a step of the server: the weighted sketches, stacked, and η_s."""
@@ -117,30 +123,28 @@ class Ferret(FedAvg):
     # ---- the server
 
     def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Server:
-        """Build the server's initial memory, with an update of zeros and the norms of a change that is 1 in every
-        entry.
-
-        The norms of the model's blocks decide how the random directions are divided among them. `shape` will hold the
-        running means of the loss's slope and curvature. `version` counts the updates, and `known` has the version from
-        which each client can replay them.
-        """
+        """Build the server's memory before the first round."""
         xp = arrays.small_array_namespace(x)
         dtype = arrays.real_dtype(x)
         projection = self.make_projection(x)
         seed = xp.asarray(jax.random.key_data(key))
+
+        # The norms of the last change decide how many random directions each block of the model gets. There is no
+        # change yet, so assume that all its entries are 1.
         norms = xp.sqrt(xp.array(projection.sizes, dtype))
 
-        # One sketch gives the shapes. An update stacks one for each independent estimate of a round.
-        sketch = Sketch(seed, projection.allocate_directions(norms), xp.zeros(projection.count, dtype))
-        sketches = jax.tree.map(lambda a: xp.zeros((self.count_sketches(problem), *a.shape), a.dtype), sketch)
+        # An update is a stack of sketches, one for each set of directions in a round. The first update is all zeros.
+        template = Sketch(seed, projection.allocate_directions(norms), xp.zeros(projection.count, dtype))
+        sketch_count = self.count_sketches(problem)
+        zero_sketches = jax.tree.map(lambda a: xp.zeros((sketch_count, *a.shape), a.dtype), template)
         return Server(
             seed=seed,
             norms=norms,
             velocity=None if self.momentum is None else arrays.zeros_like(x),
-            shape=xp.zeros(2, dtype),
-            version=xp.int32(0),
-            known=xp.zeros(problem.workers.count, xp.int32),
-            update=Update(sketches, xp.zeros((), dtype)),
+            shape=xp.zeros(2, dtype),  # the shape of the loss: running means of its slope and its curvature
+            version=xp.int32(0),  # the number of updates so far
+            known=xp.zeros(problem.workers.count, xp.int32),  # the version of the model that each client knows
+            update=Update(sketches=zero_sketches, step_size=xp.zeros((), dtype)),
         )
 
     def exchange(
@@ -154,20 +158,18 @@ class Ferret(FedAvg):
         Return the new model and the server's new memory.
         """
         xp = network.xp
-        if self.shared:  # The server chooses the directions, and receives only the mean of the coefficients.
-            seed = xp.asarray(jax.random.key_data(key)) if self.redrawn else server.seed
-            budget = self.make_projection(x).allocate_directions(server.norms)
-            replies = network.ask(work, (x, (seed, budget)), chosen, self.project, is_replayed=True)
-            (coefficients, block_norms), slope_and_curvature = replies.mean
-            sketches = jax.tree.map(lambda array: array[None], Sketch(seed, budget, coefficients))
-        else:  # Each client draws its own directions, so the server keeps all sketches.
-            replies = network.ask(work, (x, None), chosen, is_replayed=True, is_stacked=True)
-            sketches, slope_and_curvature = _weight_sketches(network, replies, xp.asarray(chosen))
+        if self.shared:  # All clients use the same directions.
+            sketches, block_norms, slope_and_curvature = self._collect_mean_sketch(
+                network, work, chosen, x, server, key
+            )
+        else:
+            sketches, slope_and_curvature = _collect_client_sketches(network, work, chosen, x)
             block_norms = server.norms
 
-        step_size, running_means = self._choose_server_step(network, server.shape, slope_and_curvature)
+        old_running_means = server.shape  # the shape of the loss: its slope and its curvature
+        step_size, running_means = self._choose_server_step(network, old_running_means, slope_and_curvature)
         update = Update(sketches, xp.asarray(step_size, sketches.coefficients.dtype))
-        known_versions = self.sync_client_versions(network, chosen, x, server)
+        client_versions = self.sync_client_versions(network, chosen, x, server)
 
         # The server applies the update in the same way as the clients will.
         new_x, velocity = self.replay_update(x, server.velocity, update)
@@ -176,10 +178,30 @@ class Ferret(FedAvg):
             norms=block_norms,
             velocity=velocity,
             shape=running_means,
-            version=server.version + 1,
-            known=known_versions,
+            version=server.version + 1,  # the number of updates so far
+            known=client_versions,  # the version of the model that each client knows
             update=update,
         )
+
+    def _collect_mean_sketch(
+        self, network: Network, work: Task, chosen: Array, x: PyTree, server: Server, key: Array
+    ) -> tuple[Sketch, Array, Array | None]:
+        """Choose random directions for all clients, and collect the mean coefficients of their changes along these.
+
+        Return the mean sketch as a stack of one, the mean norm of the changes in each block of the model, and the mean
+        array [slope, curvature] or None if that was not measured.
+        """
+        draws_new_directions = self.redrawn
+        seed = network.xp.asarray(jax.random.key_data(key)) if draws_new_directions else server.seed
+        directions_per_block = self.make_projection(x).allocate_directions(server.norms)
+        directions = seed, directions_per_block
+
+        # `is_replayed` says that x does not travel, since the clients rebuild it from the server's updates.
+        replies = network.ask(work, (x, directions), chosen, self.project, is_replayed=True)
+        compressed_change, slope_and_curvature = replies.mean
+        coefficients, block_norms = compressed_change
+        stack_of_one = jax.tree.map(lambda array: array[None], Sketch(seed, directions_per_block, coefficients))
+        return stack_of_one, block_norms, slope_and_curvature
 
     def _choose_server_step(
         self, network: Network, running_means: Array, slope_and_curvature: Array | None
@@ -242,49 +264,85 @@ class Ferret(FedAvg):
     def train_locally(
         self, context: ClientContext, key: Array, order: Array | None = None, first: Count | None = None
     ) -> tuple[Reply, PyTree]:
-        """Take a client's local steps and sketch their change. Return the reply and the last local model.
+        """Take a client's local steps and compress their change. Return the reply and the last local model.
 
-        The reply's message is a pair: the sketch, and the slope and curvature from which the server chooses its step
-        size. The second is None if the user has set that step size. With shared directions the first is still the
-        change with its blocks' norms, which `project` encodes afterward.
+        The reply's message has the payload for the change, and the array [slope, curvature] from which the server
+        chooses its step size. The array is None if the user has set that step size.
+
+        `order` and `first` are an optional curriculum: step k draws only from the first `first[k]` examples of `order`.
         """
         reply, y = super().train_locally(context, key, order, first)
         xp = arrays.small_array_namespace(y)
         change = reply.message
-        projection = self.make_projection(change)
-        norms = projection.block_norms(change)
-
-        # Fold in 2 and 3, since the local steps have used the numbers 0 and 1 of this key.
-        sketch_seed = xp.asarray(jax.random.key_data(fold_into_key(key, 2)))
-        noise_seed = xp.asarray(jax.random.key_data(fold_into_key(key, 3)))
-        if self.shared:  # `project` encodes the change
-            _, budget = context.server_extras
-            message = change, norms
-        else:
-            budget = projection.allocate_directions(norms)
-            seed = sketch_seed if self.redrawn else context.memory
-            message = Sketch(seed, budget, projection.encode(change, seed, budget))
+        block_norms = self.make_projection(change).block_norms(change)
+        sketch_seed = xp.asarray(jax.random.key_data(fold_into_key(key, _SKETCH_KEY_TAG)))
+        noise_seed = xp.asarray(jax.random.key_data(fold_into_key(key, _NOISE_KEY_TAG)))
+        payload, directions_per_block = self._make_payload(context, change, block_norms, sketch_seed)
         if self.server_step_size is not None:
-            return reply._replace(message=(message, None)), y
+            return reply._replace(message=(payload, None)), y
 
-        # Probe on the batch of the first local step, whose sampling noise is then in the slope as it is in the change.
+        # Measure on the batch of the first local step, so that the slope has the same sampling noise as the change.
         client = context.client
         batch_key, _ = split_keys(key, 2)
-        batch = client.batches(self.max_local_steps(client.problem), batch_key, order, first)(xp.int32(0))
-
-        # These are the expected norms of the sketching error in each block, after the mean over all sketches.
-        errors = norms * xp.sqrt(projection.relative_errors(budget) / self.count_sketches(client.problem))
-        probe = functools.partial(
-            self.measure_slope_and_curvature, context, change, xp.linalg.norm(norms), errors, batch, noise_seed
+        batch_of_step = client.batches(self.max_local_steps(client.problem), batch_key, order, first)
+        first_batch = batch_of_step(xp.int32(0))
+        slope_and_curvature, probe_calls = self._measure_if_due(
+            context, change, block_norms, directions_per_block, first_batch, noise_seed
         )
+        return reply._replace(message=(payload, slope_and_curvature), calls=reply.calls + probe_calls), y
 
-        # A large model is probed only every few rounds. Zeros leave the ratio of the server's running means as it is.
-        skip = functools.partial(xp.zeros, 2, norms.dtype)
+    def _make_payload(
+        self, context: ClientContext, change: PyTree, block_norms: Array, new_seed: Array
+    ) -> tuple[PyTree, Array]:
+        """Return what a client sends for its change, and the number of random directions for each block of the model.
+
+        If all clients share the directions, the payload is the pair (change, block norms), which the network compresses
+        later. Otherwise the payload is a `Sketch` along the client's own directions.
+        """
+        if self.shared:
+            _shared_seed, directions_per_block = context.server_extras
+            return (change, block_norms), directions_per_block
+
+        projection = self.make_projection(change)
+        directions_per_block = projection.allocate_directions(block_norms)
+        stored_seed = context.memory  # A client that keeps its directions remembers their seed.
+        seed = new_seed if self.redrawn else stored_seed
+        coefficients = projection.encode(change, seed, directions_per_block)
+        return Sketch(seed, directions_per_block, coefficients), directions_per_block
+
+    def _measure_if_due(
+        self,
+        context: ClientContext,
+        change: PyTree,
+        block_norms: Array,
+        directions_per_block: Array,
+        batch: Batch,
+        noise_seed: Array,
+    ) -> tuple[Array, Calls]:
+        """Measure the loss's slope along a client's change, and its curvature along the error of the compression.
+
+        A large model is measured only every few rounds. In the other rounds both numbers are 0. The server uses only
+        the ratio of their running means, which zeros do not change.
+
+        Return the array [slope, curvature] and the oracle calls.
+        """
+        client = context.client
+        xp = arrays.small_array_namespace(change)
+        projection = self.make_projection(change)
+
+        # Averaging the independent sketches of a round divides their squared error by their number.
+        relative_squared_errors = projection.relative_errors(directions_per_block) / self.count_sketches(client.problem)
+        error_norms = block_norms * xp.sqrt(relative_squared_errors)
+        change_norm = xp.linalg.norm(block_norms)
+
+        def measure() -> Array:
+            return self.measure_slope_and_curvature(context, change, change_norm, error_norms, batch, noise_seed)
+
+        def return_zeros() -> Array:
+            return xp.zeros(2, block_norms.dtype)
 
         is_due = sum(projection.sizes) < _LARGE_MODEL_PARAMETERS or client.round % _PROBE_INTERVAL == 0
-        slope_and_curvature = arrays.call_if_else(is_due, probe, skip)
-        calls = reply.calls + Calls(local_value=4 * is_due)
-        return reply._replace(message=(message, slope_and_curvature), calls=calls), y
+        return arrays.call_if_else(is_due, measure, return_zeros), Calls(local_value=_VALUES_PER_PROBE * is_due)
 
     def measure_slope_and_curvature(
         self, context: ClientContext, change: PyTree, distance: Array, errors: Array, batch: Batch, seed: Array
@@ -353,26 +411,44 @@ class Ferret(FedAvg):
 def _weight_sketches(network: Network, replies: AggregatedReplies, chosen: Array) -> tuple[Sketch, Array | None]:
     """Scale each chosen client's sketch by the client's weight, so that the sketches add up to the mean change.
 
-    The replies must be stacked by client. Besides its sketch, a client may have sent a slope and a curvature.
+    Besides its sketch, a client may have sent the loss's slope along its change, and the loss's curvature along the
+    error of its sketch.
 
     Return the scaled sketches, and the combined array [slope, curvature] or None if these were not measured.
     """
     xp = network.xp
-    sketches, measurements = replies.mean
+    stacked_messages = replies.mean  # For a stacked request, this field holds all messages instead of their mean.
+    sketches, measurements = stacked_messages
+    client_losses = replies.values
 
     # A client that did not reply has the loss NaN, and gets no weight. The other weights are rescaled to sum to 1.
-    raw_weights = xp.where(xp.isnan(replies.values), 0, network.problem.weights)[chosen]
+    raw_weights = xp.where(xp.isnan(client_losses), 0, network.problem.weights)[chosen]
     safe_total = xp.where(replies.total_weight > 0, replies.total_weight, 1)
     weights = (raw_weights / safe_total).astype(sketches.coefficients.dtype)
     weighted_sketches = sketches._replace(coefficients=weights[:, None] * sketches.coefficients)
     if measurements is None:
         return weighted_sketches, None
 
-    # The sketches have independent noise, so the curvatures add up with the squared weights.
-    # Each client has divided its curvature by the number of clients, which the factor `len(chosen)` undoes.
     slope = weights @ measurements[:, 0]
-    curvature = len(chosen) * weights**2 @ measurements[:, 1]
+
+    # The sketches have independent errors, so their curvatures add up with the squared weights. But each client has
+    # measured with an error whose variance was divided by the number of clients. That division is undone here.
+    client_count = len(chosen)
+    curvature_weights = client_count * weights**2
+    curvature = curvature_weights @ measurements[:, 1]
     return weighted_sketches, xp.stack([slope, curvature])
+
+
+def _collect_client_sketches(network: Network, work: Task, chosen: Array, x: PyTree) -> tuple[Sketch, Array | None]:
+    """Collect a sketch from each chosen client, along random directions that the client has drawn itself.
+
+    Return the stacked sketches times the clients' weights, and the array [slope, curvature] if that was measured.
+    """
+    shared_directions = None
+
+    # `is_replayed` says that x does not travel, since the clients rebuild it from the server's updates.
+    replies = network.ask(work, (x, shared_directions), chosen, is_replayed=True, is_stacked=True)
+    return _weight_sketches(network, replies, network.xp.asarray(chosen))
 
 
 def ferret(
@@ -389,22 +465,28 @@ def ferret(
 ) -> Ferret:
     """Ferret (Shu et al. 2025), a method for `train`.
 
+    Each client takes local steps, and sends only the coefficients of its change along K random directions.
+
     **Arguments:**
-    - `directions`: K, the numbers that a client sends in a round, besides a few for each block. By default one for
-      1,024 parameters, and at least 1,021. Sparse directions are at most as many as the parameters, and then exact.
-    - `server_step_size`: η_s, a number or a schedule. By default it is measured by four values of a batch on each
-      client: in every round, or from a million parameters on in every fourth. It is at most 1 − β, and its noise is at
-      most twice a client's step or 3% of the model's norm, whichever is more.
+    - `directions`: K. A client sends these K numbers in a round, and a few more for each block of the model. The
+      default is the number of parameters divided by 1,024, but at least 1,021. Unless the directions are `dense`, K is
+      capped at the number of parameters. At that cap the compression is exact.
+    - `server_step_size`: η_s, a number or a schedule. By default it is measured during the run, as described below.
     - `momentum`: β, at least 0 and below 1.
-    - `blockwise`: whether each array of the model has directions of its own.
+    - `blockwise`: whether each array of the model is a block with its own directions. Otherwise the model is one block.
     - `redrawn`: False keeps the first round's directions, so that the model stays in their span.
-    - `shared`: whether all clients use the same directions. A round's download is then K numbers instead of N K.
+    - `shared`: whether all N clients use the same directions. A round's download is then K numbers instead of N K.
     - `dense`: whether every direction has all coordinates of its block, as in the paper.
     - `step_size`, `options`: as for `fed_avg`.
 
-    A client downloads the updates of all rounds since its last one. It gets the model instead when that is shorter, and
-    with `momentum` in all later rounds too. `state.bytes_up` and `state.bytes_down` leave out the model that a node
-    gets on joining and at the end.
+    To measure η_s, each client evaluates the loss of one batch four times. This happens in every round, or in every
+    fourth round for a model with a million parameters or more. The measured η_s is at most 1 − β. It is also limited so
+    that the compression error moves the model by at most twice a client's step, or by 3% of the model's norm if that is
+    more.
+
+    A client downloads the updates of all rounds that it has missed. If the model is shorter than these updates, the
+    client downloads the model instead. With `momentum`, that client must then download the model in every later round.
+    The counters `state.bytes_up` and `state.bytes_down` leave out the model that a node gets on joining and at the end.
 
     **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 

@@ -59,6 +59,15 @@ _BLOCK_ROWS = 64  # the inputs of all layers for so many rows are in memory at o
 _DEFAULT_THRESHOLD = 0.95
 
 
+class _InputSums(NamedTuple):
+    """Sums over the input vectors of one layer. A residual is the part of an input outside the protected subspace."""
+
+    projections: Array  # random linear combinations of the residuals, as columns
+    residual_energy: Array  # the sum of the squared norms of the residuals
+    energy: Array  # the sum of the squared norms of the inputs
+    input_sum: Array
+
+
 class Subspaces(NamedTuple):
     """For each layer the orthonormal basis of its protected inputs, padded with columns of zeros, and its rank.
 
@@ -90,29 +99,30 @@ class FOT(FedAvg):
         return self.variables
 
     def init_server_memory(self, problem: Sharded, x: PyTree, key: Array) -> Subspaces:
-        """Start with the protected subspaces of the earlier tasks (`self.known`), or with empty ones for the first
-        task.
+        """Return the protected subspaces of the earlier tasks, or empty subspaces for the first task.
 
         Each layer has a square matrix whose first `rank` columns are an orthonormal basis of its protected inputs. The
-        other columns are 0. Raise an `InputError` if the known bases do not fit the model's layers.
-        """
-        xp = arrays.small_array_namespace(x)
-        matrices = [layer.matrix(x) for layer in find_model_layers(problem, x)]
-        input_sizes = [len(matrix) for matrix in matrices]
-        if self.known is None:
-            bases = [xp.zeros((width, width), arrays.real_dtype(x)) for width in input_sizes]
-            if arrays.has_tensors(x):
-                bases = arrays.cast_like(bases, matrices)
-            return Subspaces(bases, ranks=[xp.int32(0) for _ in input_sizes], tasks=xp.int32(0))
+        other columns are 0.
 
-        known_input_sizes = [len(basis) for basis in self.known.bases]
-        if known_input_sizes != input_sizes:
+        **Raises:** `InputError` if the earlier task, which the user passes to `fot` as `after`, had other layers.
+        """
+        weight_matrices = [layer.matrix(x) for layer in find_model_layers(problem, x)]
+        earlier_subspaces = self.known
+        if earlier_subspaces is None:
+            return _make_empty_subspaces(x, weight_matrices)
+
+        input_sizes = [len(matrix) for matrix in weight_matrices]
+        earlier_input_sizes = [len(basis) for basis in earlier_subspaces.bases]
+        if earlier_input_sizes != input_sizes:
             raise InputError(
                 "after",
-                got=f"the training of layers with {known_input_sizes} inputs",
+                got=f"the training of layers with {earlier_input_sizes} inputs",
                 expected=f"one of this model: {input_sizes}",
             )
-        return self.known if arrays.has_tensors(x) else trees.copy_tree(self.known)
+
+        # A run in JAX gets a copy, so that its state shares no arrays with the method.
+        is_pytorch_model = arrays.has_tensors(x)
+        return earlier_subspaces if is_pytorch_model else trees.copy_tree(earlier_subspaces)
 
     def exchange(
         self, network: Network, work: Task, chosen: Array, x: PyTree, server: PyTree, key: Array
@@ -152,41 +162,36 @@ class FOT(FedAvg):
     def sketch(self, client: Client, memory: PyTree, message: PyTree, key: Array) -> Reply:
         """Sketch a client's inputs to each layer, outside the protected subspace. This runs once, after the last round.
 
-        `message` has the model and each layer's protected basis. For each layer the reply has random combinations of
-        the inputs' unprotected parts, the energy (sum of squares) of these parts, the energy of the whole inputs, and
-        their mean.
+        `message` has the model and each layer's protected basis. The residual of an input is its part outside that
+        basis, and an energy is a sum of squares. For each layer the reply has random combinations of the residuals, the
+        energy of the residuals, the energy of the inputs, and the sum of the inputs. The last three are per data row.
         """
         x, bases = message
 
-        def add_inputs(sums: PyTree, layer: int, inputs: Array, inputs_per_row: float, draw: Array) -> PyTree:
-            """Add a matrix of one layer's inputs to its four sums. A data row may give several, as to a convolution."""
-            basis = bases[layer]
-            columns = arrays.convert_like(inputs.T, basis)
-            outside = _project_out(basis, columns)
-            sketch_size = sums[0].shape[1]
-            mixing = arrays.draw_uniform(jax.random.fold_in(key, draw), (columns.shape[1], sketch_size), columns)
-            projections = outside @ mixing
-            outside_energy = (outside**2).sum()
-            energy = (columns**2).sum()
-            total = columns.sum(axis=1) / inputs_per_row**0.5  # so that its square is in the units of the energies
-            return optax.tree.add(sums, (projections, outside_energy, energy, total))
+        def add_inputs(
+            sums: _InputSums, layer: int, inputs: Array, inputs_per_row: float, call_number: Array
+        ) -> PyTree:
+            """Add a matrix of inputs to the sums of the layer with the index `layer`."""
+            _, sketch_size = sums.projections.shape
+            call_key = jax.random.fold_in(key, call_number)
+            return optax.tree.add(sums, _sum_inputs(inputs, bases[layer], sketch_size, inputs_per_row, call_key))
 
-        # These slices of a basis have the shapes of the four sums: a matrix, two scalars and a vector.
-        templates = [(basis[:, : self.sketch_size], basis[0, 0], basis[0, 0], basis[0]) for basis in bases]
-        zeros = arrays.zeros_like(templates)
+        zeros = [_make_zero_sums(basis, self.sketch_size) for basis in bases]
         if isinstance(client, Client):
-            sums, row_count = _sum_layer_inputs(client, x, add_inputs, zeros)
+            sums_by_layer, row_count = _sum_layer_inputs(client, x, add_inputs, zeros)
         else:  # the client of a PyTorch module
-            sums, row_count = client.sum_layer_inputs(x, add_inputs, zeros)
+            sums_by_layer, row_count = client.sum_layer_inputs(x, add_inputs, zeros)
 
-        # Normalize by the number of rows. The server takes a weighted mean of the replies, and with weights by size the
-        # factor of the projections makes that a multiple of their plain sum.
+        # The server multiplies each reply by the client's weight w = n / N, for n of all N rows. The projections are
+        # divided by √(w n), so that the server adds those of all clients with the same factor 1 / √N.
         xp = arrays.small_array_namespace(x)
         weight = xp.asarray(client.problem.weights)[client.number]
         sketches = []
-        for projections, outside_energy, energy, total in sums:
-            projections = projections / xp.sqrt(weight * row_count)
-            sketches.append((projections, outside_energy / row_count, energy / row_count, total / row_count))
+        for projections, residual_energy, energy, input_sum in sums_by_layer:
+            scaled_projections = projections / xp.sqrt(weight * row_count)
+            sketches.append(
+                (scaled_projections, residual_energy / row_count, energy / row_count, input_sum / row_count)
+            )
         return Reply(sketches, memory, value=xp.zeros(()), calls=Calls(local_value=1))
 
     def remarks(self, problem: Sharded, state: FederationState) -> tuple[str, ...]:
@@ -201,33 +206,69 @@ class FOT(FedAvg):
 
 
 def _sum_layer_inputs(
-    client: Client, x: PyTree, add: Callable[..., PyTree], sums: list[PyTree]
+    client: Client, x: PyTree, add: Callable[..., PyTree], initial_sums: list[PyTree]
 ) -> tuple[PyTree, Count]:
     """Accumulate sums over the inputs of each layer on all of a client's rows. Return them and the number of rows.
 
-    `add(sums, layer, inputs, inputs_per_row, draw)` adds some inputs to the sums of one layer. A row gives several
-    inputs to a convolution, and `draw` is a new number in each call, from which it can derive a key.
+    `add(layer_sums, layer_index, inputs, inputs_per_row, call_number)` adds a matrix of inputs to the sums of one
+    layer. A row gives several inputs to a convolution. `call_number` differs in each call, and can seed random numbers.
     """
     problem = client.problem
-    block_size = min(_BLOCK_ROWS, problem.largest)
+    client_data = client.own
+    largest_client_size = problem.largest
+    block_size = min(_BLOCK_ROWS, largest_client_size)
+    layer_count = len(initial_sums)
 
     def inputs_of_row(index: Array) -> list[Array]:
         """Return each layer's inputs for one row, or zeros for an index beyond the client's last row."""
-        row = problem.rows_of(client.own, jnp.minimum(index, client.size - 1)[None])
+        row = problem.rows_of(client_data, jnp.minimum(index, client.size - 1)[None])
         return [inputs * (index < client.size) for inputs in compute_layer_inputs(problem, x, row)]
 
-    def add_block(block: Array, sums: list[PyTree]) -> list[PyTree]:
-        inputs_by_layer = jax.vmap(inputs_of_row)(block * block_size + jnp.arange(block_size))
+    def add_block(block_index: Array, sums_by_layer: list[PyTree]) -> list[PyTree]:
+        inputs_by_layer = jax.vmap(inputs_of_row)(block_index * block_size + jnp.arange(block_size))
         new_sums = []
-        for layer, inputs in enumerate(inputs_by_layer):
+        for layer_index, inputs in enumerate(inputs_by_layer):
             _, inputs_per_row, width = inputs.shape
-            new_sums.append(
-                add(sums[layer], layer, inputs.reshape(-1, width), inputs_per_row, block * len(sums) + layer)
-            )
+            input_matrix = inputs.reshape(-1, width)
+            call_number = block_index * layer_count + layer_index
+            new_sums.append(add(sums_by_layer[layer_index], layer_index, input_matrix, inputs_per_row, call_number))
         return new_sums
 
     block_count = -(-client.size // block_size)  # rounded up
-    return jax.lax.fori_loop(0, block_count, add_block, sums), client.size
+    return jax.lax.fori_loop(0, block_count, add_block, initial_sums), client.size
+
+
+def _sum_inputs(inputs: Array, basis: Array, sketch_size: int, inputs_per_row: float, key: Array) -> _InputSums:
+    """Compute the sums for one layer's input vectors, which are the rows of `inputs`.
+
+    `basis` spans the protected subspace. Each row of the data gives `inputs_per_row` vectors, such as image patches.
+    """
+    columns = arrays.convert_like(inputs.T, basis)
+    residuals = _project_out(basis, columns)
+    random_coefficients = arrays.draw_uniform(key, (columns.shape[1], sketch_size), columns)
+
+    # An energy grows in proportion to `inputs_per_row`. The sum is scaled so that its squared norm does the same.
+    return _InputSums(
+        projections=residuals @ random_coefficients,
+        residual_energy=(residuals**2).sum(),
+        energy=(columns**2).sum(),
+        input_sum=columns.sum(axis=1) / inputs_per_row**0.5,
+    )
+
+
+def _make_zero_sums(basis: Array, sketch_size: int | None) -> _InputSums:
+    """Return sums of zero for a layer with this square `basis`, in the same array library and dtype as the basis."""
+    matrix, scalar, vector = basis[:, :sketch_size], basis[0, 0], basis[0]  # only their shapes and types matter
+    return arrays.zeros_like(_InputSums(projections=matrix, residual_energy=scalar, energy=scalar, input_sum=vector))
+
+
+def _make_empty_subspaces(x: PyTree, weight_matrices: list[Array]) -> Subspaces:
+    """Return a subspace of rank 0 for each layer of the model x, given the layers' matrices (inputs × outputs)."""
+    xp = arrays.small_array_namespace(x)  # NumPy for a PyTorch model, and otherwise JAX
+    bases = [xp.zeros((len(matrix), len(matrix)), arrays.real_dtype(x)) for matrix in weight_matrices]
+    if arrays.has_tensors(x):  # The bases must be tensors like the weights.
+        bases = arrays.cast_like(bases, weight_matrices)
+    return Subspaces(bases, ranks=[xp.int32(0) for _ in weight_matrices], tasks=xp.int32(0))
 
 
 def _project_out(basis: Array, columns: Array) -> Array:
@@ -251,20 +292,35 @@ def _extend_basis(
     Return the new basis and its rank.
     """
     xp = arrays.array_namespace(basis)
-    small_xp = arrays.small_array_namespace(basis)  # This is NumPy if the basis is a PyTorch tensor.
     vectors, singular_values, _ = xp.linalg.svd(arrays.convert_like(projections, basis), full_matrices=False)
+    added_count = _count_needed_vectors(singular_values, moments, threshold, eps=xp.finfo(basis.dtype).eps)
+    return _append_columns(basis, rank, vectors, added_count)
+
+
+def _count_needed_vectors(
+    singular_values: Array, moments: tuple[Array, Array, Array], threshold: Array, eps: float
+) -> Array:
+    """Count the singular vectors that a basis needs in order to hold the fraction `threshold` of the inputs' energy.
+
+    **Arguments:**
+    - `singular_values`: those of random combinations of the inputs' parts outside the basis, in descending order.
+    - `moments`: the energy (mean squared norm) outside the basis, the total energy, and the mean of the inputs.
+    - `eps`: the machine epsilon of the basis.
+    """
+    xp = arrays.small_array_namespace(singular_values)  # NumPy for PyTorch tensors, and otherwise JAX
     singular_values, (outside_energy, total_energy, mean) = arrays.to_numpy((singular_values, moments))
 
-    # Entry k of `remaining_energies` is the energy outside the basis after k vectors have been added.
-    sketch_energy = small_xp.sum(singular_values**2)
-    tail_energies = small_xp.cumsum(singular_values[::-1] ** 2)[::-1]
-    remaining_energies = outside_energy * tail_energies / (sketch_energy + (sketch_energy == 0))
+    # The squared singular values give the proportions in which the outside energy is divided among the vectors. So
+    # entry k of `remaining_energies` is the energy that is still outside after k vectors have been added.
+    sum_of_squares = xp.sum(singular_values**2)
+    tail_sums = xp.cumsum(singular_values[::-1] ** 2)[::-1]
+    safe_sum = sum_of_squares + (sum_of_squares == 0)  # 1 in place of 0
+    remaining_energies = outside_energy * tail_sums / safe_sum
 
-    # Add vectors as long as the remaining energy is above both the allowed fraction and the rounding error.
-    rounding_error = xp.finfo(basis.dtype).eps * small_xp.maximum(total_energy, mean @ mean)
-    allowed_energy = small_xp.maximum((1 - threshold) * total_energy, rounding_error)
-    added_count = small_xp.sum(remaining_energies > allowed_energy)
-    return _append_columns(basis, rank, vectors, added_count)
+    # The total energy may be measured about the mean. Its rounding error then depends on the size of the mean too.
+    rounding_error = eps * xp.maximum(total_energy, mean @ mean)
+    allowed_energy = xp.maximum((1 - threshold) * total_energy, rounding_error)
+    return xp.sum(remaining_energies > allowed_energy)
 
 
 def _append_columns(basis: Array, rank: Array, vectors: Array, count: Array) -> tuple[Array, Array]:
@@ -308,12 +364,18 @@ def fot(
 
     The first call is `first = train(loss, x0, task, fot())`, the next `train(loss, first.x, other, fot(after=first))`.
 
+    After each task, the method protects the main directions of each layer's inputs. Later tasks cannot change what the
+    layer does in these directions. The layers are detected automatically from the loss.
+
     **Arguments:**
-    - `after`: the result of the task before this one; its layers are found in the loss by themselves.
-    - `threshold`: ε, the fraction of the inputs' energy to protect, in (0, 1]; `increment` is added to it for
-      each task that is done. By default the inputs' mean is protected, and 0.95 of their variance.
-    - `sketch_size`: s, the columns of Ω and the most directions that a task adds; by default a layer's inputs.
-    - `step_size`, `options`: as for `fed_avg`. All tasks are trained in the variables of the first.
+    - `after`: the result of `train` for the previous task.
+    - `threshold`: ε, the fraction of the inputs' energy (mean squared norm) to protect, in (0, 1]. By default the mean
+      of the inputs is protected, and 0.95 of their variance.
+    - `increment`: a number that is added to ε for each finished task.
+    - `sketch_size`: s, the number of random combinations of a layer's inputs that a client sends. A task adds at most s
+      protected directions. By default s is the layer's number of inputs.
+    - `step_size`, `options`: as for `fed_avg`. If `train` rescales the model's variables for the first task, all later
+      tasks use the same rescaling.
 
     **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 
@@ -335,9 +397,10 @@ def fot(
     [2. 0.] [ 2. -3.]
     ```
     """
+    # A given threshold refers to the inputs in their own units, so it forbids rescaling them.
     fields = make_fed_avg_fields(step_size, options, with_units=(threshold,))
 
-    # A large mean would hold nearly all the energy, so the default measures it about the mean.
+    # A large mean would hold nearly all the energy. So the default threshold applies to the centered inputs.
     is_centered = threshold is None
     if threshold is None:
         threshold = _DEFAULT_THRESHOLD
@@ -353,7 +416,7 @@ def fot(
         **fields,
         threshold=1.0 * threshold,
         increment=1.0 * increment,
-        known=None if after is None else _read_subspaces(after),
+        known=None if after is None else _read_subspaces(after),  # the directions that earlier tasks protect
         variables=getattr(after, "variables", None),
         sketch_size=sketch_size,
         centered=is_centered,

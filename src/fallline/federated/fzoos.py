@@ -66,6 +66,11 @@ _QUERY_RADIUS = 0.01
 _MIN_QUERY_RADIUS = 1e-4  # closer queries would differ by little more than rounding
 _LENGTH_SCALES = (0.3, 1.0, 3.0, 10.0)  # of the kernel; the most likely one is used
 
+_CANDIDATES_PER_QUERY_AFTER_STEP = 20  # random points, of which the most uncertain one is queried
+
+_QUERIES_AFTER_ROUND_FACTOR = 10  # A client queries so many times more points after a round than after a step.
+_CANDIDATES_PER_QUERY_AFTER_ROUND = 4
+
 
 class Memory(NamedTuple):
     """What a client remembers: its `queries`, its `weights` ν_i of the shared features, and its `last` local model."""
@@ -99,44 +104,59 @@ class FZooS(Federation):
         return x, (mean_weights, seed)
 
     def descend(self, client: Client, memory: Memory, message: PyTree, key: Array) -> Reply:
-        """Take local steps of Adam along the gradient of the client's Gaussian process, and query the loss at each new
-        point.
+        """Take a client's local steps of Adam without derivatives, and reply with the last point as a flat vector.
 
-        The process is fitted to the client's past queries. `message` has the server's model, the mean of the clients'
-        weights in shared random features, and the seed of these features. The difference between that mean and the
-        client's own weights estimates what the other clients' functions add, and corrects the gradient less with each
-        step. Reply with the last point, as a flat vector.
+        A query is one evaluation of the client's loss. Step t follows the gradient of a Gaussian process that is fitted
+        to the past queries, plus a correction for the other clients:
+
+            gradient = ∇process(y) + γ / (t + 1) · ∇(features(y) · (mean weights − own weights)).
+
+        Each client has approximated its loss as features(y) · weights, with the same random features. `message` has the
+        server's model, the mean of all clients' weights, and the seed of the features.
         """
         x, mean_weights, seed = message
         features = self.shared_features(x, seed)
         adam = optax.adam(evaluate_schedule(self.step_size, client.round), eps=1e-16)
+        template = x  # It gives the shapes that turn a flat vector into a model.
+        gamma = self.correction
+        extra_queries_per_step = self.active
 
         def step(t: Array, carry: PyTree) -> PyTree:
             y, adam_state, queries = carry
             correction = jax.grad(lambda y: features(y) @ (mean_weights - memory.weights))(y)
-            gradient = self.fit_local_process(queries, y).gradient + self.correction / (t + 1) * correction
+            gradient = self.fit_local_process(queries, y).gradient + gamma / (t + 1) * correction
             update, adam_state = adam.update(gradient, adam_state)
             y = self.clip_to_box(y + update).astype(y.dtype)
-            queries = self.query(client, x, queries, y[None])
+            queries = self.query(client, template, queries, points=y[None])
 
             # Further queries nearby sharpen the gradient of the next step, if there is one.
             radius = _QUERY_RADIUS * self.scale
             step_key = jax.random.fold_in(key, t)
 
             def explore() -> Queries:
+                candidates = _CANDIDATES_PER_QUERY_AFTER_STEP * extra_queries_per_step
                 return self.query_uncertain_points(
-                    client, x, queries, y, radius, self.active, candidates=20 * self.active, key=step_key
+                    client,
+                    template,
+                    queries,
+                    y,
+                    radius,
+                    count=extra_queries_per_step,
+                    candidates=candidates,
+                    key=step_key,
                 )
 
-            explored = jax.lax.cond(t == self.local_steps - 1, lambda: queries, explore)
+            is_last_step = t == self.local_steps - 1
+            explored = jax.lax.cond(is_last_step, lambda: queries, explore)
             return trees.cast_like((y, adam_state, explored), carry)
 
         y = trees.flatten(x)
         y, _, queries = jax.lax.fori_loop(0, self.local_steps, step, (y, adam.init(y), memory.queries))
 
         # The queries are a ring buffer, whose newest entry is the value at the last point.
-        last_value = queries.values[(queries.made - 1) % _MAX_QUERIES]
-        calls = Calls(local_value=self.local_steps + (self.local_steps - 1) * self.active)
+        query_count = queries.made
+        last_value = queries.values[(query_count - 1) % _MAX_QUERIES]
+        calls = Calls(local_value=self.local_steps + (self.local_steps - 1) * extra_queries_per_step)
         return Reply(y, Memory(queries, memory.weights, last=y), last_value, calls)
 
     def describe(self, client: Client, memory: Memory, message: PyTree, key: Array) -> Reply:
@@ -147,21 +167,31 @@ class FZooS(Federation):
         """
         x, seed = message
         flat_x = trees.flatten(x)
-
-        # The queries reach halfway to the client's last local model. If that is very close, a fixed radius is used.
-        half_distance = jnp.mean(jnp.abs(flat_x - memory.last)) / 2
-        radius = jnp.where(half_distance > _MIN_QUERY_RADIUS * self.scale, half_distance, _QUERY_RADIUS * self.scale)
+        radius = self._choose_query_radius(flat_x, last_local_model=memory.last)
+        queries_per_step = self.active
+        query_count = _QUERIES_AFTER_ROUND_FACTOR * queries_per_step
 
         # Query the model itself, and then the random points around it at which the gradient is least certain.
-        query_count = 10 * self.active
-        queries_with_center = self.query(client, x, memory.queries, flat_x[None])
+        template = x  # It gives the shapes that turn a flat vector into a model.
+        queries_with_center = self.query(client, template, memory.queries, points=flat_x[None])
+        candidates = _CANDIDATES_PER_QUERY_AFTER_ROUND * query_count
         queries = self.query_uncertain_points(
-            client, x, queries_with_center, flat_x, radius, query_count, candidates=4 * query_count, key=key
+            client, template, queries_with_center, flat_x, radius, count=query_count, candidates=candidates, key=key
         )
 
         weights = fit_feature_weights(queries, self.shared_features(x, seed))
         new_memory = Memory(queries, weights, last=flat_x)
         return Reply(message=weights, memory=new_memory, value=jnp.zeros(()), calls=Calls(local_value=1 + query_count))
+
+    def _choose_query_radius(self, common_model: Array, last_local_model: Array) -> Array:
+        """Return how far from the common model a client evaluates its loss: halfway to its last local model.
+
+        If the two models are so close that rounding errors would dominate, the default radius is used instead.
+        """
+        half_distance = jnp.mean(jnp.abs(common_model - last_local_model)) / 2
+        is_far_enough = half_distance > _MIN_QUERY_RADIUS * self.scale
+        default_radius = _QUERY_RADIUS * self.scale
+        return jnp.where(is_far_enough, half_distance, default_radius)
 
     def query_uncertain_points(
         self,
@@ -233,20 +263,28 @@ def fzoos(
 ) -> FZooS:
     """FZooS (Shu et al. 2023), a method for `train`. It never differentiates the loss, which may be a NumPy function.
 
-    A query is a client's mean loss over all its rows; `calls.local_value` counts them all. A client makes 10 at the
-    start, and with the defaults 106 in a round.
+    A query is one evaluation of a client's mean loss over all its rows. Each client fits a Gaussian process to its
+    queries, and takes local steps of Adam along the gradient of that process. The clients also share approximations of
+    their losses by random features, which correct each client's gradient toward the common one.
+
+    A client makes 10 queries at the start, and with the defaults 106 in each round. `calls.local_value` counts them.
 
     **Arguments:**
-    - `step_size`: of Adam, in the units of x; a number or a schedule `round -> number`.
-    - `local_steps`, `correction`, `features`: I, γ and M.
-    - `active`: the uncertain points queried after a step, at most 40; ten times as many are after a round.
-    - `nearest`: the queries that the process passes through, at most 500.
-    - `noise`: the variance of a value, over the squared range of the values nearby.
-    - `scale`: the width of the region of interest in each coordinate. Queries lie within a hundredth of it from y.
+    - `step_size`: the step size of Adam, in the units of x; a number or a schedule `round -> number`. By default 0.01.
+    - `local_steps`: I, the number of a client's steps in a round.
+    - `correction`: γ. In local step t = 0, 1, …, the correction of the gradient has the weight γ / (t + 1).
+    - `active`: the number of extra queries after a local step, at most 40. They are made where the gradient is least
+      certain. After a round, a client makes ten times as many.
+    - `features`: M, the number of random features.
+    - `nearest`: the number of nearest queries to which the Gaussian process is fitted, at most 500.
+    - `noise`: the variance of the noise in a value of the loss, divided by the squared range of the values nearby.
+    - `scale`: the width of the region of interest in each coordinate, by default 1. The extra queries after a step lie
+      within `scale` / 100 of the client's current model.
     - `lower`, `upper`: bounds on every variable; no query is made outside.
 
-    The step size is 0.01 by default, and `scale` 1. If neither they nor bounds are given, `train` takes them in
-    variables that it measures from 4 d + 2 values for d parameters. As many and 16 test the result.
+    If you give no step size, scale or bounds, `train` first rescales the variables, and the defaults apply to the
+    rescaled ones. For d parameters this takes 4 d + 2 evaluations of the loss. Testing whether the result is a minimum
+    takes another 4 d + 18.
 
     **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
 
@@ -268,7 +306,7 @@ def fzoos(
     box = as_box(lower, upper)
 
     # `train` may choose the step size and a change of variables, as far as the user has left them open.
-    measured = choose_tunable_settings(step_size, scale, box)
+    tunable_settings = choose_tunable_settings(step_size, scale, box)
     if scale is None:
         scale = 1.0
     if step_size is None:
@@ -299,5 +337,5 @@ def fzoos(
         active=int(active),
         features=int(features),
         nearest=int(nearest),
-        measured=measured,
+        measured=tunable_settings,
     )

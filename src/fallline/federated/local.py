@@ -287,16 +287,21 @@ def fed_avg(
 ) -> FedAvg:
     """Federated averaging, a method for `train`.
 
+    In each round, the clients take local steps from the server's model. The server then adds their mean change.
+
     **Arguments:**
-    - `step_size`: η, of the clients; `server_step_size`: η_s. Each is a number or a schedule `round -> number`.
-      Without η and `optimizer`, `train` suits the variables and η to the data, in any units. For a PyTorch module,
-      short trials choose η, also for an optimizer of PyTorch. Elsewhere η is 0.1.
-    - `local_steps`: K, the same for all clients.
-    - `epochs`: in its place, each client takes the steps that draw so many times the number of its examples.
+    - `step_size`: η, the clients' step size; a number or a schedule `round -> number`. The default is described below.
+    - `server_step_size`: η_s, the factor on the mean change; a number or a schedule.
+    - `local_steps`: K, the number of local steps in a round, the same for all clients.
+    - `epochs`: the number of passes over its examples that a client makes in a round. It replaces `local_steps`.
     - `sampled`: the number of clients in a round, drawn uniformly; None for all.
     - `optimizer`: a function from η to an Optax optimizer, such as `optax.adam`. For a module it may be a class
       of `torch.optim`, a `functools.partial` of one, or a function `(parameters, lr)` that makes one. Its state is new
       in each round.
+
+    If you give neither η nor `optimizer`, `train` rescales the model's variables and chooses η from the data, so that
+    the units of the data do not matter. For a PyTorch module, `train` chooses η by short trials, even with an optimizer
+    of PyTorch. In all other cases the default is η = 0.1.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for more sampled clients than there are.
 
@@ -318,12 +323,13 @@ def fed_avg(
     """
     optimizer = read_optimizer(optimizer)
 
-    # `measured` says what `train` may still choose from the data: nothing if the user has set a learning rate.
+    # Find which settings `train` may still choose from the data. The empty string stands for none.
     if isinstance(optimizer, TorchOptimizer):
-        measured = "" if optimizer.has_user_learning_rate else choose_tunable_settings(step_size)
+        tunable_settings = "" if optimizer.has_user_learning_rate else choose_tunable_settings(step_size)
         step_size = optimizer.choose_rate(step_size)
     else:
-        measured = choose_tunable_settings(step_size, is_plain=optimizer is optax.sgd)
+        is_plain_sgd = optimizer is optax.sgd
+        tunable_settings = choose_tunable_settings(step_size, is_plain=is_plain_sgd)
     if step_size is None:
         step_size = DEFAULT_STEP_SIZE
 
@@ -343,7 +349,7 @@ def fed_avg(
         epochs=epochs,
         sampled=sampled,
         optimizer=optimizer,
-        measured=measured,
+        measured=tunable_settings,
     )
 
 

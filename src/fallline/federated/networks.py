@@ -23,6 +23,15 @@ from ._torch_loss import TorchLoss
 __all__ = ["UserModel"]
 
 
+def _check_method_suits_pytorch(method: Solver) -> None:
+    """Raise `InputError` if a method needs more than values and gradients, which is all that PyTorch's callbacks give."""
+    needs_model_internals = isinstance(method, Method) and (method.needs_layers or method.needs_input_gradients)
+    unavailable_oracles = method.needs - {"workers", "gradient"}
+    if needs_model_internals or unavailable_oracles:
+        expected = "one that needs only the gradients of the parameters, for a PyTorch module: such as fed_avg"
+        raise InputError("method", got=method.name, expected=expected)
+
+
 @dataclasses.dataclass(frozen=True)
 class _JaxOrNumpyLoss:
     """A loss whose values alone are needed. If JAX cannot trace it, it is called on the host with NumPy arrays."""
@@ -67,34 +76,28 @@ class UserModel:
     """
 
     def __init__(self, loss: Callable[..., PyTree], x0: PyTree, method: Solver):
-        """Split the model into its arrays `x` and a function that rebuilds it, and wrap a loss that JAX cannot call as
-        it is.
+        """Split the model into its parameter arrays `x` and a function `rebuild` that restores it, and adapt the loss.
 
-        A PyTorch module is evaluated by callbacks, which give only values and gradients in the parameters. So a method
-        that needs more is refused for it. `statistics` gets the model's running statistics, or None.
+        A PyTorch module is evaluated by callbacks from JAX. `statistics` gets the model's running statistics, or None.
         """
         self.is_torch = is_torch_module(x0)
         if self.is_torch:
-            needs_model_internals = isinstance(method, Method) and (method.needs_layers or method.needs_input_gradients)
-            needs_other_oracles = not method.needs <= {"workers", "gradient"}
-            if needs_model_internals or needs_other_oracles:
-                expected = "one that needs only the gradients of the parameters, for a PyTorch module: such as fed_avg"
-                raise InputError("method", got=method.name, expected=expected)
-            loss = TorchLoss(x0, loss)
-            x0 = loss.initial_weights
-        self.x, self.rebuild = model_state.split_model_state(x0)
+            _check_method_suits_pytorch(method)
+            jax_loss = TorchLoss(x0, loss)
+            model = jax_loss.initial_weights
+        else:
+            jax_loss, model = loss, x0
+        self.x, self.rebuild = model_state.split_model_state(model)
 
         # A method without derivatives may have a loss in NumPy, if the model has neither a state nor dropout.
         is_derivative_free = isinstance(method, Method) and not method.differentiates
-        is_stateless = not isinstance(self.rebuild, model_state.Rebuild) and not model_state.uses_randomness(
-            loss, self.rebuild
-        )
-        if is_derivative_free and is_stateless and callable(loss):
-            loss = _JaxOrNumpyLoss(loss)
-        self.loss: Any = loss
-        self.statistics = (
-            model_state.get_running_statistics(x0) if model_state.has_running_statistics(self.rebuild) else None
-        )
+        is_network = isinstance(self.rebuild, model_state.Rebuild)  # Only Flax and Equinox models get this class.
+        may_have_state_or_dropout = is_network or model_state.uses_randomness(jax_loss, self.rebuild)
+        allows_numpy = is_derivative_free and not may_have_state_or_dropout and callable(jax_loss)
+        self.loss: Any = _JaxOrNumpyLoss(jax_loss) if allows_numpy else jax_loss
+
+        has_statistics = model_state.has_running_statistics(self.rebuild)
+        self.statistics = model_state.get_running_statistics(model) if has_statistics else None
 
     def check_buffers(self, rows: PyTree, *, is_private: bool) -> tuple[str, ...]:
         """Return a warning if training on these rows changes buffers of a PyTorch module, which JAX does not carry.

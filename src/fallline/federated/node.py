@@ -27,6 +27,16 @@ _LOST_STATE_REPLY = NodeMessage({"error": "it has lost its state", "is_lost": Tr
 _MEMORY_PREFIX = "memory "  # of the name under which a node keeps its memory after some number of replies
 
 
+def _check_row_count(row_count: int, client_number: int, client_sizes: list[int]) -> None:
+    """Raise `InputError` unless the node has as many training rows as the server has listed for this client.
+
+    The error names `load`, the user's function that returns the node's data anew for each message.
+    """
+    if not 0 <= client_number < len(client_sizes) or client_sizes[client_number] != row_count:
+        expected = f"as many as the server counts for client {client_number} among {client_sizes}, at every call"
+        raise InputError("load", got=f"{row_count} rows for training", expected=expected)
+
+
 @reraising_callback_errors()
 def handle_message(
     agreement: Agreement,
@@ -45,19 +55,21 @@ def handle_message(
     - `use_model`: the user's function that receives the final model.
 
     **Raises:** `InputError` for data that are not finite, do not fit the loss, or have another number of rows than the
-    server says; and with a private method, for a request that does not follow those that were answered.
+    server says. A private method also raises it for a request that is repeated or older than the last answered one.
     """
     header = node_message.header
+    agreement = _choose_agreement(agreement, header)
 
-    # A run that began in release 0.3.0 or earlier continues with that release's method.
-    agreement = agreement.for_legacy_run if header.get("is_released") else agreement.for_one_party()
+    # A message for a PyTorch module ends with the module's buffers. Take them off, and load them into the module.
+    user_model = agreement.user_model
+    if isinstance(user_model, ModuleLoss):
+        node_message, buffer_values = node_message.split_buffers(user_model.buffers)
+        user_model.buffers.values = buffer_values
 
-    # A message for a PyTorch module ends with the module's buffers.
-    if isinstance(agreement.user_model, ModuleLoss):
-        node_message, agreement.user_model.buffers.values = node_message.split_buffers(agreement.user_model.buffers)
+    # The site holds the node's data, and does all computations on them.
     if header.get("columns"):
         data = _reorder_columns(data, header["columns"])
-    site = ModuleSite(agreement, data) if isinstance(agreement.user_model, ModuleLoss) else Site(agreement, data)
+    site = ModuleSite(agreement, data) if isinstance(user_model, ModuleLoss) else Site(agreement, data)
 
     kind = header["kind"]
     if kind == "hello":
@@ -70,6 +82,16 @@ def handle_message(
     node = _Node(agreement, site, storage, use_model, header)
     handle = getattr(node, kind)
     return handle(node_message)
+
+
+def _choose_agreement(agreement: Agreement, header: dict[str, Any]) -> Agreement:
+    """Return the settings under which the node answers a message with this header."""
+    began_in_old_release = header.get("is_released")  # A run of release 0.3.0 or earlier keeps that release's method.
+    if began_in_old_release:
+        return agreement.for_legacy_run
+
+    # The server and several nodes may share a process. So each gets a copy with its own buffers of a PyTorch module.
+    return agreement.for_one_party()
 
 
 def _answer_greeting(agreement: Agreement, site: Site | ModuleSite, data: PyTree) -> NodeMessage:
@@ -129,30 +151,30 @@ class _Node:
         use_model: Callable[[PyTree], object],
         header: dict[str, Any],
     ):
-        """Join the run as the client that the node has stored, and check that its data still have the size that it
-        stated.
+        """Restore the node's role in the run from its storage, in order to handle one message.
 
-        `storage` is the node's storage, whose "roster" has its number and the sizes of all clients. `header` is the
-        JSON of the current letter. Its "taken" counts the replies that the server has accepted, and selects the memory
-        to go on from.
+        **Arguments:**
+        - `site`: the object that holds the node's data, and computes on them.
+        - `storage`: everything that the node keeps between messages.
+        - `header`: the JSON header of the current message.
         """
         self.agreement = agreement
         self.site = site
         self.storage = storage
         self.use_model = use_model
-        self.memory_name = _memory_name(header["taken"])
 
-        number = storage["roster"].header["number"]
-        sizes = storage["roster"].header["sizes"]
-        if not 0 <= number < len(sizes) or sizes[number] != site.size:
-            expected = f"as many as the server counts for client {number} among {sizes}, at every call"
-            raise InputError("load", got=f"{site.size} rows for training", expected=expected)
+        # The node stores its memory after each reply. It continues from the last reply that the server has accepted.
+        accepted_reply_count = header["taken"]
+        self.memory_name = _memory_name(accepted_reply_count)
 
-        # Gather what the site needs to know: the server's facts, a loader's position from the memory, and the step
-        # size.
-        memory_words = storage[self.memory_name].header if self.memory_name in storage else {}
-        facts = storage["facts"].header | memory_words | {"step_size": header.get("step_size")}
-        self.party = site.join(number, sizes, facts)
+        role = storage["roster"].header
+        client_number, client_sizes = role["number"], role["sizes"]
+        _check_row_count(site.size, client_number, client_sizes)
+
+        server_settings = storage["facts"].header
+        loader_position = storage[self.memory_name].header if self.memory_name in storage else {}
+        node_info = server_settings | loader_position | {"step_size": header.get("step_size")}
+        self.party = site.join(client_number, client_sizes, node_info)  # It holds the prepared method and the problem.
 
     def start(self, node_message: NodeMessage) -> NodeMessage:
         """Receive the server's current model, and create the client's memory if the node has none.
@@ -160,18 +182,23 @@ class _Node:
         The answer has the node's loss at that model. It also says whether the node has lost an earlier memory.
         """
         header = node_message.header
-        update_log = self.party.update_log_template  # It is None unless the method sends updates instead of models.
-        replay_template = None if update_log is None else update_log.carried
-        model, replay_state = node_message.unpack((self.agreement.x, replay_template))
+
+        # Some methods send compact updates instead of models. Applying these may need a state, such as a momentum.
+        log_template = self.party.update_log_template
+        sends_updates = log_template is not None
+        update_state_template = None if log_template is None else log_template.carried
+        model, update_state = node_message.unpack((self.agreement.x, update_state_template))
 
         is_memory_new = self.memory_name not in self.storage
         if is_memory_new:
             self.storage[self.memory_name] = self.site.initial_memory(model)
-        if update_log is not None:  # The node keeps a replica of the model, to which it applies the updates.
-            self.storage["replica"] = NodeMessage.pack((model, replay_state), version=header["version"])
+        if sends_updates:  # The node keeps a replica of the model, to which it applies the updates.
+            self.storage["replica"] = NodeMessage.pack((model, update_state), version=header["version"])
 
-        # "taken" counts the accepted replies of this client. A method without arrays in its memory loses nothing.
-        has_lost_memory = is_memory_new and header["taken"] > 0 and bool(self.storage[self.memory_name].arrays)
+        # A client that has replied before should have had a memory, unless the method remembers nothing.
+        accepted_reply_count = header["taken"]
+        method_has_memory = bool(self.storage[self.memory_name].arrays)
+        has_lost_memory = is_memory_new and accepted_reply_count > 0 and method_has_memory
         loss = self._report_loss(model, self.agreement.user_model.statistics)
         return NodeMessage({"loss": loss, "has_lost_memory": has_lost_memory})
 
@@ -181,35 +208,50 @@ class _Node:
         return NodeMessage({"step_size": self.site.choose_step_size()})
 
     def ask(self, node_message: NodeMessage) -> NodeMessage:
-        """Run one request of the method on the node's data, store the client's new memory, and return the reply.
+        """Handle a message of the kind "ask": run its request on the node's data, and return the reply.
 
-        Some methods send the updates since an earlier version of the model, instead of the model. The node applies
-        these updates to its stored replica of the model.
+        The client's new memory is stored. If the node cannot rebuild the server's model, the reply is an error.
         """
         header = node_message.header
-        request = self.party.find_request(header["part"], header["request"])
+        phase, request_number = header["part"], header["request"]
+        request_template = self.party.find_request(phase, request_number)
         if self.party.method.is_private:
-            self._spend_privacy(header["round"], header["request"])
+            self._spend_privacy(header["round"], request_number)
 
+        # Some methods send only the updates since an earlier version of the model, which the node applies to its replica.
         has_whole_model = "since" not in header
         if has_whole_model:
-            message = self._unpack_with_model(node_message, request.message, is_replayed=request.is_replayed)
-        elif self.storage["replica"].header["version"] < header["since"]:  # The replica is too old to catch up.
-            return NodeMessage(dict(_LOST_STATE_REPLY.header))
+            content = self._unpack_with_model(
+                node_message, request_template.message, is_replayed=request_template.is_replayed
+            )
         else:
-            message = self._unpack_with_updates(node_message, request.message)
+            is_replica_too_old = self.storage["replica"].header["version"] < header["since"]
+            if is_replica_too_old:
+                return NodeMessage(dict(_LOST_STATE_REPLY.header))
+            content = self._unpack_with_updates(node_message, request_template.message)
 
-        if self.agreement.key is None:  # Without an agreed key, the node uses its own secret key.
-            key = self.party.key
-        else:
-            key = jax.random.wrap_key_data(jnp.array(header["key"], np.uint32))
-        filled_request = request._replace(message=message, key=key)
-        reply, memory = self.site.reply(filled_request, header, self.storage[self.memory_name])
-
-        # Memories are stored by the count of accepted replies. The server may still go back to the count "saved".
-        self.storage[_memory_name(header["taken"] + 1)] = memory
-        self._forget_memories(before=header["saved"])
+        request = request_template._replace(message=content, key=self._choose_key(header))
+        old_memory = self.storage[self.memory_name]
+        reply, new_memory = self.site.reply(request, header, old_memory)
+        self._store_memory(new_memory, header)
         return reply
+
+    def _choose_key(self, header: dict[str, Any]) -> Array:
+        """Return the random key for a request: the server's key, or the node's secret key if the run has no key."""
+        if self.agreement.key is None:
+            return self.party.key
+        return jax.random.wrap_key_data(jnp.array(header["key"], np.uint32))
+
+    def _store_memory(self, memory: NodeMessage, header: dict[str, Any]) -> None:
+        """Store the client's memory after a new reply, and delete the memories that can no longer be needed.
+
+        Memories are stored under the count of accepted replies. If a round fails, the server goes back to the count at
+        the end of the last complete round.
+        """
+        accepted_reply_count = header["taken"]
+        count_after_last_round = header["saved"]
+        self.storage[_memory_name(accepted_reply_count + 1)] = memory
+        self._forget_memories(before=count_after_last_round)
 
     def _unpack_with_model(self, node_message: NodeMessage, template: PyTree, *, is_replayed: bool) -> PyTree:
         """Unpack the content of a request in the shapes of `template`.

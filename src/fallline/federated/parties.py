@@ -90,10 +90,15 @@ class Server:
         checkpoint: str | Path | None = None,
         metrics: MetricLog | None = None,
     ):
-        """Greet the nodes and number them, and start a new run or resume that of the checkpoint."""
-        # `deliver_messages` delivers letters to nodes and returns their answers, and `log_line` writes a line to the
-        # log.
-        self.agreement = agreement.for_one_party()
+        """Greet the nodes and number them as clients. Then start a new run, or resume the run of the checkpoint.
+
+        **Arguments:**
+        - `deliver_messages`: a function that sends a message to each of some nodes, and returns their answers.
+        - `log_line`: a function that writes a line to the log.
+        - `connected`: a function that lists the nodes which can be reached now. By default these are `nodes`.
+        - `patience`: the seconds for which the run waits while no node answers.
+        """
+        self.agreement = agreement.for_one_party()  # a copy that shares no PyTorch buffers with the nodes
         self.metrics = metrics or MetricLog({}, DEFAULT_RECORD_INTERVAL)
         self.deliver_messages = deliver_messages
         self.log_line = log_line
@@ -101,26 +106,33 @@ class Server:
         self.patience = patience
         self.checkpoint = None if checkpoint is None else Checkpoint.of(checkpoint)
 
-        # The header is None for a new run. The roster knows each client's node, its size and the form of the data.
-        stored_arrays, header = self._load_checkpoint()
+        # The roster knows each client's node and size, and the form of the data.
+        stored_arrays, stored_header = self._load_checkpoint()  # The header is None for a new run.
         self.roster = Roster(
-            self.agreement.settings_fingerprint, nodes, self._post, log_line, header, self._is_compatible_with_model
+            terms=self.agreement.settings_fingerprint,
+            nodes=nodes,
+            deliver_messages=self._deliver_with_legacy_flag,
+            log_line=log_line,
+            known=stored_header,
+            suits_model=self._is_compatible_with_model,
         )
-        self.sizes = [size for _, size in self.roster.client_identities]
+        self.sizes = [size for _place, size in self.roster.client_identities]
+
+        # Every node is told the model's layers, and whether all nodes know their numbers of rows.
         self.node_info = {name: self.roster.data_description.get(name) for name in ("layers", "has_sizes")}
-        self.party = self._make_party(self.roster.data_description, self.sizes)
+        self.party = self._make_party(self.roster.data_description, self.sizes)  # the prepared method and the problem
         self.state = self.party.initial_state()
 
-        self.run_id = secrets.token_hex(8)  # tells the nodes which run a letter belongs to
+        # A checkpoint overwrites the following records.
+        self.run_id = secrets.token_hex(8)  # tells the nodes which run a message belongs to
         self.step_size: float | None = None  # from the nodes' trials
         self.initial_losses: list[float | None] = [None] * len(self.sizes)  # each client's loss at the start
         self.accepted_reply_counts = [0] * len(self.sizes)  # the number of replies that were accepted from each client
-        if header is not None:
-            self._resume(stored_arrays, header)
+        if stored_header is not None:
+            self._resume(stored_arrays, stored_header)
 
-        self.committed_reply_counts = list(
-            self.accepted_reply_counts
-        )  # `accepted_reply_counts` at the end of the last complete round
+        # If a round fails, the reply counts are reset to this copy from the end of the last complete round.
+        self.committed_reply_counts = list(self.accepted_reply_counts)
         self.caveats = list[str]()
         self.has_nonfinite_reply = False  # whether the present round has had one
         self.client_versions: dict[int, int] = {}  # the model's version that each started client is known to have
@@ -144,23 +156,24 @@ class Server:
             return ModuleParty(self.agreement, sizes, {"has_sizes": True, **table})
         return Party(self.agreement, make_zero_row(table["form"]), sizes)
 
-    def _is_compatible_with_model(self, table: Mapping[str, PyTree]) -> bool:
-        """Return whether a node's description of its data fits the loss and the model.
+    def _is_compatible_with_model(self, description: Mapping[str, PyTree]) -> bool:
+        """Return whether a node's description of its data fits the loss and the model."""
+        agreement = self.agreement
 
-        For a PyTorch module, `table["layers"]` must list layers exactly if the method needs them, and these must match
-        the parameters. For a JAX model, the loss must be traceable on a row of zeros in the shapes of `table["form"]`.
-        """
-        agreed = self.agreement
-        if isinstance(agreed.user_model, ModuleLoss):
-            shapes = [parameter.shape for parameter in agreed.user_model.parameters.values()]
-            layers = table["layers"] or ()
-            if bool(layers) != bool(agreed.method.needs_layers):
+        # A node with a PyTorch module lists the module's layers if the method needs them, and otherwise lists none.
+        if isinstance(agreement.user_model, ModuleLoss):
+            shapes = [parameter.shape for parameter in agreement.user_model.parameters.values()]
+            layers = description["layers"] or ()
+            if bool(layers) != bool(agreement.method.needs_layers):
                 return False
             return all(_fits_parameters(layer, shapes) for layer in layers)
 
+        # For a JAX model, trace the loss on one row of zeros in the shapes that the node has described.
         try:
-            problem = Clients(agreed.loss, [make_zero_row(table["form"])]).of_arrays(agreed.x, agreed.rebuild)
-            jax.eval_shape(problem.value, agreed.x)
+            zero_row = make_zero_row(description["form"])
+            problem_of_whole_model = Clients(agreement.loss, [zero_row])
+            problem_of_parameters = problem_of_whole_model.of_arrays(agreement.x, agreement.rebuild)
+            jax.eval_shape(problem_of_parameters.value, agreement.x)
         except Exception:  # the user's loss may fail in any way on data of another form
             return False
         return True
@@ -239,20 +252,24 @@ class Server:
         return None
 
     def _attempt_round(self) -> FederationState | None:
-        """Run one round and return the new state, or return None if the nodes did not answer."""
+        """Run one round and return the new state, or return None if no node answered and the caller should try again.
+
+        A round in which nodes answered with non-finite numbers is returned too, so that the caller sees the divergence.
+        """
         is_private = self.agreement.method.is_private
         if is_private:  # A resumed run must know that this round's privacy may have been spent.
             self._save_checkpoint(begins_private_round=True)
-        self.has_nonfinite_reply = False
+        self.has_nonfinite_reply = False  # `_run_phase` sets this flag when it reads such a reply.
         new_state = self._run_phase("round")
 
-        # `batch_value` is NaN if no reply was usable. A retry is pointless if the replies were not finite.
-        if is_finite(new_state.batch_value) or self.has_nonfinite_reply:
+        has_usable_reply = is_finite(new_state.batch_value)  # This mean loss is NaN without a usable reply.
+        was_answered = has_usable_reply or self.has_nonfinite_reply
+        if was_answered:
             return new_state
 
-        # Forget the replies of the failed attempt.
+        # Reset the counts of replies to their values after the last complete round.
         self.accepted_reply_counts = list(self.committed_reply_counts)
-        if is_private:
+        if is_private:  # Repeating the round would spend its privacy twice.
             self.state = _skip_round(self.state)
         return None
 
@@ -278,21 +295,27 @@ class Server:
     def _commit_round(self, new_state: FederationState) -> None:
         """Make the result of a finished round the current state.
 
-        Some methods send compact updates instead of the model. For these, the server stores the round's update, and
-        drops the old updates that it will never send.
+        Some methods send compact updates instead of the model. The server then stores the round's update under the
+        version of the model to which it applies. A version is the number of updates so far.
         """
         old_version = self._version()
-        update_log = self.party.method.update_log(new_state.server)
-        if update_log is not None and int(update_log.version) > old_version:
-            self.updates[old_version] = update_log.update
-
-            # A list of updates is only worth sending if it has fewer bytes than the model.
-            max_updates = (count_bytes(new_state.x) - 1) // count_bytes(update_log.update)
-            oldest_client_version = min(self.client_versions.values(), default=0)
-            oldest_needed = max(oldest_client_version, old_version + 1 - max_updates)
-            self.updates = {version: update for version, update in self.updates.items() if version >= oldest_needed}
+        latest = self.party.method.update_log(new_state.server)  # the last update and the new version, or None
+        if latest is not None and int(latest.version) > old_version:
+            self.updates[old_version] = latest.update
+            self._drop_useless_updates(new_state.x, latest.update, new_version=old_version + 1)
         self.state = new_state
-        self.committed_reply_counts = list(self.accepted_reply_counts)
+        self.committed_reply_counts = list(self.accepted_reply_counts)  # A failed round goes back to these counts.
+
+    def _drop_useless_updates(self, model: PyTree, update: PyTree, new_version: int) -> None:
+        """Delete the stored updates that no client will be sent. All updates have the size of the given `update`."""
+        # A list of updates is only worth sending if it has strictly fewer bytes than the model.
+        max_bytes = count_bytes(model) - 1
+        max_updates = max_bytes // count_bytes(update)
+        oldest_worth_sending = new_version - max_updates
+
+        oldest_client_version = min(self.client_versions.values(), default=0)
+        oldest_needed = max(oldest_client_version, oldest_worth_sending)
+        self.updates = {version: stored for version, stored in self.updates.items() if version >= oldest_needed}
 
     def _version(self) -> int:
         """Return the number of compact updates so far, or 0 for a method without them."""
@@ -341,7 +364,7 @@ class Server:
         return answers
 
     def _start_clients(self, chosen: Sequence[int]) -> dict[int, NodeMessage]:
-        """Start the chosen clients by sending them the current model and the facts about the run.
+        """Start the chosen clients by sending them the current model and the settings of the run.
 
         The server records which version of the model each client now has. Before the first round, the server also
         records each client's initial loss.
@@ -351,13 +374,7 @@ class Server:
         if not chosen:
             return {}
 
-        # A method that sends compact updates also sends the state that a client needs to apply them.
-        update_log = self.party.method.update_log(self.state.server)
-        replay_state = None if update_log is None else update_log.carried
-        message = NodeMessage.pack(
-            (self.state.x, replay_state), kind="start", sizes=self.sizes, facts=self.node_info, version=self._version()
-        )
-
+        message = self._make_start_message()
         failures = {}
         for client, answer in self._send(dict.fromkeys(chosen, message)).items():
             if "error" in answer.header:
@@ -371,6 +388,15 @@ class Server:
                 self.caveats.append(caveat)
                 self.log_line(caveat)
         return failures
+
+    def _make_start_message(self) -> NodeMessage:
+        """Build the message that starts a client. It has the model, all clients' numbers of rows, and `node_info`."""
+        # Some methods send compact updates instead of models. Applying these may need a state, such as a momentum.
+        update_log = self.party.method.update_log(self.state.server)  # None for all other methods
+        update_state = None if update_log is None else update_log.carried
+        return NodeMessage.pack(
+            (self.state.x, update_state), kind="start", sizes=self.sizes, facts=self.node_info, version=self._version()
+        )
 
     def _send(self, node_messages: dict[int, NodeMessage]) -> dict[int, NodeMessage]:
         """Send each client's message to the client's node, and return the answers by client.
@@ -394,10 +420,12 @@ class Server:
             }
             messages_by_node[node] = message._replace(header=message.header | records).with_buffers(self._buffers)
 
-        answers: Mapping[int | None, NodeMessage] = {**self._post(messages_by_node)} if messages_by_node else {}
+        answers: Mapping[int | None, NodeMessage] = (
+            {**self._deliver_with_legacy_flag(messages_by_node)} if messages_by_node else {}
+        )
         return {client: answers.get(self.nodes[client], NO_ANSWER) for client in node_messages}
 
-    def _post(self, node_messages: Mapping[int, NodeMessage]) -> Mapping[int, NodeMessage]:
+    def _deliver_with_legacy_flag(self, node_messages: Mapping[int, NodeMessage]) -> Mapping[int, NodeMessage]:
         """Post letters by node, each marked with whether the run began in release 0.3.0 or earlier."""
         mark = {"is_released": self.agreement.is_legacy_run}
         return self.deliver_messages(
@@ -494,45 +522,53 @@ class Server:
         self.state = self._run_phase("finish")  # A method may have a last phase after its rounds.
         state = self.state
         rounds = int(state.rounds)
-        statistics = self._collect_statistics()
+        running_statistics = self._collect_statistics()
 
         # Each node hands the final model to its user's code, and answers with its loss.
-        answers = self.send_to_clients(NodeMessage.pack((state.x, state.server, statistics), kind="end", round=rounds))
+        final_message = NodeMessage.pack((state.x, state.server, running_statistics), kind="end", round=rounds)
+        answers = self.send_to_clients(final_message)
         initial_losses = np.array(self.initial_losses, float)
         final_losses = self._read_final_losses(answers)
-        failure_reasons = [cause] if cause else []
+        shortfalls = [cause] if cause else []
         if agreement.is_evaluated and not _has_improved(initial_losses, final_losses):
-            failure_reasons.append("the nodes report no lower loss than at the start")
+            shortfalls.append("the nodes report no lower loss than at the start")
 
-        # Personal models and local statistics stay with the nodes, so the result has only the common model.
-        has_local_statistics = statistics is not None and agreement.statistics == "local"
-        has_personal_models = any(answer.header.get("is_personal") for answer in answers.values())
+        statistics_mode = agreement.statistics
+        nodes_used_own_statistics = running_statistics is not None and statistics_mode == "local"
+        nodes_used_own_models = any(answer.header.get("is_personal") for answer in answers.values())
+
+        # Test rows cannot be split off a data loader.
         has_loaders = any(answer.header.get("has_loader") for answer in answers.values())
-        model = agreement.user_model.export(state.x, statistics)
-        status = Status(
-            code=np.int32(ending),
-            step=np.int32(rounds),
-            test=np.int32(SOLVER_TEST_INDEX),
-            tests=(),
-            solver=self.party.method.name,
-            cause=cause,
-        )
+        has_test_rows = agreement.held_out > 0 and not has_loaders
+
+        model = agreement.user_model.export(state.x, running_statistics)
         return Trained(
             x=model,
             common=model,
-            is_personal=False,
+            is_personal=False,  # Personal models stay with the nodes, so the result has only the common model.
             losses=final_losses,
             losses_before=initial_losses,
-            is_tested=agreement.held_out > 0 and not has_loaders,
+            is_tested=has_test_rows,
             left_out={client: count for client, count in enumerate(state.missed.tolist()) if count},
-            status=status,
+            status=self._make_status(ending, cause, rounds),
             history=self.metrics.as_history(rounds),
             calls=state.calls,
             state=state,
-            remarks=self._list_remarks(are_losses_personal=has_personal_models or has_local_statistics),
-            shortfalls=tuple(failure_reasons),
-            doubts=tuple(dict.fromkeys(self.caveats)),
+            remarks=self._list_remarks(are_losses_personal=nodes_used_own_models or nodes_used_own_statistics),
+            shortfalls=tuple(shortfalls),
+            doubts=tuple(dict.fromkeys(self.caveats)),  # the run's warnings, without repetitions
             is_evaluated=agreement.is_evaluated,
+        )
+
+    def _make_status(self, ending: Ending, cause: str, rounds: int) -> Status:
+        """Build the status of a run that has ended after this number of rounds."""
+        return Status(
+            code=np.int32(ending),
+            step=np.int32(rounds),
+            test=np.int32(SOLVER_TEST_INDEX),  # This index says that no stopping rule has ended the run.
+            tests=(),  # The server has no stopping rules.
+            solver=self.party.method.name,
+            cause=cause,
         )
 
     def _read_final_losses(self, answers: Mapping[int, NodeMessage]) -> np.ndarray:
@@ -580,27 +616,31 @@ class Server:
         """
         if self.checkpoint is None:
             return
-        header = {
-            "kind": "federation",
-            "identity": self._checkpoint_identity,
-            "is_open": begins_private_round,
-            "run": self.run_id,
-            "seats": self.roster.client_identities,
-            "table": self.roster.data_description,
-            "taken": self.committed_reply_counts,
-            "before": self.initial_losses,
-            "step_size": self.step_size,
-            # false for a run that began in release 0.3.0 or earlier
-            STAGED_HEADER_FIELD: not self.agreement.is_legacy_run,
-            "buffers": self._encode_buffers(),
-            **self.metrics.as_header(),
-        }
+        header = self._make_checkpoint_header(begins_private_round=begins_private_round)
         try:
             self.checkpoint.save(int(self.state.rounds), to_numpy(self.state), header)
         except OSError as error:
             if begins_private_round:
                 raise
             self.log_line(f"the checkpoint cannot be written ({error.strerror or error}); the run continues")
+
+    def _make_checkpoint_header(self, *, begins_private_round: bool) -> dict[str, object]:
+        """Collect the server's bookkeeping for a checkpoint. The keys belong to the file format, and cannot change."""
+        began_after_release_0_3 = not self.agreement.is_legacy_run
+        return {
+            "kind": "federation",
+            "identity": self._checkpoint_identity,  # the settings that a resumed run must share
+            "is_open": begins_private_round,  # whether a private round has begun and not yet ended
+            "run": self.run_id,
+            "seats": self.roster.client_identities,  # each client's place in the order, and its number of rows
+            "table": self.roster.data_description,  # the shapes and the columns of the data
+            "taken": self.committed_reply_counts,  # the number of replies accepted from each client
+            "before": self.initial_losses,  # each client's loss before the training
+            "step_size": self.step_size,
+            STAGED_HEADER_FIELD: began_after_release_0_3,
+            "buffers": self._encode_buffers(),
+            **self.metrics.as_header(),
+        }
 
     def _load_checkpoint(self) -> tuple[dict[str, Any], dict[str, Any] | None]:
         """Read the arrays and the header of the latest checkpoint. The header is None if there is none.
@@ -669,32 +709,46 @@ class _RemoteNetwork(HostNetwork):
         """
         server = self.server
         message, reply_shapes = server.party.describe_exchange(self.phase, self.num_requests, request)
+        message_shapes, _loss_shape, _call_shapes = reply_shapes
 
-        # With an update log, a client may get the compact updates that it has missed instead of the model.
-        update_log = server.party.method.update_log(self.state.server) if request.is_replayed else None
-        tally = ReplyAccumulator(self, request, chosen)
-        answers = server.send_to_clients(self._make_message_builder(request, message, update_log), tally.asked_clients)
+        update_log = self._get_update_log(request)
+        accumulator = ReplyAccumulator(self, request, chosen)
+        build_message = self._make_message_builder(request, message, update_log)
+        answers = server.send_to_clients(build_message, accumulator.asked_clients)
 
         changed_buffers: dict[int, BufferChanges] = {}
         for client, answer in sorted(answers.items()):
-            content = server.read_reply(client, answer, reply_shapes)
-            if content is None:
+            usable_answer = server.read_reply(client, answer, reply_shapes)
+            if usable_answer is None:
                 continue
-            reply, buffer_changes = content
-            client_message, loss, calls = reply
+            (client_message, loss, calls), buffer_changes = usable_answer
             changed_buffers[client] = buffer_changes
-            tally.add(client, client_message, loss)
-            tally.calls += calls
+            accumulator.add(client, client_message, loss)
+            accumulator.calls += calls
             self._record_accepted_reply(client, update_log)
+        self._average_buffers(changed_buffers)
 
-        if isinstance(server.agreement.user_model, ModuleLoss):
-            weights = [self.problem.weights[client] for client in changed_buffers]
-            server.agreement.user_model.buffers.average(list(changed_buffers.values()), weights)
-        message_shapes, _, _ = reply_shapes
-        total = tally.total(make_template=lambda: message_shapes)
-        if self.xp is jnp:
+        # If nobody has replied, the total consists of zeros in the shapes of the template.
+        total = accumulator.total(make_template=lambda: message_shapes)
+        method_runs_in_jax = self.xp is jnp
+        if method_runs_in_jax:
             total = jax.tree.map(jnp.asarray, total)
-        return total, self.xp.asarray(tally.client_losses), tally.calls, None
+        return total, self.xp.asarray(accumulator.client_losses), accumulator.calls, None
+
+    def _get_update_log(self, request: Request) -> UpdateLog | None:
+        """Return the method's last compact update, if the request lets clients rebuild the model from such updates."""
+        if not request.is_replayed:
+            return None
+        method = self.server.party.method
+        server_memory = self.state.server
+        return method.update_log(server_memory)
+
+    def _average_buffers(self, changed_buffers: dict[int, BufferChanges]) -> None:
+        """Set the buffers of a PyTorch module to the weighted mean of the buffers that the clients have sent."""
+        user_model = self.server.agreement.user_model
+        if isinstance(user_model, ModuleLoss):
+            weights = [self.problem.weights[client] for client in changed_buffers]
+            user_model.buffers.average(list(changed_buffers.values()), weights)
 
     def _record_accepted_reply(self, client: int, update_log: UpdateLog | None) -> None:
         """Count a client's accepted reply, and record whether its replica of the model is now up to date."""
@@ -710,27 +764,31 @@ class _RemoteNetwork(HostNetwork):
     def _make_message_builder(
         self, request: Request, message: PyTree, log: UpdateLog | None
     ) -> Callable[[int], NodeMessage]:
-        """Return the function that writes the letter of a request for a given client.
+        """Return a function that packs a request and its `message` into a `NodeMessage` for a given client.
 
-        `log` is None unless clients can replay the method's compact updates. Then the message is (model, other
-        content), and a client gets the updates that it has missed in place of the model, if the server still has them
-        all. The letter with the whole message is built once and shared.
+        Some methods let the clients rebuild the model from compact updates. Then `log` has the latest update, and
+        `message` is a pair (model, other content). A client gets its missed updates instead of the model, if the server
+        still has them all. For other methods `log` is None.
         """
         server = self.server
         key = None if server.agreement.key is None else jax.random.key_data(request.key).tolist()
+
+        # These are the header fields that all clients get. "part" is the phase of the method, "round" or "finish".
         words = {"kind": "ask", "part": self.phase, "request": self.num_requests, "round": int(self.round), "key": key}
 
-        @functools.cache
+        @functools.cache  # All clients that get the whole model share one packed message.
         def letter_with_model() -> NodeMessage:
             return NodeMessage.pack(message, **words, version=None if log is None else int(log.version))
 
         def compose(client: int) -> NodeMessage:
-            updates = None if log is None else self._missed_updates(client, log)
-            if updates is None:
+            missed_updates = None if log is None else self._missed_updates(client, log)
+            if missed_updates is None:
                 return letter_with_model()
-            _, other_content = message
+            _model, other_content = message
+            client_version = server.client_versions[client]
+            update_count = len(missed_updates)
             return NodeMessage.pack(
-                (other_content, updates), **words, since=server.client_versions[client], updates=len(updates)
+                (other_content, missed_updates), **words, since=client_version, updates=update_count
             )
 
         return compose

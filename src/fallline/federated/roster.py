@@ -43,11 +43,14 @@ class Roster:
         known: Mapping[str, Any] | None = None,
         suits_model: Callable[[Mapping[str, object]], bool] = lambda table: True,
     ):
-        """Greet the nodes, and give each one that agrees with the server's `terms` the number of a client.
+        """Greet the nodes, and give each node that has the server's settings the number of a client.
 
-        `deliver_messages` delivers letters and returns the answers, and `log_line` writes a line to the log. In a
-        resumed run, `known` has each client's seat, which is its stated place and its number of rows. A node then
-        becomes the client whose seat it states.
+        **Arguments:**
+        - `terms`: a fingerprint of the server's settings.
+        - `deliver_messages`: a function that sends messages to nodes, and returns their answers.
+        - `log_line`: a function that writes a line to the log.
+        - `known`: the header of the checkpoint from which the run resumes, or None for a new run.
+        - `suits_model`: a function that says whether a node's description of its data fits the model.
         """
         self._settings_fingerprint = terms
         self._deliver_messages = deliver_messages
@@ -57,15 +60,23 @@ class Roster:
         self.refusals: list[str] = []
         self.reordered_nodes: set[int] = set()  # nodes whose tables have the columns in another order
 
+        # Both branches set `self.nodes`, which has the node of each client or None.
         if known is None:
             self._assign_clients(self._greet(nodes), suits_model)
         else:
-            self.client_identities = [list(seat) for seat in known["seats"]]
-            self.data_description = known["table"]
-            self.nodes: list[int | None] = [None] * len(self.client_identities)
-            self.admit(nodes)
+            self._restore_clients(known, nodes)
         if all(node is None for node in self.nodes):
             raise RunError("; ".join(("no node takes part", *self.refusals)))
+
+    def _restore_clients(self, checkpoint_header: Mapping[str, Any], nodes: Sequence[int]) -> None:
+        """Restore the clients of a resumed run, and assign each node to the client that has the same identity.
+
+        An identity is a pair: the position that a node states for itself among the clients, and its number of rows.
+        """
+        self.client_identities = [list(identity) for identity in checkpoint_header["seats"]]
+        self.data_description = checkpoint_header["table"]
+        self.nodes: list[int | None] = [None] * len(self.client_identities)
+        self.admit(nodes)
 
     def _assign_clients(
         self, greetings: Mapping[int, _Greeting], suits_model: Callable[[Mapping[str, object]], bool]
@@ -146,17 +157,19 @@ class Roster:
         return None
 
     def _greet(self, nodes: Sequence[int]) -> dict[int, _Greeting]:
-        """Send `hello` to nodes, and return the answers of those that agree with the server's terms. Refuse the others.
+        """Send `hello` to nodes, and return the answers of those that have the server's settings.
 
-        Each node is marked as greeted, except one that is silent for the first time, so that it is greeted once more.
+        All other nodes are refused, including those that do not answer. A node that is silent for the first time gets a
+        second chance: it is not marked as greeted, so a later call greets it again.
         """
         answers = self._deliver_messages(dict.fromkeys(nodes, NodeMessage({"kind": "hello"}))) if nodes else {}
         greetings = {}
         for node in nodes:
-            if node in answers or node in self._silent:
-                self._greeted.add(node)
-            else:
+            is_first_silence = node not in answers and node not in self._silent
+            if is_first_silence:
                 self._silent.add(node)
+            else:
+                self._greeted.add(node)
 
             greeting = answers.get(node, NO_ANSWER).header
             fault = _find_disagreement(greeting, self._settings_fingerprint) or find_fault_in_greeting(greeting)

@@ -57,16 +57,26 @@ def is_loader(client_data: object) -> bool:
 
 
 def _count_batches_per_round(method: Solver) -> int:
-    """Count the batches that a method takes from a client in a round. Refuse one that needs all rows."""
+    """Count the batches that a method takes from a client in a round.
+
+    **Raises:** `InputError` for a method that needs all rows of a client, which a data loader cannot give.
+    """
     if isinstance(method, FedAvg) and method.epochs is not None:
         raise InputError(
             "method", got=f"{method.name} with epochs", expected="one with local_steps, for clients with loaders"
         )
+
+    # These methods take one batch in each local step. But those that inspect the model's layers also read all rows.
     if isinstance(method, FedAvg | CO2 | DecentralizedNoise) and not method.needs_layers:
         return int(method.local_steps)
+
+    # A `Round` takes a single gradient, unless its workers take local steps.
     if isinstance(method, Round):
         return method.worker.steps if isinstance(method.worker, LocalSteps) else 1
-    if isinstance(method, UnreliableNetwork) or "workers" not in method.needs:
+
+    # A solver that does not know of workers, such as SGD, takes one gradient in a round. So does `UnreliableNetwork`.
+    is_ordinary_solver = "workers" not in method.needs
+    if is_ordinary_solver or isinstance(method, UnreliableNetwork):
         return 1
     expected = "one that needs only batches, such as fed_avg, for clients with loaders; or clients with arrays"
     raise InputError("method", got=f"{method.name}, which reads all rows of a client", expected=expected)
@@ -84,7 +94,7 @@ class Loaders(Iterator[PyTree]):
     def __init__(self, clients: Sequence[Iterable[PyTree]], method: Solver, checkpoint: Checkpoint | str | Path | None):
         """Open all loaders, and peek at their first batches as a `sample` of each client's data.
 
-        The batches are not consumed, so the rounds will still use them. `rows` becomes the size of the largest one.
+        The batches are not consumed, so the rounds will still use them.
         """
         self._loaders = clients
         self._batches_per_round = _count_batches_per_round(method)
@@ -98,16 +108,21 @@ class Loaders(Iterator[PyTree]):
             if not is_loader(loader):
                 raise InputError(name, got=trees.describe_array(loader), expected="a loader, as other clients have")
             convert = functools.partial(self._convert_batch, name)
-            reader = BatchReader(loader, convert, 0, tracks_position=checkpoint is not None, argument=name)
+            reader = BatchReader(
+                loader, convert, num_prefetched=0, tracks_position=checkpoint is not None, argument=name
+            )
             self._readers.append(reader)
             first_batches.append(self._peek_sample(name, reader))
 
-        self.rows = max(count_examples(batch) for batches in first_batches for batch in batches)
+        largest_batch_size = max(count_examples(batch) for batches in first_batches for batch in batches)
+        self.rows = largest_batch_size
         self.sample = [_concatenate(batches) for batches in first_batches]
         self._batch_sizes = [count_examples(batches[0]) for batches in first_batches]
 
-        # A resumed run must measure its defaults on the same sample, although its loaders shuffle anew.
-        if checkpoint is not None and getattr(method, "measured", ""):
+        # `train` may choose settings such as the step size from the sample. A resumed run must then use the same sample,
+        # although its loaders shuffle anew.
+        has_tunable_settings = bool(getattr(method, "measured", ""))
+        if checkpoint is not None and has_tunable_settings:
             self.sample = _store_or_restore_sample(self.sample, Path(Checkpoint.of(checkpoint).folder) / _SAMPLE_FILE)
 
     def _convert_batch(self, name: str, batch: PyTree) -> PyTree:

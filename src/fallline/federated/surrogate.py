@@ -23,6 +23,8 @@ __all__ = ["Process", "Queries", "fit_feature_weights", "fit_gaussian_process"]
 
 _MIN_RIDGE = 1e-8  # of the fit in random features, which is meant to interpolate
 
+_JITTER_FACTOR = 4  # times the number of points and the machine epsilon; it offsets rounding in a factorization
+
 
 class Queries(NamedTuple):
     """A ring buffer of the latest queried `points` and their `values`. `made` counts all queries so far."""
@@ -51,48 +53,52 @@ class Process(NamedTuple):
     factor: Float[Array, "n-1 n-1"]  # Cholesky's, of the covariance of the differences
 
     def gradient_uncertainty(self, steps: Float[Array, "m d"]) -> Float[Array, " m"]:
-        """Compute the trace of the posterior covariance of the gradient, at the ends of these `steps` from the fit's
-        center.
+        """Compute the trace of the posterior covariance of the gradient at each of some candidate points.
 
-        Lengths are in units of the kernel's length scale, in which the prior variance of each of the d coordinates is
-        1. So the result is d minus the variance that the queries explain.
+        Each row of `steps` is a candidate minus the center of the fit. In units of the kernel's length scale, each of
+        the d coordinates of the gradient has the prior variance 1. For a candidate c and the observed points u_j,
+
+            result = d − Σ_jl P_jl k_j k_l (c − u_j)·(c − u_l).
+
+        Here k_j is the Gaussian kernel between c and u_j, and P is the precision matrix of the observed values.
         """
-        queries = self.offsets
+        observed = self.offsets  # relative to the center, in units of the length scale
         candidates = steps / self.length_scale
+        _, dimension = observed.shape
+        precision = self._compute_precision()
 
-        # The data are the differences D v of the values v from the first one, and their covariance C has the Cholesky
-        # `factor`. So P = Dᵀ C⁻¹ D is the precision matrix in terms of the values themselves.
-        to_differences = jnp.eye(len(queries), dtype=queries.dtype)[1:].at[:, 0].set(-1)
-        whitened = solve_triangular(self.factor, to_differences, lower=True)
-        precision = whitened.T @ whitened
+        c_dot_u = candidates @ observed.T
+        c_dot_c = jnp.sum(candidates**2, axis=1, keepdims=True)
+        kernel = jnp.exp(c_dot_u - (c_dot_c + jnp.sum(observed**2, axis=1)) / 2)
 
-        # This is the Gaussian kernel k between each candidate and each query.
-        products = candidates @ queries.T
-        squared_norms = jnp.sum(candidates**2, axis=1, keepdims=True)
-        kernel = jnp.exp(products - (squared_norms + jnp.sum(queries**2, axis=1)) / 2)
+        # P is symmetric, so within the sum the inner product can be replaced by (c·c − 2 c·u_j) + u_j·u_l. That avoids
+        # an array of candidates × points × coordinates. Each of the two terms is first summed over l.
+        first_term = (c_dot_c - 2 * c_dot_u) * (kernel @ precision)
+        second_term = kernel @ (precision * (observed @ observed.T))
+        explained_variance = jnp.sum(kernel * (first_term + second_term), axis=1)
+        return dimension - explained_variance
 
-        # For a candidate c and the queries u, the data explain Σ_jl P_jl k_j k_l (c − u_j)·(c − u_l) of the variance.
-        # Expanding the inner product avoids an array of candidates × queries × coordinates.
-        terms_with_candidate = (squared_norms - 2 * products) * (kernel @ precision)
-        terms_of_queries = kernel @ (precision * (queries @ queries.T))
-        explained = jnp.sum(kernel * (terms_with_candidate + terms_of_queries), axis=1)
-        return queries.shape[1] - explained
+    def _compute_precision(self) -> Float[Array, "n n"]:
+        """Compute the precision matrix Dᵀ C⁻¹ D of the observed values v.
+
+        The process is fitted to the differences (D v)_j = v_j − v_0. Their covariance C has the Cholesky `factor`.
+        """
+        identity = jnp.eye(len(self.offsets), dtype=self.offsets.dtype)
+        difference_matrix = identity[1:].at[:, 0].set(-1)  # Its rows are e_j − e_0 for j ≥ 1.
+        whitened = solve_triangular(self.factor, difference_matrix, lower=True)
+        return whitened.T @ whitened
 
 
 def fit_gaussian_process(queries: Queries, x: Array, nearest: int, length_scales: Array, noise: Scalar) -> Process:
-    """Fit a Gaussian process to the `nearest` queries around x, with the most likely of the length scales.
+    """Fit a Gaussian process to the evaluations around x, with the most likely of the length scales.
 
-    Its data are the differences of the values from the nearest one, divided by their range. `noise` is the variance of
-    a value in these units.
+    `nearest` is the number of evaluations that are used. The closest one is the reference. The process is fitted to the
+    differences of the other values from the reference value, divided by the range of the values. `noise` is the
+    variance of a value in these units.
     """
-    distances = jnp.where(queries.has_finite_value, jnp.sum((queries.points - x) ** 2, axis=1), jnp.inf)
-    nearest_indices = jnp.argsort(distances)[:nearest]
-
-    # Missing queries are replaced by the nearest one: a difference of 0 at no distance says nothing.
-    is_used = queries.has_finite_value[nearest_indices[1:]]
-    nearest_indices = nearest_indices.at[1:].set(jnp.where(is_used, nearest_indices[1:], nearest_indices[0]))
-    offsets = queries.points[nearest_indices] - x
-    values = queries.values[nearest_indices]
+    indices, is_used = _select_nearest_queries(queries, x, count=nearest)
+    offsets = queries.points[indices] - x
+    values = queries.values[indices]
     value_range = jnp.where(jnp.ptp(values) > 0, jnp.ptp(values), 1)
     differences = (values[1:] - values[0]) / value_range
     squared_norms = jnp.sum(offsets**2, axis=1)
@@ -100,16 +106,11 @@ def fit_gaussian_process(queries: Queries, x: Array, nearest: int, length_scales
 
     def fit(length: Array) -> tuple[Array, Process]:
         """Fit with one length scale. Return the negative log-likelihood, up to a constant, and the process."""
-        # The kernel minus 1 keeps its digits, and the 1 cancels in the covariance of the differences.
-        kernel = jnp.expm1(-squared_distances / (2 * length**2))
-        covariance = (kernel[1:, 1:] - kernel[1:, :1] - kernel[:1, 1:] + noise) * jnp.outer(is_used, is_used)
-        jitter = 4 * nearest * jnp.finfo(x.dtype).eps * jnp.diag(covariance)  # against rounding in the factorization
-        factor = jnp.linalg.cholesky(covariance + jnp.diag(jnp.where(is_used, noise + jitter, 1)))
+        factor = _factor_covariance(squared_distances, length, is_used, noise, x.dtype, point_count=nearest)
 
         # The posterior mean is a weighted sum of kernel differences. Its gradient at x is the same sum of their
         # gradients.
         weights = cho_solve((factor, True), differences)
-
         kernel_gradients = offsets * jnp.exp(-squared_norms / (2 * length**2))[:, None] / length**2
         negative_log_likelihood = weights @ differences / 2 + jnp.sum(jnp.log(jnp.diag(factor)))
         gradient = value_range * weights @ (kernel_gradients[1:] - kernel_gradients[0])
@@ -118,6 +119,37 @@ def fit_gaussian_process(queries: Queries, x: Array, nearest: int, length_scales
     negative_log_likelihoods, fits = jax.lax.map(fit, length_scales)
     best = jnp.nanargmin(negative_log_likelihoods)
     return jax.tree.map(lambda a: a[best], fits)
+
+
+def _select_nearest_queries(queries: Queries, x: Array, count: int) -> tuple[Array, Array]:
+    """Return the indices of the `count` evaluations closest to x, in order, and a mask for all but the first of them.
+
+    The mask is false for evaluations that are missing or not finite. Their indices are replaced by the first index.
+    """
+    squared_distances = jnp.where(queries.has_finite_value, jnp.sum((queries.points - x) ** 2, axis=1), jnp.inf)
+    indices = jnp.argsort(squared_distances)[:count]
+    is_used = queries.has_finite_value[indices[1:]]
+    return indices.at[1:].set(jnp.where(is_used, indices[1:], indices[0])), is_used
+
+
+def _factor_covariance(
+    squared_distances: Array, length: Array, is_used: Array, noise: Scalar, dtype: DTypeLike, point_count: int
+) -> Array:
+    """Compute the Cholesky factor of the covariance of the differences v_i − v_0 between noisy values, for i ≥ 1.
+
+    For the Gaussian kernel k with the scale `length`, the covariance is
+
+        C_ij = k_ij − k_i0 − k_0j + k_00 + noise + noise · δ_ij.
+
+    The noise of v_0 enters every entry, and the noise of v_i only the diagonal. Where `is_used` is false, the rows and
+    columns are those of the identity.
+    """
+    # The kernel is near 1, so k − 1 has more accurate digits. The constant cancels in C, and k_00 − 1 is 0.
+    kernel = jnp.expm1(-squared_distances / (2 * length**2))
+    k_ij, k_i0, k_0j = kernel[1:, 1:], kernel[1:, :1], kernel[:1, 1:]
+    covariance = (k_ij - k_i0 - k_0j + noise) * jnp.outer(is_used, is_used)
+    jitter = _JITTER_FACTOR * point_count * jnp.finfo(dtype).eps * jnp.diag(covariance)
+    return jnp.linalg.cholesky(covariance + jnp.diag(jnp.where(is_used, noise + jitter, 1)))
 
 
 def fit_feature_weights(queries: Queries, features: FourierFeatures) -> Float[Array, " M"]:

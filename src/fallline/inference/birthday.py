@@ -78,7 +78,7 @@ def diversity(
     Two generated samples count as duplicates if their Euclidean distance is below 0.9 times the smallest distance
     between different real samples. Copies with more noise than that count as different. To catch such copies, raise
     `quantile`, or pass features of the samples. The real samples may contain near-duplicates too, up to a tenth of
-    them. These are ignored if their distances are at most half of all other distances.
+    them. These are ignored if their distances are less than half of all other distances.
 
     **Arguments:**
     - `generated`, `real`: independent samples, of shapes (n, ...) and (m, ...). For a generator with N different
@@ -163,7 +163,7 @@ def _count_collisions(
     collisions = 0
     compared_pairs = 0
     variance = 0.0
-    distance_by_pair: dict[tuple[int, int], float] = {}
+    distance_by_pair: dict[tuple[int, ...], float] = {}
     for batch in batches:
         # The diagonal is infinite, so a row is not its own duplicate. Each pair is counted from both of its rows.
         distances = _pairwise_distances(rows[batch])

@@ -122,7 +122,7 @@ class TrainingPath:
         return 1 - step_size * self.least**2 / (2 * (examples or 1))
 
     def __str__(self) -> str:
-        """Compare the distance traveled with the distance to the nearest solution, and list the theory's inequalities."""
+        """Compare the distance traveled with the distance to a solution, and list the theory's inequalities."""
         distance = self.distances[-1]
         distance_to_solution = self.nearest  # from the initial point, for the linearized model
         if distance_to_solution > 0:

@@ -91,7 +91,7 @@ def judge_recovery(problem: Any, solution: Solution, noise: float) -> Recovered:
     return make_recovered_result(solution, misfit, comparison_with_mean, noise, has_vanishing_gradient)
 
 
-def _to_numpy_scalar(number: Array) -> Any:
+def _to_numpy_scalar(number: PyTree) -> PyTree:
     """Convert an array without axes to a NumPy scalar, such as `np.float32`."""
     return np.asarray(number)[()]
 
@@ -104,7 +104,8 @@ def explain_poor_fit(misfit: float, ratio_to_baseline: float, noise: float) -> s
     if misfit > noise:
         return f"relative misfit {misfit:.2g}, above noise={noise:g}"
     if ratio_to_baseline > _MEAN_MISFIT_FACTOR * noise:
-        return f"the misfit is {ratio_to_baseline:.2g} of that of the mean, above {_MEAN_MISFIT_FACTOR:g} times noise={noise:g}"
+        limit = f"{_MEAN_MISFIT_FACTOR:g} times noise={noise:g}"
+        return f"the misfit is {ratio_to_baseline:.2g} of that of the mean, above {limit}"
     return ""
 
 
@@ -155,7 +156,8 @@ def flag_undetermined(result: R, name: str, is_undetermined: np.ndarray, reason:
         return result
     labels = [str(index) for index in indices[:_MAX_NAMED_UNKNOWNS].tolist()]
     labels += [""] * (len(indices) - _MAX_NAMED_UNKNOWNS)  # the others are only counted
-    message = f"the data do not determine {len(indices)} of the {name} ({join_first_names(labels, _MAX_NAMED_UNKNOWNS)}): {reason}"
+    listing = join_first_names(labels, _MAX_NAMED_UNKNOWNS)
+    message = f"the data do not determine {len(indices)} of the {name} ({listing}): {reason}"
     if should_warn:
         warn_user(message)
     undetermined = {**result.undetermined, name: indices}

@@ -34,6 +34,7 @@ _MAX_ROUNDS = 4  # each computes the kernel, which costs as much as 20 updates
 _ANDERSON_MEMORY = 8
 _RESTART_RATIO = 3  # an error of so many times the best shows that the extrapolation has overshot
 _BLOCK_ROWS = 256  # so that a block stays in the cache
+_FLOOR_EXPONENT = 0.7  # kernel entries are at least the smallest normal number to this power, which leaves room
 
 
 class _Solution(NamedTuple):
@@ -145,27 +146,23 @@ def _compute_costs(cost: Cost, rows: np.ndarray, columns: np.ndarray, dtype: np.
 
 
 def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max_updates: int) -> _Solution:
-    """Run at most `max_updates` of Sinkhorn's updates with Anderson's extrapolation, and return the best iterate.
+    """Run at most `max_updates` of Sinkhorn's updates with Anderson's extrapolation.
 
     The plan is P_ij = exp(u_i + v_j − costs_ij), with the target row sums `a` and column sums `b`. Each update chooses
     the `row_factors` exp(u) that make the row sums exact, and then corrects v by the error of the column sums. To save
-    memory, `costs` is overwritten with the kernel exp(−costs).
-    """
-    # Subtract the minimum of each row and column, so that the largest entry of the kernel in each is 1. The minima are
-    # added back to the potentials at the end.
-    row_minima = costs.min(axis=1)
-    costs -= row_minima[:, None]
-    column_minima = costs.min(axis=0)
-    exponents = np.subtract(column_minima, costs, out=costs)
+    memory, `costs` is overwritten.
 
-    # Entries are raised to a floor, so that no product is a subnormal number, which would be slow.
-    log_floor = 0.7 * float(np.log(np.finfo(costs.dtype).tiny))
-    kernel = np.exp(np.maximum(exponents, log_floor, out=costs), out=costs)
+    Return the best iterate. Its `error` is set to infinity if the run has failed to reach the `tolerance`.
+    """
+    # Kernel entries are raised to a floor, so that no product is a subnormal number, which would be slow.
+    log_floor = _FLOOR_EXPONENT * float(np.log(np.finfo(costs.dtype).tiny))
+    kernel, row_minima, column_minima = _exponentiate_in_place(costs, log_floor)
 
     v = np.zeros(len(b))
     anderson = _Anderson(weights=np.sqrt(b))
-    best = _Solution(row_minima, v, math.inf, 0)
+    best = _Solution(u=row_minima, v=v, error=math.inf, updates=0)
     updates = 0
+    has_succeeded = False
     with np.errstate(all="ignore"):
         while updates < max_updates:
             updates += 1
@@ -182,13 +179,26 @@ def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max
             if error < best.error:
                 best = _Solution(np.log(row_factors) + row_minima, v + column_minima, error, updates)
             if error <= tolerance / 2:  # the plan's own rounding errors come on top
-                # Reject the solution if the entries that were raised to the floor could carry a noticeable mass.
+                # The solution is valid only if the entries that were raised to the floor carry a negligible mass.
                 max_mass_on_floor = np.exp(log_floor) * row_factors.sum() * np.exp(v).sum() / b.sum()
-                if max_mass_on_floor <= tolerance / 4:
-                    return best
+                has_succeeded = max_mass_on_floor <= tolerance / 4
                 break
             v = anderson.extrapolate(v, np.log(b / column_sums), error)
-    return best._replace(error=math.inf, updates=updates)
+    return best if has_succeeded else best._replace(error=math.inf, updates=updates)
+
+
+def _exponentiate_in_place(costs: np.ndarray, log_floor: float) -> tuple[np.ndarray, Vector, Vector]:
+    """Overwrite `costs` with the kernel exp(row_minima_i + column_minima_j − costs_ij), at least exp(`log_floor`).
+
+    The minima of the rows are subtracted first, and then those of the columns. So the largest entry in each row and
+    column of the kernel is 1. Return the kernel and both minima, which must be added back to the potentials.
+    """
+    row_minima = costs.min(axis=1)
+    costs -= row_minima[:, None]
+    column_minima = costs.min(axis=0)
+    np.subtract(column_minima, costs, out=costs)
+    np.maximum(costs, log_floor, out=costs)
+    return np.exp(costs, out=costs), row_minima, column_minima
 
 
 class _Anderson:

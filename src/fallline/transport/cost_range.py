@@ -60,10 +60,10 @@ def subtract_cost_offset(cost: Cost) -> tuple[Cost, float]:
 
 
 def estimate_typical_range(cost: Cost) -> float:
-    """Estimate the range of the costs that decide a plan, leaving out extreme ones such as forbidden pairs.
+    """Estimate the range of the ordinary costs, leaving out extreme ones such as those of forbidden pairs.
 
-    The estimate is the largest ordinary cost in a sample, after the minimum of each row and column is subtracted. It is
-    0 if nothing is left then, which means that all plans cost the same.
+    The minimum of each row and column is subtracted from a sample of the costs. The estimate is the largest remaining
+    cost that is not extreme. It is 0 if all remaining costs are 0, which means that all plans cost the same.
     """
     sample, eps = _sample_costs(cost)
 
@@ -76,12 +76,14 @@ def estimate_typical_range(cost: Cost) -> float:
     if not len(sorted_costs):
         return 0.0
 
-    # Drop the costs above the first large jump between neighbors. The smallest costs are not searched for jumps, since
-    # large ratios arise among them by chance.
-    first_candidate = max(int(_MIN_FRACTION_BELOW_JUMP * len(sorted_costs)), min(sample.shape) - 1)
-    jumps = np.flatnonzero(sorted_costs[first_candidate + 1 :] > _JUMP_RATIO * sorted_costs[first_candidate:-1])
-    if len(jumps):
-        sorted_costs = sorted_costs[: first_candidate + jumps[0] + 1]
+    # Drop the costs above the first large jump. Large ratios arise by chance among the smallest costs, so the search
+    # skips a fraction of the costs, and at least about as many as the sample's shorter side is long.
+    skipped_count = max(int(_MIN_FRACTION_BELOW_JUMP * len(sorted_costs)), min(sample.shape) - 1)
+    searched_costs = sorted_costs[skipped_count:]
+    is_before_jump = searched_costs[1:] > _JUMP_RATIO * searched_costs[:-1]
+    if is_before_jump.any():
+        last_before_jump = searched_costs[np.argmax(is_before_jump)]
+        sorted_costs = sorted_costs[sorted_costs <= last_before_jump]
 
     # Of the remaining costs, return the largest that is not far above their median.
     return float(sorted_costs[sorted_costs <= _MAX_RATIO_TO_MEDIAN * np.median(sorted_costs)][-1])

@@ -31,19 +31,23 @@ _TOLERANCE = 1e-6  # of the marginal error, about what float32 allows
 def expert_router(
     scores: ArrayLike, k: int | None = None, *, gamma: float = 0.1, steps: int = 10, **options: Unpack[WatchOptions]
 ) -> SparsePlan:
-    """Give each expert at most k tokens, so that all tokens have one and the scores are high (Liu et al. 2023).
+    """Assign tokens to experts with high scores, so that each expert gets at most k tokens (Liu et al. 2023).
+
+    The assignment is a sparse transport plan, which aims to give each token a total weight of 1.
 
     **Arguments:**
-    - `scores`, of shape (tokens, experts): the higher, the better they suit.
-    - `k`: an expert's capacity; by default 1.25 times the mean number of tokens.
-    - `gamma`: for scores whose range is 1: the larger, the more a token's weight is divided between experts.
-    - `steps`: of the solver for the dual, and at the most as many for the weights of the chosen tokens.
+    - `scores`, of shape (tokens, experts): how well each expert suits each token. Higher is better.
+    - `k`: the capacity of an expert. The default is 1.25 times the mean number of tokens per expert.
+    - `gamma`: the strength of the regularization, relative to the range of the scores. A larger value divides a token's
+      weight among more experts.
+    - `steps`: the step limit for the dual problem. Fitting the weights of the chosen tokens has the same limit.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
-    **Returns:** a plan of shape (tokens, experts): expert j reads the tokens `plan.places[j]` and gives them back with
-    the weights `plan.entries[j]`; those of a token add up to about 1. `plan.marginal_error` says how nearly they do.
+    **Returns:** a plan of shape (tokens, experts). Expert j processes the tokens `plan.places[j]`, and its outputs get
+    the weights `plan.entries[j]`. The weights of one token add up to about 1, with the error `plan.marginal_error`.
 
-    It can be used inside `jit`, `vmap` and derivatives: the weights of the chosen tokens differentiate in the scores.
+    The function can be used inside `jit`, `vmap` and derivatives. The weights of the chosen tokens are differentiable
+    with respect to the scores.
 
     **Raises:** `InputError` for scores and numbers that cannot be used, and a capacity that is too small.
     """
@@ -63,23 +67,45 @@ def expert_router(
     k = min(int(k), tokens)
 
     # Routing is a transport problem with a row of costs for each expert, of which at most k entries may be used. Each
-    # token has the mass 1, and the experts' `masses` share the total equally.
+    # token has the mass 1, and the experts share the total equally.
     expert_costs = costs(-scores).T
-    masses = jnp.full(experts, tokens / experts, scores.dtype)
+    expert_masses = jnp.full(experts, tokens / experts, scores.dtype)
     token_masses = jnp.ones(tokens, scores.dtype)
 
-    # The settings are γ, no price for unbalanced marginals, the tolerance, and the step limit. The solver sees only
-    # constants, and `span` 0 makes it measure costs in units of their range.
-    settings = (to_real_like(gamma * tokens, scores), None, to_real_like(_TOLERANCE, scores), to_step_count(steps))
-    constants = jax.lax.stop_gradient((expert_costs, masses, token_masses, *settings))
-    problem = Dual(*constants, key=None, span=to_real_like(0.0, scores), k=k, dual=False, batch_size=None)
+    # The solver is not differentiated. The derivatives are attached to its result below.
+    constant = jax.lax.stop_gradient
+    problem = Dual(
+        lines=constant(expert_costs),
+        masses=constant(expert_masses),
+        sums=constant(token_masses),
+        gamma=constant(to_real_like(gamma * tokens, scores)),  # the solver's γ is for a total mass of 1
+        price=None,  # both marginals are hard constraints
+        tolerance=constant(to_real_like(_TOLERANCE, scores)),
+        steps=constant(to_step_count(steps)),
+        key=None,
+        span=to_real_like(0.0, scores),  # 0 means that costs are measured in units of their range
+        k=k,
+        dual=False,  # solve the semi-dual problem
+        batch_size=None,
+    )
     solution = find_sparse_plan(problem, problem.run_on_host(), sweeps=_SWEEPS)
 
-    # Attach derivatives to the weights. `distribute_masses` divides an expert's mass among its tokens by their scores,
-    # and the scores γ · weight reproduce the weights. Subtracting a zero with the derivative of the costs gives these
-    # scores the derivative of the real ones. Unused slots get the score −1, and so keep the weight 0.
-    chosen_costs = gather_costs(expert_costs, solution.indices)
-    zero_with_derivative = chosen_costs - jax.lax.stop_gradient(chosen_costs)
-    equivalent_scores = jnp.where(solution.entries > 0, solution.gamma * solution.entries - zero_with_derivative, -1)
-    solution = solution._replace(entries=distribute_masses(equivalent_scores, masses, solution.gamma))
-    return SparsePlan(lines=expert_costs, prices=chosen_costs, by_rows=False, **solution._asdict(), **stop_flags())
+    chosen_costs = gather_costs(expert_costs, solution.places)
+    weights = _make_weights_differentiable(solution.entries, chosen_costs, expert_masses, solution.gamma)
+    plan_fields = solution._replace(entries=weights)._asdict()
+    return SparsePlan(lines=expert_costs, prices=chosen_costs, by_rows=False, **plan_fields, **stop_flags())
+
+
+def _make_weights_differentiable(
+    weights: jax.Array, chosen_costs: jax.Array, masses: jax.Array, gamma: jax.Array
+) -> jax.Array:
+    """Return the same routing weights, but as a differentiable function of the costs of the chosen tokens.
+
+    `weights` and `chosen_costs` have a row of k entries for each expert. `distribute_masses` computes such weights
+    from gains: each is max(gain − threshold, 0) / γ, with the threshold at which the row sums to the expert's mass.
+    """
+    # The gains γ · weight reproduce the weights. An unused slot gets a negative gain, and so keeps the weight 0.
+    # A gain falls as its cost rises. `cost_change` has the value 0, but the derivative of the costs.
+    cost_change = chosen_costs - jax.lax.stop_gradient(chosen_costs)
+    gains = jnp.where(weights > 0, gamma * weights - cost_change, -1)
+    return distribute_masses(gains, masses, gamma)

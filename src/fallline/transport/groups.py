@@ -68,17 +68,22 @@ def order_similar_columns(cost: Cost) -> Int[Array, " m"]:
     group of consecutive columns.
     """
     n, m = cost.shape
-    group_of_position = jnp.arange(m) // _get_group_size(m)
-    group_count = math.ceil(m / _get_group_size(m))
 
-    # The scores at the potentials 0 are minus the costs. `features` has a row for each column of the costs.
+    # A group is a run of `group_size` consecutive positions in the permutation.
+    group_size = _get_group_size(m)
+    group_of_position = jnp.arange(m) // group_size
+    group_count = math.ceil(m / group_size)
+
+    # `scores(v, ...)` computes v_j − C_ij, so the costs are minus the scores at v = 0.
     probe_rows = cost.at(jnp.arange(_PROBE_ROWS) * (n - 1) // (_PROBE_ROWS - 1))
-    features = -probe_rows.scores(jnp.zeros(m, cost.scale.dtype), 0, _PROBE_ROWS).T
-    features = features - jnp.mean(features, axis=1, keepdims=True)
+    probe_costs = -probe_rows.scores(jnp.zeros(m, cost.scale.dtype), start=0, size=_PROBE_ROWS)
+    features = probe_costs.T - jnp.mean(probe_costs.T, axis=1, keepdims=True)  # a row for each column of the costs
 
     def sort_each_part(depth: Array, order: Array) -> Array:
         """Split the current order into 2^depth parts of whole groups, and sort each part by its widest feature."""
-        part_of_position = group_of_position * 2**depth // group_count
+        # Group g lies at the fraction g / group_count of the order, and so in the part ⌊part_count · g / group_count⌋.
+        part_count = 2**depth
+        part_of_position = group_of_position * part_count // group_count
         ordered_features = features[order]
         maxima = jax.ops.segment_max(ordered_features, part_of_position, group_count, indices_are_sorted=True)
         minima = jax.ops.segment_min(ordered_features, part_of_position, group_count, indices_are_sorted=True)
@@ -114,34 +119,35 @@ class Refining(NamedTuple):
 def refine_potentials(
     cost: Cost, a: Array, b: Array, eta: Array, start: Refining, tolerance: Array, steps: Array
 ) -> Refining:
-    """Maximize the dual value by L-BFGS, until the marginal error is within `tolerance` or the step `steps` is done.
+    """Maximize the dual value by L-BFGS, until the marginal error is within `tolerance` or the count reaches `steps`.
 
-    The variable is the column potential v, and the gradient is `b` minus the plan's column sums. `state.here` holds the
-    potentials and these sums, `columns`. The initial inverse Hessian of L-BFGS is a preconditioner from groups of
-    columns, which is rebuilt every `STEPS_PER_PRECONDITIONER` steps. `trace` records the error and the value after each
-    step.
+    The variable is the column potential v, and the gradient is `b` minus the plan's column sums. The run continues from
+    the state `start`. The initial inverse Hessian of L-BFGS is a preconditioner from groups of columns, which is
+    rebuilt every `STEPS_PER_PRECONDITIONER` steps.
     """
-    kernel = cost.times(eta)
+    scaled_costs = cost.times(eta)
 
     def is_unfinished(state: Refining) -> Array:
-        return (state.here.marginal_error(b) > tolerance) & (state.steps < steps)
+        iterate = state.here
+        return (iterate.marginal_error(b) > tolerance) & (state.steps < steps)
 
     def run_with_one_preconditioner(state: Refining) -> Refining:
-        preconditioner = _build_preconditioner(kernel, a, b, state.here)
+        preconditioner = _build_preconditioner(scaled_costs, a, b, iterate=state.here)
         last_step = state.steps + STEPS_PER_PRECONDITIONER
 
         def take_step(state: Refining) -> Refining:
             """Search along the L-BFGS direction, and add the changes of v and of the column sums to the memory."""
             current = state.here
-            gradient = b - current.columns
-            direction = state.memory.apply_inverse_hessian(gradient, preconditioner)
-            new = search_ascent_step(kernel, a, b, current, direction)
-            return Refining(
-                here=new,
-                memory=state.memory.add_pair(new.v - current.v, new.columns - current.columns),
-                steps=state.steps + 1,
-                trace=state.trace.at[:, state.steps + 1].set(new.error_and_value(a, b)),
-            )
+            column_sums = current.columns
+            direction = state.memory.apply_inverse_hessian(b - column_sums, preconditioner)
+            new = search_ascent_step(scaled_costs, a, b, current, direction)
+            new_column_sums = new.columns
+            memory = state.memory.add_pair(new.v - current.v, new_column_sums - column_sums)
+
+            # The trace has a column for each step, with the marginal error and the dual value.
+            step = state.steps + 1
+            trace = state.trace.at[:, step].set(new.error_and_value(a, b))
+            return Refining(here=new, memory=memory, steps=step, trace=trace)
 
         return jax.lax.while_loop(lambda state: is_unfinished(state) & (state.steps < last_step), take_step, state)
 
@@ -153,7 +159,7 @@ def _to_float32(tree: PyTree) -> PyTree:
     return jax.tree.map(lambda leaf: leaf.astype(jnp.float32) if leaf.dtype == jnp.float64 else leaf, tree)
 
 
-def _build_preconditioner(kernel: Cost, a: Array, b: Array, iterate: Iterate) -> Callable[[Array], Array]:
+def _build_preconditioner(scaled_costs: Cost, a: Array, b: Array, iterate: Iterate) -> Callable[[Array], Array]:
     """Return a function that multiplies by an approximate inverse of Newton's matrix, for the plan P at `iterate`.
 
     The matrix is H = D − Pᵀ diag(a)⁻¹ P, where the diagonal D has the column sums of P, raised by a fraction of their
@@ -164,19 +170,24 @@ def _build_preconditioner(kernel: Cost, a: Array, b: Array, iterate: Iterate) ->
     So H is inverted exactly between groups, and within a group only its diagonal is used.
     """
     size = _get_group_size(len(iterate.v))
-    diagonal = iterate.columns + _DAMPING * jnp.abs(b - iterate.columns)
+    column_sums = iterate.columns
+    diagonal = column_sums + _DAMPING * jnp.abs(b - column_sums)
     group_diagonal = _sum_groups(diagonal, size)
     root_diagonal = jnp.sqrt(group_diagonal)
-    kernel32, u32, v32, a32, root_diagonal32 = _to_float32((kernel, iterate.u, iterate.v, a, root_diagonal))
+    costs32, u32, v32, a32, root_diagonal32 = _to_float32((scaled_costs, iterate.u, iterate.v, a, root_diagonal))
 
-    def compute_block_gram(scores: Array, is_new: Array, u: Array, a: Array) -> tuple[None, Array]:
-        """Return a block of rows' part of Z Pᵀ diag(a)⁻¹ P Zᵀ, divided on both sides by the root of Z D Zᵀ."""
+    def compute_block_gram(scores: Array, row_mask: Array, u: Array, a: Array) -> tuple[None, Array]:
+        """Return BᵀB for one block of rows of B = diag(a)^(−1/2) P Zᵀ (Z D Zᵀ)^(−1/2).
+
+        `scores` are v_j minus the costs. `row_mask` is 0 for rows that an earlier block has counted, and otherwise 1.
+        """
         grouped_plan = _sum_groups(jnp.exp(scores + u[:, None]), size)
-        scaled = grouped_plan * (is_new / jnp.sqrt(a))[:, None] / root_diagonal32
+        scaled = grouped_plan * (row_mask / jnp.sqrt(a))[:, None] / root_diagonal32
         return None, dot(scaled.T, scaled)
 
-    # One pass over the costs, in float32 for speed, gives the matrix whose Cholesky factor solves with Z H Zᵀ.
-    _, gram = map_score_blocks(kernel32, v32, compute_block_gram, u32, a32)
+    # One pass over the costs, in float32 for speed, sums BᵀB over all blocks. Then Z H Zᵀ = R (I − BᵀB) R for the
+    # diagonal R = (Z D Zᵀ)^(1/2), and a Cholesky factor of I − BᵀB solves with it.
+    _, gram = map_score_blocks(costs32, v32, compute_block_gram, u32, a32)
     solve_between_groups = factor_newton_matrix(gram, root_diagonal)
 
     def precondition(residual: Array) -> Array:

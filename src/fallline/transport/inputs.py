@@ -44,25 +44,29 @@ def make_costs(x: npt.ArrayLike | None, y: npt.ArrayLike | None, cost: CostArgum
 def standardize_costs(cost: Cost, x: npt.ArrayLike | None, standardize: bool) -> tuple[Cost, tuple[str, ...]]:
     """Return the costs, with standardized coordinates if `standardize` is set, and a tuple of warnings.
 
-    Only squared distances between concrete points can be standardized: each coordinate is divided by its scale in both
-    clouds. Without `standardize`, there is a warning if the columns of the points `x` have very different scales.
+    Only squared distances between concrete points can be standardized: each coordinate is divided by its spread in both
+    clouds. `x` is the user's original table of source points, or None. Without `standardize`, there is a warning if its
+    columns have very different scales.
 
     **Raises:** `InputError` if `standardize` is set for other costs, or inside `jit`.
     """
     check_flag("standardize", standardize)
     if not isinstance(cost, SquaredDistances) or is_traced((cost.x, cost.y)):
+        # These are costs that the user supplied, or traced points. Neither can be standardized.
         if standardize:
             raise InputError("standardize", got=True, expected="False with a `cost`, and inside jit")
         return cost, ()
 
     if not standardize:
-        return cost, () if x is None else warn_if_unscaled("x", x)
+        issued_warnings = () if x is None else warn_if_unscaled("x", x)
+        return cost, issued_warnings
 
     # Each cloud is centered on its own, so that the distance between the clouds does not count as spread.
     clouds = (np.asarray(cost.x), np.asarray(cost.y))
     centered = np.concatenate([points - np.median(points, axis=0) for points in clouds])
-    units = jnp.asarray(column_scales(centered).scale, cost.scale.dtype)
-    return dataclasses.replace(cost, units=units), ()
+    spreads = column_scales(centered).scale
+    dtype = cost.scale.dtype
+    return dataclasses.replace(cost, units=jnp.asarray(spreads, dtype)), ()
 
 
 def check_marginals(

@@ -30,7 +30,7 @@ _SQUARED_BANDWIDTHS = (0.1, 1.0, 10.0)  # of the Gaussian kernels of "mmd", for 
 def entropic_gap(
     x: Float[Array, "n d"], mapped_points: Float[Array, "n d"], function: Pair, epsilon: float
 ) -> Float[Array, ""]:
-    """Compute the Monge gap of moving x to `mapped_points`, with ε given as a fraction of the mean cost between all points."""
+    """Compute the Monge gap of moving x to `mapped_points`, with ε relative to the mean cost between all points."""
     map_cost, all_costs = _compute_costs(x, mapped_points, function)
     n, m = all_costs.shape
 
@@ -92,40 +92,53 @@ class MapFitting(Problem):
     def loss(self, network: Perceptron, x: Array, y: Array) -> Float[Array, ""]:
         """Compute the distance of the moved batch T(x) from the batch y, plus the weighted Monge gap of T on x.
 
-        The Monge gap is the mean cost of moving each point to its image, minus the optimal entropic cost W between x
-        and T(x). Its weight is `strength` over a typical cost, `unit`. The distance is the one that `fit` names,
-        between standardized points. Sinkhorn's divergence is W(T(x), y) − W(T(x), T(x))/2, up to a constant.
+        Let W be the optimal cost of entropic transport. The Monge gap is the mean cost of moving each point to its
+        image, minus W(x, T(x)). The distance is measured between standardized points. It is a kernel discrepancy, or
+        Sinkhorn's divergence, which is W(T(x), y) − W(T(x), T(x))/2 up to a constant.
         """
+        distance_name = self.fit
+        cost_function = self.function
         moved = self.frame.apply_map(network, x)
-        targets = self._standardize(y)
-        images = self._standardize(moved)
-        map_cost, gap_costs = _compute_costs(x, moved, self.function)
+        standardized_y = self._standardize(y)
+        standardized_moved = self._standardize(moved)
+        mean_moving_cost, x_to_moved = _compute_costs(x, moved, cost_function)
 
-        # Problem 0 is that of the gap. Sinkhorn's divergence adds problems 1 and 2. They are stacked, so that only one
-        # solver is compiled.
-        problems = [gap_costs]
-        relative_epsilons = [self.epsilon]
-        if self.fit == "sinkhorn":
-            problems += [costs(images, targets), costs(images, images)]
-            relative_epsilons += [_DIVERGENCE_EPSILON, _DIVERGENCE_EPSILON]
+        if distance_name == "sinkhorn":
+            moved_to_y = costs(standardized_moved, standardized_y)
+            moved_to_moved = costs(standardized_moved, standardized_moved)
+            w_x_moved, w_moved_y, w_moved_moved = self._solve_transport(x, x_to_moved, moved_to_y, moved_to_moved)
+            distance = w_moved_y - w_moved_moved / 2
+        else:
+            (w_x_moved,) = self._solve_transport(x, x_to_moved)
+            distance = _compute_discrepancy(standardized_moved, standardized_y, distance_name)
 
-        # The scores at the potentials 0 are minus the costs. Each ε is relative to its problem's mean cost.
-        matrices = jnp.stack([-cost.scores(jnp.zeros(len(x), x.dtype), 0, len(x)) for cost in problems])
+        typical_cost = self.unit
+        return distance + self.strength / typical_cost * (mean_moving_cost - w_x_moved)
+
+    def _solve_transport(self, batch: Array, gap_problem: Cost, *divergence_problems: Cost) -> Array:
+        """Return the optimal entropic cost of each transport problem, in the order of the arguments.
+
+        Each problem is between two clouds with as many points as `batch`. The first is that of the Monge gap.
+        `divergence_problems` are the two problems of Sinkhorn's divergence, or none.
+        """
+        # Stack the cost matrices, so that only one solver is compiled. The scores at the potentials 0 are minus costs.
+        zeros = jnp.zeros(len(batch), batch.dtype)
+        problems = (gap_problem, *divergence_problems)
+        matrices = jnp.stack([-problem.scores(zeros, start=0, size=len(batch)) for problem in problems])
+
+        # Each ε is relative to a mean cost. Both problems of the divergence use the mean of the first, to share one ε.
         mean_costs = jax.lax.stop_gradient(jnp.mean(matrices, axis=(1, 2)))
-        mean_costs = mean_costs.at[2:].set(mean_costs[1:2])  # both terms of the divergence have the same ε
+        if divergence_problems:
+            gap_mean, divergence_mean, _ = mean_costs
+            mean_costs = jnp.stack([gap_mean, divergence_mean, divergence_mean])
+        relative_epsilons = [self.epsilon] + [_DIVERGENCE_EPSILON] * len(divergence_problems)
         epsilons = jnp.stack(relative_epsilons) * _keep_positive(mean_costs)
 
         def solve(matrix: Array, epsilon: Array) -> Array:
-            """Compute W only roughly, since a batch is itself a rough estimate."""
+            """Compute the optimal cost only roughly, since a batch is itself a rough estimate."""
             return _compute_entropic_cost(costs(matrix), epsilon, tolerance=1e-2, steps=200)
 
-        optimal_costs = jax.vmap(solve)(matrices, epsilons)
-        distance = (
-            optimal_costs[1] - optimal_costs[2] / 2
-            if self.fit == "sinkhorn"
-            else _compute_discrepancy(images, targets, self.fit)
-        )
-        return distance + self.strength / self.unit * (map_cost - optimal_costs[0])
+        return jax.vmap(solve)(matrices, epsilons)
 
     def _standardize(self, y: Array | np.ndarray) -> Array:
         """Center and scale points by the mean and standard deviation of the targets."""

@@ -353,18 +353,27 @@ def _make_frame(x: np.ndarray, y: np.ndarray, power: float, form: str, on_sphere
         return Frame(*origins, (1.0, 1.0), power, form, on_sphere)
 
     # Targets that are all the same borrow the deviation of the sources.
-    deviations = (source_deviation, target_deviation if target_deviation > 0 else source_deviation)
+    if not target_deviation > 0:
+        target_deviation = source_deviation
+
+    # If the coordinates have very different scales, the network sees each in its own unit. The transport cost is still
+    # measured in the original coordinates.
     centered = np.concatenate([x - source_mean, y - target_mean])
-    if unscaled(centered):  # the coordinates have very different scales
-        # The network and the fit see each coordinate in its own unit; the cost keeps those that were given.
-        scales = column_scales(centered)
-        typical_scale = np.sqrt(np.mean(scales.scale[~scales.constant] ** 2))
-        relative_scales = np.where(scales.constant, 1, scales.scale / typical_scale)
-        deviations = (
-            (deviations[0] * relative_scales).astype(x.dtype),
-            (deviations[1] * relative_scales).astype(x.dtype),
-        )
+    has_uneven_scales = bool(unscaled(centered))
+    if has_uneven_scales:
+        relative_scales = _compute_relative_scales(centered)
+        source_deviation = (source_deviation * relative_scales).astype(x.dtype)
+        target_deviation = (target_deviation * relative_scales).astype(x.dtype)
+    deviations = (source_deviation, target_deviation)
     return Frame(jnp.asarray(source_mean), jnp.asarray(target_mean), deviations, power, form, on_sphere)
+
+
+def _compute_relative_scales(points: np.ndarray) -> np.ndarray:
+    """Return each coordinate's scale divided by the root mean square of the scales, or 1 for a constant coordinate."""
+    coordinates = column_scales(points)
+    scales, is_constant = coordinates.scale, coordinates.constant
+    typical_scale = np.sqrt(np.mean(scales[~is_constant] ** 2))
+    return np.where(is_constant, 1, scales / typical_scale)
 
 
 def _measure_cost_unit(x: np.ndarray, y: np.ndarray, frame: Frame, function: Pair) -> float:

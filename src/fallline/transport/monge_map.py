@@ -112,22 +112,26 @@ class Frame(eqx.Module):
     def apply_map(self, network: Perceptron, x: Float[Array, "n d"]) -> Float[Array, "n d"]:
         """Apply the map T that the network F defines to the points x.
 
-        F gets the points standardized by the sources' mean, `self.source`, and deviation; `self.target` is the targets'
-        mean. By `form`, T(x) is F(x) ("free"), x + F(x) ("residual"), or x − ∇h*(F(x)) ("structured"), each scaled
-        back. Here ∇h* is the inverse of the gradient of the cost h(z) = ‖z‖^power.
+        F works on standardized points. Apart from shifts and units, T(x) depends on `form`:
+
+            "free":  F(x)        "residual":  x + F(x)        "structured":  x − ∇h*(F(x))
+
+        Here ∇h* is the inverse of the gradient of the cost h(z) = ‖z‖^power.
         """
+        source_mean, target_mean = self.source, self.target
         source_deviation, target_deviation = self.spreads
-        output = jax.vmap(network)((x - self.source) / source_deviation)
+        output = jax.vmap(network)((x - source_mean) / source_deviation)
         length_unit = jnp.maximum(source_deviation, target_deviation)
         if self.form == "structured":
-            # With this term added, the output 0 moves the mean of the sources onto that of the targets.
-            gradient_of_mean_shift = _compute_cost_gradient((self.source - self.target) / length_unit, self.power)
+            # ∇h* undoes ∇h. So for the output 0, T(x) = x − (source_mean − target_mean), which matches the two means.
+            mean_shift = (source_mean - target_mean) / length_unit
+            gradient_of_mean_shift = _compute_cost_gradient(mean_shift, self.power)
             return x - length_unit * _invert_cost_gradient(output + gradient_of_mean_shift, self.power)
 
         if self.form == "free":
-            y = self.target + target_deviation * output
+            y = target_mean + target_deviation * output
         else:
-            y = self.target + (x - self.source + length_unit * output)
+            y = target_mean + (x - source_mean + length_unit * output)
         return y / _smooth_norm(y) if self.on_sphere else y
 
 

@@ -64,7 +64,7 @@ class Iterate(NamedTuple):
 
 
 def newton_step(kernel: Cost, a: Array, b: Array, current: Iterate, sparsity_rule: Kept) -> Iterate:
-    """Take a Newton step from the iterate `current`. If it is slow and `sparsity_rule.growing`, the next keeps twice the entries."""
+    """Take a Newton step. If it is slow and `sparsity_rule.growing` is set, the next step keeps twice the entries."""
     error = current.marginal_error(b)
     gradient = b - current.columns
     cg_tolerance = jnp.minimum(0.1, jnp.sqrt(error))  # the usual forcing term for superlinear convergence
@@ -78,66 +78,71 @@ def newton_step(kernel: Cost, a: Array, b: Array, current: Iterate, sparsity_rul
 def search_ascent_step(kernel: Cost, a: Array, b: Array, current: Iterate, change: Float[Array, " m"]) -> Iterate:
     """Search along a `change` of v for the longest step of 1, ¼, 1/16, … that raises the dual value enough.
 
-    The plan is P_ij = exp(u_i + v_j − C_ij), for the costs in `kernel`. `current` has the potentials u and v and the
-    column sums, `columns`; the gradient in v is `b` minus these sums. If no length passes Armijo's test, one of
-    Sinkhorn's updates is taken instead. In the returned iterate, u is set so that the rows sum to `a`.
+    The plan is P_ij = exp(u_i + v_j − C_ij), where the first argument has the costs C. The gradient in v is `b` minus
+    the plan's column sums. If no length passes Armijo's test, one of Sinkhorn's updates is taken instead. In the
+    returned iterate, u is set so that the rows sum to `a`.
     """
+    column_sums = current.columns
     direction = change - jnp.mean(change)  # a shift of all of v changes no plan
 
-    # Limit the step. Parts of the plan that hardly touch ask for steps that are orders of magnitude too long.
+    # Limit the step. If the plan nearly splits into independent blocks, `change` can be orders of magnitude too long.
     direction = direction * jnp.minimum(1, _MAX_STEP / jnp.max(jnp.abs(direction)))
     value = current.dual_value(a, b)
-    slope = jnp.vdot(b - current.columns, direction)
+    slope = jnp.vdot(b - column_sums, direction)
     limits = jnp.finfo(a.dtype)
 
     # `rounding` estimates the rounding error of the dual value.
     rounding = 10 * limits.eps * (jnp.vdot(a, jnp.abs(current.u)) + jnp.vdot(b, jnp.abs(current.v)))
 
     def try_next_length(search: tuple[Iterate, Array, Array]) -> tuple[Iterate, Array, Array]:
-        """Try the next length, and return the new iterate, the number of this trial, and whether it is accepted."""
-        _, last_trial, _ = search
-        trial = last_trial + 1
+        """Try the next length, and return the new iterate, the number of trials so far, and whether it is accepted."""
+        _, trial, _ = search
         length = jnp.asarray(0.25**trial, a.dtype)
 
-        # The last trial, which ends the search in any case, is Sinkhorn's update of v.
-        v = current.v + jnp.where(trial < _MAX_TRIALS, length * direction, jnp.log(b / current.columns))
-        u, columns = kernel.balanced(v, a, current.u)
-        candidate = current._replace(u=u, v=v, columns=jnp.maximum(columns, limits.tiny))
+        # After `_MAX_TRIALS` rejected lengths, take Sinkhorn's update of v, which ends the search in any case.
+        v = current.v + jnp.where(trial < _MAX_TRIALS, length * direction, jnp.log(b / column_sums))
+
+        # Find the u for which the rows sum to `a`, and the column sums of that plan.
+        u, new_column_sums = kernel.balanced(v, a, current.u)
+        candidate = current._replace(u=u, v=v, columns=jnp.maximum(new_column_sums, limits.tiny))
 
         # Where rounding hides the gain, the slopes at both ends of the step still tell it, by the trapezoid rule.
         gain = candidate.dual_value(a, b) - value
-        new_slope = jnp.vdot(b - columns, direction)
+        new_slope = jnp.vdot(b - new_column_sums, direction)
         gain = jnp.where(jnp.abs(gain) <= rounding, length * (slope + new_slope) / 2, gain)
 
-        is_accepted = (gain >= _ARMIJO_FRACTION * length * slope) & jnp.all(columns > limits.tiny)
-        return candidate, trial, is_accepted
+        is_accepted = (gain >= _ARMIJO_FRACTION * length * slope) & jnp.all(new_column_sums > limits.tiny)
+        return candidate, trial + 1, is_accepted
 
     def is_unfinished(search: tuple[Iterate, Array, Array]) -> Array:
-        _, trial, is_accepted = search
-        return ~is_accepted & (trial < _MAX_TRIALS)
+        _, trial_count, is_accepted = search
+        return ~is_accepted & (trial_count <= _MAX_TRIALS)
 
-    result, _, _ = jax.lax.while_loop(is_unfinished, try_next_length, (current, jnp.int32(-1), jnp.bool_(False)))
+    result, _, _ = jax.lax.while_loop(is_unfinished, try_next_length, (current, jnp.int32(0), jnp.bool_(False)))
     return result
 
 
 def _solve_newton_system(
-    kernel: Cost, a: Array, iterate: Iterate, gradient: Array, sparsity_rule: Kept, tolerance: Array
+    scaled_costs: Cost, a: Array, iterate: Iterate, gradient: Array, sparsity_rule: Kept, tolerance: Array
 ) -> tuple[Float[Array, " m"], Int[Array, ""]]:
-    """Solve for Newton's change of v by conjugate gradients. Return it and the number of their steps.
+    """Solve for Newton's change of v by conjugate gradients. Return the change and the number of their steps.
 
-    The system is (diag(Pᵀ1) − Pᵀ diag(a)⁻¹ P) change = `gradient`, for the plan P at `iterate`, whose column sums Pᵀ1
-    are `iterate.columns`. The products with P use only its large entries: `sparsity_rule` has the threshold or density
-    that selects them, which the factor `iterate.more` relaxes.
+    For the plan P at `iterate`, the system is
+
+        (diag(Pᵀ1) − Pᵀ diag(a)⁻¹ P) change = gradient.
+
+    The products with P use only its large entries, which `sparsity_rule` selects by a threshold or a density.
     """
-    n, m = kernel.shape
-    if kernel.fits:
+    n, m = scaled_costs.shape
+    column_sums = iterate.columns
+    density_growth = iterate.more  # the factor by which slow steps have raised the number of kept entries
+    if scaled_costs.fits:
         # The whole plan can be stored, and a Cholesky factor of the system in float32 is the preconditioner.
-        entries = _sparsify(
-            jnp.exp(kernel.scores(iterate.v, 0, n) + iterate.u[:, None]), a, n * m, iterate.more, sparsity_rule
-        )
-        root_columns = jnp.sqrt(iterate.columns)
-        normalized_entries = (entries / jnp.sqrt(a)[:, None] / root_columns).astype(jnp.float32)
-        preconditioner = factor_newton_matrix(dot(normalized_entries.T, normalized_entries), root_columns)
+        plan = jnp.exp(scaled_costs.scores(iterate.v, start=0, size=n) + iterate.u[:, None])
+        entries = _sparsify(plan, a, plan_size=n * m, growth=density_growth, sparsity_rule=sparsity_rule)
+        root_column_sums = jnp.sqrt(column_sums)
+        normalized_entries = (entries / jnp.sqrt(a)[:, None] / root_column_sums).astype(jnp.float32)
+        preconditioner = factor_newton_matrix(dot(normalized_entries.T, normalized_entries), root_column_sums)
 
         def times_plan(w: Array) -> Array:
             return entries @ w
@@ -146,8 +151,9 @@ def _solve_newton_system(
             return w @ entries
 
     else:  # only the largest entries of each row are stored
-        scores, indices = kernel.largest(iterate.v, min(_MAX_ENTRIES_PER_ROW, m))
-        entries = _sparsify(jnp.exp(scores + iterate.u[:, None]), a, n * m, iterate.more, sparsity_rule)
+        scores, indices = scaled_costs.largest(iterate.v, min(_MAX_ENTRIES_PER_ROW, m))
+        largest_entries = jnp.exp(scores + iterate.u[:, None])
+        entries = _sparsify(largest_entries, a, plan_size=n * m, growth=density_growth, sparsity_rule=sparsity_rule)
         preconditioner = None
 
         def times_plan(w: Array) -> Array:
@@ -161,7 +167,7 @@ def _solve_newton_system(
         times_plan,
         times_transpose,
         a,
-        iterate.columns,
+        column_sums,
         row_gradient,
         gradient,
         tolerance,
@@ -169,9 +175,9 @@ def _solve_newton_system(
         preconditioner,
     )
 
-    # Where parts of the plan do not touch, rounding can hide the curvature along the first direction of conjugate
-    # gradients, which then take no step. That direction still raises the dual value.
-    first_direction = gradient / iterate.columns if preconditioner is None else preconditioner(gradient)
+    # If the plan splits into independent blocks, the system is nearly singular, and conjugate gradients may take no
+    # step. Their first search direction is then returned, since it still raises the dual value.
+    first_direction = gradient / column_sums if preconditioner is None else preconditioner(gradient)
     return jnp.where(jnp.any(direction != 0), direction, first_direction), cg_steps
 
 

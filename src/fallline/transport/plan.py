@@ -152,31 +152,30 @@ class Plan(eqx.Module, Result):
         return self.kernel.product(self.u, self.v, check_per_target("w", w, self.shape[1], self.v.dtype))
 
     def move(self, x: ArrayLike | None = None, *, targets: ArrayLike | None = None) -> Float[Array, "n d"]:
-        """Compute where each source goes: the mean of the targets, weighted by its row of the plan.
+        """Compute where each source goes: the mean of the target points, weighted by the source's row of the plan.
 
         **Arguments:**
-        - `x`, of shape (p, d): other points to move, for a plan between points. Their weights follow from `v`.
-        - `targets`, of shape (m, ...): what is averaged, such as colors or labels; by default the targets' points.
+        - `x`, of shape (p, d): new source points to move instead. Each gets a row of weights ∝ exp(v_j − η · cost).
+          This needs a plan between points.
+        - `targets`, of shape (m, ...): values to average instead of the target points, such as their colors or labels.
         """
-        # `kernel` is the costs times η. Only costs between points, `Distances`, can take other sources or supply
-        # targets.
-        kernel = self.kernel
-        if isinstance(kernel, Distances):
+        # Only costs between points, `Distances`, can take other sources or supply the target points.
+        scaled_costs = self.kernel  # the costs times η
+        if isinstance(scaled_costs, Distances):
             if x is not None:
-                kernel = kernel.with_sources(x)
-            if targets is None:
-                targets = kernel.y
-        elif x is not None or targets is None:
+                scaled_costs = scaled_costs.with_sources(x)
+            given_values = scaled_costs.y if targets is None else targets
+        else:
             expected = "`targets` alone, of shape (m, ...), for a plan of a matrix of costs"
-            raise (
-                InputError("targets", got=None, expected=expected)
-                if x is None
-                else InputError("x", got=trees.describe_array(x), expected=expected)
-            )
+            if x is not None:
+                raise InputError("x", got=trees.describe_array(x), expected=expected)
+            if targets is None:
+                raise InputError("targets", got=None, expected=expected)
+            given_values = targets
 
-        values = check_per_target("targets", targets, self.shape[1], self.v.dtype)
-        normalizing_u = -kernel.log_sums(self.v)  # with it, each row of the plan sums to 1
-        return kernel.product(normalizing_u, self.v, values)
+        values = check_per_target("targets", given_values, self.shape[1], self.v.dtype)
+        normalizing_u = -scaled_costs.log_sums(self.v)  # with it, each row of the plan sums to 1
+        return scaled_costs.product(normalizing_u, self.v, values)
 
     def largest(self, k: int) -> csr_array:
         """Return the k largest entries as a SciPy sparse array of shape (n, m); the other entries are 0."""

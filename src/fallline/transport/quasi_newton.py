@@ -84,32 +84,17 @@ def continue_lbfgs(
 
     It ends when the gradient's 1-norm is at most `tolerance`, when it is stuck (a line search has failed, or the value
     has stalled), or after `steps` steps in all. The initial step, which only evaluates the start, does not count.
-    `rounding` is the rise of the value that a line search still tolerates.
     """
-    rounding = 4 * float(jnp.finfo(start.x.dtype).eps)
 
-    # One loop takes trials and steps. With an inner loop, each step of a `vmap` would wait for its longest search.
+    # Each iteration of the single loop below is one trial of a line search. With a nested loop for the search, all runs
+    # of a `vmap` would wait for the longest search in each step.
     def try_one_length(state: tuple[Run, Search]) -> tuple[Run, Search]:
         """Try one step length. If it is accepted, move there and begin the next line search; else go on searching."""
         run, search = state
 
-        def evaluate(length: Scalar) -> tuple[tuple[Array, ...], Array, Array]:
-            """Return (point, value, gradient, slope) after the step, the value again, and the slope before the step.
-
-            Both slopes are derivatives along the whole step.
-            """
-            step = run.direction * length
-            value, gradient = fn(run.x + step)
-            return (run.x + step, value, gradient, jnp.vdot(gradient, step)), value, jnp.vdot(run.gradient, step)
-
-        def split_off_slope(trial: tuple[Array, ...]) -> tuple[tuple[Array, ...], Array]:
-            """Separate (point, value, gradient), which the search keeps as `search.point`, from the slope."""
-            return trial[:3], trial[3]
-
-        search = try_step_length(
-            search, run.value, evaluate, split_off_slope, max_trials=_MAX_TRIALS, value_rounding_error=rounding
-        )
-        moved_run = _accept_step(run, *search.point)
+        search = _try_next_length(fn, run, search)
+        x, value, gradient = search.point
+        moved_run = _accept_step(run, x, value, gradient)
         if_accepted = (moved_run, _begin_line_search(moved_run))
         if_rejected = (run._replace(is_stuck=search.trials >= _MAX_TRIALS), search)
         return jax.tree.map(lambda a, b: jnp.where(search.is_found, a, b), if_accepted, if_rejected)
@@ -123,6 +108,32 @@ def continue_lbfgs(
     return run
 
 
+def _try_next_length(fn: Callable[[Array], tuple[Array, Array]], run: Run, search: Search) -> Search:
+    """Evaluate `fn` at the next step length of the Wolfe line search along `run.direction`, and update the search.
+
+    The search stores its best point as a triple (x, value, gradient). Slopes are inner products of a gradient and the
+    step.
+    """
+
+    def evaluate(length: Scalar) -> tuple[tuple[Array, ...], Array, Array]:
+        """Return a record of the trial, its value, and the slope at the start, for the test of sufficient decrease."""
+        step = run.direction * length
+        x = run.x + step
+        value, gradient = fn(x)
+        trial = (x, value, gradient, jnp.vdot(gradient, step))
+        return trial, value, jnp.vdot(run.gradient, step)
+
+    def read_trial(trial: tuple[Array, ...]) -> tuple[tuple[Array, ...], Array]:
+        """Return the point to store, and the slope at that point, for the test of the curvature."""
+        x, value, gradient, end_slope = trial
+        return (x, value, gradient), end_slope
+
+    rounding_error = 4 * float(jnp.finfo(run.x.dtype).eps)  # a rise of the value that is still tolerated
+    return try_step_length(
+        search, run.value, evaluate, read_trial, max_trials=_MAX_TRIALS, value_rounding_error=rounding_error
+    )
+
+
 def _begin_line_search(run: Run) -> Search:
     return init_wolfe_search((run.x, run.value, run.gradient), run.value)
 
@@ -130,13 +141,14 @@ def _begin_line_search(run: Run) -> Search:
 def _accept_step(run: Run, x: Array, value: Array, gradient: Array) -> Run:
     """Move to the point that the line search accepted, update the L-BFGS memory, and compute the next direction.
 
-    At the end of each window of steps, the value is compared with `mark`, the value at the end of the window before.
-    The run is stuck at a kink if the value has hardly fallen although the gradient is still large.
+    Progress is checked after each window of `_STALL_WINDOW` steps. The run is stuck at a kink if the value has hardly
+    fallen during the window, although the gradient is still large.
     """
     memory = run.memory.add_pair(x - run.x, gradient - run.gradient)
 
+    value_at_window_start = run.mark
     ends_window = run.steps % _STALL_WINDOW == 0
-    has_hardly_fallen = run.mark - value < _MIN_DECREASE
+    has_hardly_fallen = value_at_window_start - value < _MIN_DECREASE
     is_steep = jnp.sum(jnp.abs(gradient)) > _MIN_KINK_GRADIENT
 
     return Run(
@@ -146,7 +158,7 @@ def _accept_step(run: Run, x: Array, value: Array, gradient: Array) -> Run:
         memory=memory,
         direction=-memory.apply_inverse_hessian(gradient),
         steps=run.steps + 1,
-        mark=jnp.where(ends_window, value, run.mark),
+        mark=jnp.where(ends_window, value, value_at_window_start),
         is_stuck=ends_window & has_hardly_fallen & is_steep,
     )
 

@@ -50,8 +50,8 @@ def sinkhorn(
     """Find the plan P that minimizes ⟨P, C⟩ + (1/η) Σ P_ij log P_ij, with row sums a and column sums b.
 
     **Arguments:**
-    - `costs`: `transport.costs(x, y)`.
-    - `a`, `b`: the marginals, of shapes (n,) and (m,), with equal totals; by default all equal.
+    - `costs`: the costs C, as returned by `transport.costs(x, y)`.
+    - `a`, `b`: the marginals, of shapes (n,) and (m,), with equal totals. By default they are uniform.
     - `eta`: η > 0, in units of one over the costs.
     - `x0`: a plan for similar data, such as that of the last batch, which saves most of the steps.
     - `tolerance`: the run ends when the `marginal_error` is at most this.
@@ -73,29 +73,27 @@ def sinkhorn(
     check_positive("tolerance", tolerance)
     check_count("steps", steps, 1)
 
-    # `to_real_like` and `to_step_count` convert numbers to arrays of fixed types. The solver works with `kernel`, the
-    # costs times η.
     a, b = check_marginals(costs, a, b)
     eta = to_real_like(eta, a)
-    kernel = costs.times(eta)
+    scaled_costs = costs.times(eta)
     initial_potentials = (jnp.zeros_like(a), jnp.zeros_like(b)) if x0 is None else (x0.u, x0.v)
     max_error = to_real_like(tolerance, a)
 
     # Inside `jit`, `vmap` or a derivative, all updates are one compiled loop, which is not differentiated.
     if is_inside_jax_transform():
         state = _run_updates(
-            *jax.lax.stop_gradient((kernel, a, b, initial_potentials, max_error, to_step_count(steps)))
+            *jax.lax.stop_gradient((scaled_costs, a, b, initial_potentials, max_error, to_step_count(steps)))
         )
     else:
-        state = _run_in_host_loop(kernel, a, b, initial_potentials, max_error, int(steps))
+        state = _run_in_host_loop(scaled_costs, a, b, initial_potentials, max_error, int(steps))
 
-    # `attach_implicit_derivatives` leaves the potentials as they are, and attaches their derivatives by the implicit
-    # function theorem.
-    u, v = attach_implicit_derivatives(kernel, a, b, state.u, state.v)
-    return Plan(kernel, u, v, a, b, eta, tolerance=max_error, steps=state.steps, **stop_flags())
+    # Keep the values of the potentials, but give them their derivatives by the implicit function theorem.
+    u, v = attach_implicit_derivatives(scaled_costs, a, b, state.u, state.v)
+    early_stop_flags = stop_flags()  # whether the user interrupted the run, or its time ran out
+    return Plan(scaled_costs, u, v, a, b, eta, tolerance=max_error, steps=state.steps, **early_stop_flags)
 
 
-class _Scaled(NamedTuple):
+class _SinkhornState(NamedTuple):
     """The potentials, the number of updates, and the marginal error."""
 
     u: Array
@@ -105,28 +103,33 @@ class _Scaled(NamedTuple):
 
 
 def _run_in_host_loop(
-    kernel: Cost, a: Array, b: Array, start: tuple[Array, Array], tolerance: Array, steps: int
-) -> _Scaled:
+    scaled_costs: Cost, a: Array, b: Array, start: tuple[Array, Array], tolerance: Array, steps: int
+) -> _SinkhornState:
     """Run Sinkhorn's updates in compiled chunks, between which progress, checkpoints and Ctrl-C are handled.
 
-    `kernel` is the costs times η, and `start` the initial potentials (u, v). The result has the final potentials, the
-    number of updates, and the marginal error.
+    `scaled_costs` are the costs times η, and `start` has the initial potentials (u, v). The result has the final
+    potentials, the number of updates, and the marginal error.
     """
-    # Costs that fit in memory are updated in batches that share a matrix of exponentials. A chunk has whole batches.
-    if kernel.fits:
-        matrices_per_chunk = max(_CHUNK_ENTRIES // _UPDATES_PER_MATRIX // math.prod(kernel.shape), 1)
-        updates_per_chunk = _UPDATES_PER_MATRIX * matrices_per_chunk
+    # If the plan fits in memory, a batch of updates shares one computed plan. A chunk then has whole batches.
+    fits_in_memory = scaled_costs.fits
+    if fits_in_memory:
+        entries_per_batch = _UPDATES_PER_MATRIX * math.prod(scaled_costs.shape)
+        batches_per_chunk = max(_CHUNK_ENTRIES // entries_per_batch, 1)
+        updates_per_chunk = _UPDATES_PER_MATRIX * batches_per_chunk
     else:
         updates_per_chunk = _UNSTORED_CHUNK_UPDATES
 
-    def advance(state: _Scaled, until: int) -> _Scaled:
+    def advance(state: _SinkhornState, until: int) -> _SinkhornState:
         """Continue up to the update number `until`, or to convergence, and add the new updates to the count."""
-        new_state = _run_updates(kernel, a, b, (state.u, state.v), tolerance, to_step_count(until - int(state.steps)))
+        new_state = _run_updates(
+            scaled_costs, a, b, (state.u, state.v), tolerance, to_step_count(until - int(state.steps))
+        )
         return new_state._replace(steps=to_step_count(int(state.steps) + int(new_state.steps)))
 
+    unknown_error = to_real_like(math.nan, template=a)
     return run_host_loop(
         "sinkhorn",
-        _Scaled(*start, steps=to_step_count(0), error=to_real_like(math.nan, a)),
+        _SinkhornState(*start, steps=to_step_count(0), error=unknown_error),
         advance,
         steps,
         chunk=updates_per_chunk,
@@ -138,28 +141,32 @@ def _run_in_host_loop(
 
 @jit_adaptive_effort
 def _run_updates(
-    kernel: Cost, a: Array, b: Array, start: tuple[Array, Array], tolerance: Array, steps: Array
-) -> _Scaled:
+    scaled_costs: Cost, a: Array, b: Array, start: tuple[Array, Array], tolerance: Array, steps: Array
+) -> _SinkhornState:
     """Run Sinkhorn's updates of v and u, until the column sums are within the relative `tolerance` of `b`.
 
-    The plan is P_ij = exp(u_i + v_j − ηC_ij), and `kernel` is the costs times η. Of the potentials (u, v) in `start`,
-    only u is used. `kernel.balanced` sets u so that the row sums are exactly `a`, and returns the column sums too. The
-    run also ends once it has counted `steps` updates.
+    The plan is P_ij = exp(u_i + v_j − ηC_ij), and `scaled_costs` is ηC. The run begins by computing v from the u in
+    `start` = (u, v), so the given v is ignored. It also ends once it has counted `steps` updates.
     """
-    kernel = kernel.stored()
+    scaled_costs = scaled_costs.stored()  # as an explicit matrix, if that fits in memory
+    fits_in_memory = scaled_costs.fits
     max_error = tolerance * jnp.sum(b)
+
+    def match_row_sums(v: Array, previous_u: Array) -> tuple[Array, Array]:
+        """Return the u for which the rows sum to `a`, and the column sums of that plan."""
+        return scaled_costs.balanced(v, a, previous_u)
 
     def update(state: tuple[Array, Array, Array, Array]) -> tuple[Array, Array, Array, Array]:
         u, v, column_sums, step = state
 
-        # Costs that fit in memory allow a batch of cheap updates by matrix products. Others take one update a pass.
-        if kernel.fits:
-            v = _update_by_products(kernel, a, b, u, v, max_error)
+        # A plan that fits in memory allows a batch of cheap updates. Otherwise each update recomputes all costs.
+        if fits_in_memory:
+            v = _update_by_products(scaled_costs, a, b, u, v, max_error)
             step = step + _UPDATES_PER_MATRIX
         else:
             v = v + jnp.log(b / _keep_positive(column_sums))
             step = step + 1
-        u, column_sums = kernel.balanced(v, a, u)
+        u, column_sums = match_row_sums(v, u)
         return u, v, column_sums, step
 
     def is_unfinished(state: tuple[Array, Array, Array, Array]) -> Array:
@@ -168,31 +175,35 @@ def _run_updates(
 
     # The first update of v uses log-sum-exp, which is safe however far the start is from the solution.
     u, _ = start
-    v = jnp.log(b) - kernel.T.log_sums(u)
-    u, column_sums = kernel.balanced(v, a, u)
+    v = jnp.log(b) - scaled_costs.T.log_sums(u)  # log b_j − log Σ_i exp(u_i − ηC_ij)
+    u, column_sums = match_row_sums(v, u)
     u, v, column_sums, step = jax.lax.while_loop(is_unfinished, update, (u, v, column_sums, jnp.int32(0)))
-    return _Scaled(u, v, step, error=jnp.sum(jnp.abs(column_sums - b)) / jnp.sum(b))
+    return _SinkhornState(u, v, step, error=jnp.sum(jnp.abs(column_sums - b)) / jnp.sum(b))
 
 
-def _update_by_products(kernel: Cost, a: Array, b: Array, u: Array, v: Array, max_error: Array) -> Array:
+def _update_by_products(scaled_costs: Cost, a: Array, b: Array, u: Array, v: Array, max_error: Array) -> Array:
     """Return v after a batch of Sinkhorn's updates that need no new exponentials.
 
-    The plan exp(u_i + v_j − C_ij) is computed once. Each update then finds factors for its columns and rows, to match
-    `b` and `a`, by two matrix–vector products. The batch ends early if the 1-norm of the column sums' error is at most
-    `max_error`.
+    The plan P_ij = exp(u_i + v_j − scaled_costs_ij) is computed once. The updates then seek row factors r and column
+    factors c for which diag(r) P diag(c) has the row sums `a` and the column sums `b`:
+
+        c ← b / (Pᵀ r),      r ← a / (P c).
+
+    The batch ends early if the 1-norm of the column sums' error is at most `max_error`.
     """
-    plan = jnp.exp(kernel.scores(v, 0, len(a)) + u[:, None])
+    plan = jnp.exp(scaled_costs.scores(v, start=0, size=len(a)) + u[:, None])
 
     def rescale(state: tuple[Array, Array, Array]) -> tuple[Array, Array, Array]:
-        """Update both sides. `unscaled_sums` are the column sums with the row factors but not the column factors."""
-        _, unscaled_sums, step = state
-        column_factors = b / _keep_positive(unscaled_sums)
+        """Update c and then r. The state is (c, Pᵀ r, number of updates)."""
+        _, p_transposed_r, step = state
+        column_factors = b / _keep_positive(p_transposed_r)
         row_factors = a / (plan @ column_factors)
         return column_factors, row_factors @ plan, step + 1
 
     def is_unfinished(state: tuple[Array, Array, Array]) -> Array:
-        column_factors, unscaled_sums, step = state
-        return (step < _UPDATES_PER_MATRIX) & (jnp.sum(jnp.abs(column_factors * unscaled_sums - b)) > max_error)
+        column_factors, p_transposed_r, step = state
+        column_sums = column_factors * p_transposed_r
+        return (step < _UPDATES_PER_MATRIX) & (jnp.sum(jnp.abs(column_sums - b)) > max_error)
 
     initial_state = (jnp.ones_like(b), jnp.sum(plan, axis=0), jnp.int32(0))
     column_factors, _, _ = jax.lax.while_loop(is_unfinished, rescale, initial_state)

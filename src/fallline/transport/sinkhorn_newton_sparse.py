@@ -292,30 +292,41 @@ def _check_sparsity(density: float | None, threshold: float | None, growing: boo
 def _solve_despite_extremes(
     solve: Callable[..., NewtonPlan], costs: Cost, full_range: float, typical_range: float
 ) -> NewtonPlan:
-    """Compute a plan at the default η for the `typical_range` range of costs, of which a few are far larger.
+    """Compute a plan for costs of which a few are extreme, so that `full_range` is far above `typical_range`.
 
-    `solve(cost_unit, eta, min_tolerance)` computes the plan for the costs divided by `cost_unit`, raising η in levels
-    up to `eta`. The first attempt measures the costs in their usual range, which works if the plan can avoid the
-    extreme ones. The second measures them in their `full_range`, with a larger η. If neither meets its marginals, the
-    last resort is the default η for the full range, whose plan is blurred.
+    `solve(cost_unit, eta, min_tolerance)` computes the plan for the costs divided by `cost_unit`, with a tolerance of
+    at least `min_tolerance`. A larger η / cost_unit gives a sharper plan, but is harder to solve. Up to three attempts
+    are made, and the first plan that meets its marginals is returned.
     """
-    # Rounding errors in the plan's entries grow as η times the costs that it uses, which limits η. No plan can avoid
-    # costs as large as the largest minimum of a row or column.
+    # Rounding errors in the plan's entries grow as η times the costs that the plan uses, which limits η.
     eps = float(jnp.finfo(costs.scale.dtype).eps)
     max_eta = min(_MAX_ROUNDING_WITH_EXTREMES / eps, _MAX_ETA_WITH_EXTREMES)
-    unavoidable_cost = float(compute_unavoidable_cost(costs))
-    usual_eta = min(_DEFAULT_ETA, max_eta * typical_range / unavoidable_cost) if unavoidable_cost else _DEFAULT_ETA
-    attempts = [
-        (typical_range, usual_eta, usual_eta * unavoidable_cost / typical_range * eps),
-        (full_range, min(_DEFAULT_ETA * full_range / typical_range, max_eta), 0.0),
-    ]
 
-    for cost_unit, eta, min_tolerance in attempts:
-        is_sharper_than_last_resort = eta / cost_unit > _DEFAULT_ETA / full_range
-        if is_sharper_than_last_resort:
-            plan = solve(cost_unit, eta, min_tolerance)
-            if plan.has_its_sums or plan.interrupted:
-                return plan
+    def attempt(cost_unit: float, eta: float, min_tolerance: float) -> NewtonPlan | None:
+        """Return the plan, or None if it misses its marginals or would be no sharper than the last attempt's."""
+        is_sharper = eta / cost_unit > _DEFAULT_ETA / full_range
+        if not is_sharper:
+            return None
+        plan = solve(cost_unit, eta, min_tolerance)
+        meets_marginals = plan.has_its_sums
+        return plan if meets_marginals or plan.interrupted else None
+
+    # First measure the costs in their typical range, which works if the plan can avoid the extreme ones. Every plan
+    # must use some cost as large as `unavoidable_cost`, so that cost limits η and sets the rounding error.
+    unavoidable_cost = float(compute_unavoidable_cost(costs))
+    typical_eta = min(_DEFAULT_ETA, max_eta * typical_range / unavoidable_cost) if unavoidable_cost else _DEFAULT_ETA
+    rounding_error = typical_eta * unavoidable_cost / typical_range * eps
+    plan = attempt(typical_range, typical_eta, min_tolerance=rounding_error)
+    if plan is not None:
+        return plan
+
+    # Then measure the costs in their full range, and raise η to keep the same sharpness, as far as rounding allows.
+    equally_sharp_eta = _DEFAULT_ETA * full_range / typical_range
+    plan = attempt(full_range, min(equally_sharp_eta, max_eta), min_tolerance=0.0)
+    if plan is not None:
+        return plan
+
+    # The last attempt uses the default η for the full range, and the default tolerance. Its plan is blurred.
     return solve(full_range, _DEFAULT_ETA)
 
 
@@ -360,10 +371,11 @@ def _trim_records(result: _Result) -> _Result:
 
 
 def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
-    """Run Newton's method at growing levels of η, or at the final η alone after `warm_up` of Sinkhorn's updates.
+    """Run Newton's method at a growing sequence of values of η, up to `problem.eta`.
 
-    In a `Run`, `level` is the current η and `here` holds the potentials. Inside a JAX transformation the run is one
-    compiled loop. Otherwise it proceeds in chunks, between which progress, checkpoints and Ctrl-C are handled.
+    If `warm_up` is given, only the final η is used, and the run begins with that many of Sinkhorn's updates. Inside a
+    JAX transformation the run is one compiled loop. Otherwise it proceeds in chunks, between which progress,
+    checkpoints and Ctrl-C are handled.
     """
     run = _start_run(problem.a, problem.b, problem.eta, warm_up)
     if is_inside_jax_transform():
@@ -376,29 +388,49 @@ def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
         run, new_iterations = _advance_run(problem, warm_up, run, to_step_count(until - iterations))
         return run, iterations + int(new_iterations)
 
+    def compute_metrics(state: tuple[Run, int]) -> dict[str, float]:
+        run, _ = state
+        return {"marginal_error": _get_last_error(run), "eta": float(run.level)}
+
+    def get_potentials(state: tuple[Run, int]) -> tuple[Array, Array]:
+        run, _ = state
+        return run.here.u, run.here.v
+
     chunk = max(_CHUNK_ENTRIES // math.prod(problem.cost.shape), 1)
     run, _ = run_host_loop(
         "sinkhorn_newton_sparse",
         (run, 0),
         advance,
-        None,
+        steps=None,  # the run ends by its own limits
         chunk=chunk,
-        count=lambda state: state[1],
-        compute_metrics=lambda state: {"marginal_error": _get_last_error(state[0]), "eta": float(state[0].level)},
-        get_point=lambda state: (state[0].here.u, state[0].here.v),
-        identity={"newton_steps": problem.max_steps},
+        count=lambda state: state[1],  # the number of iterations
+        compute_metrics=compute_metrics,
+        get_point=get_potentials,
+        identity={"newton_steps": problem.max_steps},  # a checkpoint is resumed only with the same step limit
     ).state
 
-    # A run that was stopped early jumps to the final η, so that its marginal error says how good the plan is. It is
-    # made to look finished with the level η/2, with u scaled to match, so that the next level is the final one. There
-    # it takes Sinkhorn's updates, but no Newton step.
-    if run.level < problem.eta:
-        rescaled = run.here._replace(u=run.here.u * (problem.eta / 2 / run.level))
-        finished_level = run._replace(level=problem.eta / 2, here=rescaled, steps=to_step_count(_MAX_LEVEL_STEPS))
-        run, _ = _advance_run(
-            problem._replace(max_steps=to_step_count(0)), warm_up, finished_level, to_step_count(chunk)
-        )
+    # A run that was stopped early jumps to the final η, so that its marginal error says how good the plan is.
+    reached_eta = run.level
+    if reached_eta < problem.eta:
+        run = _jump_to_final_eta(problem, warm_up, run, max_iterations=chunk)
     return _collect_result(run)
+
+
+def _jump_to_final_eta(problem: _Problem, warm_up: Array | None, run: Run, max_iterations: int) -> Run:
+    """Move an unfinished run to the final η, where it takes Sinkhorn's updates but no Newton step.
+
+    `_advance_run` raises η once the steps at the current η are used up, and from half the final η it goes straight to
+    the final η. So the run is put into that state first.
+    """
+    reached_eta = run.level
+    half_final_eta = problem.eta / 2
+    iterate = run.here
+    rescaled_iterate = iterate._replace(u=iterate.u * (half_final_eta / reached_eta))  # u is proportional to η
+    exhausted_run = run._replace(level=half_final_eta, here=rescaled_iterate, steps=to_step_count(_MAX_LEVEL_STEPS))
+
+    without_newton_steps = problem._replace(max_steps=to_step_count(0))
+    final_run, _ = _advance_run(without_newton_steps, warm_up, exhausted_run, to_step_count(max_iterations))
+    return final_run
 
 
 def _get_last_error(run: Run | Refining) -> float:
@@ -432,24 +464,26 @@ def _solve_by_groups(problem: _Problem) -> _Result:
     # method solves it roughly. `orders` are the two permutations, which `_collect_result` undoes.
     eta = problem.eta
     orders, (cost, a, b), (coarse_cost, coarse_a, coarse_b) = _form_groups(problem.cost, problem.a, problem.b)
-    coarse = _Problem(
-        coarse_cost,
-        coarse_a,
-        coarse_b,
-        eta,
-        to_real_like(_LEVEL_TOLERANCE, a),
-        problem.kept,
-        to_step_count(_MAX_LEVEL_STEPS),
+    coarse_problem = problem._replace(
+        cost=coarse_cost,
+        a=coarse_a,
+        b=coarse_b,
+        tolerance=to_real_like(_LEVEL_TOLERANCE, a),  # the loose limits that also apply while η is still growing
+        max_steps=to_step_count(_MAX_LEVEL_STEPS),
     )
-    coarse_run, _ = _advance_run(
-        coarse, None, _start_run(coarse_a, coarse_b, eta, None), to_step_count(_UNLIMITED_STEPS)
-    )
+    no_warm_up = None
+    coarse_start = _start_run(coarse_a, coarse_b, eta, no_warm_up)
+    coarse_run, _ = _advance_run(coarse_problem, no_warm_up, coarse_start, to_step_count(_UNLIMITED_STEPS))
 
     # Refine the coarse solution on the sorted problem: in one compiled loop under a JAX transformation, and otherwise
     # in chunks with progress and checkpoints.
     start = _start_from_groups(cost, a, b, coarse_run, eta)
     if is_inside_jax_transform():
         return _collect_result(refine_potentials(cost, a, b, eta, start, problem.tolerance, problem.max_steps), orders)
+
+    def get_potentials(state: Refining) -> tuple[Array, Array]:
+        result = _collect_result(state, orders)
+        return result.u, result.v
 
     loop = run_host_loop(
         "sinkhorn_newton_sparse",
@@ -459,7 +493,7 @@ def _solve_by_groups(problem: _Problem) -> _Result:
         chunk=STEPS_PER_PRECONDITIONER,  # the steps that share a preconditioner
         count=lambda state: int(state.steps),
         compute_metrics=lambda state: {"marginal_error": _get_last_error(state)},
-        get_point=lambda state: _collect_result(state, orders)[:2],
+        get_point=get_potentials,
     )
     return _collect_result(loop.state, orders)
 
@@ -470,18 +504,23 @@ def _try_sinkhorn_on_host(problem: _Problem) -> _Result | None:
     It needs concrete arrays on a CPU. The result counts no Newton steps, and records only the final marginal error and
     dual value.
     """
-    cost, a, b, eta, tolerance, _, _ = problem
+    cost, a, b, eta, tolerance = problem.cost, problem.a, problem.b, problem.eta, problem.tolerance
     if is_inside_jax_transform() or is_traced((cost, a, b, eta, tolerance)) or jax.default_backend() != "cpu":
         return None
 
     # The attempt is a single step of a host loop, so that a checkpoint can hold its result. The state is (u, v, error),
     # and the error NaN means that `solve_on_host` gave up.
     unsolved = (np.zeros(len(a)), np.zeros(len(b)), math.nan)
+
+    def solve(_state: tuple[np.ndarray, np.ndarray, float], _step: int) -> tuple[np.ndarray, np.ndarray, float]:
+        solution = solve_on_host(cost.times(eta), a, b, float(tolerance))
+        return unsolved if solution is None else solution
+
     u, v, error = run_host_loop(
         "sinkhorn",
         unsolved,
-        lambda *_: solve_on_host(cost.times(eta), a, b, float(tolerance)) or unsolved,
-        1,
+        solve,
+        steps=1,
         compute_metrics=lambda state: {"marginal_error": state[2]},
         get_point=lambda state: state[:2],
     ).state
@@ -491,7 +530,15 @@ def _try_sinkhorn_on_host(problem: _Problem) -> _Result | None:
     errors = np.array([error], a.dtype)
     values = np.array([np.asarray(a) @ u + np.asarray(b) @ v], a.dtype)
     no_steps = np.int32(0)
-    return _Result(*jax.device_put((u.astype(a.dtype), v.astype(a.dtype), no_steps, no_steps, errors, values)))
+    fields = {
+        "u": u.astype(a.dtype),
+        "v": v.astype(a.dtype),
+        "steps": no_steps,
+        "cg_steps": no_steps,
+        "errors": errors,
+        "values": values,
+    }
+    return _Result(**jax.device_put(fields))
 
 
 @jit_run_once
@@ -542,26 +589,32 @@ def _start_run(a: Array, b: Array, eta: Array, warm_up: Array | None) -> Run:
 def _advance_run(problem: _Problem, warm_up: Array | None, run: Run, max_iterations: Array) -> tuple[Run, Array]:
     """Continue Newton's method at growing η for at most `max_iterations`. Return the run and the iterations taken.
 
-    `run.level` is the current η, `run.here` holds the potentials, and `run.trace` the marginal error and the dual value
-    after each step at this level. An iteration is a Newton step or, once the level is done, the move to the next one.
-    `warm_up`, if given, is the number of Sinkhorn's updates with which a level begins.
+    Each value of η is a level. A level begins with a few of Sinkhorn's updates, and continues with Newton steps.
+    `warm_up` is the number of these updates, or None for the default. One iteration either begins a level or takes one
+    Newton step.
     """
-    cost, a, b, final_eta, tolerance, kept, max_steps = problem
+    cost, a, b, final_eta, tolerance, sparsity_rule, max_steps = problem
     cost = cost.stored()
 
     def begin_next_level(run: Run) -> Run:
         """Raise η, scale the potential u in proportion, take a few of Sinkhorn's updates, and clear the trace."""
-        eta = jnp.minimum(_ETA_FACTOR * run.level, final_eta)
-        updates = _UPDATES_PER_LEVEL if warm_up is None else warm_up
-        u, v, column_sums = _run_sinkhorn(cost.times(eta), a, b, run.here.u * (eta / run.level), updates)
-        start = run.here._replace(u=u, v=v, columns=column_sums)
-        trace = jnp.full_like(run.trace, jnp.nan).at[:, 0].set(start.error_and_value(a, b))
-        return Run(eta, start, jnp.int32(0), trace)
+        old_eta, old_iterate = run.level, run.here
+        eta = jnp.minimum(_ETA_FACTOR * old_eta, final_eta)
+        update_count = _UPDATES_PER_LEVEL if warm_up is None else warm_up
+        u, v, column_sums = _run_sinkhorn(cost.times(eta), a, b, old_iterate.u * (eta / old_eta), update_count)
+        iterate = old_iterate._replace(u=u, v=v, columns=column_sums)
+
+        # The trace has a column for the start and for each Newton step, with the marginal error and the dual value.
+        empty_trace = jnp.full_like(run.trace, jnp.nan)
+        trace = empty_trace.at[:, 0].set(iterate.error_and_value(a, b))
+        return Run(level=eta, here=iterate, steps=jnp.int32(0), trace=trace)
 
     def take_newton_step(run: Run) -> Run:
-        new = newton_step(cost.times(run.level), a, b, run.here, kept)
+        eta = run.level
+        iterate = newton_step(cost.times(eta), a, b, run.here, sparsity_rule)
         step = run.steps + 1
-        return Run(run.level, new, step, run.trace.at[:, step].set(new.error_and_value(a, b)))
+        trace = run.trace.at[:, step].set(iterate.error_and_value(a, b))
+        return Run(level=eta, here=iterate, steps=step, trace=trace)
 
     def is_level_done(run: Run) -> Array:
         """Return whether the level has converged or used up its steps. Only the last has the user's limits."""

@@ -41,7 +41,10 @@ class _Sampled(NamedTuple):
 
 
 class Dual(eqx.Module):
-    """A dual problem with its solver's settings. Solve it `normalized`, by `extract_solution(run_until(initial_state(), n))`."""
+    """A dual problem with its solver's settings.
+
+    Solve it `normalized`, by `extract_solution(run_until(initial_state(), n))`.
+    """
 
     lines: Cost  # a row of costs for each line
     masses: Array  # the marginal of the lines
@@ -106,23 +109,32 @@ class Dual(eqx.Module):
     def run_on_host(self) -> Run | _Sampled | None:
         """Run the solver in compiled chunks, with progress and checkpoints between them, and return its last state.
 
-        The state is a `Run` of L-BFGS, whose first step only evaluates the start and is not counted, or with a
-        `batch_size` the state of Adam. Inside `jit`, `vmap` or a derivative no such loop is possible: the result is
-        None, and `find_sparse_plan` runs the solver itself.
+        The solver is L-BFGS, or Adam if there is a `batch_size`. Inside `jit`, `vmap` or a derivative no such loop is
+        possible. The result is then None, and `find_sparse_plan` runs the solver itself.
         """
         if is_inside_jax_transform():
             return None
 
-        # A step reads the costs of all lines, or of a batch of them. Chunks are sized by the number of costs read.
-        entries_per_step = (self.batch_size or len(self.masses)) * len(self.sums)
+        def count_steps(state: Run | _Sampled) -> int:
+            if isinstance(state, Run):  # the first step of L-BFGS only evaluates the start
+                return max(int(state.steps) - 1, 0)
+            return int(state.steps)
+
+        def compute_metrics(state: Run | _Sampled) -> dict[str, float]:
+            """Return the value of L-BFGS. Adam computes no value."""
+            return {"value": float(state.value)} if isinstance(state, Run) else {}
+
+        # A step reads all rows of the cost matrix, or a batch of them. Chunks are sized by the number of costs read.
+        row_count, row_length = self.lines.shape
+        entries_per_step = (self.batch_size or row_count) * row_length
         return run_host_loop(
             "sparsity_constrained_ot",
             _initial_state(self),
             lambda state, until: _advance(self, state, to_step_count(until)),
             int(self.steps),
             chunk=max(_CHUNK_ENTRIES // entries_per_step, 1),
-            count=lambda state: max(int(state.steps) - 1, 0) if isinstance(state, Run) else int(state.steps),
-            compute_metrics=lambda state: {"value": float(state.value)} if isinstance(state, Run) else {},
+            count=count_steps,
+            compute_metrics=compute_metrics,
             get_point=lambda state: state.x,
         ).state
 
@@ -148,26 +160,30 @@ class Dual(eqx.Module):
         return value, jnp.concatenate((alpha_gradient, beta_gradient))
 
     def _take_adam_step(self, state: _Sampled) -> _Sampled:
-        """Take a step of Adam on the negated semi-dual, with a gradient estimated from a random batch of lines.
+        """Take a step of Adam on the negated semi-dual, with a gradient estimated from a random batch of rows.
 
-        A line is a row or column of the plan that may have only k entries, and its total is in `masses`. The variable α
-        is the potential of the other side. The gradient is that side's marginal under the lines' best entries, minus
-        its target. The learning rate falls linearly to 0 over the run.
+        The problem is oriented so that each row of the plan has at most k entries. The variable α is the potential of
+        the columns, and determines the best plan. The gradient is that plan's column sums minus their targets.
         """
         assert self.key is not None and self.batch_size is not None
         alpha = state.x
-        line_count = len(self.masses)
-        batch = jax.random.randint(jax.random.fold_in(self.key, state.steps), (self.batch_size,), 0, line_count)
+        costs, row_masses, column_masses = self.lines, self.masses, self.sums
+        row_count = len(row_masses)
+        batch = jax.random.randint(jax.random.fold_in(self.key, state.steps), (self.batch_size,), 0, row_count)
 
-        # Each line of the batch divides its mass among its k best scores α − cost. Their marginal is scaled up to all
-        # lines. The target is `sums`, which `marginal_dual_term` adjusts in an unbalanced problem.
-        scores, indices = self.lines.at(batch).largest(alpha, self.k)
-        _, batch_marginal, _ = evaluate_semi_dual(scores, indices, self.masses[batch], self.gamma, self.sums)
-        _, target_marginal = marginal_dual_term(alpha, self.sums, self.price)
-        gradient = batch_marginal * (line_count / self.batch_size) - target_marginal
+        # Each row of the batch spreads its mass over its k best scores α − cost, with the quadratic regularization γ.
+        scores, indices = costs.at(batch).largest(alpha, self.k)
+        _, batch_column_sums, _ = evaluate_semi_dual(scores, indices, row_masses[batch], self.gamma, column_masses)
+
+        # In an unbalanced problem the targets may deviate from the masses, at the cost of a weighted KL divergence.
+        _, target_column_sums = marginal_dual_term(alpha, column_masses, kl_weight=self.price)
+        gradient = batch_column_sums * (row_count / self.batch_size) - target_column_sums
 
         update, adam_state = optax.scale_by_adam().update(gradient, state.adam)
-        rate = _LEARNING_RATE * (1 - state.steps / self.steps)
+
+        # The learning rate falls linearly to 0 over the run.
+        max_steps = self.steps
+        rate = _LEARNING_RATE * (1 - state.steps / max_steps)
         return _Sampled(alpha - rate * jnp.asarray(update), adam_state, state.steps + 1)
 
 

@@ -187,14 +187,18 @@ class SparsePlan(eqx.Module, Result):
         return jnp.zeros((self.shape[0], *w.shape[1:]), w.dtype).at[self.places].add(entries * w[:, None])
 
     def move(self, x: ArrayLike | None = None, *, targets: ArrayLike | None = None) -> Float[Array, "n ..."]:
-        """Compute where each source goes: to the mean of its targets, weighted by its row, or else to its cheapest one.
+        """Compute where each source goes: the mean of the target points, weighted by the source's row of the plan.
+
+        A source whose row is empty goes to its cheapest target.
 
         **Arguments:**
-        - `x`, of shape (p, d): other points to move, each to at most k targets. This needs a plan between points with
-          sparse rows.
-        - `targets`, of shape (m, ...): what is averaged, such as colors or labels; by default the targets' points.
+        - `x`, of shape (p, d): new source points to move instead, each to at most k targets. This needs a plan between
+          points with sparse rows.
+        - `targets`, of shape (m, ...): values to average instead of the target points, such as their colors or labels.
         """
-        costs = self.lines if self.by_rows else self.lines.T  # with a row for each source
+        # The costs are stored with the sparse side first. Orient them so that they have a row for each source.
+        stored_costs = self.lines
+        costs = stored_costs if self.by_rows else stored_costs.T
         if targets is None:
             if not isinstance(costs, Distances):
                 raise InputError(
@@ -203,7 +207,6 @@ class SparsePlan(eqx.Module, Result):
             targets = costs.y
         values = check_per_target("targets", targets, self.shape[1], self.entries.dtype)
 
-        # The plan's own sources have their rows as weights.
         if x is None:
             return self._average_over_rows(costs, values)
 
@@ -212,8 +215,8 @@ class SparsePlan(eqx.Module, Result):
                 "x", got=trees.describe_array(x), expected="None, unless the plan is between points, with sparse rows"
             )
 
-        # A new point gets a row like those of the plan: it divides the mass 1 among its k best targets, by the scores
-        # potential − cost. γ is scaled to match, since the plan's rows have other masses.
+        # A new point gets a row like those of the plan: it spreads the mass 1 over its k best scores, potential − cost.
+        # The shape of a row depends on γ times its mass, so γ is multiplied by the mean mass of the plan's rows.
         scores, indices = costs.with_sources(x).largest(self.potentials, self.entries.shape[1])
         weights = distribute_masses(scores, jnp.ones(len(scores), scores.dtype), self.gamma * jnp.mean(self.masses))
         return jnp.einsum("pk,pk...->p...", weights, values[indices])
@@ -222,22 +225,26 @@ class SparsePlan(eqx.Module, Result):
         """Return, for each source, the mean of the targets' `values`, weighted by the source's row of the plan.
 
         `costs` has a row for each source. A source whose row is empty gets the value of its cheapest target instead.
-        `is_empty` is shaped to broadcast against values with any trailing axes.
         """
         n, m = self.shape
         row_sums = self.apply(jnp.ones(m, self.entries.dtype))
-        is_empty = (row_sums <= 0).reshape(-1, *[1] * (values.ndim - 1))
+
+        # The values may have trailing axes, against which one number for each source must broadcast.
+        per_source_shape = (n,) + (1,) * (values.ndim - 1)
+        is_empty = (row_sums <= 0).reshape(per_source_shape)
 
         def take_cheapest() -> Array:
-            """Return the value of each source's cheapest target, which has the largest score at the potentials 0."""
-            _, indices = costs.largest(jnp.zeros(m, row_sums.dtype), 1)
-            return values[indices[:, 0]]
+            """Return the value of each source's cheapest target."""
+            # `largest` ranks the targets by potential − cost, so with potentials of 0 the cheapest comes first.
+            zero_potentials = jnp.zeros(m, row_sums.dtype)
+            _, ranked_targets = costs.largest(zero_potentials, 1)
+            return values[ranked_targets[:, 0]]
 
         # The pass over all costs is made only if a row needs it.
         fallback = jax.lax.cond(
             jnp.any(is_empty), take_cheapest, lambda: jnp.zeros((n, *values.shape[1:]), row_sums.dtype)
         )
-        averages = self.apply(values) / jnp.where(row_sums > 0, row_sums, 1).reshape(is_empty.shape)
+        averages = self.apply(values) / jnp.where(row_sums > 0, row_sums, 1).reshape(per_source_shape)
         return jnp.where(is_empty, fallback, averages)
 
     def sparse(self) -> csr_array:

@@ -88,38 +88,44 @@ def _reorder(chosen: SparseSupport, positions: Array) -> SparseSupport:
 
 
 def _run_sweeps(
-    candidates: SparseSupport, alpha: Array, masses: Array, sums: Array, gamma: Array, k: int, sweeps: int | Array
+    candidates: SparseSupport,
+    alpha: Array,
+    row_masses: Array,
+    column_masses: Array,
+    gamma: Array,
+    k: int,
+    sweeps: int | Array,
 ) -> tuple[Array, SparseSupport]:
-    """Let each line in turn choose k of its candidate entries, in repeated sweeps of the method of multipliers.
+    """Let each row of the plan in turn choose k of its candidate entries, in sweeps of the method of multipliers.
 
-    A line is a row or column of the plan, with its total in `masses`. `candidates` has its possible entries, with their
-    indices (`indices`) and costs (`costs`). The constraint is that all lines together give each index its part of
-    `sums`: α are the multipliers, and the penalty ρ on its error grows with each sweep.
+    The problem is oriented so that the sparse lines are rows. A row minimizes its cost plus (γ/2) ‖row‖², and sums to
+    its entry of `row_masses`. The constraint that the columns sum to `column_masses` has the multipliers α, and a
+    quadratic penalty ρ that grows with each sweep. `candidates` has each row's possible entries, with their columns
+    (`indices`) and costs.
 
-    Return the final α, and the k largest entries of each line.
+    Return the final α, and the k largest entries of each row.
     """
     indices = candidates.indices
 
-    def sweep(number: Array, state: tuple[Array, Array]) -> tuple[Array, Array]:
-        """Update all lines in order, and then move α by ρ times the remaining error of the marginal."""
+    def sweep(sweep_index: Array, state: tuple[Array, Array]) -> tuple[Array, Array]:
+        """Update all rows in order, and then move α by ρ times the remaining error of the column sums."""
         alpha, entries = state
-        rho = jnp.maximum(gamma, _MIN_GAMMA) * _FIRST_PENALTY * _PENALTY_GROWTH**number
+        rho = jnp.maximum(gamma, _MIN_GAMMA) * _FIRST_PENALTY * _PENALTY_GROWTH**sweep_index
 
-        def update_line(marginal: Array, line: tuple[Array, Array, Array, Array]) -> tuple[Array, Array]:
-            """Give one line its best k entries while the others stay fixed. Return the new marginal and the entries."""
-            old_entries, line_indices, line_scores, mass = line
-            from_other_lines = marginal.at[line_indices].add(-old_entries)
-            best_scores, positions = jax.lax.top_k(line_scores - rho * from_other_lines[line_indices], k)
-            best_entries = distribute_masses(best_scores[None], mass[None], gamma + rho)[0]
+        def update_row(column_sums: Array, row: tuple[Array, Array, Array, Array]) -> tuple[Array, Array]:
+            """Give one row its best k entries while the others stay fixed. Return the column sums and the entries."""
+            old_entries, columns, row_scores, mass = row
+            from_other_rows = column_sums.at[columns].add(-old_entries)
+            best_scores, positions = jax.lax.top_k(row_scores - rho * from_other_rows[columns], k)
+            (best_entries,) = distribute_masses(best_scores[None], mass[None], gamma + rho)  # a batch of one row
             new_entries = jnp.zeros_like(old_entries).at[positions].set(best_entries)
-            return from_other_lines.at[line_indices].add(new_entries), new_entries
+            return from_other_rows.at[columns].add(new_entries), new_entries
 
-        # These scores lack only the term −ρ · (what the other lines give), which changes during the sweep.
-        scores = (alpha + rho * sums)[indices] - candidates.costs
-        marginal, entries = jax.lax.scan(
-            update_line, sum_across_lines(entries, indices, sums), (entries, indices, scores, masses)
-        )
-        return alpha + rho * (sums - marginal), entries
+        # These scores lack only the term −ρ · (what the other rows give), which changes during the sweep.
+        scores = (alpha + rho * column_masses)[indices] - candidates.costs
+        initial_column_sums = sum_across_lines(entries, indices, template=column_masses)
+        column_sums, entries = jax.lax.scan(update_row, initial_column_sums, (entries, indices, scores, row_masses))
+        return alpha + rho * (column_masses - column_sums), entries
 
     alpha, entries = jax.lax.fori_loop(0, sweeps, sweep, (alpha, candidates.entries))
     _, positions = jax.lax.top_k(entries, k)
@@ -127,29 +133,37 @@ def _run_sweeps(
 
 
 def _solve_on_support(
-    support: SparseSupport, alpha: Array, masses: Array, sums: Array, gamma: Array, tolerance: Array, steps: Array
+    support: SparseSupport,
+    alpha: Array,
+    row_masses: Array,
+    column_masses: Array,
+    gamma: Array,
+    tolerance: Array,
+    steps: Array,
 ) -> SparseSupport:
-    """Return `support` with the best entries for its indices, which stay fixed in each line of the plan.
+    """Find the best entries of a plan whose nonzero positions are fixed, and return `support` with these entries.
 
-    Without the choice of indices the problem is convex. L-BFGS maximizes its semi-dual over the potentials α, from
-    `alpha` on, so that the lines together meet the marginal `sums`. Each line then divides its entry of `masses` by its
-    scores α − cost.
+    The problem is oriented so that the sparse lines are rows. The plan minimizes its cost plus (γ/2) ‖plan‖², with the
+    row sums `row_masses` and the column sums `column_masses`. This is convex. L-BFGS maximizes the semi-dual over the
+    column potentials α, starting at `alpha`. Each row then spreads its mass according to its scores α − cost.
     """
 
     def sort_by_score(alpha: Array) -> tuple[Array, SparseSupport]:
-        """Return each line's scores in descending order, as `distribute_masses` needs them, and the support in that order."""
+        """Return each row's scores in descending order, and the support in the same order."""
         scores, positions = jax.lax.top_k(alpha[support.indices] - support.costs, support.indices.shape[1])
         return scores, _reorder(support, positions)
 
     def evaluate_negated_dual(alpha: Array) -> tuple[Array, Array]:
-        """Return minus the semi-dual value, and its gradient: the error of the marginal."""
+        """Return minus the semi-dual, Σ (each row's best regularized score) − α · column_masses, and its gradient."""
         scores, sorted_support = sort_by_score(alpha)
-        value, marginal, _ = evaluate_semi_dual(scores, sorted_support.indices, masses, gamma, sums)
-        return value - jnp.vdot(sums, alpha), marginal - sums
+        sum_of_row_terms, column_sums, _ = evaluate_semi_dual(
+            scores, sorted_support.indices, row_masses, gamma, column_masses
+        )
+        return sum_of_row_terms - jnp.vdot(column_masses, alpha), column_sums - column_masses
 
     alpha, _, _ = minimize_by_lbfgs(evaluate_negated_dual, alpha, tolerance, steps)
     scores, sorted_support = sort_by_score(alpha)
-    return sorted_support._replace(entries=distribute_masses(scores, masses, gamma))
+    return sorted_support._replace(entries=distribute_masses(scores, row_masses, gamma))
 
 
 serve_old_names(__name__)

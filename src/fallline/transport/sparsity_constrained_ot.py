@@ -224,26 +224,31 @@ def find_sparse_plan(
 ) -> _Solution:
     """Turn the solution of the dual problem into a sparse plan that meets its marginals, in the user's units.
 
-    `state` is the dual solver's final state, or None to run the solver here. A plan that misses its marginal is
-    repaired by `refit_sparse_plan`, in `sweeps` passes over its sparse rows or columns, the lines. `is_feasible` says
-    that no repair is needed, so that none is compiled. The dual value is returned as a lower `bound` on the optimum.
+    The problem is oriented so that each row of the plan has at most k entries. The result also has the dual value,
+    which is a lower `bound` on the optimum.
+
+    **Arguments:**
+    - `state`: the dual solver's final state, or None to run the solver here.
+    - `sweeps`: the number of passes over the rows that repair a plan whose column sums are wrong.
+    - `is_feasible`: whether it is known that no repair is needed, so that none is compiled.
     """
-    # Work with costs in their unit and a total mass of 1.
+    # Divide the costs by `cost_unit`, and the marginals by their total mass.
     problem, cost_unit, total_mass = problem.normalized()
     if state is None:
         state = problem.run_until(problem.initial_state(), problem.steps)
     potentials, negated_bound, steps = problem.extract_solution(state)
 
-    # α are the potentials across the lines. An unbalanced problem changes both marginals, and pays a penalty for it.
+    # α are the potentials of the columns. An unbalanced problem changes both marginals, and pays a penalty for it.
     alpha = potentials[: len(problem.sums)]
-    masses, sums, penalty = _relax_marginals(problem, potentials)
+    row_masses, column_masses, penalty = _relax_marginals(problem, potentials)
 
-    # Each line divides its mass among its k best scores α − cost.
-    scores, indices = problem.lines.largest(alpha, problem.k)
+    # Each row spreads its mass over its k best scores α − cost.
+    costs = problem.lines
+    scores, indices = costs.largest(alpha, problem.k)
     plan = SparseSupport(
-        distribute_masses(scores, masses, problem.gamma), indices.astype(jnp.int32), costs=alpha[indices] - scores
+        distribute_masses(scores, row_masses, problem.gamma), indices.astype(jnp.int32), costs=alpha[indices] - scores
     )
-    marginal_error = plan.marginal_error(sums)
+    marginal_error = plan.marginal_error(column_masses)
     meets_marginal = marginal_error <= problem.tolerance
 
     def refit() -> SparseSupport:
@@ -251,7 +256,15 @@ def find_sparse_plan(
         refit_steps = jnp.where(meets_marginal, 0, problem.steps)
         refit_sweeps = jnp.where(meets_marginal, 0, sweeps)
         return refit_sparse_plan(
-            problem.lines, alpha, masses, sums, problem.gamma, problem.k, problem.tolerance, refit_steps, refit_sweeps
+            costs,
+            alpha,
+            row_masses,
+            column_masses,
+            problem.gamma,
+            problem.k,
+            problem.tolerance,
+            refit_steps,
+            refit_sweeps,
         )
 
     if not is_feasible:
@@ -259,16 +272,17 @@ def find_sparse_plan(
 
     # Undo the normalization.
     value_unit = cost_unit * total_mass
+    relative_marginal_error = marginal_error / jnp.sum(row_masses)
     return _Solution(
         entries=plan.entries * total_mass,
-        places=plan.indices,
-        masses=masses * total_mass,
-        sums=sums * total_mass,
+        places=plan.indices,  # the column of each entry
+        masses=row_masses * total_mass,
+        sums=column_masses * total_mass,
         potentials=alpha * cost_unit,
         gamma=problem.gamma * cost_unit / total_mass,
         penalty=penalty * value_unit,
         bound=-negated_bound * value_unit,
-        dual_error=marginal_error / jnp.sum(masses),
+        dual_error=relative_marginal_error,  # of the plan that the dual solution gave, before any repair
         steps=steps,
     )
 

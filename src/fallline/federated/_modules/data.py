@@ -120,23 +120,29 @@ class LoaderData:
         """
         batch_number = self.position["taken"]
 
-        # The first few batches are cached as a sample of the data.
-        is_cached = batch_number < len(self.sample(batch_number + 1))
-        if is_cached:
-            batch = self._first_batches[batch_number]
-            loader_state = None
+        # The loader's first few batches are cached. This call reads them if necessary, up to the size of the cache.
+        cached_batches = self.sample(batch_number + 1)
+        if batch_number < len(cached_batches):
+            batch, loader_state = cached_batches[batch_number], None
         else:
-            assert self._reader is not None
-            is_reader_behind = self._next_batch_index < batch_number  # This happens when a run resumes.
-            if is_reader_behind:
-                self._skip_to(batch_number)
-            batch = self._read_next()
-            loader_state = self._reader.position
+            batch, loader_state = self._read_uncached_batch(batch_number)
 
         if batch is None:
             raise LoaderExhausted(self.name, f"an iterator of {batch_number} batches", "enough for its rounds")
         self.position = LoaderPosition(seed=self.position["seed"], taken=batch_number + 1, state=loader_state)
         return batch
+
+    def _read_uncached_batch(self, batch_number: int) -> tuple[PyTree, object]:
+        """Read the batch with this number from the loader.
+
+        Return the batch, which is None at the end of an iterator, and the loader's own state after the batch.
+        """
+        assert self._reader is not None
+        is_reader_behind = self._next_batch_index < batch_number  # This happens when a run resumes.
+        if is_reader_behind:
+            self._skip_to(batch_number)
+        batch = self._read_next()
+        return batch, self._reader.position
 
     def sample(self, count: int) -> list[PyTree]:
         """Return up to `count` of the loader's first batches, without consuming them.

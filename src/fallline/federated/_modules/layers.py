@@ -13,6 +13,8 @@ from ...core.models.tensors import Tensor, import_torch
 from ...core.tracing.layer_inputs import Layer
 from .loss import ModuleLoss, Weights
 
+_MODE_WITHOUT_DROPOUT = "records"  # the mode of `ModuleLoss` that has no dropout, but uses the batch's statistics
+
 
 def visit_layers(loss: ModuleLoss, x: Weights, batch: PyTree, visit: Callable[[Layer, LayerCall], object]) -> None:
     """Evaluate the loss on a batch, and report each use of a dense or convolutional layer.
@@ -26,16 +28,17 @@ def visit_layers(loss: ModuleLoss, x: Weights, batch: PyTree, visit: Callable[[L
     def handle(function: Callable, args: tuple, kwargs: dict) -> object:
         """Report the layers that an intercepted call of PyTorch uses, and then make the call."""
         for call in find_layer_calls(function, args, kwargs, name_by_id):
-            if call.layer.groups != 1:  # A grouped convolution is not a product with a single matrix.
+            named_layer = call.layer  # It refers to its parameters by their names.
+            if named_layer.groups != 1:  # A grouped convolution is not a product with a single matrix.
                 continue
-            weight_position = position_by_name[call.layer.weight]
-            bias_position = position_by_name.get(call.layer.bias or "")
-            visit(Layer(weights=weight_position, axes=call.layer.input_axes, bias=bias_position), call)
+            weight_position = position_by_name[named_layer.weight]
+            bias_position = position_by_name.get(named_layer.bias) if named_layer.bias else None
+            visit(Layer(weights=weight_position, axes=named_layer.input_axes, bias=bias_position), call)
         return function(*args, **kwargs)
 
     batch_on_device = loss.to_device(batch)
     with intercept_torch_calls(handle):
-        loss.value(x, batch_on_device, "records", 0)
+        loss.value(x, batch_on_device, mode=_MODE_WITHOUT_DROPOUT, seed=0)
 
 
 def find_layers(loss: ModuleLoss, batch: PyTree) -> list[Layer]:
@@ -56,7 +59,7 @@ def collect_inputs(loss: ModuleLoss, x: Weights, batch: PyTree) -> dict[Layer, l
     return uses
 
 
-def _read_inputs(layer: Layer, product: LayerCall) -> tuple[Iterator[Tensor], int]:
+def _read_inputs(layer: Layer, call: LayerCall) -> tuple[Iterator[Tensor], int]:
     """Arrange the inputs of one use of a layer as matrices that have one input vector in each row.
 
     The input vectors of a convolution are the patches of the images. If the layer has a bias, each vector ends with an
@@ -65,17 +68,26 @@ def _read_inputs(layer: Layer, product: LayerCall) -> tuple[Iterator[Tensor], in
     Return an iterator over the matrices, and their total number of rows.
     """
     # The matrices are read after the forward pass, which may overwrite the input.
-    data = product.read_input().clone()
-    if product.window is None:
+    data = call.read_input().clone()
+    if call.window is None:  # Only a convolution has a window, so this layer is dense.
         vectors = data.reshape(-1, data.shape[-1])
         matrices = [vectors]
         row_count = len(vectors)
     else:
-        matrices = (patches[0] for patches in extract_patches(data, product.window, 1))
-        images = data.reshape(-1, *data.shape[-len(layer.axes) :])
-        patches_of_first_image = next(extract_patches(images[:1], product.window, 1))
-        row_count = len(images) * math.prod(patches_of_first_image.shape[:2])
+        matrices = (patches for (patches,) in extract_patches(data, call.window, groups=1))
+        row_count = _count_patches(data, call.window, image_ndim=len(layer.axes))
 
     bias_columns = 0 if layer.bias is None else 1
     padded = (import_torch().nn.functional.pad(matrix, (0, bias_columns), value=1) for matrix in matrices)
     return padded, row_count
+
+
+def _count_patches(data: Tensor, window: tuple, image_ndim: int) -> int:
+    """Count the patches that a convolution with this `window` reads from all images in `data`.
+
+    The last `image_ndim` axes of `data` are those of one image, including its channels.
+    """
+    image_shape = data.shape[-image_ndim:]
+    images = data.reshape(-1, *image_shape)
+    (patches_of_first_image,) = next(extract_patches(images[:1], window, groups=1))
+    return len(images) * len(patches_of_first_image)

@@ -30,6 +30,14 @@ from .loss import ModuleLoss, Weights
 from .network import run_task
 from .step_trial import choose_step_size
 
+_DATA_NAME = "load"  # Error messages refer to a node's data by the name of the user's function that returns them.
+
+
+def _open_resumable_loader(loader: Iterable[PyTree], seed: int) -> LoaderData:
+    """Wrap a node's data loader so that it tracks its position, from which a later message can continue."""
+    first_tables = []  # The loader stores its first data frame here, to keep the order of the columns.
+    return LoaderData(loader, _DATA_NAME, seed, tracks=True, tables=first_tables)
+
 
 class _RequestFound(Exception):
     """Ends the rehearsal of a round at the request that a node looks for."""
@@ -45,13 +53,13 @@ class ModuleParty:
     def __init__(
         self, agreement: Agreement, sizes: Sequence[int], node_info: Mapping[str, PyTree], local_size: int = 1
     ):
-        """Prepare the agreed method, and build its state before the first round.
+        """Prepare the agreed method for the server or for one node, and build its state before the first round.
 
         **Arguments:**
         - `sizes`: each client's number of rows.
         - `node_info`: what the nodes have told the server. "layers" lists the model's layers, if the method needs them.
           "has_sizes" says whether all nodes know their sizes. "step_size" is the result of the nodes' trials, if any.
-        - `local_size`: the number of rows that this party holds.
+        - `local_size`: the number of rows of this node. The server has no rows, and keeps the default.
         """
         layer_descriptions = node_info["layers"] or ()
         layers = [Layer(layer["weights"], tuple(layer["axes"]), layer["bias"]) for layer in layer_descriptions]
@@ -59,21 +67,24 @@ class ModuleParty:
         weights = normalize_client_weights(agreement.weights, sizes_for_weights)
         loss = cast(ModuleLoss, agreement.user_model)
         self.clients = ModuleClients(loss, local_size, weights, agreement.batch_size, layers)
-        self.problem = cast(Sharded, self.clients)
+        self.problem = cast(Sharded, self.clients)  # the same object, with the type that the methods expect
 
-        self.key = agreement.key_for_step(0)
+        self.key = agreement.key_for_step(step=0)  # the random key for the initialization
         self.method = methods.prepare_method(agreement.method, self.clients, agreement.rounds)
-        uses_trial_step_size = node_info.get("step_size") and self.method.measured
-        if uses_trial_step_size:
-            self.method = cast(Federation, self.method.with_step_size(node_info["step_size"]))
+        trial_step_size = node_info.get("step_size")
+        user_left_step_size_open = bool(self.method.measured)
+        if trial_step_size and user_left_step_size_open:
+            self.method = cast(Federation, self.method.with_step_size(trial_step_size))
 
         # These templates give the shapes and dtypes that are needed to decode messages.
         self.state_template = methods.init_federation_state(self.method, self.clients, self.key, memories=None)
         self.memory_template = methods.init_client_memory(
             self.method, self.clients, agreement.x, number=0, key=self.key
         )
+
+        # Some methods send compact updates instead of the model. For all other methods this template is None.
         self.update_log_template: PyTree = self.method.update_log(self.state_template.server)
-        self._replies: dict[tuple[str, int], PyTree] = {}
+        self._replies: dict[tuple[str, int], PyTree] = {}  # a cache of reply templates, by phase and request number
 
     def initial_state(self) -> FederationState:
         return self.state_template
@@ -86,23 +97,19 @@ class ModuleParty:
         """Find the request with this `number` in the method's phase `part`, which is `"round"` or `"finish"`.
 
         The server sends only the number of a request, since the request contains a function. So the node runs the
-        server's code on a dummy network, which raises an exception as soon as that request is made.
+        server's code without any clients, and interrupts it by an exception as soon as it makes that request.
 
         Return the request. Its message has the right shapes, but not the server's values.
         """
-        party = self
+        collect_no_replies = functools.partial(self._collect_no_replies, part)
 
         class Rehearsal(HostNetwork):
+            """A stand-in for the server's connection to the clients."""
+
             def collect(self, request: Request, chosen: Array) -> tuple[PyTree, PyTree, Calls, PyTree]:
                 if self.num_requests == number:
                     raise _RequestFound(request)
-
-                # Answer an earlier request as if no client had replied.
-                _, reply_template = party.describe_exchange(part, self.num_requests, request)
-                message_template, _loss, _calls = reply_template
-                tally = ReplyAccumulator(self, request, chosen)
-                empty_total = tally.total(make_template=lambda: message_template)
-                return empty_total, tally.client_losses, Calls(), None
+                return collect_no_replies(self, request, chosen)
 
         try:
             self.method.run_phase(part, self.problem, self.state_template, self.key, Rehearsal)
@@ -110,6 +117,19 @@ class ModuleParty:
             (found_request,) = found.args
             return found_request
         raise InputError("request", got=number, expected=f"one that {self.method.name} makes")
+
+    def _collect_no_replies(
+        self, phase: str, network: HostNetwork, request: Request, chosen: Array
+    ) -> tuple[PyTree, PyTree, Calls, PyTree]:
+        """Return what `network.collect` gives if none of the chosen clients replies to the request.
+
+        That is a message of zeros, a loss of NaN for each client, no oracle calls, and no memories.
+        """
+        _, reply_template = self.describe_exchange(phase, network.num_requests, request)
+        message_template, _loss, _calls = reply_template
+        no_replies = ReplyAccumulator(network, request, chosen)
+        zero_message = no_replies.total(make_template=lambda: message_template)
+        return zero_message, no_replies.client_losses, Calls(), None
 
     def describe_exchange(self, part: str, number: int, request: Request) -> tuple[PyTree, PyTree]:
         """Return a request's message, and a template of the replies, which a client without data supplies."""
@@ -131,23 +151,23 @@ class ModuleSite:
     def __init__(self, agreement: Agreement, data: PyTree):
         """Open the node's loader or convert its arrays, and set `size` to its number of rows for training.
 
-        A loader without a length counts as one row. Errors call the data "load", after the user's function that returns
-        them.
+        A loader without a length counts as one row.
         """
         self._agreement = agreement
         self._loss = cast(ModuleLoss, agreement.user_model)
         self.has_loader = is_loader(data)
         if self.has_loader:
-            self._data = LoaderData(data, "load", seed=0, tracks=True, tables=[])
+            self._data = _open_resumable_loader(data, seed=0)
             self.size = self._data.size if self._data.batches_per_pass else 1
         else:
             with jax.enable_x64(True):  # the module's precision decides, not JAX's
-                (rows,) = convert_client_data([as_pytree(data)], "load")
-            inputs.check_finite("load", rows)
-            self._data = ArrayData(rows, agreement.batch_size, "load")
+                (rows,) = convert_client_data([as_pytree(data)], _DATA_NAME)
+            inputs.check_finite(_DATA_NAME, rows)
+            self._data = ArrayData(rows, agreement.batch_size, _DATA_NAME)
 
-            # The rows are split only when the node knows its number. The size of the split does not depend on that.
-            training_indices, _ = held_out_indices(self._data.size, agreement.held_out, 0)
+            # The client's number, which the server assigns later, decides which rows are held out. But it does not
+            # affect how many are held out, so any number will do here.
+            training_indices, _ = held_out_indices(self._data.size, agreement.held_out, number=0)
             self.size = len(training_indices)
         methods.check_data(agreement.method, self._data)
 
@@ -170,25 +190,24 @@ class ModuleSite:
         rows and test rows.
 
         **Arguments:**
-        - `sizes`: each client's number of rows.
-        - `node_info`: the facts that the server has sent, and the stored "position" of the loader.
+        - `sizes`: the numbers of rows of all clients.
+        - `node_info`: the settings that the server has sent, and the stored "position" of the loader.
 
-        Return the party, which holds the prepared method and the problem.
+        Return a `ModuleParty`, which holds the prepared method and the problem.
         """
         agreement = self._agreement
         self._number = number
-        self._party = ModuleParty(agreement, sizes, node_info, self.size)
+        self._party = ModuleParty(agreement, sizes, node_info, local_size=self.size)
         self._test_data = None
 
-        data_name = "load"  # Error messages name the user's function that returns the data.
         if isinstance(self._data, LoaderData):
             seed = numpy_seed_from_key(self._party.key) + number
-            self._data = LoaderData(self._data.loader, data_name, seed, tracks=True, tables=[])
+            self._data = _open_resumable_loader(self._data.loader, seed)
             self._data.position = node_info.get("position") or self._data.position
         elif agreement.held_out:
             training, testing = split_held_out_rows(self._data.rows, agreement.held_out, number)
-            self._data = ArrayData(training, agreement.batch_size, data_name)
-            self._test_data = ArrayData(testing, agreement.batch_size, data_name)
+            self._data = ArrayData(training, agreement.batch_size, _DATA_NAME)
+            self._test_data = ArrayData(testing, agreement.batch_size, _DATA_NAME)
         return self._party
 
     def choose_step_size(self) -> float:

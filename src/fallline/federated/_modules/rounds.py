@@ -38,6 +38,12 @@ DEFAULT_RECORD_INTERVAL = 10  # rounds between two records, by default
 _RECORDED_SCALARS = ("rounds", "bytes_up", "bytes_down", "batch_value")  # the scalars of the state
 _LOSS_ROUNDING = 1e-2  # relative difference of a loss that rounding may cause, in 16 bits
 
+_METHOD_LABEL = "method, which knows the number of rounds,"  # as it stands within the sentence of an error message
+
+_NO_RULE_MET = SOLVER_TEST_INDEX  # stands in the place of the index of a stopping rule while none is met
+
+_MODE_WITHOUT_DROPOUT = "records"  # the mode of `ModuleLoss` that has no dropout, but uses the batch's statistics
+
 
 class Carry(NamedTuple):
     """All that a resumed run continues from."""
@@ -137,23 +143,22 @@ class RoundLoop:
         training_rows = [data.rows for data in simulation.training_data if isinstance(data, ArrayData)]
         test_rows = [data.rows for data in simulation.test_data if isinstance(data, ArrayData)]
 
-        # Loaders are identified by their lengths, and arrays by their contents.
-        if self._loaders:
-            clients = tuple(loader.batches_per_pass for loader in self._loaders)
-        else:
-            clients = len(simulation.training_data), training_rows
+        if self._loaders:  # Loaders are identified by their lengths.
+            client_fingerprint = tuple(loader.batches_per_pass for loader in self._loaders)
+        else:  # Arrays are identified by the number of clients and by their contents.
+            client_fingerprint = len(simulation.training_data), training_rows
         with TORCH_CALL_LOCK:
             initial_module = dict(simulation.loss.module.state_dict())
         return {
-            "rounds": None,
+            "rounds": None,  # A resumed run may take more rounds.
             "loss": None,  # `_restore_from_carry` compares the loss's value on the first batch instead.
-            "clients": clients,
+            "clients": client_fingerprint,
             "held_out": test_rows,
             "key": simulation.key,
             "stop": tuple(rule.describe() for rule in self._rules),
             "every": self._record_interval,
             "record": tuple(self._recorded_names),
-            "method, which knows the number of rounds,": simulation.method,
+            _METHOD_LABEL: simulation.method,
             "x0": initial_module,
         }
 
@@ -162,51 +167,56 @@ class RoundLoop:
 
         `ending` and `steps` are what the host loop has reported. A divergence or a stopping rule overrides the ending.
         """
-        rule_index = self.carry.met
-        has_met_rule = rule_index != SOLVER_TEST_INDEX
+        met_rule_index = self.carry.met
+        has_met_rule = met_rule_index != _NO_RULE_MET
         cause = ""
         if self.carry.has_diverged:
             ending = Ending.DIVERGED
             cause = "the replies of the clients, or the losses of most of them, are not finite"
             steps += 1  # The round that failed counts too.
         elif has_met_rule:
-            ending = Ending.CONVERGED if self._rules[rule_index].converges else Ending.BUDGET
+            ending = Ending.CONVERGED if self._rules[met_rule_index].converges else Ending.BUDGET
+
+        # A `Status` calls the stopping rules `tests`, and the index of the rule that was met `test`.
         return Status(
             code=np.int32(ending),
             step=np.int32(steps),
-            test=np.int32(rule_index),
+            test=np.int32(met_rule_index),
             tests=tuple(rule.describe() for rule in self._rules),
             solver=self._simulation.method.name,
             cause=cause,
         )
 
     def _make_initial_carry(self) -> Carry:
-        """Build the loop's state before the first round, with the initial measurement of the loss or the model's norm.
-
-        With a checkpoint it has the loss on one batch and that batch's checksum, by which a resumed run notices that
-        the loss function has changed. A `step_size` of 0 means that no trials have chosen one yet.
-        """
+        """Build the loop's state before the first round, and measure the initial loss or the norm of the model."""
         simulation = self._simulation
-        first_loss = 0.0
-        first_batch_checksum = np.uint32(0)
-        if self._checkpoint is not None:
-            data = simulation.training_data[simulation.monitored_clients[0]]
-            with simulation.loss.borrow_module(data.name):
-                batches = data.sample(1)
-                first_loss = simulation.loss.mean_value(simulation.loss.x, batches, "records")
-            first_batch_checksum = _hash_batches(batches)
+
+        # A checkpoint stores the loss on one batch. A resumed run compares it, to notice a changed loss function.
+        if self._checkpoint is None:
+            first_loss, first_batch_checksum = 0.0, np.uint32(0)
+        else:
+            first_loss, first_batch_checksum = self._evaluate_first_batch()
 
         carry = Carry(
             state=simulation.initial_state(),
-            measure=0.0,
-            step_size=0.0,
-            positions=self._encode_positions(),
+            measure=0.0,  # the monitored metric, which is computed below
+            step_size=0.0,  # 0 until trials have chosen a step size
+            positions=self._encode_positions(),  # of the data loaders
             first_loss=first_loss,
             first_batch=first_batch_checksum,
-            memories=[rule.init() for rule in self._rules],
+            memories=[rule.init() for rule in self._rules],  # of the stopping rules
             buffers=simulation.loss.buffers.as_list(),
         )
         return self._compute_metric(carry)
+
+    def _evaluate_first_batch(self) -> tuple[float, np.uint32]:
+        """Return the initial model's loss on the first batch of the first monitored client, and the batch's checksum."""
+        simulation = self._simulation
+        data = simulation.training_data[simulation.monitored_clients[0]]
+        with simulation.loss.borrow_module(data.name):  # This locks the user's module, and restores it afterward.
+            batches = data.sample(1)
+            loss = simulation.loss.mean_value(simulation.loss.x, batches, _MODE_WITHOUT_DROPOUT)
+        return loss, _hash_batches(batches)
 
     def _advance(self, carry: Carry, number: int) -> Carry:
         """Run one round, and return the loop's new state. The round's `number` is counted from 1.
@@ -298,22 +308,21 @@ class RoundLoop:
         `is_measured` says whether this round has computed the monitored metric. If not, the rules that need the metric
         are skipped.
 
-        Return the carry with the rules' new memories, and with the index of the first rule that is met.
+        Return the carry with the rules' new `memories`, and with the index of the first rule that is met as `met`.
         """
         if not self._rules:
             return carry
 
         observation = self._observe_run(carry)
-        no_rule = SOLVER_TEST_INDEX
-        first_met = no_rule
+        first_met_index = _NO_RULE_MET
         memories = list(carry.memories)
         for index, rule in enumerate(self._rules):
             can_evaluate = is_measured or self._metric_name not in rule.needs
             if can_evaluate:
                 is_met, memories[index] = rule(observation, memories[index])
-                if is_met and first_met == no_rule:
-                    first_met = index
-        return carry._replace(met=first_met, memories=memories)
+                if is_met and first_met_index == _NO_RULE_MET:
+                    first_met_index = index
+        return carry._replace(met=first_met_index, memories=memories)
 
     def _observe_run(self, carry: Carry) -> RunObservation:
         """Collect what the stopping rules look at: the metric, the oracle calls with their prices, and the time."""

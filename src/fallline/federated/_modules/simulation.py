@@ -63,7 +63,10 @@ class Simulation:
         self.has_loaders = has_loaders(clients)
         self._batch_size = batch_size
         self._clients_per_round = methods.get_base_method(method).sampled  # clients in each round, or None for all
-        self._open_loader = functools.partial(LoaderData, tracks=has_checkpoint, tables=[])
+
+        # All loaders share this list. It gets the first data frame that is read, which fixes the order of the columns.
+        first_tables = []
+        self._open_loader = functools.partial(LoaderData, tracks=has_checkpoint, tables=first_tables)
 
         with jax.enable_x64(True):  # the module's precision decides, not JAX's
             if self.has_loaders or has_loaders(held_out):
@@ -72,20 +75,24 @@ class Simulation:
                 self.training_data, self.test_data = self._read_arrays(clients, held_out)
         methods.check_data(method, self.training_data[0])
 
-        # A client whose arrays are not finite gets no weight. If nobody is left, `check_finite` raises the error.
+        # A client whose arrays are not finite gets no weight.
         self.is_finite = self._find_finite_clients()
         sizes = self._count_rows(weights)
         self.given_weights = normalize_client_weights("size" if weights is None else weights, np.array(sizes))
         if not self.given_weights[self.is_finite].any():
-            inputs.check_finite("clients", [data.rows for data in self.training_data if isinstance(data, ArrayData)])
-            inputs.check_finite("held_out", [data.rows for data in self.test_data if isinstance(data, ArrayData)])
-        weights = normalize_client_weights(self.given_weights * self.is_finite, np.array(sizes))
+            self._raise_for_nonfinite_arrays()
+        effective_weights = normalize_client_weights(self.given_weights * self.is_finite, np.array(sizes))
 
-        # The panel is the list of clients on whose data the losses and the step size are measured.
-        self.monitored_clients = self._choose_monitored_clients(weights)
+        # The losses and the step size are measured on the data of the monitored clients.
+        self.monitored_clients = self._choose_monitored_clients(effective_weights)
         layers = methods.find_needed_layers(method, loss, self.training_data[self.monitored_clients[0]])
-        self.problem = ModuleClients(loss, max(sizes), weights, batch_size, layers)
+        self.problem = ModuleClients(loss, max(sizes), effective_weights, batch_size, layers)
         self.method = methods.prepare_method(method, self.problem, rounds)
+
+    def _raise_for_nonfinite_arrays(self) -> None:
+        """Raise an `InputError` if any array of the clients' training data or test data is not finite."""
+        inputs.check_finite("clients", [data.rows for data in self.training_data if isinstance(data, ArrayData)])
+        inputs.check_finite("held_out", [data.rows for data in self.test_data if isinstance(data, ArrayData)])
 
     def initial_state(self) -> FederationState:
         """Build the state before the first round."""

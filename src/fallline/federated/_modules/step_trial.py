@@ -33,6 +33,18 @@ _MAX_RISE = 0.01  # a stable trial may raise the loss by this fraction, which is
 _MIN_ADVANTAGE = 0.03  # a shorter step must gain this fraction more, since it falls behind in a longer run
 
 
+def _compute_blow_up_limit(initial_losses: list[float]) -> float:
+    """Return the loss above which a trial has blown up, or NaN if there are no initial losses.
+
+    For positive losses the limit is `_BLOW_UP_FACTOR` times the largest loss. It is written as the largest loss plus
+    a margin, so that it also lies above negative losses.
+    """
+    if not initial_losses:
+        return math.nan
+    margin = (_BLOW_UP_FACTOR - 1) * max(map(abs, initial_losses))
+    return max(initial_losses) + margin
+
+
 class _StepSizeTrials:
     """Rounds on the first batches of some clients, for step sizes that are the method's times a power of 2."""
 
@@ -42,7 +54,7 @@ class _StepSizeTrials:
         `training_batches` has a list of batches for each client, and `test_batches` pools the last few batches of all
         of them. A trial has blown up if the loss of a batch exceeds `max_loss`.
         """
-        # A trial takes up to 8 gradients of a large model, and 120 of a small one.
+        # The gradients of a large model are costly, so its trials are shorter.
         client_count = 2 if loss.is_large else 4
         max_steps = 4 if loss.is_large else 10
         self.rounds = 1 if loss.is_large else 3
@@ -58,11 +70,10 @@ class _StepSizeTrials:
         self.test_batches = [batch for batches in samples for batch in batches[-_TEST_BATCHES:]]
         self.initial_loss = self._test_loss(loss.x)
 
-        # For positive losses, the limit is `_BLOW_UP_FACTOR` times the largest initial one.
-        batch_losses = self._drop_unlabeled_batches(clients) or [math.nan]
-        self.max_loss = max(batch_losses) + (_BLOW_UP_FACTOR - 1) * max(map(abs, batch_losses))
+        initial_batch_losses = self._keep_labeled_batches_and_get_losses(clients)
+        self.max_loss = _compute_blow_up_limit(initial_batch_losses)
 
-    def _drop_unlabeled_batches(self, clients: Sequence[ArrayData | LoaderData]) -> list[float]:
+    def _keep_labeled_batches_and_get_losses(self, clients: Sequence[ArrayData | LoaderData]) -> list[float]:
         """Remove the batches without labels from `self.training_batches`, and the clients who have no others.
 
         Return the initial losses of the remaining batches. `labeled_value` is None for a batch without labels.

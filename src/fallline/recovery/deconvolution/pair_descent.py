@@ -24,7 +24,7 @@ _STEP_TOLERANCE = 1e-11  # for the length of a step, relative to the pairs
 _MIN_TOLERANCE_IN_EPS = 8  # shorter relative steps are rounding errors
 _STEP_GROWTH = 1.05  # of a halved step size, with each step that succeeds
 _NOISE_TOLERANCE = 1e-3  # times the relative misfit: a step of this length gains a millionth of the value
-_MIN_BRIGHTNESS = 0.1  # of the root mean square: smaller predictions count as dark
+_MIN_RELATIVE_MAGNITUDE = 0.1  # of the root mean square: smaller predictions count as near 0
 _SUBGRADIENT_DECAY = 0.98  # the factor by which each step of the subgradient method is shorter than the last
 _OUTLIER_FACTOR = 5  # times the median residual, this is 3.4 standard deviations of normal noise
 

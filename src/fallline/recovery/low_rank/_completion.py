@@ -172,7 +172,7 @@ def complete_matrix(
     dtype: DTypeLike,
     options: Mapping[str, object],
 ) -> Recovered:
-    """Complete a matrix from the entries `observed_entries`, sorted by rows. The other arguments are those of `matrix_completion`.
+    """Complete a matrix from `observed_entries`, sorted by rows. The other arguments are as for `matrix_completion`.
 
     A factor model is fitted without some held-out entries, which measure its error, and then to all entries. An exact
     fit or the predictions of a normal model replace it where they are better.

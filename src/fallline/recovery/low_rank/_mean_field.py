@@ -14,6 +14,7 @@ so. `leaves_only_noise` tells whether a fit is adequate nevertheless.
 from __future__ import annotations
 
 import math
+import operator
 from typing import NamedTuple
 
 import numpy as np

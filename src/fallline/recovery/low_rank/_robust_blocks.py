@@ -243,7 +243,7 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
         next_coefficients[block] = coefficients[block] + correction
 
         # The regression for R fits the residuals that this correction leaves.
-        remaining = (residuals - weights * (correction.astype(dtype) @ rounded_basis.T)).astype(dtype, copy=False)
+        remaining = residuals - weights * (correction.astype(dtype) @ rounded_basis.T)
         normalized_left = (next_coefficients[block] / column_norms).astype(dtype)
         grams, targets = form_normal_equations(weights.T, remaining.T, normalized_left)
         return _BlockSums(

@@ -162,7 +162,7 @@ def _weigh_entries(y: Matrix, residuals: Matrix, errors: Mask, is_observed: Mask
 
 
 def find_ridges(left: Matrix, right: Matrix, residual_norm: float, seen_fraction: float) -> Float[np.ndarray, " r"]:
-    """Return the ridges for `solve_weighted_rows` that keep the weak components of two balanced factors from fitting noise.
+    """Return the ridges that keep the weak components of two balanced factors from fitting noise.
 
     `residual_norm` leaves out the gross errors. The ridges vanish with it, so that exact data are still fitted exactly.
     """
@@ -173,7 +173,7 @@ def find_ridges(left: Matrix, right: Matrix, residual_norm: float, seen_fraction
 
 
 class RobustFit(NamedTuple):
-    """The result of `fit_robust_factors`. `errors` marks the gross errors, and `trusted` has the residuals with 0 there."""
+    """The result of `fit_robust_factors`. `errors` marks gross errors, and `trusted` has the other residuals."""
 
     left: Matrix
     right: Matrix
@@ -524,7 +524,7 @@ class ColumnSpreads(NamedTuple):
 
 
 def median_magnitudes_by_column(table: Matrix, is_observed: Mask) -> Float[np.ndarray, " n2"]:
-    """Return the median magnitude of the entries of each column that are `is_observed` and not 0, or 0 if there are none."""
+    """Return the median magnitude of the observed nonzero entries of each column, or 0 if there are none."""
     return line_quantiles(np.abs(table), is_observed & (table != 0), 0)[0]
 
 

@@ -85,7 +85,7 @@ class OverparamMatrixSensing(StepSolver):
             raise InputError(
                 "problem", got=kinds, expected="a Recovery whose structure is TwoFactors and whose loss is Squared"
             )
-        return self._state_at(problem, x, ONE_GRADIENT_CALL, switched_at=jnp.int32(-1), steps=jnp.int32(0))
+        return self._state_at(problem, x, ONE_GRADIENT_CALL, rescaled_at=jnp.int32(-1), step_number=jnp.int32(0))
 
     def step(
         self, problem: Any, state: OverparamMatrixSensingState, *, key: Array | None

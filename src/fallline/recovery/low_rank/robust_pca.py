@@ -128,7 +128,7 @@ def mark_largest_entries(a: Float[Array, "n1 n2"], fraction: Scalar) -> Bool[Arr
 
 @functools.partial(jax.jit, static_argnames="rank")
 def trimmed_svd(y: Float[Array, "n1 n2"], fraction: Scalar, rank: int, key: Array) -> tuple[Array, Array, Array]:
-    """Return U, σ and V of the truncated SVD of `y`, after setting the entries that `mark_largest_entries` marks to 0."""
+    """Return U, σ and V of the truncated SVD of `y`, with the entries that `mark_largest_entries` marks set to 0."""
     clean = jnp.where(mark_largest_entries(y, fraction), 0, y)
     return leading_svd(lambda right: clean @ right, lambda left: clean.T @ left, y.shape, rank, key, y.dtype)
 
@@ -514,7 +514,7 @@ def _column_sizes(y: np.ndarray) -> np.ndarray:
 
 
 def _read_known_entries(y: npt.ArrayLike, is_observed: np.ndarray | None) -> np.ndarray:
-    """Return the matrix with 0 where it is not `is_observed`, in float64 or, without a copy, in the float32 that it has."""
+    """Return the matrix with 0 at unobserved entries. Float32 is kept to avoid a copy, and the rest becomes float64."""
     entries = y if is_observed is None else np.where(is_observed, as_numpy(y), 0)
     matrix = as_numpy(entries)
     if matrix.dtype.name in ("float32", "float64") and np.isfinite(matrix).all():

@@ -46,6 +46,7 @@ from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Callable
 from typing import Any, ClassVar, Unpack
 
 import equinox as eqx
@@ -85,7 +86,7 @@ __all__ = ["check_schedule", "sign_rip", "small_signs", "subgm_robust_recovery",
 _SCHEDULES = ("geometric", "spectral", "loss", "constant")
 _DEFAULT_STEP_SIZE = 0.3
 _DEFAULT_DECAY = 0.99
-_SUFFICIENT_RESIDUAL = 1e-3  # a misfit that is small enough: no longer schedule is tried
+_SUFFICIENT_MISFIT = 1e-3  # a misfit that is small enough: no longer schedule is tried
 _DECAYING_SCHEDULES = ("geometric", "spectral")
 
 

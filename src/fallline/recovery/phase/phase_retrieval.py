@@ -130,7 +130,7 @@ class Alternating(Solver):
             """Multiply a flattened signal by A*A, and divide by the constant by which the problem divides its loss."""
             signal = trees.unflatten(vector, state.x)
 
-            # `pull` applies A*. Its second argument is the point of linearization, which a vector signal ignores.
+            # `pull` applies A*. Its second argument only says whether the result is real, and gives its dtype.
             product = problem.structure.pull(problem.op, signal, problem.op.mv(signal))
             loss_scale = problem.gain * problem.unit
             return trees.flatten(product) / loss_scale

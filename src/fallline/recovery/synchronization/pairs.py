@@ -163,7 +163,7 @@ def _read_blocks(name: str, value: npt.ArrayLike) -> tuple[np.ndarray, int, int]
 
 
 def _read_sparse_pairs(name: str, matrix: PyTree) -> Pairs:
-    """Check a SciPy sparse matrix C of relative phases or signs, remove its diagonal, and scale its largest entry to 1."""
+    """Check a sparse matrix C of relative phases or signs, remove its diagonal, and scale its largest entry to 1."""
     is_square = len(matrix.shape) == 2 and matrix.shape[0] == matrix.shape[1]
     if not is_square or matrix.shape[0] < 2:
         raise InputError(name, got=f"a sparse matrix of shape {matrix.shape}", expected=_EXPECTED_PAIRS)
