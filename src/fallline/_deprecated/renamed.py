@@ -586,12 +586,18 @@ NAMES: dict[str, str] = {
     "recovery.learned.gram:measured": "recovery.learned.gram:measure_signals",
     "recovery.learned.images:tiles": "recovery.learned.images:cut_into_tiles",
     "recovery.losses:robust_radius": "recovery.losses:estimate_robust_norm",
-    "recovery.low_rank.column_units:as_given_or_standardized": "recovery.low_rank.column_units:solve_or_retry_standardized",
+    "recovery.low_rank.column_units:as_given_or_standardized": (
+        "recovery.low_rank.column_units:solve_or_retry_standardized"
+    ),
     "recovery.low_rank.column_units:in_units": "recovery.low_rank.column_units:restore_column_units",
     "recovery.low_rank.column_units:large_columns": "recovery.low_rank.column_units:find_large_columns",
     "recovery.low_rank.column_units:with_lost_columns": "recovery.low_rank.column_units:warn_of_lost_columns",
-    "recovery.low_rank.matrix_completion:completion_problem": "recovery.low_rank.matrix_completion:make_completion_problem",
-    "recovery.low_rank.matrix_completion:trimmed_spectral": "recovery.low_rank.matrix_completion:trimmed_spectral_start",
+    "recovery.low_rank.matrix_completion:completion_problem": (
+        "recovery.low_rank.matrix_completion:make_completion_problem"
+    ),
+    "recovery.low_rank.matrix_completion:trimmed_spectral": (
+        "recovery.low_rank.matrix_completion:trimmed_spectral_start"
+    ),
     "recovery.low_rank.robust_centering:with_free_offset": "recovery.low_rank.robust_centering:solve_with_free_offset",
     "recovery.low_rank.robust_pca:trim": "recovery.low_rank.robust_pca:mark_largest_entries",
     "recovery.operators.operator:row_norms": "recovery.operators.operator:compute_squared_row_norms",
@@ -607,8 +613,9 @@ NAMES: dict[str, str] = {
     "recovery.synchronization.pair_scores:transformed": "recovery.synchronization.pair_scores:make_score_operator",
     "recovery.synchronization.pairs:as_pairs": "recovery.synchronization.pairs:read_pair_matrix",
     "recovery.synchronization.pairs:leading_vector": "recovery.synchronization.pairs:compute_leading_eigenpair",
-    "recovery.synchronization.projected_power:check_ending": "recovery.synchronization.projected_power:check_stopping_settings",
-    "recovery.synchronization.projected_power:iterate": "core.running._host_loop:run_host_loop",
+    "recovery.synchronization.projected_power:check_ending": (
+        "recovery.synchronization.projected_power:check_stopping_settings"
+    ),
     "recovery.synchronization.projected_power:iterate": "recovery.synchronization.projected_power:run_power_iteration",
     "recovery.trivial:beside_mean": "recovery.trivial:compare_with_data_mean",
     "recovery.whitening:even_columns": "recovery.whitening:orthogonalize_columns",

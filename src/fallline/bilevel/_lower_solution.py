@@ -113,21 +113,26 @@ class LowerLevel:
             is_lower = value <= state.value + rounding * jnp.abs(state.value)
 
             # For a rejected y the right-hand side is 0, which costs no Hessian–vector products.
-            step, products = self.solve_system(y, jnp.where(is_lower, -gradient, 0), preconditioner_factor)
+            right_side = jnp.where(is_lower, -gradient, 0)
+            next_step, products = self.solve_system(y, right_side, preconditioner_factor)
 
-            # The iteration has converged when the Newton decrement or the step is lost in rounding.
-            decrement = -jnp.vdot(gradient, step)
+            # The iteration has converged when the Newton decrement or the step is lost in rounding. If the minimum of
+            # g is 0, |g| gives no scale for the decrement, so a tiny fraction of the largest decrement is added.
+            decrement = -jnp.vdot(gradient, next_step)
             largest_decrement = jnp.maximum(state.largest_decrement, decrement)
-            is_decrement_small = decrement <= rounding * (jnp.abs(value) + rounding * largest_decrement)
-            is_step_small = jnp.all(jnp.abs(step) <= rounding * jnp.abs(y))
+            value_scale = jnp.abs(value) + rounding * largest_decrement
+            is_decrement_small = decrement <= rounding * value_scale
+            is_step_small = jnp.all(jnp.abs(next_step) <= rounding * jnp.abs(y))
             is_small = is_decrement_small | is_step_small
 
-            # Positive curvature makes the step point downhill. A system that took no products had nothing to solve.
-            has_curvature = (decrement > 0) | (products == 0)
+            # At a minimum the Newton step points downhill, or the gradient vanishes, so that no product was needed.
+            is_downhill = decrement > 0
+            has_zero_gradient = products == 0
+            is_solved = is_small & (is_downhill | has_zero_gradient)
 
             counted = state._replace(trials=state.trials + 1, products=state.products + products)
             accepted = counted._replace(
-                y=y, value=value, step=step, largest_decrement=largest_decrement, is_solved=is_small & has_curvature
+                y=y, value=value, step=next_step, largest_decrement=largest_decrement, is_solved=is_solved
             )
             rejected = counted._replace(step=state.step / 2)
             return jax.tree.map(lambda a, b: jnp.where(is_lower, a, b), accepted, rejected)

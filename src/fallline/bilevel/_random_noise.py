@@ -134,17 +134,23 @@ def fit_label_noise_model(
     zero_model = np.zeros((rows.shape[1], classes))
     folds = rng.permutation(len(labels)) % _NUM_FOLDS
 
-    # The plain model takes all labels to be right.
-    plain_model = _fit_softmax(rows, np.eye(classes)[labels], _FIXED_PENALTY, zero_model)
     if len(rows) < 2 * _NUM_FOLDS:
         return None
 
-    # Choose the penalty and the error rate by cross-validation.
+    # The plain model takes all labels to be right.
+    plain_model = _fit_softmax(rows, np.eye(classes)[labels], _FIXED_PENALTY, zero_model)
+
+    # A model is trained on a matrix of likelihoods P(given label | true class), with a row for each example and a
+    # column for each class. Trusted labels are certain, so their likelihoods are one-hot.
     trusted_likelihoods = np.eye(classes)[trusted_labels]
+
+    # Choose the penalty and the error rate by cross-validation.
     best = _cross_validate(rows, labels, folds, trusted_rows, trusted_likelihoods)
-    penalty = _PENALTIES[best.steps - 1]
+    penalty_index = best.steps - 1  # Each step of the cross-validation tries the next penalty.
+    penalty = _PENALTIES[penalty_index]
     held_out_probabilities = best.chances
-    likelihoods = _compute_likelihoods(labels, classes, best.rate)
+    error_rate = best.rate
+    likelihoods = _compute_likelihoods(labels, classes, error_rate)
 
     # Fit a model without the trusted rows, so that they can test it. Skip the test if the user has stopped the run.
     examples_only_model = _fit_softmax(rows, likelihoods, penalty, plain_model)
@@ -167,7 +173,7 @@ def fit_label_noise_model(
         accuracy=measure_accuracy(trusted_predictions),
         plain_accuracy=measure_accuracy(_predict_classes(trusted_rows, plain_model)),
         trusted_accuracy=measure_accuracy(_predict_by_other_folds(trusted_rows, trusted_likelihoods, trusted_folds)),
-        steps=_LBFGS_STEPS,
+        steps=_LBFGS_STEPS,  # the number of steps that the result's status reports
     )
 
 
@@ -181,10 +187,14 @@ def _cross_validate(
 ) -> _Validated:
     """Choose the ridge penalty of a softmax regression by cross-validation, and estimate the labels' error rate.
 
-    The penalty is lowered for as long as the held-out likelihood of the labels rises. `folds` has the fold of each row.
+    The penalty is lowered for as long as the held-out log-likelihood of the labels rises.
 
-    Return the result for the best penalty. Its field `chances` holds the held-out class probabilities, and its field
-    `steps` is the position of the penalty in `_PENALTIES`, counted from 1.
+    **Arguments:**
+    - `folds`: the fold of each row.
+    - `trusted_likelihoods`: the one-hot labels of the trusted rows. Models are trained on likelihoods
+      P(given label | true class), which are one-hot for labels that are certain.
+
+    **Returns:** the result for the best penalty, which is `_PENALTIES[result.steps - 1]`.
     """
     classes = trusted_likelihoods.shape[1]
 
@@ -193,21 +203,27 @@ def _cross_validate(
 
     def try_penalty(best: _Validated, step: int) -> _Validated:
         """Refit each fold's model with the next penalty, and keep the result if it is better."""
+        penalty = _PENALTIES[step - 1]  # Steps count from 1.
+        old_error_rate = best.rate
+        best_log_likelihood = best.likelihood
+
         models = []
-        probabilities = np.empty((len(rows), classes))
+        held_out_probabilities = np.empty((len(rows), classes))
         for fold, start in enumerate(best.models):
-            training_likelihoods = _compute_likelihoods(labels[folds != fold], classes, best.rate)
+            training_likelihoods = _compute_likelihoods(labels[folds != fold], classes, old_error_rate)
             likelihoods = np.vstack([training_likelihoods, trusted_likelihoods])
-            model = _fit_softmax(training_rows[fold], likelihoods, _PENALTIES[step - 1], start)
-            probabilities[folds == fold] = _predict_probabilities(rows[folds == fold], model)
+            model = _fit_softmax(training_rows[fold], likelihoods, penalty, start)
+            held_out_probabilities[folds == fold] = _predict_probabilities(rows[folds == fold], model)
             models.append(model)
 
-        rate = _estimate_error_rate(probabilities, labels)
-        label_probabilities = np.sum(probabilities * _compute_likelihoods(labels, classes, rate), axis=1)
+        error_rate = _estimate_error_rate(held_out_probabilities, labels)
+        label_probabilities = np.sum(held_out_probabilities * _compute_likelihoods(labels, classes, error_rate), axis=1)
         log_likelihood = np.mean(np.log(label_probabilities))
-        if log_likelihood <= best.likelihood:
-            return best  # The loop ends when the count of steps does not grow.
-        return _Validated(models, rate=rate, chances=probabilities, likelihood=float(log_likelihood), steps=step)
+        if log_likelihood <= best_log_likelihood:
+            return best
+        return _Validated(
+            models, rate=error_rate, chances=held_out_probabilities, likelihood=float(log_likelihood), steps=step
+        )
 
     zero_model = np.zeros((rows.shape[1], classes))
     initial_state = _Validated(
@@ -217,6 +233,8 @@ def _cross_validate(
         likelihood=-np.inf,
         steps=0,
     )
+
+    # `run_host_loop` stops after the last penalty, or when a step leaves `count` unchanged by returning the old result.
     loop = run_host_loop(
         "example_weights",
         initial_state,
@@ -256,15 +274,18 @@ def _has_systematic_errors(
     trusted_confusion = count_confusions(trusted_labels, trusted_predictions)
     trusted_totals = trusted_confusion.sum(axis=1, keepdims=True)
 
-    # The first sign is a confusion (c, k) that is significantly more frequent in the trusted rows than in the examples.
-    # A one-sided binomial test detects this.
+    # The model's confusion rates on the examples are smoothed by one pseudo-count, so that no rate is 0.
     expected_rates = (confusion + 1 / classes) / (confusion.sum(axis=1, keepdims=True) + 1)
-    p_values = scipy.special.bdtrc(trusted_confusion - 1, trusted_totals, expected_rates)  # P(count ≥ observed)
-    is_off_diagonal = ~np.eye(classes, dtype=bool)
-    is_significant = p_values[is_off_diagonal] < _SYSTEMATIC_P_VALUE
 
-    # The second sign is a label c for which the model prefers another class k, in both sets of rows.
-    is_trusted_majority = 2 * trusted_confusion > trusted_totals
-    exceeds_correct_count = confusion > np.diag(confusion)[:, None]
-    prefers_other_class = is_trusted_majority & exceeds_correct_count
-    return bool(prefers_other_class.any() or is_significant.any())
+    # First test: if class c is often labeled k, the model learns to predict k for it. These predictions agree with the
+    # examples' wrong labels, so the confusion (c, k) is more frequent in the trusted rows than expected.
+    # This is a one-sided binomial test. `bdtrc(n - 1, trials, rate)` is the probability of a count of at least n.
+    p_values = scipy.special.bdtrc(trusted_confusion - 1, trusted_totals, expected_rates)
+    is_off_diagonal = ~np.eye(classes, dtype=bool)
+    has_excess_confusion = (p_values[is_off_diagonal] < _SYSTEMATIC_P_VALUE).any()
+
+    # Second test: the model replaces class c by another class k in both sets of rows.
+    is_majority_in_trusted_rows = 2 * trusted_confusion > trusted_totals
+    beats_own_class_in_examples = confusion > np.diag(confusion)[:, None]
+    has_replaced_class = (is_majority_in_trusted_rows & beats_own_class_in_examples).any()
+    return bool(has_replaced_class or has_excess_confusion)

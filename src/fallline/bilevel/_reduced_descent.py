@@ -37,6 +37,11 @@ _MAX_PRECONDITIONED_SIZE = 1000  # entries of y, for which an eigendecomposition
 _MAX_CG_STEPS = 15  # of one system; beyond them, a new preconditioner repays its cost
 _PATIENCE = 3  # steps in a row that promise next to nothing; one alone may come from a poor estimate of the curvature
 
+_INITIAL_RADIUS_DIVISOR = 10  # the first step changes no entry by more than a tenth of max |x|, or by 1 if that is more
+
+_MAX_PROBE_RESIDUAL = 0.01  # a larger relative residual of a random linear system shows a singular Hessian
+_MAX_EIGENVALUE_ERROR = 0.1  # the eigenvalues of a regular Hessian are this close to 1 after preconditioning
+
 
 class ReducedState(State):
     """The state of L-BFGS on x ↦ f(x, y*(x)). `x` is the best pair (x, y) so far."""
@@ -80,74 +85,64 @@ class ReducedDescent(Solver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> ReducedState:
         """Build the initial state from the pair `x` of the upper and the lower variable.
 
-        The first step has the length 0, and so only solves the lower level at the start. These fields need explanation:
-        - `least`: the lowest value so far. It is infinite, so that the first step is accepted.
-        - `m`: the hypergradient.
-        - `z`: the solution of ∇²_yy g · z = ∇_y f, for the upper objective f and the lower objective g.
-        - `root`: the factor of the lower level's preconditioner, which the next step improves `stages_due` times.
+        f is the upper objective, and g is the lower objective. The first step has the length 0, and so only solves the
+        lower level at the start.
         """
-        outer, y = x
-        flat_outer = trees.flatten(outer)
-        infinity = jnp.full((), jnp.inf, flat_outer.dtype)
+        upper_variable, y = x
+        flat_upper_variable = trees.flatten(upper_variable)
+        infinity = jnp.full((), jnp.inf, flat_upper_variable.dtype)
+        calls_before_run = self.spent
+        max_step_length = jnp.maximum(1, jnp.max(jnp.abs(flat_upper_variable)) / _INITIAL_RADIUS_DIVISOR)
         return ReducedState(
             x=x,
-            calls=counts_as_int32(self.spent + Calls(upper_gradient=0)),
-            z=jax.tree.map(jnp.zeros_like, y),
-            m=jax.tree.map(jnp.zeros_like, outer),
-            least=infinity,
+            calls=counts_as_int32(calls_before_run + Calls(upper_gradient=0)),
+            z=jax.tree.map(jnp.zeros_like, y),  # the solution of ∇²_yy g · z = ∇_y f
+            m=jax.tree.map(jnp.zeros_like, upper_variable),  # the hypergradient
+            least=infinity,  # the lowest value so far, which the first step will improve
             first_value=infinity,
-            move=jnp.zeros_like(flat_outer),
-            radius=jnp.maximum(1, jnp.max(jnp.abs(flat_outer)) / 10),
-            memory=Memory.empty(flat_outer),
-            root=_make_initial_preconditioner(y),
-            stages_due=jnp.int32(NUM_INITIAL_HESSIANS),
-            idle_steps=jnp.int32(0),
-            is_blocked=jnp.bool_(False),
+            move=jnp.zeros_like(flat_upper_variable),  # the next step to try
+            radius=max_step_length,
+            memory=Memory.empty(flat_upper_variable),  # the history of L-BFGS
+            root=_make_initial_preconditioner(y),  # the factor P of the lower level's preconditioner P Pᵀ
+            stages_due=jnp.int32(NUM_INITIAL_HESSIANS),  # how many times the next step refines P
+            idle_steps=jnp.int32(0),  # consecutive steps that promised only a negligible gain
+            is_blocked=jnp.bool_(False),  # whether the lower level has failed to solve since the last gain
             count=jnp.int32(0),
             hypergradient_norm=infinity,
             done=jnp.bool_(False),
         )
 
     def step(self, problem: Problem, state: ReducedState, *, key: Array | None) -> ReducedState:
-        """Try the next step of x: accept the step if it lowers the upper objective, and otherwise shorten the step.
-
-        In the state, `move` is the step to try, `radius` bounds the entries of a step, and `least` is the lowest value
-        so far. `root` is the factor of the lower level's preconditioner, or None.
-        """
+        """Try the next step of x: accept the step if it lowers the upper objective, and otherwise shorten the step."""
         problem = cast(Bilevel, problem)
-        x, y = state.x
+        x, y = state.x  # The solver's point is the pair of the upper and the lower variable.
+        trial_step = state.move
+        lowest_value = state.least
+        preconditioner_factor, calls = _refine_preconditioner(problem, state)
 
-        # Improve the preconditioner as many times as the previous step requested.
-        root = state.root
-        calls = state.calls
-        if root is not None:
-            level = LowerLevel(problem, x, y)
+        trial_x = _project(problem, trees.flatten(x) + trial_step, x)
+        trial = LowerLevel(problem, trees.unflatten(trial_x, x), y).solve(preconditioner_factor)
+        is_better = trial.is_solved & (trial.value < lowest_value)
 
-            def improve(_: Array, root: Array) -> Array:
-                improved_root, _eigenvalues = level.improve_preconditioner(root)
-                return improved_root
-
-            root = jax.lax.fori_loop(0, state.stages_due, improve, root)
-            calls += Calls(lower_product=state.stages_due * len(root))
-
-        trial_x = _project(problem, trees.flatten(x) + state.move, x)
-        trial = LowerLevel(problem, trees.unflatten(trial_x, x), y).solve(root)
-        is_better = trial.is_solved & (trial.value < state.least)
-
-        # After a success the radius is at least twice the step. After a failure both shrink.
-        step_length = jnp.max(jnp.abs(state.move))
+        # The radius bounds the entries of a step. After a success the radius is at least twice the step's length.
+        # After a failure the step is quartered, and the radius becomes half of the failed step's length.
+        step_length = jnp.max(jnp.abs(trial_step))
         accepted = _accept_trial(problem, state, trial_x, trial, radius=jnp.maximum(state.radius, 2 * step_length))
-        rejected = dataclasses.replace(state, move=state.move / 4, radius=step_length / 2)
+        rejected = dataclasses.replace(state, move=trial_step / 4, radius=step_length / 2)
         new_state = jax.tree.map(lambda a, b: jnp.where(is_better, a, b), accepted, rejected)
 
-        # Slow conjugate gradients request one improvement of the preconditioner.
-        needs_improvement = is_better & (trial.cg_steps > _MAX_CG_STEPS)
+        # If conjugate gradients were slow, the next step refines the preconditioner once.
+        was_solve_slow = trial.cg_steps > _MAX_CG_STEPS
+        refinements_due = (is_better & was_solve_slow).astype(jnp.int32)
+
+        # A step is idle if it promises only a negligible gain. The descent is blocked if the lower level has failed to
+        # solve since the last gain.
         idle_steps, is_blocked = _track_progress(state, new_state, trial.is_solved)
         return dataclasses.replace(
             new_state,
             calls=calls + trial.calls,
-            root=root,
-            stages_due=needs_improvement.astype(jnp.int32),
+            root=preconditioner_factor,
+            stages_due=refinements_due,
             idle_steps=idle_steps,
             is_blocked=is_blocked,
             count=state.count + 1,
@@ -160,34 +155,62 @@ def _project(problem: Bilevel, flat_x: Array, template: PyTree) -> Array:
     return flat_x if problem.x_set is None else trees.flatten(problem.x_set(trees.unflatten(flat_x, template), 1.0))
 
 
+def _refine_preconditioner(problem: Bilevel, state: ReducedState) -> tuple[Array | None, Calls]:
+    """Refine the factor P of the lower level's preconditioner P Pᵀ as many times as the previous step requested.
+
+    Return the new factor, or None if there is no preconditioner, and the state's updated count of oracle calls.
+    """
+    factor = state.root
+    num_refinements = state.stages_due
+    if factor is None:
+        return None, state.calls
+
+    x, y = state.x
+    lower_level = LowerLevel(problem, x, y)
+
+    def refine(_: Array, old_factor: Array) -> Array:
+        new_factor, _eigenvalues = lower_level.improve_preconditioner(old_factor)
+        return new_factor
+
+    # Each refinement takes one Hessian–vector product for each row of the factor.
+    refined_factor = jax.lax.fori_loop(0, num_refinements, refine, factor)
+    return refined_factor, state.calls + Calls(lower_product=num_refinements * len(factor))
+
+
 def _accept_trial(
     problem: Bilevel, state: ReducedState, trial_x: Array, trial: LowerSolution, radius: Array
 ) -> ReducedState:
     """Move the state to the flat point `trial_x`, update the L-BFGS memory, and choose the next step within `radius`.
 
     `trial` holds the solution of the lower level at `trial_x`, the upper objective's value, and the hypergradient.
-    In the state, `m` is the hypergradient, `least` is the lowest value, and `move` is the next step to try.
     """
     x, y = state.x
 
-    # An entry is fixed if it lies on a bound of the box and the descent direction points outward.
-    # The projection undoes a long descent step in exactly these entries. All other entries are free.
-    long_step = jnp.sign(trial.hypergradient) * (radius + jnp.abs(trial_x))
-    is_free = _project(problem, trial_x - long_step, x) != trial_x
+    # An entry is fixed if it lies on a bound of the box and the descent direction points outward. To find the free
+    # entries, move each entry downhill and project it back: only a fixed entry returns to where it was.
+    probe_length = radius + jnp.abs(trial_x)  # long enough not to be lost in rounding
+    downhill_point = trial_x - jnp.sign(trial.hypergradient) * probe_length
+    is_free = _project(problem, downhill_point, x) != trial_x
 
     # L-BFGS works on the free entries only.
     gradient = is_free * trial.hypergradient
     x_change = trial_x - trees.flatten(x)
-    gradient_change = gradient - is_free * trees.flatten(state.m)
+    old_hypergradient = trees.flatten(state.m)
+    gradient_change = gradient - is_free * old_hypergradient
     memory = state.memory.add_pair(x_change, gradient_change)
+    next_step = is_free * _choose_move(memory, gradient, radius)
+
+    adjoint_solution = trees.unflatten(trial.z, y)
+    hypergradient = trees.unflatten(trial.hypergradient, x)
+    lowest_value = trial.value
     return dataclasses.replace(
         state,
         x=(trees.unflatten(trial_x, x), trees.unflatten(trial.y, y)),
-        z=trees.unflatten(trial.z, y),
-        m=trees.unflatten(trial.hypergradient, x),
-        least=trial.value,
+        z=adjoint_solution,
+        m=hypergradient,
+        least=lowest_value,
         first_value=jnp.where(state.count == 0, trial.value, state.first_value),
-        move=is_free * _choose_move(memory, gradient, radius),
+        move=next_step,
         radius=radius,
         memory=memory,
         hypergradient_norm=trees.norm(gradient),
@@ -235,23 +258,29 @@ def _make_initial_preconditioner(y: PyTree) -> Array | None:
 def try_reduced_descent(solver: Solver, problem: Bilevel, point: PyTree) -> Solver | None:
     """Return L-BFGS on x ↦ f(x, y*(x)) as a replacement for `solver`, or None if L-BFGS does not suit the problem.
 
-    The problem must be a plain `Bilevel` without minibatches, all in float32 or all in float64. Its only set may be a
-    box for x. The lower level must have a smooth, strict minimum, which is tested at the initial `point` (x, y).
+    L-BFGS suits the problem if all of these hold:
+    - The problem is a plain `Bilevel` without minibatches, all in float32 or all in float64.
+    - y is unconstrained, and x is unconstrained or lies in a box.
+    - The lower level has a smooth, strict minimum. This is tested at the initial `point` (x, y).
     """
     x, y = point
     dtypes = {leaf.dtype.name for leaf in jax.tree.leaves(point)}
-    if type(problem) is not Bilevel or problem.random or dtypes not in ({"float32"}, {"float64"}):
+    has_one_float_dtype = dtypes in ({"float32"}, {"float64"})
+    if type(problem) is not Bilevel:
+        return None
+    uses_minibatches = problem.random
+    if uses_minibatches or not has_one_float_dtype:
         return None
     has_at_most_box = problem.y_set is None and isinstance(problem.x_set, Box | None)
     if not has_at_most_box:
         return None
 
-    # A checkpoint of an older release continues with the original solver.
+    # A checkpoint from a release without this replacement must continue with the original solver.
     if is_resuming_legacy_run():
         return None
 
-    # Newton's method may solve a lasso at the first x, and fail later when an entry of y reaches the kink at 0.
-    # But a run that is resumed from a checkpoint keeps its solver.
+    # Refuse a lower level with a kink at y = 0, such as a lasso: it may pass the test below, and fail later when an
+    # entry of y reaches 0. The exception is a checkpoint that already holds an L-BFGS run, which must continue as such.
     if has_kink_at_zero(problem, x, y, problem.lower_data) and not _resumes_reduced_descent():
         return None
 
@@ -275,23 +304,28 @@ def _test_lower_level(problem: Bilevel, point: PyTree, probe: Array) -> tuple[Ar
     `probe` is a random vector with the size of y. Return the result of the test, and the oracle calls that it made.
     """
     x, y = point
-    feasible_x = x if problem.x_set is None else problem.x_set(x, 1.0)
-    level = LowerLevel(problem, feasible_x, y)
+    feasible_x = x
+    if problem.x_set is not None:
+        feasible_x = problem.x_set(x, 1.0)  # The proximal map of a set is its projection, for any step size.
+    lower_level = LowerLevel(problem, feasible_x, y)
     factor = _make_initial_preconditioner(y)
     if factor is None:
-        # A large y has no preconditioner, so solve a system with the probe as its right-hand side.
-        # If the Hessian is singular, the probe's components in the null space remain in the residual.
-        solution, products = level.solve_system(level.start, probe, None)
-        residual = level.multiply_hessian(level.start, solution) - probe
-        is_definite = trees.norm(residual) < 0.01 * trees.norm(probe)
+        # y has too many entries for a dense preconditioner. Solve H s = probe by conjugate gradients instead. If the
+        # Hessian H is singular, the probe's components in the null space remain in the residual.
+        flat_y = lower_level.start
+        solution, products = lower_level.solve_system(flat_y, probe, None)
+        residual = lower_level.multiply_hessian(flat_y, solution) - probe
+        is_definite = trees.norm(residual) < _MAX_PROBE_RESIDUAL * trees.norm(probe)
     else:
-        # For a small y, build the dense preconditioner in stages.
+        # y has few entries, so build the dense preconditioner by refining it several times.
         # Unless the Hessian is singular, the preconditioned Hessian ends with eigenvalues near 1.
         factor, eigenvalues_by_stage = jax.lax.scan(
-            lambda factor, _: level.improve_preconditioner(factor), factor, length=NUM_INITIAL_HESSIANS
+            lambda factor, _: lower_level.improve_preconditioner(factor), factor, length=NUM_INITIAL_HESSIANS
         )
         products = NUM_INITIAL_HESSIANS * len(factor)
-        is_definite = jnp.all(jnp.abs(eigenvalues_by_stage[-1] - 1) < 0.1)
+        is_definite = jnp.all(jnp.abs(eigenvalues_by_stage[-1] - 1) < _MAX_EIGENVALUE_ERROR)
 
-    newton = level.minimize(factor)
-    return is_definite & newton.is_solved, Calls(lower_gradient=newton.trials, lower_product=products + newton.products)
+    newton = lower_level.minimize(factor)
+    gradient_calls = newton.trials  # Each trial point of Newton's method costs one gradient.
+    calls = Calls(lower_gradient=gradient_calls, lower_product=products + newton.products)
+    return is_definite & newton.is_solved, calls

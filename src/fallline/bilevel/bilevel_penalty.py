@@ -119,38 +119,46 @@ class _Penalty(Solver):
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
         return tune_step_size(self, cast(Bilevel, problem), x)
 
-    def _make_common_fields(self, problem: Bilevel, x: PyTree, proximal_weight: Number = 0.0) -> dict[str, Any]:
-        """Return the fields of the initial state that the single and the double loop share, for the pair `x`.
+    def _make_common_fields(self, problem: Bilevel, point: PyTree, proximal_weight: Number = 0.0) -> dict[str, Any]:
+        """Return the fields of the initial state that both penalty solvers share.
 
-        Without a given step size for the lower variable y, measure what the default needs: the largest `curvatures` in
-        y of the upper and the lower objective, and a preconditioner (`metric`) if y is small and unconstrained.
-        `proximal_weight` is the curvature that a proximal term adds. The auxiliary variable z starts at y.
+        `point` is the pair (x, y) of the upper and the lower variable. The auxiliary variable z starts at y.
+
+        Unless the user gave a step size for y, measure the largest curvature in y of both objectives, from which the
+        default step size follows. An unconstrained y with few entries then also gets a preconditioner.
+        `proximal_weight` is the curvature that a proximal term adds.
         """
-        outer, y = x
+        x, y = point
         calls = Calls(upper_gradient=0, lower_gradient=0)
         curvatures = None
         if self.lower_step_size is None:
-            # Each gradient oracle returns a pair (gradient in x, gradient in y).
+            # Select the data rows on which curvature is estimated.
             upper_rows = problem.curvature_rows(problem.upper_data)
             lower_rows = problem.curvature_rows(problem.lower_data)
-            upper_curvature, _ = estimate_max_curvature(lambda y: problem.upper_gradient(outer, y, upper_rows)[1], y)
-            lower_curvature, _ = estimate_max_curvature(lambda y: problem.lower_gradient(outer, y, lower_rows)[1], y)
+
+            # Each gradient oracle returns a pair (gradient in x, gradient in y).
+            upper_curvature, _ = estimate_max_curvature(lambda y: problem.upper_gradient(x, y, upper_rows)[1], y)
+            lower_curvature, _ = estimate_max_curvature(lambda y: problem.lower_gradient(x, y, lower_rows)[1], y)
             curvatures = (upper_curvature, lower_curvature)
             calls = _count_on_both_levels(NUM_POWER_ITERATIONS)
 
-        metric = None
+        preconditioner = None
         if self.lower_step_size is None and problem.y_set is None:
-            # Each of the `NUM_INITIAL_HESSIANS` stages takes one Hessian–vector product for each entry of y.
-            metric = compute_preconditioner(_make_penalized_gradient(problem, outer, self.sigma, proximal_weight), y)
-            calls += _count_on_both_levels(0 if metric is None else NUM_INITIAL_HESSIANS * len(metric.root))
+            preconditioner = compute_preconditioner(
+                _make_penalized_gradient(problem, x, self.sigma, proximal_weight), y
+            )
+
+            # Building the preconditioner took several Hessians, each at one Hessian–vector product per entry of y.
+            products = 0 if preconditioner is None else NUM_INITIAL_HESSIANS * trees.flat_size(y)
+            calls += _count_on_both_levels(products)
         return {
-            "metric": metric,
-            "x": x,
+            "metric": preconditioner,
+            "x": point,
             "calls": counts_as_int32(calls),
             "z": trees.copy_tree(y),
             "curvatures": curvatures,
             "count": jnp.int32(0),
-            "hypergradient_norm": jnp.full((), jnp.inf, trees.real_dtype(x)),
+            "hypergradient_norm": jnp.full((), jnp.inf, trees.real_dtype(point)),
             "done": jnp.bool_(False),
         }
 
@@ -162,8 +170,12 @@ class _Penalty(Solver):
     ) -> tuple[Number, Metric | None, Calls]:
         """Choose the step size and the preconditioner of the lower variables.
 
-        The default step size is 1/(2L). L estimates the largest curvature of σ f + g plus a proximal term, after
-        preconditioning. Here f is the upper objective, and g is the lower objective.
+        For the upper objective f and the lower objective g, the default step size is 1/(2L), where
+
+            L = curvature of g + σ · curvature of f + proximal_weight / 2.
+
+        The factor ½ gives the proximal term alone the step size 1/proximal_weight. If a preconditioner is in use, L is
+        instead the largest curvature after preconditioning.
 
         Return the step size, the preconditioner or None, and the oracle calls that refreshed the preconditioner.
         """
@@ -175,12 +187,16 @@ class _Penalty(Solver):
         x, y = state.x
         is_refresh_due = state.count % REFRESH_INTERVAL == REFRESH_INTERVAL - 1
         penalized_gradient = _make_penalized_gradient(problem, x, sigma, proximal_weight)
-        metric, products = refresh_preconditioner(state.metric, penalized_gradient, y, is_refresh_due)
+        old_preconditioner = state.metric
+        preconditioner, hessian_products = refresh_preconditioner(
+            old_preconditioner, penalized_gradient, y, is_refresh_due
+        )
+        calls = _count_on_both_levels(hessian_products)  # Each product differentiates both f and g.
 
         upper_curvature, lower_curvature = state.curvatures
         plain_curvature = lower_curvature + sigma * upper_curvature + proximal_weight / 2
-        L = preconditioned_curvature(metric, problem.batch_size, plain_curvature)
-        return 1 / (2 * L), metric, _count_on_both_levels(products)
+        L = preconditioned_curvature(preconditioner, batch_size=problem.batch_size, fallback=plain_curvature)
+        return 1 / (2 * L), preconditioner, calls
 
 
 def _make_penalized_gradient(
@@ -302,18 +318,26 @@ class DoubleLoop(_Penalty):
     ) -> Array:
         """Test whether the gradients in x, y and z are all within the tolerance or within their rounding errors.
 
-        `new_y_and_z` is the result of the inner loop, whose step size is `rate`. `sigma` is the penalty parameter σ.
+        x is the upper variable. y and z are two copies of the lower variable: one minimizes the lower objective g, and
+        the other minimizes σ f + g, for the upper objective f and the penalty parameter `sigma`.
+        `new_y_and_z` is the result of the inner loop, whose step size is `rate`.
         """
-        x, y = state.x
-        inner_gradient_norm = trees.norm(subtract(new_y_and_z, (y, state.z))) / rate
+        x, y = state.x  # The solver's point is the pair (x, y).
 
-        # The rounding error of the lower gradient is about ε · curvature · ‖(y, z)‖, up to a fixed cap.
+        # The distance that gradient descent moved, divided by its step size, stands for the norm of the gradient.
+        distance_moved = trees.norm(subtract(new_y_and_z, (y, state.z)))
+        inner_gradient_norm = distance_moved / rate
+
+        # The rounding error of the lower gradient is about ε · curvature · ‖(y, z)‖.
         gradient_error = 0.0
         if state.curvatures is not None:
             _, lower_curvature = state.curvatures
             eps = jnp.finfo(trees.real_dtype(x)).eps
             estimated_error = _ROUNDING_EPSILONS * eps * lower_curvature * trees.norm(new_y_and_z)
-            gradient_error = jnp.minimum(estimated_error, _MAX_TOLERANCES * self.tolerance * sigma)
+
+            # Limit the allowance for rounding, or one steep coordinate would excuse all others.
+            max_error = _MAX_TOLERANCES * self.tolerance * sigma
+            gradient_error = jnp.minimum(estimated_error, max_error)
 
         # The hypergradient divides a difference of lower gradients by σ, which magnifies the error.
         is_x_stationary = hypergradient_norm <= jnp.maximum(self.tolerance, gradient_error / sigma)

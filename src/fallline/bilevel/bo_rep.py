@@ -139,16 +139,15 @@ class BoRep(Solver):
         return replacement or self
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> BoRepState:
-        """Measure the curvature of the lower objective g, and bring y near its minimum before x takes a step.
+        """Measure the curvature of the lower objective g, and bring the lower variable y near its minimum.
 
-        The state's `z` will follow the solution of ∇²_yy g · z = ∇_y f, and `m` the average of the hypergradients. Both
-        start at 0.
+        `x` is the initial pair of the upper variable and y. The upper objective is f.
         """
         problem = cast(Bilevel, problem)
-        outer, y = x
+        upper_variable, y = x
         dtype = trees.real_dtype(x)
         calls = Calls(upper_gradient=0, lower_gradient=0, lower_product=0)
-        lower_gradient = bind_lower_gradient(problem, outer, problem.lower_data)
+        lower_gradient = bind_lower_gradient(problem, upper_variable, problem.lower_data)
 
         # If a step size is left to its default, estimate the largest curvature of g in y and its direction.
         largest_curvature = jnp.ones((), dtype)
@@ -157,25 +156,29 @@ class BoRep(Solver):
             largest_curvature, curvature_direction = estimate_max_curvature(lower_gradient, y)
             calls += Calls(lower_gradient=NUM_POWER_ITERATIONS)
 
-        # With two default step sizes, a small y also gets a preconditioner, unless its steps are confined to a ball.
-        metric = None
+        # With two default step sizes, a y with few entries gets a preconditioner, unless a radius confines its steps.
+        preconditioner = None
         if self.lower_step_size is None and self.system_step_size is None:
-            metric = compute_preconditioner(lower_gradient, y, is_wanted=jnp.isinf(self.radius))
-            calls += Calls(lower_gradient=0 if metric is None else NUM_INITIAL_HESSIANS * len(metric.root))
+            has_unbounded_steps = jnp.isinf(self.radius)
+            preconditioner = compute_preconditioner(lower_gradient, y, is_wanted=has_unbounded_steps)
+            if preconditioner is not None:
+                # This took several Hessians, each at the cost of one gradient per entry of y.
+                calls += Calls(lower_gradient=NUM_INITIAL_HESSIANS * trees.flat_size(y))
 
         # The default step size of y follows the largest curvature after preconditioning.
-        effective_curvature = preconditioned_curvature(metric, problem.batch_size, largest_curvature)
+        effective_curvature = preconditioned_curvature(preconditioner, problem.batch_size, largest_curvature)
         rate = _choose_rate(self.lower_step_size, effective_curvature)
+        refined_y = self._refine(problem, upper_variable, y, rate, preconditioner, key)
         return BoRepState(
-            x=(outer, self._refine(problem, outer, y, rate, metric, key)),
+            x=(upper_variable, refined_y),
             calls=counts_as_int32(calls + Calls(lower_gradient=self.refinement)),
-            z=jax.tree.map(jnp.zeros_like, y),
-            m=jax.tree.map(jnp.zeros_like, outer),
+            z=jax.tree.map(jnp.zeros_like, y),  # will follow the solution of ∇²_yy g · z = ∇_y f
+            m=jax.tree.map(jnp.zeros_like, upper_variable),  # the moving average of the hypergradients
             steepness=largest_curvature,
             steepest=curvature_direction,
             count=jnp.int32(0),
             hypergradient_norm=jnp.full((), jnp.inf, dtype),
-            metric=metric,
+            metric=preconditioner,
         )
 
     def _refine(
@@ -208,38 +211,49 @@ class BoRep(Solver):
         """
         problem = cast(Bilevel, problem)
         x, y = state.x
-        y_key, hessian_key, target_key, direct_key, cross_key = [None] * 5 if key is None else jax.random.split(key, 5)
+        y_key, hessian_key, right_side_key, direct_key, cross_key = (
+            [None] * 5 if key is None else jax.random.split(key, 5)
+        )
         hessian_sample = problem.lower_sample(hessian_key)
 
         # The default step sizes follow the largest curvature of g in y, after preconditioning.
         curvature_direction, largest_curvature = self._track_curvature(problem, state, hessian_sample)
         is_refresh_due = state.count % REFRESH_INTERVAL == REFRESH_INTERVAL - 1
         lower_gradient = bind_lower_gradient(problem, x, problem.lower_data)
-        metric, products = refresh_preconditioner(state.metric, lower_gradient, y, is_refresh_due)
-        effective_curvature = preconditioned_curvature(metric, problem.batch_size, largest_curvature)
+        old_preconditioner = state.metric
+        preconditioner, products = refresh_preconditioner(old_preconditioner, lower_gradient, y, is_refresh_due)
+        effective_curvature = preconditioned_curvature(preconditioner, problem.batch_size, largest_curvature)
 
         # y takes a few gradient steps once in every `period` steps.
         lower_steps = jnp.where(state.count % self.period == 0, self.lower_steps, 0)
         lower_rate = _choose_rate(self.lower_step_size, effective_curvature)
-        new_y = _descend_lower_level(problem, x, y, lower_steps, lower_rate, self.radius, y_key, metric)
+        new_y = _descend_lower_level(problem, x, y, lower_steps, lower_rate, self.radius, y_key, preconditioner)
 
         # z takes one gradient step on its linear system.
         _, hessian_times_z = problem.lower_product(x, new_y, state.z, hessian_sample)
-        _, upper_y_gradient = problem.upper_gradient(x, new_y, problem.upper_sample(target_key))
-        residual = apply_preconditioner(metric, subtract(hessian_times_z, upper_y_gradient))
-        z = take_projected_step(state.z, residual, _choose_rate(self.system_step_size, effective_curvature))
+        _, upper_y_gradient = problem.upper_gradient(x, new_y, problem.upper_sample(right_side_key))
+        residual = apply_preconditioner(preconditioner, subtract(hessian_times_z, upper_y_gradient))
+        z_rate = _choose_rate(self.system_step_size, effective_curvature)
+        z = take_projected_step(state.z, residual, z_rate, feasible_set=None)
 
         # x moves against the moving average of the hypergradient, by a fixed length if `normalized`.
         direct_term, _ = problem.upper_gradient(x, new_y, problem.upper_sample(direct_key))
         cross_term, _ = problem.lower_product(x, new_y, z, problem.lower_sample(cross_key))
         m = self._update_average(state.m, subtract(direct_term, cross_term))
         m_norm = trees.norm(m)
-        step_size = self.step_size / jnp.where(m_norm > 0, m_norm, 1) if self.normalized else self.step_size
+        step_size = self.step_size
+        if self.normalized:
+            step_size = self.step_size / jnp.where(m_norm > 0, m_norm, 1)
 
+        # The average starts at 0, so its reported norm gets a bias correction, as in Adam.
+        bias_correction = 1 - self.momentum ** (state.count + 1.0)
+
+        # The step of z and the cross term take one second-order product each. Tracking the curvature takes another.
+        curvature_products = 1 if self.uses_measured_curvature else 0
         calls = Calls(
             upper_gradient=2,
             lower_gradient=lower_steps + products,
-            lower_product=3 if self.uses_measured_curvature else 2,
+            lower_product=2 + curvature_products,
         )
         return BoRepState(
             x=(take_projected_step(x, m, step_size, problem.x_set), new_y),
@@ -249,8 +263,8 @@ class BoRep(Solver):
             steepness=largest_curvature,
             steepest=curvature_direction,
             count=state.count + 1,
-            hypergradient_norm=m_norm / (1 - self.momentum ** (state.count + 1.0)),
-            metric=metric,
+            hypergradient_norm=m_norm / bias_correction,
+            metric=preconditioner,
         )
 
     def _track_curvature(self, problem: Bilevel, state: BoRepState, sample: PyTree) -> tuple[PyTree, Array]:
@@ -317,26 +331,31 @@ def bo_rep(
 ) -> BoRep:
     """BO-REP (Hao, Gong and Liu 2024) for a `Bilevel` problem whose lower level is strongly convex.
 
-    Without arguments, `minimize` solves a smooth, strongly convex lower level for each x, and moves x by L-BFGS until
-    it converges. That needs a problem without minibatches whose only set is a `Box` for x. With a `step_size` the steps
-    are always the paper's.
+    For the upper objective f and the lower objective g, each step moves x against an average of the hypergradients
+
+        ∇_x f − ∇²_xy g · z, where z approximately solves the linear system ∇²_yy g · z = ∇_y f.
+
+    If you call `bo_rep()` without arguments, `minimize` uses another method where it can: it solves the lower level for
+    each x, and moves x by L-BFGS until convergence. This needs a smooth lower level, no minibatches, and no constraints
+    except a `Box` for x. Give a `step_size` to always get the paper's steps.
 
     **Arguments:**
-    - `step_size`: η, the length of a step of x; without `normalized` the factor of the gradient.
-    - `momentum`: β, at least 0 and below 1.
-    - `period`, `lower_steps`: every I-th step y takes N steps; between them it rests. 1 and 1 move it with x.
-    - `lower_step_size`, `system_step_size`: γ and ν; measured by default, which takes one more Hessian–vector product
-      in each step.
-    - `radius`: R, how far y may move at once.
+    - `step_size`: the length η of a step of x. With `normalized=False` it is the factor of the gradient instead.
+    - `momentum`: the decay β of the average of the hypergradients, at least 0 and below 1.
+    - `period`, `lower_steps`: y takes `lower_steps` gradient steps once in every `period` steps of x. Set both to 1 to
+      move y in each step.
+    - `lower_step_size`, `system_step_size`: the step sizes of y and of z. By default they follow from the measured
+      curvature of g, which takes one more Hessian–vector product in each step.
+    - `radius`: the largest distance that y may move in one period.
     - `refinement`: steps of y before the first step of x; 0 for a y that is solved already.
     - `normalized`: False takes steps in proportion to the gradient.
 
-    A step takes 2 gradients of f, 2 products with second derivatives of g, and on average N/I gradients of g. The run
-    ends at its step limit. The state has `hypergradient_norm`, that of the averaged gradient, which can be recorded.
+    A step takes 2 gradients of f, 2 products with second derivatives of g, and on average `lower_steps / period`
+    gradients of g. The run ends at its step limit. You can record `hypergradient_norm`, the norm of the average.
 
     **Returns:** a solver for `minimize`.
 
-    **Raises:** `InputError` for values out of range; with the problem, for a set of y.
+    **Raises:** `InputError` for values out of range. `minimize` raises it if the problem constrains y to a set.
 
     **Example:** The lower level gives y = x, so the upper objective is least at x = 1.
 

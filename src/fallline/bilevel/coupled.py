@@ -23,6 +23,9 @@ from .problem import Bilevel, LevelFunction, check_set, is_negligible_gain, spli
 
 __all__ = ["CoupledBilevel"]
 
+_ROUNDING_EPSILONS = 8  # a violation below so many machine epsilons times the largest one counts as rounding
+_MAX_EIGENVALUE_ERROR = 0.5  # a preconditioned Hessian with eigenvalues this close to 1 counts as the identity
+
 
 class CoupledBilevel(Bilevel):
     """Minimize `upper` over x, where y minimizes `lower` among the y with (x, y) in a convex set C.
@@ -56,10 +59,21 @@ class CoupledBilevel(Bilevel):
         constraint: LevelFunction | None = None,
         y_set: Prox | None = None,
     ):
+        """Check and store the convex set C of feasible pairs (x, y).
+
+        **Arguments:**
+        - `both`: the set C, which constrains both variables, given by its projection.
+        - `constraint`: a function h(x, y) such that C is the set where h ≤ 0. A linear set does not need it.
+        - `y_set`: simple bounds on y alone.
+        """
         super().__init__(upper, lower, y_set=y_set)
-        check_set("both", both, optional=False)
-        if constraint is None and not hasattr(both, "excess"):
-            got = f"{type(both).__name__} without a constraint"
+        coupling_set = both
+        check_set("both", coupling_set, optional=False)
+
+        # A linear set A v ≤ b has its own constraint function: the method `excess`, which returns A v − b.
+        has_own_constraint = hasattr(coupling_set, "excess")
+        if constraint is None and not has_own_constraint:
+            got = f"{type(coupling_set).__name__} without a constraint"
             raise InputError(
                 "both", got, expected="a HalfSpace, Affine or Polyhedron, or also `constraint`, a function (x, y)"
             )
@@ -67,7 +81,7 @@ class CoupledBilevel(Bilevel):
             raise InputError(
                 "constraint", got=repr(constraint), expected="a function (x, y) -> array, at most 0 in the set"
             )
-        self.both = both
+        self.both = coupling_set
         self.constraint = constraint
 
     def excess(self, x: PyTree, y: PyTree) -> Float[Array, " l"]:
@@ -107,19 +121,23 @@ class CoupledBilevel(Bilevel):
         return jax.tree_util.Partial(_reduced_value, self, (outer, y)), outer
 
     def check(self, x: PyTree) -> None:
-        """Check that the projection and the constraint can be traced at `x`, and that the constraint is real."""
+        """Check that the projection and the constraint can be traced at the pair `x`, and the constraint is real."""
         super().check(x)
-        outer, y = split_pair(x)
+        upper_variable, lower_variable = split_pair(x)
+        coupling_set = self.both  # the set of feasible pairs
+        constraint = self.excess  # the function of the two variables that is at most 0 in this set
 
         def project(pair: PyTree) -> PyTree:
-            return self.both(pair, 1.0)  # The proximal map of a set is its projection, for any step.
+            return coupling_set(pair, 1.0)  # The proximal map of a set is its projection, for any step.
 
-        call_or_raise_input_error("both", type(self.both).__name__, lambda: jax.eval_shape(project, x))
-        excess = call_or_raise_input_error("constraint", "a function", lambda: jax.eval_shape(self.excess, outer, y))
-        if not jnp.issubdtype(excess.dtype, jnp.floating):
+        call_or_raise_input_error("both", type(coupling_set).__name__, lambda: jax.eval_shape(project, x))
+        constraint_values = call_or_raise_input_error(
+            "constraint", "a function", lambda: jax.eval_shape(constraint, upper_variable, lower_variable)
+        )
+        if not jnp.issubdtype(constraint_values.dtype, jnp.floating):
             raise InputError(
                 "constraint",
-                got=f"a function returning {trees.describe_array(excess)}",
+                got=f"a function returning {trees.describe_array(constraint_values)}",
                 expected="an array of real numbers",
             )
 
@@ -133,21 +151,25 @@ def _solve_lower_level(
 
     Return y, a mask of the active constraints, and whether y is a strict minimum.
     """
-    # The matrix of the constraints has the columns of x first, and then the columns of y.
-    y_columns = cast(Linear, problem.both).matrix[:, trees.flat_size(x) :]
+    # The constraints are A (x, y) ≤ b, and some may be equations. A has the columns of x first, then those of y.
+    linear_constraints = cast(Linear, problem.both)
+    y_columns = linear_constraints.matrix[:, trees.flat_size(x) :]
+    is_equation = problem.equal
+    lower_objective = problem.total_lower
     dtype = trees.real_dtype(y_start)
 
     def gradient(y: PyTree) -> PyTree:
-        return jax.grad(problem.total_lower, argnums=1)(x, y)
+        return jax.grad(lower_objective, argnums=1)(x, y)
 
     def project_step(step: Array, y: PyTree, P: Array) -> tuple[Array, Array]:
         """Project a step s so that y + P s is feasible, and return the projected step and the multipliers."""
         rows = y_columns @ P
         norms = jnp.linalg.norm(rows, axis=1)
-        violation = (problem.excess(x, y) + rows @ step) / norms
+        constraint_values = problem.excess(x, y)  # A (x, y) − b
+        violation = (constraint_values + rows @ step) / norms
         unit_rows = rows / norms[:, None]
-        rounding = 8 * jnp.finfo(dtype).eps * jnp.abs(violation).max()
-        multipliers = find_multipliers(unit_rows @ unit_rows.T, violation, jnp.asarray(problem.equal), rounding)
+        rounding = _ROUNDING_EPSILONS * jnp.finfo(dtype).eps * jnp.abs(violation).max()
+        multipliers = find_multipliers(unit_rows @ unit_rows.T, violation, jnp.asarray(is_equation), rounding)
         return step - multipliers @ unit_rows, multipliers
 
     def iterate(state: tuple[Array, Array], should_move: Array) -> tuple[tuple[Array, Array], tuple[Array, Array]]:
@@ -157,23 +179,25 @@ def _solve_lower_level(
         P, eigenvalues = improve_preconditioner_factor(gradient, y, old_P)
 
         # In the variables s of y + P s, the Hessian is the identity, so Newton's step is a projected gradient step.
-        step, multipliers = project_step(-trees.flatten(gradient(y)) @ P, y, P)
+        unconstrained_step = -trees.flatten(gradient(y)) @ P  # −Pᵀ ∇g
+        step, multipliers = project_step(unconstrained_step, y, P)
 
         # The gain is valid only if Pᵀ H P is near the identity, which needs a positive definite H.
-        is_definite = jnp.all(jnp.abs(eigenvalues - 1) < 0.5)
+        is_definite = jnp.all(jnp.abs(eigenvalues - 1) < _MAX_EIGENVALUE_ERROR)
         gain = jnp.where(is_definite, step @ step / 2, jnp.inf)
         new_y = jnp.where(should_move, flat_y + P @ step, flat_y)
         return (new_y, P), (multipliers, gain)
 
     # The first iterations only build P. The remaining iterations also move y.
     start = (trees.flatten(y_start), jnp.eye(trees.flat_size(y_start), dtype=dtype))
-    should_move = jnp.arange(NUM_INITIAL_HESSIANS + NUM_NEWTON_STEPS) >= NUM_INITIAL_HESSIANS
+    warm_up_iterations = NUM_INITIAL_HESSIANS
+    moves_by_iteration = jnp.arange(warm_up_iterations + NUM_NEWTON_STEPS) >= warm_up_iterations
     with jax.default_matmul_precision("highest"):
-        (flat_y, _), (multipliers, gains) = jax.lax.scan(iterate, start, should_move)
+        (flat_y, _), (multipliers, gains) = jax.lax.scan(iterate, start, moves_by_iteration)
 
     y = trees.unflatten(flat_y, y_start)
-    is_active = (multipliers[-1] > 0) | problem.equal
-    return y, is_active, is_negligible_gain(gains[-1], problem.total_lower(x, y))
+    is_active = (multipliers[-1] > 0) | is_equation
+    return y, is_active, is_negligible_gain(gains[-1], lower_objective(x, y))
 
 
 def _reduced_value(problem: CoupledBilevel, reference: tuple[PyTree, PyTree], x: PyTree) -> Float[Array, ""]:

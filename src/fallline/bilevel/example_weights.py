@@ -153,20 +153,20 @@ def example_weights(
 
     **Arguments:**
     - `X`, `y`: the examples, an array of shape (n, d), and their classes, numbers or text.
-    - `trusted`: a pair `(X, y)` of other rows whose labels are correct, some of each class; 50 rows are many.
+    - `trusted`: a pair `(X, y)` of other rows whose labels are correct, with some of each class. 50 rows are plenty.
     - `method`: `"bilevel"`; or `"auto"`, which weighs each example by the chance that its label is right if errors are
       random, unless the trusted rows show systematic errors.
     - `key`: for the folds, and for the minibatches, which are used from 2,048 examples on.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
-    **Returns:** `ExampleWeights`, which prints how many examples are doubted, and whether that helps, by models that
-    have not seen the trusted rows that they are tested on.
+    **Returns:** `ExampleWeights`. Printing it shows how many labels are in doubt, and the held-out accuracy on the
+    trusted rows with and without the weights.
 
     The model is a softmax regression on the columns of X. It fits classes that are nearly linear in them: pixels of
     small pictures, measurements, the features of a network. Columns in different units are scaled to one size.
 
-    On 800 digits with three classes mostly mislabeled, a filter was nearly as good: drop the examples that a model of
-    the trusted rows contradicts, train again, and repeat.
+    A simple alternative is to train a model on the trusted rows, drop the examples that it contradicts, train again,
+    and repeat. On 800 digits with three classes mostly mislabeled, that was nearly as good as this function.
 
     **Raises:** `InputError` for arrays that do not fit together, and for classes that no trusted row has.
 
@@ -183,18 +183,27 @@ def example_weights(
     if noise_fit is None:
         weights, (slopes, offsets), is_correct, steps = _solve_bilevel(data, batch_key, len(classes))
 
-        # `is_correct` has a row for each of the three kinds of model, and a column for each trusted row.
+        # `is_correct` has a column for each trusted row. Its three rows belong to the model with the learned weights,
+        # the model with equal weights, and the model of the trusted rows alone.
         accuracy, plain_accuracy, trusted_accuracy = np.mean(np.asarray(is_correct), axis=1).tolist()
         solver = "bo_rep"
     else:
-        weights, model, accuracy, plain_accuracy, trusted_accuracy, steps = noise_fit
-        slopes = model[:-1]
-        offsets = model[-1]  # the last row is the bias
+        weights = noise_fit.weights
+        slopes = noise_fit.model[:-1]
+        offsets = noise_fit.model[-1]  # the last row is the bias
+        accuracy = noise_fit.accuracy
+        plain_accuracy = noise_fit.plain_accuracy
+        trusted_accuracy = noise_fit.trusted_accuracy
+        steps = noise_fit.steps
         solver = "model of random errors"
 
     # The model was fitted to the columns (X − center) · stretch. Convert it to the user's columns.
     slopes = np.asarray(slopes, np.float64) * scaling.stretch[:, None]
     offsets = np.asarray(offsets, np.float64) - scaling.center @ slopes
+
+    majority_class_accuracy = float(np.bincount(data.trusted_labels).max() / len(data.trusted_rows))
+    ending = current_stop_reason() or Ending.STEP_LIMIT
+    no_stopping_rule = SOLVER_TEST_INDEX  # The status would otherwise name the rule that ended the run.
     return ExampleWeights(
         weights=np.asarray(weights),
         classes=classes,
@@ -203,8 +212,8 @@ def example_weights(
         trusted_accuracy=trusted_accuracy,
         trusted_rows=len(data.trusted_rows),
         model=(slopes, offsets),
-        guessed=float(np.bincount(data.trusted_labels).max() / len(data.trusted_rows)),
-        status=Status(current_stop_reason() or Ending.STEP_LIMIT, steps, SOLVER_TEST_INDEX, solver=solver),
+        guessed=majority_class_accuracy,
+        status=Status(code=ending, step=steps, test=no_stopping_rule, solver=solver),
         names=column_names(X),
     )
 
@@ -275,9 +284,12 @@ def _check_rows(argument: str, X: ArrayLike, columns: int | None = None) -> Floa
     return rows
 
 
-def _check_labels(argument: str, y: ArrayLike, rows: int) -> np.ndarray:
-    """Convert the classes of so many rows, which are whole numbers or text, to an array."""
-    expected = f"a class for each of {rows} rows, whole numbers or text"
+def _check_labels(argument: str, y: ArrayLike, num_rows: int) -> np.ndarray:
+    """Convert the class labels `y` to an array, and check that it holds `num_rows` whole numbers or strings.
+
+    `argument` is the name of the argument in an error message.
+    """
+    expected = f"a class for each of {num_rows} rows, whole numbers or text"
     try:
         labels = np.asarray(y)
     except ValueError:  # rows of different lengths
@@ -286,7 +298,8 @@ def _check_labels(argument: str, y: ArrayLike, rows: int) -> np.ndarray:
         labels = labels.astype(str)
 
     are_whole_floats = labels.dtype.kind == "f" and bool(np.all(labels == np.round(labels)))
-    if labels.shape != (rows,) or not (labels.dtype.kind in "iubUS" or are_whole_floats):
+    has_discrete_dtype = labels.dtype.kind in "iubUS"  # integers, booleans or strings
+    if labels.shape != (num_rows,) or not (has_discrete_dtype or are_whole_floats):
         raise InputError(argument, got=f"{labels.dtype}{list(labels.shape)}", expected=expected)
     return labels
 
@@ -472,10 +485,11 @@ def _advance_runs(data: _Data, key: Array, solver: PyTree, states: PyTree, last_
 
 
 @functools.partial(jax.jit, static_argnames="classes")
-def _evaluate_runs(data: _Data, logits: Array, *, classes: int) -> tuple[Array, Model, Array]:
+def _evaluate_runs(data: _Data, weight_logits: Array, *, classes: int) -> tuple[Array, Model, Array]:
     """Fit a model with the example weights of each run, and cross-validate the models on the trusted rows.
 
-    `logits` has a row for each run. Run 0 used all trusted rows, and run k + 1 left out fold k.
+    Each run has learned its own example weights, and row r of `weight_logits` holds the logits of run r's weights.
+    Run 0 used all trusted rows, and run k + 1 left out fold k of the trusted rows.
 
     Return the weights of run 0, the model of run 0, and a Boolean array with a column for each trusted row. The three
     rows of that array say whether the held-out trusted row is classified correctly
@@ -487,7 +501,7 @@ def _evaluate_runs(data: _Data, logits: Array, *, classes: int) -> tuple[Array, 
     all_rows = jnp.concatenate([rows, trusted_rows])
     all_labels = jnp.concatenate([labels, trusted_labels])
     trusted_masks = _mask_trusted_rows(data)
-    learned_weights = jax.nn.sigmoid(logits)
+    learned_weights = jax.nn.sigmoid(weight_logits)
 
     # Each run weighs its trusted rows by 1. The last model has equal weights, and sees no trusted row.
     equal_weights = jnp.concatenate([jnp.ones(len(rows), rows.dtype), jnp.zeros(len(trusted_rows), rows.dtype)])
@@ -499,12 +513,24 @@ def _evaluate_runs(data: _Data, logits: Array, *, classes: int) -> tuple[Array, 
     models = fit_to_all_rows(weights_by_model)
     trusted_models = fit_to_trusted_rows(trusted_masks)
 
-    # For each trusted row, `held_out` selects the run that left the row out.
+    # These Boolean arrays have a row for each model, and a column for each trusted row.
     mark_correct_by_model = jax.vmap(lambda model: _mark_correct(model, trusted_rows, trusted_labels))
     is_correct = mark_correct_by_model(models)
-    held_out = (folds + 1, jnp.arange(len(trusted_rows)))
-    results = jnp.stack([is_correct[held_out], is_correct[-1], mark_correct_by_model(trusted_models)[held_out]])
-    return learned_weights[0], jax.tree.map(lambda leaf: leaf[0], models), results
+    is_trusted_model_correct = mark_correct_by_model(trusted_models)
+
+    # Judge each trusted row by the run that left it out.
+    row_indices = jnp.arange(len(trusted_rows))
+    run_without_row = folds + 1
+    with_learned_weights = is_correct[run_without_row, row_indices]
+    with_equal_weights = is_correct[-1]  # the last model
+    with_trusted_rows_only = is_trusted_model_correct[run_without_row, row_indices]
+
+    first_model = jax.tree.map(lambda leaf: leaf[0], models)
+    return (
+        learned_weights[0],
+        first_model,
+        jnp.stack([with_learned_weights, with_equal_weights, with_trusted_rows_only]),
+    )
 
 
 def _make_zero_model(rows: Array, classes: int) -> Model:

@@ -38,6 +38,21 @@ _FLAT_IN_FLOAT32 = 1e-5
 # since some solvers return exact zeros and others only small numbers.
 _KINK_DISTANCES = (1e-12, 1e-9, 1e-6, 1e-5, 1e-4, 1e-3)
 
+_FLOAT32_POINT_ERROR = 1e-5  # the relative error that is assumed for a y that was computed in float32
+
+_MAX_SINGULAR_CUTOFF = 1e-5  # relative singular values above this never count as 0, however inexact the Hessian is
+
+
+class _KinkGeometry(NamedTuple):
+    """Where the kinks of the lower objective lie relative to y. Each kink is the zero of a function of y, its gap."""
+
+    compute_gaps: Callable[[Array], Array]  # maps a flat y to all gaps
+    gaps: Array  # the gaps at y
+    slopes: Array  # the norms of their gradients
+    distances: Array  # the distances from y to the kinks, relative to `y_scale`
+    has_two_sides: np.ndarray  # whether exactly two smooth pieces meet at each kink
+    y_scale: Array  # max |y|, or 1 for y = 0
+
 
 class _OnKinks(NamedTuple):
     """The kinks on which y lies: the indices of the gaps that vanish, and of the entries in groups of norm 0."""
@@ -51,8 +66,8 @@ def reference_hypergradient(problem: Bilevel, point: tuple[PyTree, PyTree], *, a
 
     **Arguments:**
     - `point`: the pair (x, y), where y minimizes f(x, ·) among the solutions of the lower level.
-    - `active`: h, a function of y with the constraints that hold with equality there, as one array; their multipliers
-      are found from ∇_y L = 0. None for a lower level without constraints at y.
+    - `active`: a function h(y) that returns the lower level's active constraints as one array, so that h(y) = 0 at the
+      point. Their multipliers λ are found from ∇_y (g + λᵀh) = 0. Pass None if no constraint is active.
 
     The kinks of `abs`, `maximum`, `minimum`, `where` and of the norms of groups of entries are found without `active`,
     so that the lower level may be a lasso or a support vector machine. Inside `jit` the answer on a kink is NaN.
@@ -62,8 +77,8 @@ def reference_hypergradient(problem: Bilevel, point: tuple[PyTree, PyTree], *, a
 
     **Returns:** a pytree like x.
 
-    **Raises:** `InputError` for a problem of another kind, for a point that is no pair, for a y on a kink of another
-    kind, and for a y that is too inaccurate to tell on which kinks the solution lies.
+    **Raises:** `InputError` if the problem is not a `Bilevel`, if the point is not a pair, if y lies on a kink of an
+    operation that is not listed above, or if y is too inaccurate to tell on which kinks the solution lies.
     """
     if not isinstance(problem, Bilevel):
         raise InputError("problem", got=type(problem).__name__, expected="a Bilevel problem")
@@ -72,17 +87,21 @@ def reference_hypergradient(problem: Bilevel, point: tuple[PyTree, PyTree], *, a
     if active is not None:
         call_or_raise_input_error("active", "a function", lambda: jax.eval_shape(active, y))
 
-    # The constant that is passed on is the relative curvature below which a direction of the lower level is flat.
+    # `min_curvature` is the relative curvature below which a direction of the lower level counts as flat.
     if trees.real_dtype(y) == jnp.float64:
-        return _compute_with_kinks(problem, x, y, active, _FLAT_IN_FLOAT64, y_error=0.0)
+        return _compute_with_kinks(problem, x, y, active, min_curvature=_FLAT_IN_FLOAT64, y_error=0.0)
 
     # A point in float32 is evaluated in float64 if possible, allowing for its own rounding.
     if not is_traced((problem, x, y)):
-        with contextlib.suppress(TypeError), jax.enable_x64(True):  # some functions take 32 bits only
+        with contextlib.suppress(TypeError), jax.enable_x64(True):
             x64, y64 = jax.tree.map(lambda leaf: np.asarray(leaf, np.float64), (x, y))
-            hypergradient = _compute_with_kinks(problem, x64, y64, active, _FLAT_IN_FLOAT64, y_error=_FLAT_IN_FLOAT32)
+            hypergradient = _compute_with_kinks(
+                problem, x64, y64, active, min_curvature=_FLAT_IN_FLOAT64, y_error=_FLOAT32_POINT_ERROR
+            )
             return trees.cast_like(hypergradient, x)
-    return _compute_with_kinks(problem, x, y, active, _FLAT_IN_FLOAT32, y_error=0.0)
+
+    # Stay in float32 if the point is traced, or if the user's functions refused float64 with a `TypeError` above.
+    return _compute_with_kinks(problem, x, y, active, min_curvature=_FLAT_IN_FLOAT32, y_error=0.0)
 
 
 def _compute_with_kinks(
@@ -90,9 +109,11 @@ def _compute_with_kinks(
 ) -> PyTree:
     """Compute the hypergradient, treating the kinks of the lower level on which y lies as active constraints.
 
-    A kink is the zero of a gap, such as the argument of `abs`, or a group of entries of y whose norm is 0. Since y is
-    only approximate, all kinks near y are held as constraints. The distance that counts as near grows until Newton's
-    step on the lower level crosses no further kink.
+    A kink is a point where the lower objective is not differentiable. For example, |u(y)| has a kink where u(y) = 0.
+    Such a function u is called a gap. The norm of a group of entries of y has a kink where the whole group is 0.
+
+    Since y is only approximate, all kinks within some distance of y count as constraints. Growing distances are tried
+    until one gives a consistent result.
 
     **Arguments:**
     - `active`: the user's active constraints, or None.
@@ -100,56 +121,105 @@ def _compute_with_kinks(
     - `y_error`: the relative error of y.
     """
 
-    def differentiate(y: PyTree, held: _OnKinks) -> tuple[PyTree, Array]:
-        """Return the hypergradient and Newton's step on the lower level, with the kinks `held` as constraints."""
-        return _compute_hypergradient(problem, x, y, active, held, min_curvature, y_error)
+    def differentiate(y: PyTree, on_kinks: _OnKinks) -> tuple[PyTree, Array]:
+        """Return the hypergradient and Newton's step on the lower level, with the given kinks as constraints."""
+        return _compute_hypergradient(problem, x, y, active, on_kinks, min_curvature, y_error)
 
+    no_kinks = _OnKinks()
     kinks = find_kink_operations(problem, x, y, problem.lower_data)
     is_smooth = not (kinks.kink_names or kinks.has_norm)
     if is_smooth:
-        hypergradient, _ = differentiate(y, held=_OnKinks())
+        hypergradient, _ = differentiate(y, no_kinks)
         return hypergradient
+
+    geometry = _measure_kinks(problem, x, y)
+
+    # Under a JAX transformation the number of constraints cannot depend on values, so the answer on a kink is NaN.
+    if is_inside_jax_transform() or is_traced(geometry.distances):
+        hypergradient, _ = differentiate(y, no_kinks)
+        negligible_distance = min_curvature  # Both are relative, and share one threshold for what counts as 0.
+        is_on_kink = jnp.any(geometry.distances <= negligible_distance)
+        return jax.tree.map(lambda leaf: jnp.where(is_on_kink, jnp.nan, leaf), hypergradient)
+
+    for max_distance in _KINK_DISTANCES:
+        # Only a kink where exactly two smooth pieces meet can be written as the constraint gap = 0.
+        is_near = np.asarray(geometry.distances <= max_distance)
+        if not geometry.has_two_sides[is_near].all():
+            got = f"a y on a kink of {', '.join(sorted(kinks.kink_names))}"
+            raise InputError(
+                "point", got, expected="kinks of abs, maximum, minimum, where or a norm; smooth the others"
+            )
+
+        hypergradient = _try_kinks(problem, x, y, differentiate, geometry, max_distance, has_norm=kinks.has_norm)
+        if hypergradient is not None:
+            return hypergradient
+
+    got = "a y that does not tell on which kinks the solution of the lower level lies"
+    raise InputError("point", got, expected="a more accurate solution, or a lower level with smoothed kinks")
+
+
+def _measure_kinks(problem: Bilevel, x: PyTree, y: PyTree) -> _KinkGeometry:
+    """Measure how far y is from each kink of the lower objective.
+
+    Each kink is the zero of a function of y that is called its gap. For example, the gap of |u(y)| is u(y).
+    """
 
     def compute_gaps(flat_y: Array) -> Array:
         gaps, _ = compute_kink_gaps(problem, x, trees.unflatten(flat_y, y))
         return gaps
 
+    gaps, has_two_sides = compute_kink_gaps(problem, x, y)
+    distances, slopes, y_scale = _estimate_kink_distances(compute_gaps, trees.flatten(y), gaps)
+    return _KinkGeometry(
+        compute_gaps=compute_gaps,
+        gaps=gaps,
+        slopes=slopes,
+        distances=distances,
+        has_two_sides=has_two_sides,
+        y_scale=y_scale,
+    )
+
+
+def _try_kinks(
+    problem: Bilevel,
+    x: PyTree,
+    y: PyTree,
+    differentiate: Callable[[PyTree, _OnKinks], tuple[PyTree, Array]],
+    geometry: _KinkGeometry,
+    max_distance: float,
+    *,
+    has_norm: bool,
+) -> PyTree | None:
+    """Compute the hypergradient on the assumption that y lies on all kinks within the relative `max_distance`.
+
+    A kink is the zero of a gap function, such as the argument of `abs`. If the lower objective `has_norm`, a group of
+    entries of y with norm 0 is a kink too. `differentiate(y, kinks)` returns the hypergradient and Newton's step on the
+    lower level, with these kinks as constraints.
+
+    Return None if the assumption fails: Newton's step reaches a further kink, or the hypergradient is not finite.
+    """
     flat_y = trees.flatten(y)
-    gaps, is_supported = compute_kink_gaps(problem, x, y)
-    distances, gap_slopes, scale = _estimate_kink_distances(compute_gaps, flat_y, gaps)
+    is_near = np.asarray(geometry.distances <= max_distance)
+    is_in_zero_group = np.zeros(flat_y.size, bool)
+    if has_norm:
+        is_tiny = np.asarray(jnp.abs(flat_y) <= max_distance * geometry.y_scale)
+        is_in_zero_group = find_zeros_on_kinks(problem, x, y, is_tiny)
 
-    # Under a JAX transformation no kink can be held, since the number of held kinks would decide the shapes of arrays.
-    if is_inside_jax_transform() or is_traced(distances):
-        hypergradient, _ = differentiate(y, held=_OnKinks())
-        is_on_kink = jnp.any(distances <= min_curvature)
-        return jax.tree.map(lambda leaf: jnp.where(is_on_kink, jnp.nan, leaf), hypergradient)
+    # A norm has no derivative at 0, so the entries of a vanishing group are set to a tiny positive value.
+    shifted_y = jnp.where(is_in_zero_group, jnp.finfo(flat_y.dtype).eps * geometry.y_scale, flat_y)
+    on_kinks = _OnKinks(gaps=np.flatnonzero(is_near), entries=np.flatnonzero(is_in_zero_group))
+    hypergradient, newton_step = differentiate(trees.unflatten(shifted_y, y), on_kinks)
 
-    for max_distance in _KINK_DISTANCES:
-        is_held = np.asarray(distances <= max_distance)
-        if not is_supported[is_held].all():
-            got = f"a y on a kink of {', '.join(sorted(kinks.kink_names))}"
-            raise InputError(
-                "point", got, expected="kinks of abs, maximum, minimum, where or a norm; smooth the others"
-            )
-        is_zero = np.zeros(flat_y.size, bool)
-        if kinks.has_norm:
-            is_zero = find_zeros_on_kinks(problem, x, y, np.asarray(jnp.abs(flat_y) <= max_distance * scale))
+    # Newton's step crosses a further kink if it changes the sign of that kink's gap, to first order.
+    _, gap_changes = jax.jvp(geometry.compute_gaps, (shifted_y,), (newton_step,))
+    changes_sign = geometry.gaps * (geometry.gaps + gap_changes) < 0
+    if jnp.any(~is_near & (geometry.slopes > 0) & changes_sign):
+        return None
 
-        # A norm has no derivative at 0, so the entries of a vanishing group are held at a tiny positive value.
-        shifted_y = jnp.where(is_zero, jnp.finfo(flat_y.dtype).eps * scale, flat_y)
-        held = _OnKinks(gaps=np.flatnonzero(is_held), entries=np.flatnonzero(is_zero))
-        hypergradient, newton_step = differentiate(trees.unflatten(shifted_y, y), held)
-
-        # Accept the result unless Newton's step, to first order, reaches a kink that is not held.
-        _, gap_changes = jax.jvp(compute_gaps, (shifted_y,), (newton_step,))
-        new_gaps = gaps + gap_changes
-        crosses_kink = jnp.any(~is_held & (gap_slopes > 0) & (gaps * new_gaps < 0))
-        heads_for_norm_kink = kinks.has_norm and _shrinks_tiny_entry(flat_y, newton_step, is_zero, scale)
-        if not crosses_kink and not heads_for_norm_kink and jnp.isfinite(trees.flatten(hypergradient)).all():
-            return hypergradient
-
-    got = "a y that does not tell on which kinks the solution of the lower level lies"
-    raise InputError("point", got, expected="a more accurate solution, or a lower level with smoothed kinks")
+    # A large relative change of a tiny entry shows that a further group is heading for 0.
+    if has_norm and _shrinks_tiny_entry(flat_y, newton_step, is_in_zero_group, geometry.y_scale):
+        return None
+    return hypergradient if jnp.isfinite(trees.flatten(hypergradient)).all() else None
 
 
 def _estimate_kink_distances(
@@ -187,7 +257,7 @@ def _compute_hypergradient(
     """Compute the hypergradient by implicit differentiation of the lower level's KKT conditions.
 
     **Arguments:**
-    - `active`: the user's active constraints, or None.
+    - `active`: the function of y that returns the user's active constraints, or None.
     - `on_kinks`: further constraints. Its `entries` index entries of y that stay 0, and its `gaps` index kink functions
       that stay 0.
     - `min_curvature`: the relative curvature that counts as 0.
@@ -205,7 +275,8 @@ def _compute_hypergradient(
         if active is not None:
             parts.append(jnp.ravel(active(trees.unflatten(flat, y))))
         if len(on_kinks.gaps):
-            parts.append(compute_kink_gaps(problem, x, trees.unflatten(flat, y))[0][on_kinks.gaps])
+            all_gaps, _ = compute_kink_gaps(problem, x, trees.unflatten(flat, y))  # the values of all kink functions
+            parts.append(all_gaps[on_kinks.gaps])
         return jnp.concatenate(parts)
 
     # The multipliers make the Lagrangian's gradient in y as small as possible.
@@ -216,10 +287,13 @@ def _compute_hypergradient(
         return lower(x, flat) + constraints(x, flat) @ multipliers
 
     # The Hessian at a slightly perturbed y shows which of its curvatures are only errors.
-    perturbed_y = flat_y * (1 + y_error * jnp.cos(jnp.arange(flat_y.size, dtype=flat_y.dtype)))
-    is_free = jnp.ones_like(flat_y).at[on_kinks.entries].set(0)
+    pseudo_noise = jnp.cos(jnp.arange(flat_y.size, dtype=flat_y.dtype))  # irregular, reproducible, and in [−1, 1]
+    perturbed_y = flat_y * (1 + y_error * pseudo_noise)
+
+    # The entries that stay 0 lie at the kink of a norm, whose curvature is huge. Remove them from the Hessians.
+    free_indicator = jnp.ones_like(flat_y).at[on_kinks.entries].set(0)
     hessians = jax.lax.map(lambda flat: jax.hessian(lagrangian, 1)(x, flat), jnp.stack([flat_y, perturbed_y]))
-    hessian, perturbed_hessian = hessians * jnp.outer(is_free, is_free)
+    hessian, perturbed_hessian = hessians * jnp.outer(free_indicator, free_indicator)
     solve = _factor_kkt_system(hessian, perturbed_hessian, normals, min_curvature)
 
     # Solve the adjoint KKT system for ∇_y f. The hypergradient is then ∇_x f minus the derivative in x of the KKT
@@ -228,8 +302,11 @@ def _compute_hypergradient(
     constraint_adjoint, y_adjoint = solve(trees.flatten(upper_y_gradient))
 
     def weigh_kkt_residual(x: PyTree) -> Array:
-        _, derivative = jax.jvp(lambda flat: lagrangian(x, flat), (flat_y,), (y_adjoint * is_free,))
-        return derivative + constraints(x, flat_y) @ constraint_adjoint
+        """Compute ⟨∇_y L, y_adjoint⟩ + ⟨constraints, constraint_adjoint⟩, for the Lagrangian L."""
+        free_y_adjoint = y_adjoint * free_indicator
+        _, stationarity_term = jax.jvp(lambda flat: lagrangian(x, flat), (flat_y,), (free_y_adjoint,))
+        feasibility_term = constraints(x, flat_y) @ constraint_adjoint
+        return stationarity_term + feasibility_term
 
     _, newton_step = solve(-jax.grad(lagrangian, 1)(x, flat_y))
     return subtract(upper_x_gradient, jax.grad(weigh_kkt_residual)(x)), newton_step
@@ -243,8 +320,10 @@ def _factor_kkt_system(
         N y = 0,    Nᵀ λ + H y = b
 
     H is the `hessian`, and the rows of N are the constraints' `normals`. `perturbed_hessian` is the Hessian at a
-    slightly different point, and so shows the error of H. A relative curvature counts as 0 if it is below
-    `min_curvature` or below that error.
+    slightly different point, and so shows the error of H.
+
+    The pseudo-inverse drops singular values below a cutoff times the largest one. The cutoff is the error of the scaled
+    H, but at least `min_curvature` and at most `_MAX_SINGULAR_CUTOFF`.
     """
     # Scale the variables so that H has a unit diagonal, and the constraints so that their normals have length 1.
     scales = _choose_variable_scales(hessian, perturbed_hessian, min_curvature)
@@ -254,15 +333,18 @@ def _factor_kkt_system(
     safe_lengths = jnp.where(lengths > 0, lengths, 1)
     unit_normals = normals * scales / safe_lengths[:, None]
 
-    count = len(unit_normals)
+    num_constraints = len(unit_normals)
     dtype = scaled_hessian.dtype
-    system = jnp.block([[jnp.zeros((count, count), dtype), unit_normals], [unit_normals.T, scaled_hessian]])
+    system = jnp.block(
+        [[jnp.zeros((num_constraints, num_constraints), dtype), unit_normals], [unit_normals.T, scaled_hessian]]
+    )
     hessian_error = jnp.linalg.norm(scaled_perturbed_hessian - scaled_hessian)
-    inverse = jnp.linalg.pinv(system, rtol=jnp.clip(hessian_error, min_curvature, _FLAT_IN_FLOAT32), hermitian=True)
+    cutoff = jnp.clip(hessian_error, min_curvature, _MAX_SINGULAR_CUTOFF)
+    inverse = jnp.linalg.pinv(system, rtol=cutoff, hermitian=True)
 
     def solve(b: Array) -> tuple[Array, Array]:
-        solution = inverse @ jnp.concatenate([jnp.zeros(count, dtype), scales * b])
-        return solution[:count] / safe_lengths, scales * solution[count:]
+        solution = inverse @ jnp.concatenate([jnp.zeros(num_constraints, dtype), scales * b])
+        return solution[:num_constraints] / safe_lengths, scales * solution[num_constraints:]
 
     return solve
 

@@ -117,23 +117,24 @@ class LvHba(Solver):
         return rescale_by_curvature(self, cast(CoupledBilevel, problem), x) if has_defaults else self
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> LvHbaState:
-        """Start from the projection of the pair `x` onto the set that couples its upper and lower variable.
-
-        `theta` is a copy of the lower variable y, and starts at y. The `multipliers` and their proximal center `z` have
-        an entry for each constraint, and start at 0.
-        """
+        """Start from the projection of the pair `x` onto the set that couples its upper and lower variable."""
         problem = cast(CoupledBilevel, problem)
-        point = problem.both(x, 1.0)  # the proximal map of a set is its projection, for any step
-        zeros = jnp.zeros_like(problem.excess(*point))
+        coupling_set = problem.both
+        point = coupling_set(x, 1.0)  # The proximal map of a set is its projection, for any step.
+        upper_variable, lower_variable = point
+
+        # There is one multiplier for each constraint.
+        constraint_values = problem.excess(upper_variable, lower_variable)
+        zero_multipliers = jnp.zeros_like(constraint_values)
         return LvHbaState(
             x=point,
             calls=counts_as_int32(Calls(upper_gradient=0, lagrangian_gradient=0)),
-            theta=trees.copy_tree(point[1]),
-            multipliers=zeros,
-            z=zeros,
+            theta=trees.copy_tree(lower_variable),  # will follow the solution of the lower level
+            multipliers=zero_multipliers,
+            z=zero_multipliers,  # a slowly moving copy of the multipliers, toward which they are regularized
             count=jnp.int32(0),
-            moved=jnp.full((), jnp.inf, trees.real_dtype(point)),
-            at_limit=jnp.int32(0),
+            moved=jnp.full((), jnp.inf, trees.real_dtype(point)),  # the length of the last step over its step size
+            at_limit=jnp.int32(0),  # the number of multipliers at their bound
             done=jnp.bool_(False),
         )
 
@@ -142,25 +143,33 @@ class LvHba(Solver):
 
         1. A copy θ of y and the multipliers λ move toward the saddle point of the lower level's Lagrangian.
         2. The pair (x, y) takes a projected gradient step on the upper objective plus a penalty for the lower level.
-        3. The proximal center z of the multipliers moves toward λ.
+        3. The anchor z moves toward λ. In the Lagrangian, the term ‖λ − z‖² / (2γ₂) keeps λ near z.
+
+        The run has converged when no group moves farther than the tolerance times its step size.
         """
         problem = cast(CoupledBilevel, problem)
 
         # Multipliers lie in [0, limit] for inequalities, and in [−limit, limit] for equalities.
-        min_multiplier = jnp.where(jnp.asarray(problem.equal), -self.limit, 0)
+        is_equality = jnp.asarray(problem.equal)
+        min_multiplier = jnp.where(is_equality, -self.limit, 0)
         theta, multipliers = self._step_to_saddle_point(problem, state, min_multiplier)
 
         gradient = self._compute_penalized_gradient(problem, state, theta, multipliers)
-        point = _project(problem, take_projected_step(state.x, gradient, self.step_size), previous=state.x)
+        unconstrained_point = take_projected_step(state.x, gradient, self.step_size, feasible_set=None)
+        point = _project(problem, unconstrained_point, previous=state.x)
 
-        z_ascent = (multipliers - state.z) / self.multiplier_proximity
+        gamma_2 = self.multiplier_proximity
+        z_ascent = (multipliers - state.z) / gamma_2
         z = jnp.clip(state.z + self.multiplier_step_size * z_ascent, min_multiplier, self.limit)
 
-        # If a step as small as the tolerance is lost in rounding, a low speed does not prove convergence.
+        # The speed of a group is the distance that it moved, divided by its step size.
         max_speed = self._measure_max_speed(state, point, theta, multipliers, z)
-        is_tolerance_visible = self.tolerance * self.step_size > jnp.finfo(max_speed.dtype).eps * trees.norm(point)
 
-        at_limit = self._count_at_limit(multipliers, previous_count=state.at_limit)
+        # A point may also stand still because its steps are rounded away. That does not count as convergence.
+        rounding_error = jnp.finfo(max_speed.dtype).eps * trees.norm(point)
+        is_tolerance_above_rounding = self.tolerance * self.step_size > rounding_error
+
+        num_multipliers_at_limit = self._count_at_limit(multipliers, previous_count=state.at_limit)
         return LvHbaState(
             x=point,
             calls=state.calls + Calls(upper_gradient=1, lagrangian_gradient=3),
@@ -169,8 +178,8 @@ class LvHba(Solver):
             z=z,
             count=state.count + 1,
             moved=max_speed,
-            at_limit=at_limit,
-            done=(max_speed <= self.tolerance) & is_tolerance_visible,
+            at_limit=num_multipliers_at_limit,
+            done=(max_speed <= self.tolerance) & is_tolerance_above_rounding,
         )
 
     def _measure_max_speed(self, old: LvHbaState, point: PyTree, theta: PyTree, multipliers: Array, z: Array) -> Array:
@@ -255,20 +264,33 @@ def lv_hba(
 ) -> LvHba:
     """LV-HBA (Yao et al. 2024) for `CoupledBilevel`.
 
-    **Arguments:**
-    - `step_size`, `inner_step_size`, `multiplier_step_size`: α of (x, y), η of θ and λ, β of z.
-    - `proximity`, `multiplier_proximity`: γ₁ and γ₂.
-    - `penalty`, `growth`: c_k = `penalty` (k + 1)^`growth`, with an exponent above 0 and below 1/2. Without a
-      `penalty` the weights rise from 1 to those of `penalty=5`, so allow at least 5,000 steps; with one they are the
-      paper's from the first step.
-    - `limit`: r, the largest multiplier. A warning says where one reaches it.
-    - `tolerance`: the run ends where no variable moves faster than this in a step, relative to its step size. float32
-      cannot show that: there it continues to the step limit.
+    The problem is to minimize f(x, y), where y minimizes g(x, ·) under the constraints h(x, ·) ≤ 0. The method takes
+    projected gradient steps on f + c_k (g − v), with a growing penalty weight c_k. Here v is a smoothed optimal value
+    of the lower level:
 
-    A step takes 1 gradient of f, 3 of g and h, and a projection onto C, which for a `Polyhedron` starts from the rows
-    that were active before. The state has `moved` and `multipliers`.
-    With linear constraints and without step sizes, proximities, `limit` and `y_set`, `minimize` measures a unit for the
-    pair from its curvature; `moved` and `tolerance` are then in that unit.
+        v = min_θ max_λ  g(x, θ) + λᵀh(x, θ) + ‖θ − y‖²/(2γ₁) − ‖λ − z‖²/(2γ₂)
+
+    θ is a copy of y, λ are the multipliers of the constraints, and z is a slowly moving copy of λ.
+
+    **Arguments:**
+    - `step_size`: the step size of the pair (x, y).
+    - `inner_step_size`: the step size of θ and λ.
+    - `multiplier_step_size`: the step size of z.
+    - `proximity`: γ₁. A smaller value keeps θ closer to y.
+    - `multiplier_proximity`: γ₂. A smaller value keeps λ closer to z.
+    - `penalty`, `growth`: the weight in step k is c_k = `penalty` · (k + 1)^`growth`, with 0 < `growth` < 1/2. If you
+      give no `penalty`, c_k starts at 1 and slowly rises to this schedule with `penalty=5`. Allow at least 5,000 steps
+      for that warm-up.
+    - `limit`: the largest allowed multiplier. A warning is given when a multiplier reaches it.
+    - `tolerance`: the run ends when no variable moves farther in one step than `tolerance` times its step size. In
+      float32 such small moves are lost in rounding, so the run continues to the step limit.
+
+    A step takes 1 gradient of f, 3 gradients of g and h, and a projection onto the feasible set. The projection onto a
+    `Polyhedron` starts from the constraints that were active before. You can record `multipliers` and `moved`, which is
+    the quantity that is compared with `tolerance`.
+
+    `minimize` rescales (x, y) by the measured curvature if the constraints are linear, the problem has no `y_set`, and
+    you give no step size, proximity or `limit`. `moved` and `tolerance` then refer to the rescaled variables.
 
     **Returns:** a solver for `minimize`.
 
@@ -304,7 +326,9 @@ def lv_hba(
         raise InputError("growth", got=growth, expected="a number above 0 and below 1/2")
     check_positive_or_infinite("limit", limit)
 
-    # `rise` caps the growth of the logarithm of the penalty per step. Only the default penalty has this warm-up.
+    # Only the default penalty has a warm-up, which limits how much log c_k may grow in one step.
+    # The default has a marker type, which `are_defaults` detects and `plain` converts to float.
+    max_log_growth = 1 / _WARM_UP_STEPS if are_defaults(penalty) else math.inf
     return LvHba(
         step_size=step_size,
         inner_step_size=inner_step_size,
@@ -315,5 +339,5 @@ def lv_hba(
         growth=growth,
         limit=limit,
         tolerance=tolerance,
-        rise=1 / _WARM_UP_STEPS if are_defaults(penalty) else math.inf,
+        rise=max_log_growth,
     )

@@ -39,6 +39,8 @@ _MIN_CONDITION = 300.0  # below this condition number, plain steps are good enou
 
 Gradient = Callable[[PyTree], PyTree]
 
+_MAX_EIGENVALUE_ERROR = 0.1  # the eigenvalues of a regular Hessian are this close to 1 after preconditioning
+
 
 class Metric(NamedTuple):
     """The factor P of a preconditioner P Pᵀ. It is the identity unless it `is_used`."""
@@ -80,7 +82,7 @@ def compute_preconditioner(gradient: Gradient, y: PyTree, is_wanted: bool | Arra
     """Compute a preconditioner P Pᵀ ≈ H⁻¹, where H is the Hessian at y of the function with the given `gradient`.
 
     The preconditioner is marked as used only if `is_wanted` is true and H is positive definite and badly conditioned.
-    An unused preconditioner has the identity as its factor P, which is called `root`.
+    The result is a `Metric`, which holds the factor P and this mark. An unused preconditioner has P = I.
 
     Return None if y has one entry, or more than `MAX_PRECONDITIONED_SIZE` entries.
     """
@@ -88,24 +90,30 @@ def compute_preconditioner(gradient: Gradient, y: PyTree, is_wanted: bool | Arra
     if not 1 < size <= MAX_PRECONDITIONED_SIZE:
         return None
 
-    # Each stage improves P, and reports the ascending eigenvalues of Pᵀ H P before that, scaled to a unit diagonal. So
-    # row 0 of `eigenvalues` belongs to H itself.
+    # Refine P several times, starting from I. Each refinement also returns the eigenvalues of Pᵀ H P for the P that it
+    # started from. They are in ascending order, and belong to that matrix after scaling it to a unit diagonal.
     identity = jnp.eye(size, dtype=trees.real_dtype(y))
-    root, eigenvalues = jax.lax.scan(
-        lambda root, _: improve_preconditioner_factor(gradient, y, root), identity, length=NUM_INITIAL_HESSIANS
+    P, eigenvalues = jax.lax.scan(
+        lambda P, _: improve_preconditioner_factor(gradient, y, P), identity, length=NUM_INITIAL_HESSIANS
     )
-    smallest_eigenvalue = eigenvalues[0, 0]
-    largest_eigenvalue = eigenvalues[0, -1]
+    hessian_eigenvalues = eigenvalues[0]
+    preconditioned_eigenvalues = eigenvalues[-1]
+    smallest_eigenvalue = hessian_eigenvalues[0]
+    largest_eigenvalue = hessian_eigenvalues[-1]
 
-    # Where the Hessian is singular, the last stage still sees rounding errors in place of the identity.
-    ends_as_identity = jnp.isfinite(root).all() & jnp.all(jnp.abs(eigenvalues[-1] - 1) < 0.1)
-    is_definite = ends_as_identity & (smallest_eigenvalue > -(jnp.finfo(root.dtype).eps ** 0.5))
+    # Pᵀ H P approaches the identity only if H is regular. Rounding may make a tiny eigenvalue of H slightly negative.
+    is_near_identity = jnp.all(jnp.abs(preconditioned_eigenvalues - 1) < _MAX_EIGENVALUE_ERROR)
+    is_regular = jnp.isfinite(P).all() & is_near_identity
+    rounding_allowance = jnp.finfo(P.dtype).eps ** 0.5
+    is_definite = is_regular & (smallest_eigenvalue > -rounding_allowance)
 
-    # The condition number has one factor from the units of the entries, and one from their correlation.
-    row_norms = jnp.linalg.norm(root, axis=1)
-    condition = (row_norms.max() / row_norms.min()) ** 2 * largest_eigenvalue / jnp.abs(smallest_eigenvalue)
+    # Estimate the condition number of H. The squared row norms of P are the diagonal of H⁻¹, so their spread measures
+    # the scales of the variables. The eigenvalues, from which the scales were removed, measure their correlation.
+    row_norms = jnp.linalg.norm(P, axis=1)
+    scale_spread = (row_norms.max() / row_norms.min()) ** 2
+    condition = scale_spread * largest_eigenvalue / jnp.abs(smallest_eigenvalue)
     is_used = is_wanted & is_definite & (condition > _MIN_CONDITION)
-    return Metric(jnp.where(is_used, root, identity), is_used)
+    return Metric(jnp.where(is_used, P, identity), is_used)
 
 
 def minimize_by_newton(gradient: Gradient, y: PyTree) -> tuple[PyTree, Float[Array, ""]]:

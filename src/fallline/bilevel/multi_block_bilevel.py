@@ -157,22 +157,22 @@ class MultiBlockBilevel(Solver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> BlocksState:
         """Choose the default step size, and start all estimates from one sample of each block.
 
-        For the upper objectives f and the lower objectives g, the state has these fields:
-        - `s`: an estimate of each block's ∇_y g.
-        - `z`: an estimate of the hypergradient.
-        - `v`: each block's approximate solution of ∇²_yy g · v = ∇_y f, or None with `matrices`.
-        - `system`: an estimate of the residual of that equation, or with `matrices` of the Hessian ∇²_yy g.
+        Each block has an upper objective f and a lower objective g. Its hypergradient needs the solution v of the
+        linear system ∇²_yy g · v = ∇_y f. The solver either stores the Hessians ∇²_yy g and solves these systems
+        directly, or stores each v and improves it by gradient steps.
         """
         problem = cast(BilevelBlocks, problem)
-        outer, y = x
+        upper_variable, y = x
         block_count = problem.blocks
         dtype = trees.real_dtype(x)
-        max_curvature, metrics, calls = self._measure_blocks(problem, x)
+        stores_hessians = self.matrices
+        max_curvature, preconditioners, calls = self._measure_blocks(problem, x)
 
-        # The default step size of y is 1/(2 · max_curvature), divided by the mean time between a block's visits.
+        # The default step size of y is 1/(2 · max_curvature), times the fraction of the blocks that one step visits.
         lower_rate = self.lower_step_size
         if lower_rate is None:
-            lower_rate = self._count_drawn(problem) / (2 * block_count * max_curvature)
+            blocks_per_step = self._count_drawn(problem)
+            lower_rate = blocks_per_step / (2 * block_count * max_curvature)
 
         # The eigenvalues of estimated Hessians are kept above this bound.
         if self.smallest_curvature is None:
@@ -181,61 +181,73 @@ class MultiBlockBilevel(Solver):
             min_curvature = jnp.asarray(self.smallest_curvature, dtype)
 
         samples = problem.samples(jnp.arange(block_count), key)
-        v = None if self.matrices else jax.tree.map(jnp.zeros_like, y)
-        derivatives = self._differentiate(problem, (outer, y, v), samples)
-        system = _raise_eigenvalues(derivatives.system, min_curvature) if self.matrices else derivatives.system
-        z = self._average_hypergradients(problem, outer, y, system, derivatives, samples)
+        v = None if stores_hessians else jax.tree.map(jnp.zeros_like, y)
+        derivatives = self._differentiate(problem, (upper_variable, y, v), samples)
+        hessians_or_residuals = derivatives.system  # of the linear systems
+        if stores_hessians:
+            hessians_or_residuals = _raise_eigenvalues(hessians_or_residuals, min_curvature)
+        hypergradient = self._average_hypergradients(
+            problem, upper_variable, y, hessians_or_residuals, derivatives, samples
+        )
+
+        previous_point = trees.copy_tree((upper_variable, y, v))
+        step_of_last_visit = jnp.zeros(block_count, jnp.int32)
         return BlocksState(
             x=x,
             calls=counts_as_int32(self._count_calls(x, block_count, evaluations=block_count) + calls),
             s=derivatives.lower_gradient,
-            system=system,
+            system=hessians_or_residuals,
             v=v,
-            z=z,
-            before=trees.copy_tree((outer, y, v)),
-            visited=jnp.zeros(block_count, jnp.int32),
+            z=hypergradient,
+            before=previous_point,
+            visited=step_of_last_visit,
             count=jnp.int32(0),
             rate=jnp.asarray(lower_rate, dtype),
             smallest=min_curvature,
-            hypergradient_norm=trees.norm(z),
-            metrics=metrics,
+            hypergradient_norm=trees.norm(hypergradient),
+            metrics=preconditioners,
         )
 
-    def _measure_blocks(self, problem: BilevelBlocks, x: PyTree) -> tuple[Array, Metric | None, Calls]:
+    def _measure_blocks(self, problem: BilevelBlocks, point: PyTree) -> tuple[Array, Metric | None, Calls]:
         """Measure the largest curvature in y among all blocks' lower objectives, and a preconditioner for each block.
 
         Return both, and the oracle calls spent. Each is measured only if a default setting needs it; otherwise the
         curvature is 1 and the preconditioners are None.
         """
-        outer, y = x
+        x, y = point
+        has_default_step_size = self.lower_step_size is None
+        stores_hessians = self.matrices  # whether the solver keeps an estimate of each block's Hessian
+        needs_eigenvalue_floor = stores_hessians and self.smallest_curvature is None
 
         def measure_curvature(y: PyTree, data: PyTree) -> Array:
-            return estimate_max_curvature(bind_lower_gradient(problem, outer, data), y)[0]
+            curvature, _direction = estimate_max_curvature(bind_lower_gradient(problem, x, data), y)
+            return curvature
 
-        def measure_metric(y: PyTree, data: PyTree) -> Metric | None:
-            return compute_preconditioner(
-                bind_lower_gradient(problem, outer, data), y, is_wanted=jnp.isinf(self.radius)
-            )
+        def measure_preconditioner(y: PyTree, data: PyTree) -> Metric | None:
+            has_no_radius = jnp.isinf(self.radius)  # A user's finite `radius` turns preconditioning off.
+            return compute_preconditioner(bind_lower_gradient(problem, x, data), y, is_wanted=has_no_radius)
 
         # A Hessian–vector product is counted as one gradient of the lower level.
         products = 0
-        max_curvature = jnp.ones((), trees.real_dtype(x))
-        if self.lower_step_size is None or (self.matrices and self.smallest_curvature is None):
+        max_curvature = jnp.ones((), trees.real_dtype(point))
+        if has_default_step_size or needs_eigenvalue_floor:
             max_curvature = jnp.max(jax.vmap(measure_curvature)(y, problem.lower_data))
             products += NUM_POWER_ITERATIONS * problem.blocks
 
-        metrics = None
-        if self.lower_step_size is None and not self.matrices:
-            metrics = jax.vmap(measure_metric)(y, problem.lower_data)
-            products += 0 if metrics is None else NUM_INITIAL_HESSIANS * trees.flat_size(y)
-        return max_curvature, metrics, Calls(lower_gradient=products)
+        preconditioners = None
+        if has_default_step_size and not stores_hessians:
+            preconditioners = jax.vmap(measure_preconditioner)(y, problem.lower_data)
+            if preconditioners is not None:
+                # A preconditioner is built from several Hessians, each of which takes one product per entry of y.
+                products += NUM_INITIAL_HESSIANS * trees.flat_size(y)
+        return max_curvature, preconditioners, Calls(lower_gradient=products)
 
     def step(self, problem: Problem, state: BlocksState, *, key: Array | None) -> BlocksState:
         """Draw some blocks, update the estimates of their derivatives, and take a gradient step in x and y.
 
-        In the state, `s` estimates each block's lower gradient ∇_y g, and `z` estimates the hypergradient. The
-        hypergradient needs the solution v of a linear system for each block. `system` estimates the residual of that
-        system, or with `matrices` its matrix.
+        Each block has an upper objective f and a lower objective g. Its hypergradient needs the solution v of the
+        linear system ∇²_yy g · v = ∇_y f. The solver either estimates the Hessians ∇²_yy g and solves these systems
+        directly, or estimates their residuals and moves each v against its residual.
         """
         assert key is not None
         problem = cast(BilevelBlocks, problem)
@@ -246,34 +258,47 @@ class MultiBlockBilevel(Solver):
         samples = problem.samples(drawn, sample_key)
 
         drawn_y, drawn_v = _take_blocks((y, state.v), drawn)
-        drawn_s, drawn_system, z = self._update_estimates(problem, state, drawn, (x, drawn_y, drawn_v), samples)
-        s = _set_blocks(state.s, drawn, drawn_s)
+        drawn_lower_gradients, drawn_hessians_or_residuals, hypergradient = self._update_estimates(
+            problem, state, drawn, (x, drawn_y, drawn_v), samples
+        )
+        lower_gradients = _set_blocks(state.s, drawn, drawn_lower_gradients)
 
-        # With matrices, y moves in all blocks. Otherwise y and v move in the drawn blocks only.
-        if self.matrices:
-            new_y = take_projected_step(y, s, state.rate)
+        # With stored Hessians, y moves in all blocks. Otherwise y and v move in the drawn blocks only.
+        stores_hessians = self.matrices
+        if stores_hessians:
+            new_y = take_projected_step(y, lower_gradients, state.rate, feasible_set=None)
             new_v = None
-            metrics = None
+            preconditioners = None
             products = 0
         else:
-            metrics, products = _refresh_preconditioners(problem, state, drawn_count)
-            moved = self._move_drawn_blocks(problem, state, drawn, metrics, (drawn_y, drawn_v), (drawn_s, drawn_system))
+            preconditioners, products = _refresh_preconditioners(problem, state, drawn_count)
+            drawn_residuals = drawn_hessians_or_residuals  # The residual of a system is the gradient for its v.
+            moved = self._move_drawn_blocks(
+                problem,
+                state,
+                drawn,
+                preconditioners,
+                y_and_v=(drawn_y, drawn_v),
+                gradients=(drawn_lower_gradients, drawn_residuals),
+            )
             new_y, new_v = _set_blocks((y, state.v), drawn, moved)
 
+        previous_point = (x, y, state.v)
+        step_of_last_visit = state.visited.at[drawn].set(state.count + 1)
         calls = self._count_calls(state.x, problem.blocks, evaluations=2 * drawn_count)
         return dataclasses.replace(
             state,
-            x=(take_projected_step(x, z, self.step_size, problem.x_set), new_y),
+            x=(take_projected_step(x, hypergradient, self.step_size, problem.x_set), new_y),
             calls=state.calls + calls + Calls(lower_gradient=products),
-            s=s,
-            system=_set_blocks(state.system, drawn, drawn_system),
+            s=lower_gradients,
+            system=_set_blocks(state.system, drawn, drawn_hessians_or_residuals),
             v=new_v,
-            z=z,
-            before=(x, y, state.v),
-            visited=state.visited.at[drawn].set(state.count + 1),
+            z=hypergradient,
+            before=previous_point,
+            visited=step_of_last_visit,
             count=state.count + 1,
-            hypergradient_norm=trees.norm(z),
-            metrics=metrics,
+            hypergradient_norm=trees.norm(hypergradient),
+            metrics=preconditioners,
         )
 
     def _update_estimates(
@@ -289,33 +314,43 @@ class MultiBlockBilevel(Solver):
         `point` is the current (x, y, v), restricted to the drawn blocks. Recursive momentum evaluates the same samples
         at this point and at the previous point, `state.before`.
 
-        Return the drawn blocks' lower gradients `s` and linear systems `system`, and the hypergradient `z`.
+        Return three estimates, for the upper objectives f and the lower objectives g:
+        - the gradients ∇_y g of the drawn blocks,
+        - their Hessians ∇²_yy g if the solver stores Hessians, and otherwise their residuals ∇²_yy g · v − ∇_y f,
+        - the hypergradient.
         """
         x, y, _ = point
         old_x, all_old_y, all_old_v = state.before
         old_y, old_v = _take_blocks((all_old_y, all_old_v), drawn)
-        new = self._differentiate(problem, point, samples)
-        old = self._differentiate(problem, (old_x, old_y, old_v), samples)
+        sampled_now = self._differentiate(problem, point, samples)
+        sampled_before = self._differentiate(problem, (old_x, old_y, old_v), samples)
 
-        # The estimates of single blocks use the MSVR estimator.
-        gamma = 1 - self.weight if self.gamma is None else self.gamma
-        old_system = _take_blocks(state.system, drawn)
-        s = msvr(_take_blocks(state.s, drawn), new.lower_gradient, old.lower_gradient, self.weight, gamma)
-        system = msvr(old_system, new.system, old.system, self.weight, gamma)
-        if self.matrices:
-            system = _raise_eigenvalues(system, state.smallest)
+        # Single blocks use the MSVR estimator: (1 − α) estimate + α new sample + γ (new sample − old sample).
+        alpha = self.weight
+        gamma = 1 - alpha if self.gamma is None else self.gamma
+        old_gradients = _take_blocks(state.s, drawn)
+        old_system_estimates = _take_blocks(state.system, drawn)  # the Hessians or the residuals
+        gradients = msvr(old_gradients, sampled_now.lower_gradient, sampled_before.lower_gradient, alpha, gamma)
+        system_estimates = msvr(old_system_estimates, sampled_now.system, sampled_before.system, alpha, gamma)
 
-        # The hypergradient uses the STORM estimator.
-        new_hypergradient = self._average_hypergradients(problem, x, y, system, new, samples)
-        old_hypergradient = self._average_hypergradients(problem, old_x, old_y, old_system, old, samples)
-        return s, system, storm(state.z, new_hypergradient, old_hypergradient, self.upper_weight)
+        stores_hessians = self.matrices
+        if stores_hessians:
+            min_eigenvalue = state.smallest
+            system_estimates = _raise_eigenvalues(system_estimates, min_eigenvalue)
+
+        # The hypergradient uses the STORM estimator: (1 − β)(estimate − old sample) + new sample.
+        beta = self.upper_weight
+        old_hypergradient = state.z
+        new_sample = self._average_hypergradients(problem, x, y, system_estimates, sampled_now, samples)
+        old_sample = self._average_hypergradients(problem, old_x, old_y, old_system_estimates, sampled_before, samples)
+        return gradients, system_estimates, storm(old_hypergradient, new_sample, old_sample, beta)
 
     def _move_drawn_blocks(
         self,
         problem: BilevelBlocks,
         state: BlocksState,
         drawn: Array,
-        metrics: Metric | None,
+        preconditioners: Metric | None,
         y_and_v: tuple[PyTree, PyTree],
         gradients: tuple[PyTree, PyTree],
     ) -> tuple[PyTree, PyTree]:
@@ -323,31 +358,40 @@ class MultiBlockBilevel(Solver):
 
         **Arguments:**
         - `drawn`: the indices of the drawn blocks.
-        - `metrics`: the preconditioners of all blocks, or None.
+        - `preconditioners`: the preconditioners of all blocks, or None.
         - `y_and_v`: the lower variables y of the drawn blocks, and the approximate solutions v of their linear systems.
         - `gradients`: the gradients for y and for v.
         """
         block_count = problem.blocks
         drawn_count = len(drawn)
 
-        def move(metric: Metric | None, delay: Array, y_and_v: PyTree, gradients: PyTree) -> tuple[PyTree, PyTree]:
+        # A block's delay is the number of steps since its last visit, and its step is that many times as long.
+        # The delay is limited to twice its mean, so that a rarely visited block does not take too long a step.
+        step_of_last_visit = state.visited[drawn]
+        delays = jnp.minimum(state.count + 1 - step_of_last_visit, 2 * block_count / drawn_count)
+
+        def choose_rate(preconditioner: Metric | None) -> Array:
+            """Return a block's step size for a delay of 1."""
+            if preconditioner is None:
+                return state.rate
+
+            # The stored rate is drawn_count / (2 · block_count · curvature). Solve this for the curvature, which a
+            # preconditioner that is in use replaces, and apply the formula again.
+            plain_curvature = drawn_count / (2 * block_count * state.rate)
+            curvature = preconditioned_curvature(preconditioner, problem.batch_size, fallback=plain_curvature)
+            return drawn_count / (2 * block_count * curvature)
+
+        def move(
+            preconditioner: Metric | None, delay: Array, y_and_v: PyTree, gradients: PyTree
+        ) -> tuple[PyTree, PyTree]:
             y, v = y_and_v
             y_gradient, v_gradient = gradients
-
-            # The default rate is drawn_count / (2 · block_count · curvature). A preconditioner changes the curvature.
-            plain_curvature = drawn_count / (2 * block_count * state.rate)
-            curvature = preconditioned_curvature(metric, problem.batch_size, plain_curvature)
-            rate_per_step = state.rate if metric is None else drawn_count / (2 * block_count * curvature)
-
-            rate = delay * rate_per_step
-            new_y = take_projected_step(y, apply_preconditioner(metric, y_gradient), rate)
-            new_v = take_projected_step(v, apply_preconditioner(metric, v_gradient), rate)
+            rate = delay * choose_rate(preconditioner)
+            new_y = take_projected_step(y, apply_preconditioner(preconditioner, y_gradient), rate, feasible_set=None)
+            new_v = take_projected_step(v, apply_preconditioner(preconditioner, v_gradient), rate, feasible_set=None)
             return new_y, self._project_onto_ball(new_v)
 
-        # A block's delay is the number of steps since its last visit. The delay is limited to twice its mean, so that
-        # a rarely visited block does not take too long a step.
-        delays = jnp.minimum(state.count + 1 - state.visited[drawn], 2 * block_count / drawn_count)
-        return jax.vmap(move)(_take_blocks(metrics, drawn), delays, y_and_v, gradients)
+        return jax.vmap(move)(_take_blocks(preconditioners, drawn), delays, y_and_v, gradients)
 
     def _differentiate(
         self, problem: BilevelBlocks, point: tuple[PyTree, PyTree, PyTree], samples: tuple[PyTree, PyTree]
@@ -371,26 +415,27 @@ class MultiBlockBilevel(Solver):
         return jax.vmap(differentiate_block)(y, v, *samples)
 
     def _average_hypergradients(
-        self, problem: BilevelBlocks, x: PyTree, y: PyTree, system: PyTree, derivatives: _Derivatives, samples: PyTree
+        self, problem: BilevelBlocks, x: PyTree, y: PyTree, hessians: PyTree, derivatives: _Derivatives, samples: PyTree
     ) -> PyTree:
         """Average the hypergradients of some blocks, whose upper objective is f and whose lower objective is g.
 
             hypergradient = ∇_x f − ∇²_xy g · p, where ∇²_yy g · p = ∇_y f
 
-        With `matrices`, `system` holds the Hessians ∇²_yy g, and `derivatives.x_gradient` is only ∇_x f.
-        Otherwise `derivatives.x_gradient` is already the whole hypergradient.
+        If the solver stores Hessians, p is computed here from the `hessians` ∇²_yy g. Otherwise `derivatives` already
+        holds each block's hypergradient, and `hessians` is ignored.
         """
 
         def subtract_cross_term(y: PyTree, hessian: Array, f_x: PyTree, f_y: PyTree, lower_sample: PyTree) -> PyTree:
             p = trees.unflatten(jnp.linalg.solve(hessian, trees.flatten(f_y)), y)
-            cross_term, _ = problem.lower_product(x, y, p, lower_sample)
+            cross_term, _ = problem.lower_product(x, y, p, lower_sample)  # (∇²_xy g · p, ∇²_yy g · p)
             return subtract(f_x, cross_term)
 
-        if self.matrices:
+        stores_hessians = self.matrices
+        if stores_hessians:
+            f_x = derivatives.x_gradient  # ∇_x f
+            f_y = derivatives.upper_gradient  # ∇_y f
             _, lower_samples = samples
-            hypergradients = jax.vmap(subtract_cross_term)(
-                y, system, derivatives.x_gradient, derivatives.upper_gradient, lower_samples
-            )
+            hypergradients = jax.vmap(subtract_cross_term)(y, hessians, f_x, f_y, lower_samples)
         else:
             hypergradients = derivatives.x_gradient
         return jax.tree.map(lambda leaf: jnp.mean(leaf, axis=0), hypergradients)
@@ -466,25 +511,34 @@ def multi_block_bilevel(
 ) -> MultiBlockBilevel:
     """BSVRB (Hu et al. 2023) for `BilevelBlocks`; needs a PRNG `key`.
 
-    **Arguments:**
-    - `step_size`: η. On a small problem `minimize` divides the default by the curvature, and begins with a line search
-      (`bilevel.tuning`).
-    - `blocks`: I, drawn in each step; a tenth of them by default.
-    - `weight`, `gamma`: α in (0, 1) and γ, of the estimates of a block. γ is 1 − α by default; 0 gives moving
-      averages.
-    - `upper_weight`: β in (0, 1), the weight of a new sample in the gradient of F.
-    - `lower_step_size`: τ; measured by default.
-    - `matrices`: True is version 1, False version 2.
-    - `radius`: V, a bound on ‖v_i‖ in version 2.
-    - `smallest_curvature`: λ, below every curvature of g_i, in version 1.
+    The problem is to minimize the mean of f_i(x, y_i) over the blocks i, where each y_i minimizes g_i(x, ·). The
+    gradient of that mean in x is the hypergradient. It needs the solution v_i of a linear system for each block:
 
-    A step evaluates each sampled block at two points: a gradient of f, one of g and a product with second derivatives
-    of g, in version 1 as many more products as y_i has numbers. The run ends at its step limit; the state has
-    `hypergradient_norm`, ‖z‖, which can be recorded.
+        ∇²_yy g_i · v_i = ∇_y f_i
+
+    Each step draws a few blocks, and updates running estimates of their derivatives and of the hypergradient.
+
+    **Arguments:**
+    - `step_size`: the step size of x. On a small problem `minimize` divides the default by the measured curvature, and
+      begins with a line search (`bilevel.tuning`).
+    - `blocks`: the number of blocks that each step draws, by default a tenth of all blocks.
+    - `weight`: the weight α in (0, 1) of a new sample in a block's estimates.
+    - `gamma`: the weight of the variance-reducing correction in these estimates, by default 1 − α. With 0 the
+      estimates are plain moving averages.
+    - `upper_weight`: the weight in (0, 1) of a new sample in the estimate of the hypergradient.
+    - `lower_step_size`: the step size of y_i and v_i. By default it follows from the measured curvature.
+    - `matrices`: if True, estimate each block's Hessian ∇²_yy g_i and solve for v_i directly (the paper's version 1).
+      If False, improve v_i by gradient steps (version 2).
+    - `radius`: an upper bound on ‖v_i‖, for `matrices=False`.
+    - `smallest_curvature`: a lower bound on the eigenvalues of each ∇²_yy g_i, for `matrices=True`.
+
+    A step evaluates each drawn block at two points. Each evaluation takes a gradient of f_i, a gradient of g_i, and a
+    product with second derivatives of g_i. With `matrices=True` it takes one more product for each entry of y_i.
+    The run ends at its step limit. You can record `hypergradient_norm`, the norm of the estimated hypergradient.
 
     **Returns:** a solver for `minimize`.
 
-    **Raises:** `InputError` for values out of range; with the problem, for more blocks than it has.
+    **Raises:** `InputError` for values out of range. `minimize` raises it if `blocks` exceeds the problem's blocks.
 
     **Example:** Block i has the solution yᵢ = x + cᵢ. The mean of yᵢ² is least where x is minus the mean of c.
 

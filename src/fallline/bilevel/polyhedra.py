@@ -37,6 +37,8 @@ _MAX_CHANGES_PER_ROW = 10  # of the active set, after which the polyhedron is ta
 _RANK_TOLERANCE = 1e-10  # relative singular values below this belong to equations that repeat others
 _CONSISTENCY_TOLERANCE = 1e-6  # relative; repeated equations may differ by so much, as in float32
 
+_ZERO_RESIDUAL_POWER = 0.75  # a squared residual below the machine epsilon to this power counts as 0
+
 
 class Linear(Prox):
     """Rows a_i and offsets b_i, of which the last `equations` are equations."""
@@ -162,13 +164,13 @@ def _solve_dual(polyhedron: Polyhedron, v: PyTree, guess: Bool[Array, " m"] | No
 
 
 def project_from(polyhedron: Polyhedron, v: PyTree, previous: PyTree) -> PyTree:
-    """Project v onto a polyhedron, starting from the rows that are active at its point `previous`.
+    """Project v onto a polyhedron, with a warm start from the constraints that are active at the point `previous`.
 
-    In a projected gradient method these rows seldom change, so one linear system takes the place of one for each row.
-    Where they are linearly dependent the start fails, and the projection begins anew without them.
+    In a projected gradient method the active constraints seldom change, so the warm start usually needs only one linear
+    solve. The warm start can fail if these constraints are linearly dependent. The projection is then computed afresh.
     """
-    guess = polyhedron.excess(previous) >= -_measure_rounding(polyhedron, previous)
-    multipliers = _solve_dual(polyhedron, v, guess)
+    was_active = polyhedron.excess(previous) >= -_measure_rounding(polyhedron, previous)
+    multipliers = _solve_dual(polyhedron, v, was_active)
     shift = jnp.matmul(multipliers, polyhedron.matrix, precision="highest")
     point = trees.unflatten(trees.flatten(v) - shift, v)
 
@@ -176,7 +178,9 @@ def project_from(polyhedron: Polyhedron, v: PyTree, previous: PyTree) -> PyTree:
     # it lies have a multiplier, which is positive for an inequality. NaN meets none of them.
     excess = polyhedron.excess(point)
     rounding = _measure_rounding(polyhedron, point)
-    is_binding = (jnp.abs(excess) <= rounding) & ((multipliers >= -rounding) | polyhedron.equal)
+    is_equation = polyhedron.equal
+    has_valid_sign = (multipliers >= -rounding) | is_equation
+    is_binding = (jnp.abs(excess) <= rounding) & has_valid_sign
     is_slack = (multipliers == 0) & (excess <= rounding)
     return jax.lax.cond(jnp.all(is_binding | is_slack), lambda: point, lambda: polyhedron.project(v))
 
@@ -190,7 +194,7 @@ def _measure_rounding(polyhedron: Polyhedron, v: PyTree) -> Float[Array, ""]:
 class _ActiveSet(NamedTuple):
     """The state of the active-set method."""
 
-    multipliers: Array
+    u: Array
     is_active: Array
     is_done: Array
     changes: Array
@@ -209,13 +213,14 @@ def find_multipliers(
 
         min ‖Aᵀu‖² + (r·u − 1)², where u_i ≥ 0 for the inequalities.
 
+    At a solution on a set of active rows, the squared residual is 1 − r·u, and λ = scale · u / (1 − r·u).
     This problem has the same active rows as the projection, and stays regular where many constraints meet in a corner.
 
     **Arguments:**
     - `gram`, `excess`: A Aᵀ and A v − b.
     - `is_equation`: True for the rows that are equations.
     - `rounding`: the size below which a violation is ignored.
-    - `guess`: linearly independent rows that are active at the start, in addition to the equations.
+    - `guess`: a mask of linearly independent rows that are active at the start, in addition to the equations.
 
     **Returns:** λ, or NaN if the polyhedron is empty.
     """
@@ -227,19 +232,23 @@ def find_multipliers(
     def change_active_set(state: _ActiveSet) -> _ActiveSet:
         """Move u toward the solution on the active set, and let a row leave or enter if needed."""
         target = _solve_on_active_rows(extended_gram, r, state.is_active)
-        is_blocking = state.is_active & ~is_equation & (target <= 0)
-        is_blocked = jnp.any(is_blocking)
-        u, is_leaving = _step_until_zero(state.multipliers, target, is_blocking)
 
-        # After a full step, the most violated row enters. Its unscaled violation is violation · scale / (1 − r·u).
+        # The step stops early if the entry of an active inequality would become negative. That row then leaves.
+        would_turn_negative = state.is_active & ~is_equation & (target <= 0)
+        is_full_step = ~jnp.any(would_turn_negative)
+        u, is_leaving = _step_until_zero(state.u, target, would_turn_negative)
+
+        # After a full step, the most violated row enters. By the formula for λ, the violations of A v ≤ b at the
+        # projected point are violations · scale / squared_residual. The test multiplies through to avoid the division.
         violations = jnp.where(state.is_active, -jnp.inf, r - jnp.matmul(extended_gram, u, precision="highest"))
-        is_violated = violations * scale > rounding * (1 - r @ u)
-        is_entering = (jnp.arange(m) == jnp.argmax(violations)) & is_violated & ~is_blocked
+        squared_residual = 1 - r @ u
+        is_violated = violations * scale > rounding * squared_residual
+        is_entering = (jnp.arange(m) == jnp.argmax(violations)) & is_violated & is_full_step
         is_active = (state.is_active & ~is_leaving) | is_entering
         return _ActiveSet(
-            multipliers=jnp.where(is_leaving, 0, u),
+            u=jnp.where(is_leaving, 0, u),
             is_active=is_active,
-            is_done=~is_blocked & ~jnp.any(is_entering),
+            is_done=is_full_step & ~jnp.any(is_entering),
             changes=state.changes + 1,
         )
 
@@ -248,9 +257,9 @@ def find_multipliers(
     max_changes = _MAX_CHANGES_PER_ROW * (m + 1)
     final = jax.lax.while_loop(lambda state: ~state.is_done & (state.changes < max_changes), change_active_set, start)
 
-    # The residual vanishes exactly if the constraints contradict each other.
-    squared_residual = 1 - r @ final.multipliers
-    is_feasible = final.is_done & (squared_residual > jnp.finfo(r.dtype).eps ** 0.75)
+    # A residual of 0 means that the constraints contradict each other.
+    squared_residual = 1 - r @ final.u
+    is_feasible = final.is_done & (squared_residual > jnp.finfo(r.dtype).eps ** _ZERO_RESIDUAL_POWER)
     return jnp.where(is_feasible, scale * _solve_on_active_rows(gram, r, final.is_active), jnp.nan)
 
 

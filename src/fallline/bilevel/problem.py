@@ -171,14 +171,20 @@ class Bilevel(Problem):
     def subsample_for_records(self, x: PyTree) -> tuple[Problem, Calls] | None:
         """Return a copy of the problem with fewer rows, on which the values in a run's history are estimated cheaply.
 
-        Also return the cost of one such record. Return None if the records are to use all rows: for a subclass, without
-        minibatches, or if `choose_subsample_size` finds the data small enough.
+        Also return the oracle calls that one entry of the history costs.
+
+        Return None if the history should use all rows. This is the case for a subclass of `Bilevel`, for a problem
+        without minibatches, and for data so small that a subsample would save little.
         """
         if type(self) is not Bilevel or self.batch_size is None:
             return None
+
+        # The subsample consists of whole blocks of rows that fit in memory. The size of a row is taken from the lower
+        # level's data, if there is any.
         data = self.upper_data if self.lower_data is None else self.lower_data
         _, y = split_pair(x)
-        row_count = choose_subsample_size(self.size, choose_block_size(data, y, self.batch_size))
+        rows_per_block = choose_block_size(data, y, self.batch_size)
+        row_count = choose_subsample_size(num_rows=self.size, block_rows=rows_per_block)
         if row_count is None:
             return None
 
@@ -186,7 +192,9 @@ class Bilevel(Problem):
         smaller = copy.copy(self)
         for name in ("upper_data", "lower_data"):
             object.__setattr__(smaller, name, _limit_rows(getattr(self, name), row_count))
-        return smaller, Calls(minibatch=2 * row_count // self.batch_size)
+
+        num_levels = 2  # The rows are counted once for the upper level and once for the lower level.
+        return smaller, Calls(minibatch=num_levels * row_count // self.batch_size)
 
     def curvature_rows(self, data: PyTree) -> PyTree:
         """Return the rows of a level from which its curvature is estimated: with minibatches, a bounded number."""

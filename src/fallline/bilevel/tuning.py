@@ -61,10 +61,11 @@ def tune_step_size(solver: Any, problem: Bilevel, point: PyTree) -> Solver:
     search ended. The solver is returned as it is if the user chose the step size, with minibatches or mixed dtypes, or
     if x or y is too large.
     """
-    if not are_defaults(solver.step_size) or problem.random or not _has_one_float_dtype(point):
+    uses_minibatches = problem.random
+    if not are_defaults(solver.step_size) or uses_minibatches or not _has_one_float_dtype(point):
         return solver
-    function, x = problem.reduced(point)
-    if function is None or trees.flat_size(x) > _MAX_X_SIZE:
+    reduced_objective, x = problem.reduced(point)  # the function x ↦ f(x, y*(x)) or None, and the x to start from
+    if reduced_objective is None or trees.flat_size(x) > _MAX_X_SIZE:
         return solver
     solver.check(problem, point)
     dtype = trees.real_dtype(x)
@@ -73,27 +74,31 @@ def tune_step_size(solver: Any, problem: Bilevel, point: PyTree) -> Solver:
     def evaluate(flat_x: np.ndarray) -> float:
         nonlocal evaluations
         evaluations += 1
-        return float(_evaluate_flat(function, x, flat_x.astype(dtype)))
+        return float(_evaluate_flat(reduced_objective, x, flat_x.astype(dtype)))
 
     start = np.asarray(trees.flatten(x), np.float64)
     with np.errstate(all="ignore"):
         search_result = _search_line(evaluate, start, relative_noise=_ROUNDING_EPSILONS * float(np.finfo(dtype).eps))
 
     # The run is charged for these calls even if the search found nothing.
-    _, y = point
+    given_x, y = point
     calls = Calls(value=evaluations, lower_gradient=evaluations * _count_gradients_per_solve(problem, y))
     if search_result is None:
-        return Tuned(solver, Tuning(calls))
+        no_change = Tuning(calls=calls)
+        return Tuned(solver, tuning=no_change)
 
     end, max_curvature = search_result
-    if type(problem) is Bilevel and has_kink_at_zero(problem, point[0], y, problem.lower_data):
-        # With a kink at y = 0, Newton's method works only where no entry of y is 0. So discard the search's result.
+    if type(problem) is Bilevel and has_kink_at_zero(problem, given_x, y, problem.lower_data):
+        # The search found y*(x) by Newton's method, which fails at a kink. So its values cannot be trusted: keep the
+        # initial x and the default step size.
         end = start
         max_curvature = 1.0
     first_x = trees.unflatten(end, x)
     if problem.x_set is not None:
-        first_x = problem.x_set(first_x, 1.0)
-    return Tuned(solver, StepSize(calls, np.asarray(solver.step_size / max_curvature, dtype), first_x))
+        first_x = problem.x_set(first_x, 1.0)  # The proximal map of a set is its projection, for any step.
+
+    step_size = np.asarray(solver.step_size / max_curvature, dtype)
+    return Tuned(solver, tuning=StepSize(calls=calls, step_size=step_size, first=first_x))
 
 
 @jit_adaptive_effort
@@ -242,12 +247,14 @@ class _Rebuild(eqx.Module):
 def rescale_by_curvature(solver: Solver, problem: CoupledBilevel, point: PyTree) -> Solver:
     """Rescale the pair (x, y) for a solver, so that the largest curvature of the lower objective in y is about 1.
 
-    The solver then works on z with (x, y) = `point` + length · z. It is returned as it is unless all constraints are
-    linear and the point has one floating dtype. If the curvature is 0 or not finite, only the calls spent on measuring
-    it are recorded.
+    The returned solver works on z, where (x, y) = `point` + length · z.
+
+    Nothing is rescaled if a constraint is not linear, if the point has mixed dtypes, or if the curvature is 0 or not
+    finite.
     """
+    coupling_set = problem.both  # the set of feasible pairs (x, y)
     has_only_linear_constraints = (
-        isinstance(problem.both, Linear) and problem.constraint is None and problem.y_set is None
+        isinstance(coupling_set, Linear) and problem.constraint is None and problem.y_set is None
     )
     if not has_only_linear_constraints or not _has_one_float_dtype(point):
         return solver
@@ -255,18 +262,21 @@ def rescale_by_curvature(solver: Solver, problem: CoupledBilevel, point: PyTree)
     calls = Calls(upper_gradient=NUM_POWER_ITERATIONS, lagrangian_gradient=2 * NUM_POWER_ITERATIONS)
     max_curvature = float(_measure_pair_curvature(problem, point))
     if not 0 < max_curvature < np.inf:
-        return Tuned(solver, Tuning(calls))
+        no_change = Tuning(calls=calls)  # This only charges the run for the measurement.
+        return Tuned(solver, tuning=no_change)
 
     # The length is 1/√curvature, rounded to a power of 2 so that scaling by it is exact.
-    length = 2 ** np.round(np.log2(max_curvature) / -2)
+    log2_length = -np.log2(max_curvature) / 2
+    length = 2 ** np.round(log2_length)
 
     # The constraints A (x, y) ≤ b become A z ≤ (b − A · point) / length.
-    constraints = cast(Linear, problem.both)
+    constraints = cast(Linear, coupling_set)
     rows = np.asarray(constraints.matrix, np.float64)
     origin = np.asarray(trees.flatten(point), np.float64)
     offset = (np.asarray(constraints.offset, np.float64) - rows @ origin) / length
     dtype = trees.real_dtype(point)
-    return Tuned(solver, Unit(calls, point, np.asarray(length, dtype), offset.astype(dtype)))
+    rescaling = Unit(calls=calls, origin=point, length=np.asarray(length, dtype), offset=offset.astype(dtype))
+    return Tuned(solver, tuning=rescaling)
 
 
 @jit_run_once

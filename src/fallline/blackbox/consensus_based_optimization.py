@@ -335,20 +335,29 @@ def consensus_based_optimization(
 ) -> ConsensusBasedOptimization:
     """Consensus-based optimization (Riedl et al. 2023), derivative-free; needs a PRNG `key`.
 
+    A cloud of particles v minimizes a function E. Their consensus c is their mean with the weights exp(−α E(v)). In
+    each step a particle drifts toward c, and gets Gaussian noise ξ that grows with its distance from c:
+
+        v ← v − λ Δt (v − c) + σ √Δt |v − c| ξ
+
     **Arguments:**
-    - `step_size`: Δt.
-    - `particles`: N, in a first cloud x0 + `spread` · N(0, I).
-    - `drift`, `noise`: λ and σ; `isotropic` — whether the noise is as large in all coordinates.
+    - `step_size`: the time step Δt.
+    - `particles`: the number of particles. They start at x0 + `spread` · N(0, I).
+    - `drift`: the strength λ of the pull toward the consensus.
+    - `noise`: the strength σ of the noise.
+    - `isotropic`: whether |v − c| is the norm of the whole difference. Otherwise it is taken for each coordinate.
     - `alpha`: α, in units of 1 / E; with the default the best particle is the consensus. Lower it for a noisy function.
     - `cooling`: at most 1; σ is multiplied, and α divided, by it at each step.
     - `batch_size`: how many particles, drawn at random, are evaluated and moved in a step; by default all.
     - `largest_noise`: a bound on ‖v − c‖ in the noise (on each |v_j − c_j| unless it is isotropic).
     - `gradient_drift`: γ of a further drift −γ Δt ∇E(v), which needs a problem with gradients.
 
-    A step takes a value for each particle that moves, and one at the consensus. Particles stay in the problem's set, if
-    it has a convex one (`simulator(fn, within=Box(0, 1))`). Nothing here can tell a global minimum from another one:
-    compare runs with several keys. Without `spread`, `alpha`, `largest_noise` and `gradient_drift`, `minimize` runs a
-    small problem that looks convex in measured variables.
+    A step evaluates E once for each particle that moves, and once at the consensus. Particles stay in the problem's
+    set, if it has a convex one (`simulator(fn, within=Box(0, 1))`). The method cannot tell a global minimum from a
+    local one, so compare runs with several keys.
+
+    If you keep the defaults of `spread`, `alpha`, `largest_noise` and `gradient_drift`, `minimize` may rescale the
+    variables by the measured curvature. It does so if there are few variables and E looks convex around the start.
 
     **Returns:** a solver for `minimize`.
 

@@ -34,7 +34,7 @@ from .problem import evaluate_on_sample, is_noisy, minimize_linear
 __all__ = ["Differences", "central_differences", "forward_differences"]
 
 
-_MAX_RADIUS_IN_WIDTHS = 0.1  # of a set, so that the differences stay close to it
+_MAX_RADIUS_OVER_WIDTH = 0.1  # of a set, so that the differences stay close to it
 _UNEVEN_RATIO = 4  # a side or an entry of so many times a box's shortest side shows that the units differ
 _MIN_RADIUS_IN_SPACINGS = 30  # of the floating-point numbers at a coordinate; a shorter step would be mostly rounding
 
@@ -133,7 +133,7 @@ class Differences(eqx.Module):
 
             ε^eps_power · max(1, max |x|), but at most a fraction of the width of the problem's set.
 
-        If the set is a box whose sides differ much, or which is far from 0, each variable gets its own radius.
+        If the set is a box whose widths differ much, or which is far from 0, each variable gets its own radius.
         """
         if self.radius is not None:
             return self.radius
@@ -146,18 +146,23 @@ class Differences(eqx.Module):
         if "lmo" not in problem.oracles:
             return default_radius
 
-        # The extent is the distance, by coordinate, between the minimizer and the maximizer of a linear function.
-        # Unequal coefficients reach two different corners even of a simplex.
-        sides = _measure_extent(problem, x, jnp.arange(1, flat_x.size + 1, dtype=flat_x.dtype))
-        sides_for_equal_coefficients = _measure_extent(problem, x, jnp.ones_like(flat_x))
-        width = sides.max()
-        common_radius = jnp.where(width > 0, jnp.minimum(default_radius, _MAX_RADIUS_IN_WIDTHS * width), default_radius)
+        # The widths are the distances, by coordinate, between the minimizer and the maximizer of a linear function.
+        # The function has distinct coefficients, since equal ones would make it constant on a simplex.
+        distinct_coefficients = jnp.arange(1, flat_x.size + 1, dtype=flat_x.dtype)
+        widths = _measure_extent(problem, x, distinct_coefficients)
+        max_width = widths.max()
+        max_radius = _MAX_RADIUS_OVER_WIDTH * max_width
+        common_radius = jnp.where(max_width > 0, jnp.minimum(default_radius, max_radius), default_radius)
 
-        # A box has the same extent for any positive coefficients.
-        is_box = jnp.all((sides == sides_for_equal_coefficients) & (sides > 0))
-        radii = self._choose_box_radii(flat_x, sides, relative_radius)
-        is_uneven = jnp.maximum(sides, jnp.abs(flat_x)).max() > _UNEVEN_RATIO * sides.min()
-        return jnp.where(is_box & is_uneven, radii, common_radius)
+        # On a box, all positive coefficients lead to the same two corners. So compare with a second linear function.
+        widths_for_equal_coefficients = _measure_extent(problem, x, jnp.ones_like(flat_x))
+        is_box = jnp.all((widths == widths_for_equal_coefficients) & (widths > 0))
+
+        # One radius cannot suit all variables if some width or some entry of x is far above the smallest width.
+        largest_scale = jnp.maximum(widths, jnp.abs(flat_x)).max()
+        has_uneven_scales = largest_scale > _UNEVEN_RATIO * widths.min()
+        radius_by_variable = self._choose_box_radii(flat_x, widths, relative_radius)
+        return jnp.where(is_box & has_uneven_scales, radius_by_variable, common_radius)
 
     def _choose_box_radii(self, flat_x: Array, sides: Array, relative_radius: float | np.floating | Array) -> Array:
         """Choose a radius for each variable, in proportion to the variable's side of a box.
@@ -166,7 +171,7 @@ class Differences(eqx.Module):
         """
         proportional_radii = relative_radius * sides / 2
         min_radii = _MIN_RADIUS_IN_SPACINGS * jnp.spacing(jnp.abs(flat_x))
-        return jnp.minimum(jnp.maximum(proportional_radii, min_radii), _MAX_RADIUS_IN_WIDTHS * sides)
+        return jnp.minimum(jnp.maximum(proportional_radii, min_radii), _MAX_RADIUS_OVER_WIDTH * sides)
 
 
 def _matmul(a: Array, b: Array) -> Array:

@@ -120,23 +120,26 @@ def search(
     """Find the lowest value of a function between bounds, without derivatives; it may have many minima and jumps.
 
     **Arguments:**
-    - `value`: `value(x)` returns a real number for a vector, NaN where there is none. A function that answers with a
-      JAX array is compiled, and called for many points at once; any other gets one float64 vector at a time.
+    - `value`: the function to minimize. `value(x)` returns a real number for a vector, or NaN if it is undefined at x.
+      A function that returns a JAX array is compiled, and is called for many points at once. Any other function gets
+      one float64 vector at a time.
     - `lower`, `upper`: finite bounds, a number for each variable; one of them may be a single number for all.
     - `calls`: the number of points at which the function is evaluated, 5,000 for each variable by default. More calls
       find better minima.
-    - `runs`: the number of independent runs that share them.
+    - `runs`: the number of independent runs, among which the calls are divided.
     - `key`: the seed of the random numbers.
     - `progress`, `callback`, `checkpoint`, `seconds`: as for `minimize`. A step is a call of `value`.
     - `workers`: the number of processes that evaluate a costly function, −1 for all cores; or a function like `map`,
       such as that of an executor. The result does not depend on it.
     - `vectorized`: the function takes an array of shape `(d, m)` and returns the values of its m columns, as in SciPy.
 
-    The first Ctrl-C ends the search with what it has found. `fallline.global_minimize` puts all calls into one run,
-    certifies its end, and proves it to be the lowest where JAX can trace the function.
+    The first Ctrl-C ends the search with the best point so far.
 
-    **Raises:** `InputError` where an argument cannot be used, where the function fails, where it does not return a real
-    number, and where it has none at any point.
+    An alternative is `fallline.global_minimize`, which spends all calls on one run and certifies the final point. If
+    JAX can trace the function, it also proves that this point is the lowest.
+
+    **Raises:** `InputError` if an argument cannot be used, if the function fails or does not return a real number, or
+    if the function is undefined at all points that were tried.
 
     **Example:** The function may be any Python code.
 
@@ -157,15 +160,20 @@ def search(
     check_count("calls", calls, _MIN_CALLS_PER_RUN * int(runs))
     check_count("key", key, 0)
 
-    # The loop provides the progress bar, the callback and checkpoints. In its state, `least` is the lowest value.
+    # The loop provides the progress bar, the callback and checkpoints.
     no_evaluations = _Evaluations(values=np.empty(0), best=(low + high) / 2, least=np.inf)
     with StateLoop(
-        "search", no_evaluations, int(calls), lambda state: {"value": state.least}, lambda state: state.best
+        "search",
+        no_evaluations,
+        steps=int(calls),
+        compute_metrics=lambda state: {"value": state.least},  # the lowest value so far
+        get_point=lambda state: state.best,
     ) as loop:
         counted_function = BatchedFunction(value, "value", workers=workers, vectorized=vectorized)
 
-        # The arguments `value` and `workers` need not match those of a checkpoint.
-        loop.resume_from_checkpoint({"value": None, "workers": None})
+        # A checkpoint is recognized by the arguments of the call that wrote it. Leave two of them out of that test.
+        ignored_arguments = {"value": None, "workers": None}
+        loop.resume_from_checkpoint(identity=ignored_arguments)
 
         # On a resumed search, the simulator answers from the checkpoint's values before it calls the function again.
         may_compile = not vectorized and workers == 1
@@ -199,38 +207,53 @@ def _compare_runs(
 ) -> Found:
     """Build the result from the best point of each run. The search has converged if most of the planned runs agree.
 
-    `outcomes` are the runs that took place, each with its lowest point first and the values of its initial,
-    space-filling `sample_values`. `function` has counted the calls. `early_ending` is the reason why the search was
-    stopped from outside, such as Ctrl-C or a time limit, or None.
+    **Arguments:**
+    - `outcomes`: the runs that took place. Each has its `points` and `values` with the best first. Its `sample_values`
+      are the values at the space-filling points with which the run began.
+    - `function`: the user's function, with the count of its calls.
+    - `early_ending`: the reason why the search was stopped from outside, such as Ctrl-C or a time limit, or None.
     """
-    points = np.array([outcome.points[0] for outcome in outcomes])
-    values = np.array([outcome.values[0] for outcome in outcomes])
-    best = int(np.argmin(values))
-    if values[best] == np.inf:
+    best_point_by_run = np.array([outcome.points[0] for outcome in outcomes])
+    best_value_by_run = np.array([outcome.values[0] for outcome in outcomes])
+    best_run = int(np.argmin(best_value_by_run))
+    if best_value_by_run[best_run] == np.inf:
         expected = "a real number at one of them; are the bounds too wide?"
         raise InputError("value", got=f"NaN or infinity at all of the {function.calls} points", expected=expected)
 
     # The median of the initial samples is the baseline, which gives the scale for comparing the runs' values.
     random_values = np.concatenate([outcome.sample_values for outcome in outcomes])
     random_values = random_values[np.isfinite(random_values)]
-    typical_value = np.median(random_values) if len(random_values) else values[best]
-    agreeing = _count_agreeing(points, values, box_widths, typical_value)
+    typical_value = np.median(random_values) if len(random_values) else best_value_by_run[best_run]
+    agreeing = _count_agreeing(best_point_by_run, best_value_by_run, box_widths, typical_value)
 
     ending = Ending.CONVERGED if planned_runs > 1 and 2 * agreeing > planned_runs else Ending.BUDGET
 
-    # The status names one stopping rule, with the index 0. `SOLVER_TEST_INDEX` says that no rule has ended the search.
-    deciding_rule = SOLVER_TEST_INDEX if early_ending else 0
+    # A status lists the stopping rules, here only one, and holds the index of the rule that was met.
+    # After a stop from outside no rule was met, which the special index `SOLVER_TEST_INDEX` expresses.
+    status = Status(
+        code=early_ending or ending,
+        step=function.calls,
+        test=SOLVER_TEST_INDEX if early_ending else 0,
+        tests=(_STOPPING_RULE_NAMES[ending],),
+        solver="search",
+    )
+    quality = Quality(
+        name="value",
+        value=float(best_value_by_run[best_run]),
+        baseline=float(typical_value),
+        baseline_name="a random point",
+    )
     return Found(
-        x=points[best],
-        value=float(values[best]),
+        x=best_point_by_run[best_run],
+        value=float(best_value_by_run[best_run]),
         agreeing=agreeing,
-        ends=points,
-        values=values,
+        ends=best_point_by_run,
+        values=best_value_by_run,
         calls=function.calls,
         undefined=function.num_undefined,
         seconds=time.perf_counter() - start_time,
-        status=Status(early_ending or ending, function.calls, deciding_rule, (_STOPPING_RULE_NAMES[ending],), "search"),
-        quality=Quality("value", float(values[best]), float(typical_value), "a random point"),
+        status=status,
+        quality=quality,
     )
 
 
@@ -267,32 +290,40 @@ class _Simulator:
     def __init__(
         self,
         function: BatchedFunction,
-        traceable: Callable[[Any], Any] | None,
+        function_to_compile: Callable[[Any], Any] | None,
         loop: StateLoop[_Evaluations],
         bounds: tuple[Points, Points],
     ):
         """Wrap a function so that the values of a checkpoint are replayed before new points are evaluated.
 
-        `traceable` is the user's function if it may be compiled, and otherwise None. The state of `loop` holds the
-        values of the checkpoint.
+        **Arguments:**
+        - `function`: the user's function with a count of its calls. Its hook `should_stop` is set here.
+        - `function_to_compile`: the user's bare function if it may be compiled, and otherwise None.
+        - `loop`: the loop whose state holds the values of the checkpoint.
         """
         self._function = function
-        self._traceable = traceable
+        self._function_to_compile = function_to_compile
         self._loop = loop
         self._bounds = bounds
         self._stored_values = loop.state.values
-        self._values = self._stored_values  # a buffer for all values, which grows
+
+        # The buffer for the values of all calls begins as the stored values. A larger array replaces it when needed.
+        self._value_buffer = self._stored_values
+
+        # A few stored values will be computed again, to verify that the checkpoint belongs to this function.
         self._calls_to_recheck = _choose_checked_calls(self._stored_values)
 
-        # A request to stop applies only after the stored values have been replayed.
-        function.should_stop = lambda: (
-            function.calls > len(self._stored_values) and loop.job.reason_to_stop() is not None
-        )
+        def should_stop() -> bool:
+            """Honor a request to stop only after the stored values have been replayed."""
+            has_finished_replay = function.calls > len(self._stored_values)
+            return has_finished_replay and loop.job.reason_to_stop() is not None
+
+        function.should_stop = should_stop
 
     def __call__(self, points: Points) -> Values:
         """Return the values at the rows of `points`: stored ones as far as there are any, and then new ones."""
-        if self._traceable is not None:
-            return self._call_first_time(self._traceable, points)
+        if self._function_to_compile is not None:
+            return self._call_first_time(self._function_to_compile, points)
 
         stored_values = self._replay(points)
         new_points = points[len(stored_values) :]
@@ -301,7 +332,7 @@ class _Simulator:
 
     def _call_first_time(self, traceable: Callable[[Any], Any], points: Points) -> Values:
         """Evaluate one point alone. If the function answers with a JAX array, compile it for all further points."""
-        self._traceable = None
+        self._function_to_compile = None
         first_value = self(points[:1])
         if self._function.has_returned_jax_array and _can_be_traced(traceable, points):
             self._function.compiled_evaluation = compile_in_blocks(traceable)
@@ -331,42 +362,45 @@ class _Simulator:
         saved_counts = (function.calls, function.num_undefined)
 
         def evaluate(factor: float) -> float:
-            """Return the value at the point times a `factor` near 1, by which the size of rounding errors is probed."""
-            function.calls = 0  # before the end of the stored values, no request to stop applies
-            return function(np.clip(factor * point, *self._bounds)[None])[0]
+            """Evaluate the function at `factor` · point. Factors near 1 show how large its rounding errors are."""
+            # The function ignores requests to stop while its counter is within the stored calls. Reset the counter, so
+            # that this check cannot be cut short.
+            function.calls = 0
+            low, high = self._bounds
+            nearby_point = np.clip(factor * point, low, high)
+            return function(nearby_point[None])[0]
 
         allowed_error = _SAME_VALUE_TOLERANCE * np.nan_to_num(abs(stored), posinf=0)
-        is_same = reproduces_values(stored, evaluate, _EPSILON, allowed_error)
+        is_same = reproduces_values(stored, evaluate, rounding=_EPSILON, error=allowed_error)
         function.calls, function.num_undefined = saved_counts
         if not is_same:
             assert self._loop.job.checkpoint is not None
             raise checkpoint_mismatch_error(self._loop.job.checkpoint.folder, "value")
 
     def _evaluate(self, points: Points) -> Values:
-        """Call the function at new points, record the values and the best point in the loop's state, and return them.
-
-        `self._values` is a buffer for the values of all calls, in order, and `loop.step` of them are recorded so far.
-        Polling the loop updates the progress bar, calls the callback, and saves a checkpoint if one is due.
-        """
-        values = self._function(points)
+        """Call the function at new points and return its values. Record the values and the best point in the loop."""
+        new_values = self._function(points)
         loop = self._loop
         total_calls = self._function.calls
 
-        # Double the buffer when it is full.
-        if total_calls > len(self._values):
-            self._values = np.resize(self._values, 2 * total_calls)
+        recorded_calls = loop.step  # One step of the loop is one call of the function.
+        new_calls = total_calls - recorded_calls  # After a request to stop, there are fewer calls than points.
 
-        # Store one value for each call that was made. After a request to stop, these are fewer than the points.
-        self._values[loop.step : total_calls] = values[: total_calls - loop.step]
-        state = loop.state._replace(values=self._values[:total_calls])
+        # The buffer holds the values of all calls, in order. Double it when it is full.
+        if total_calls > len(self._value_buffer):
+            self._value_buffer = np.resize(self._value_buffer, 2 * total_calls)
 
-        best_row = np.argmin(np.where(np.isnan(values), np.inf, values))
-        if values[best_row] < state.least:
-            state = state._replace(best=points[best_row].copy(), least=float(values[best_row]))
+        self._value_buffer[recorded_calls:total_calls] = new_values[:new_calls]
+        state = loop.state._replace(values=self._value_buffer[:total_calls])
+
+        best_row = np.argmin(np.where(np.isnan(new_values), np.inf, new_values))
+        lowest_value_so_far = state.least
+        if new_values[best_row] < lowest_value_so_far:
+            state = state._replace(best=points[best_row].copy(), least=float(new_values[best_row]))
 
         loop.record(state, total_calls)
-        loop.report_and_check_stop()
-        return values
+        loop.report_and_check_stop()  # This updates the progress bar, calls the callback, and may save a checkpoint.
+        return new_values
 
 
 def _choose_checked_calls(values: Values) -> np.ndarray:

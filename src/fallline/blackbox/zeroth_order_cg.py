@@ -345,9 +345,14 @@ def paper_schedule(
 
     They are those of its theorems, and require very many directions.
 
-    **Arguments:** `method` — `"non-convex"` or `"convex"` for `zeroth_order_cg`, `"projected"` or `"accelerated"`;
-    `dimension` d; `smoothness` L; `gradient_bound` ≥ ‖∇f‖ on the set; `noise` σ, the standard deviation of the gradient
-    of F; `distance` D₀ ≥ ‖x₀ − x*‖².
+    **Arguments:**
+    - `method`: the theorem to follow. `"non-convex"` and `"convex"` give settings for `zeroth_order_cg`. `"projected"`
+      is for `projected_zeroth_order_cg`, and `"accelerated"` is for `accelerated_zeroth_order_cg`.
+    - `dimension`: the number d of variables.
+    - `smoothness`: the Lipschitz constant L of the gradient of the objective f.
+    - `gradient_bound`: an upper bound on ‖∇f‖ on the set.
+    - `noise`: the standard deviation σ of the gradient of one noisy sample of f.
+    - `distance`: an upper bound on the squared distance ‖x₀ − x*‖² from the start to a solution.
 
     **Raises:** `InputError` for another method and for values out of range.
     """
@@ -361,6 +366,7 @@ def paper_schedule(
 
     n = int(steps)
     d = int(dimension)
+    squared_distance = distance
 
     # The paper's B: the root mean square of the sampled gradients over the smoothness, but at least 1.
     gradient_scale = max(math.hypot(gradient_bound, noise) / smoothness, 1.0)
@@ -371,16 +377,18 @@ def paper_schedule(
         return {"step_size": 1 / (2 * smoothness), "tolerance": 1 / (4 * n), "estimator": estimator}
 
     if method == "accelerated":
-        directions = math.ceil(n * (n + 1) / distance * max((d + 5) * gradient_scale * n, d + 3))
-        radius = max(1 / (d + 3), math.sqrt(distance / (d * (n + 1)))) / math.sqrt(2 * n)
+        directions = math.ceil(n * (n + 1) / squared_distance * max((d + 5) * gradient_scale * n, d + 3))
+        radius = max(1 / (d + 3), math.sqrt(squared_distance / (d * (n + 1)))) / math.sqrt(2 * n)
         estimator = forward_differences(directions, radius)
-        return {"step_size": 1 / smoothness, "tolerance": smoothness * distance / n, "estimator": estimator}
+        return {"step_size": 1 / smoothness, "tolerance": smoothness * squared_distance / n, "estimator": estimator}
 
     # The faster rate for convex functions needs n times as many directions.
-    growth = n**2 if method == "convex" else n
-    directions = math.ceil(2 * gradient_scale * (d + 5) * growth)
-    radius = math.sqrt(2 * gradient_scale / (growth * (d + 3) ** 3))
+    sample_factor = n**2 if method == "convex" else n
+    directions = math.ceil(2 * gradient_scale * (d + 5) * sample_factor)
+    radius = math.sqrt(2 * gradient_scale / (sample_factor * (d + 3) ** 3))
     estimator = forward_differences(directions, radius)
     if method == "convex":
+        # A step size of None selects the decreasing steps 6/(k + 5). Without `memory`, each step estimates the gradient
+        # afresh, as in the paper.
         return {"step_size": None, "estimator": estimator, "memory": False}
     return {"step_size": 1 / math.sqrt(n), "estimator": estimator}

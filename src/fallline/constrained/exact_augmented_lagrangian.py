@@ -73,6 +73,8 @@ _MIN_OPTIMALITY_PENALTY = 1e-8
 _MAX_HALVINGS = 40  # of the step size, which is about 1e-12 by then
 _MINRES_STEPS_PER_UNKNOWN = 10  # exact arithmetic would need one
 
+_INVERSE_BOUND_FACTOR = 20  # the constant in the bound Ψ on the norm of the Newton system's inverse
+
 
 class AugmentedLagrangianState(State):
     """The state of `exact_augmented_lagrangian`.
@@ -132,6 +134,15 @@ class System(NamedTuple):
     gram_eigenvalues: Float[Array, " m"]  # of GGᵀ, in ascending order
     inverse_bound: Float[Array, ""]  # the paper's Ψ, which bounds the norm of the matrix's inverse
     derivative_bound: Float[Array, ""]  # the paper's Υ, which bounds the norms of the Hessian and of G
+
+
+class _DirectionSearch(NamedTuple):
+    """The state of the search for a descent direction. `tolerance` is the relative error of an iterative solve."""
+
+    direction: Array
+    penalties: Array
+    tolerance: Array
+    attempts: Array
 
 
 class ExactAugmentedLagrangian(Solver):
@@ -291,14 +302,19 @@ class ExactAugmentedLagrangian(Solver):
         """Solve the Newton system, and adapt the merit function's penalties until the solution is a descent direction.
 
         `penalties` is (η₁, η₂): the weights of the squared infeasibility and of the squared gradient of the Lagrangian.
-        A direction descends if the merit function's slope is at most −η₂/2 times the squared KKT residual. Each failure
-        raises η₁, lowers η₂, and makes an iterative solve more accurate. Return the direction, the penalties, and the
-        relative accuracy of the solve.
+        A direction descends if the merit function's slope is at most −η₂/2 times the squared KKT residual. After each
+        failure, the paper's rule with the growth factor ν > 1 adapts the penalties and the tolerance δ of the solve:
+
+            η₁ ← ν² η₁,   η₂ ← η₂ / ν,   δ ← δ / ν⁴
+
+        Return the direction, the penalties, and the relative tolerance δ.
         """
         kkt_norm = jnp.linalg.norm(system.right)  # the right-hand side is the negative KKT residual
+        is_iterative = self.inner != "lu"  # The only direct solver is the LU factorization.
 
-        def needs_attempt(search: tuple[Array, ...]) -> Array:
-            direction, penalties, _, attempt = search
+        def needs_attempt(search: _DirectionSearch) -> Array:
+            direction = search.direction
+            penalties = search.penalties
             slope = jnp.vdot(_merit_gradient(system, current, penalties), direction)
             feasibility_penalty = penalties[0]
             optimality_penalty = penalties[1]
@@ -308,27 +324,27 @@ class ExactAugmentedLagrangian(Solver):
             )
 
             # A run that is `done` is still stepped under `vmap`, and must not keep the others waiting.
-            return (attempt == 0) | (~descends & may_adapt & ~state.done)
+            should_retry = ~descends & may_adapt & ~state.done
+            is_first_attempt = search.attempts == 0
+            return is_first_attempt | should_retry
 
-        def make_attempt(search: tuple[Array, ...]) -> tuple[Array, ...]:
-            direction, penalties, accuracy, attempt = search
+        def make_attempt(search: _DirectionSearch) -> _DirectionSearch:
+            direction, penalties, tolerance, attempt = search
+
             # The first attempt keeps the penalties of the previous step.
-            growth = jnp.where(attempt == 0, 1, self.growth).astype(direction.dtype)
-            penalties = penalties * jnp.stack([growth**2, 1 / growth])
-            if self.inner != "lu":
-                accuracy = jnp.minimum(accuracy / growth**4, self._required_accuracy(system, penalties))
-                accuracy = jnp.maximum(accuracy, _MIN_ACCURACY)
-                direction = self._solve_iteratively(system, direction, accuracy, key, attempt)
-            return direction, penalties, accuracy, attempt + 1
+            nu = jnp.where(attempt == 0, 1, self.growth).astype(direction.dtype)
+            penalties = penalties * jnp.stack([nu**2, 1 / nu])
+            if is_iterative:
+                tolerance = jnp.minimum(tolerance / nu**4, self._required_accuracy(system, penalties))
+                tolerance = jnp.maximum(tolerance, _MIN_ACCURACY)
+                direction = self._solve_iteratively(system, direction, tolerance, key, attempt)
+            return _DirectionSearch(direction, penalties, tolerance, attempts=attempt + 1)
 
         # A direct solve is needed only once. An iterative one starts from 0, and is refined in each attempt.
-        if self.inner == "lu":
-            direction = jnp.linalg.solve(system.matrix, system.right)
-        else:
-            direction = jnp.zeros_like(system.right)
-        initial_search = (direction, state.penalties, state.accuracy, jnp.int32(0))
-        direction, penalties, accuracy, _ = jax.lax.while_loop(needs_attempt, make_attempt, initial_search)
-        return direction, penalties, accuracy
+        direction = jnp.zeros_like(system.right) if is_iterative else jnp.linalg.solve(system.matrix, system.right)
+        start = _DirectionSearch(direction, state.penalties, tolerance=state.accuracy, attempts=jnp.int32(0))
+        final = jax.lax.while_loop(needs_attempt, make_attempt, start)
+        return final.direction, final.penalties, final.tolerance
 
     def _required_accuracy(self, system: System, penalties: Array) -> Scalar:
         """Compute the paper's δ^trial, the relative accuracy at which full steps are accepted near a solution."""
@@ -363,23 +379,28 @@ class ExactAugmentedLagrangian(Solver):
         return solution
 
     def cause(self, problem: Problem, state: AugmentedLagrangianState, *, key: Array | None) -> str:
-        """Explain a diverged run by dependent constraints, or return "" if the constraints are independent.
+        """Return the cause of a diverged run if its constraints are linearly dependent, and otherwise "".
 
         The constraints count as dependent if GGᵀ has a small eigenvalue, where G is their scaled Jacobian.
         """
         assert isinstance(problem, Constrained)
-        objective_unit, constraint_units = state.units
-        jacobian = _ScaledProblem(problem, objective_unit, constraint_units).jacobian(state.x)
+
+        # The solver divides the objective and each constraint by a scale of its own.
+        objective_scale, constraint_scales = state.units
+        jacobian = _ScaledProblem(problem, objective_scale, constraint_scales).jacobian(state.x)
         eigenvalues = _gram_eigenvalues(jacobian)
         smallest_eigenvalue = float(eigenvalues[0])
-        threshold = float(_singularity_threshold(eigenvalues, allow_correlated=self.inner == "lu"))
+
+        # A direct solver copes with nearly dependent constraints, which would make an iterative solver too slow.
+        has_direct_solver = self.inner == "lu"
+        threshold = float(_singularity_threshold(eigenvalues, allow_correlated=has_direct_solver))
         is_singular = smallest_eigenvalue < threshold
         if not is_singular:
             return ""
 
         # Exactly dependent constraints can be named. For nearly dependent constraints, the eigenvalue is reported.
-        right_sides = problem.least
-        violation = (problem.constraint(state.x) - right_sides) / constraint_units
+        right_sides = problem.least  # An equation's lower bound is its right-hand side.
+        violation = (problem.constraint(state.x) - right_sides) / constraint_scales
         explanation = describe_dependent_constraints(jacobian, violation)
         if not explanation:
             explanation = f"the smallest eigenvalue of GGᵀ is {smallest_eigenvalue:.2g}, below {threshold:.2g}"
@@ -414,22 +435,26 @@ def _build_system(problem: _ScaledProblem, x: PyTree, multipliers: Array, curren
     m, n = jacobian.shape
     dtype = current.gradient.dtype
 
-    is_convex = _is_positive_on_null_space(hessian, jacobian, dtype)
-    shift = jnp.where(is_convex, 0, _SHIFTED_CURVATURE + jnp.linalg.norm(hessian))
+    # The shift raises all eigenvalues of B to at least ξ = `_SHIFTED_CURVATURE`.
+    is_positive_along_constraints = _is_positive_on_null_space(hessian, jacobian, dtype)
+    shift = jnp.where(is_positive_along_constraints, 0, _SHIFTED_CURVATURE + jnp.linalg.norm(hessian))
     B = hessian + shift * jnp.eye(n, dtype=dtype)
 
-    # An iterative solve chooses its accuracy from two bounds of the paper: Ψ on the norm of the system's inverse, and
-    # Υ on the norms of the derivatives. The eigenvalues of GGᵀ are in ascending order.
+    # An iterative solve chooses its tolerance from two bounds of the paper. The first bounds the system's inverse:
+    #     inverse_bound = constant · max(‖B‖², 1) / (ξ · min(λ_min(GGᵀ), 1))
     gram_eigenvalues = _gram_eigenvalues(jacobian)
-    numerator = 20 * jnp.maximum(jnp.linalg.norm(B, 2) ** 2, 1)
-    inverse_bound = numerator / (jnp.minimum(gram_eigenvalues[0], 1) * _SHIFTED_CURVATURE)
+    smallest_gram_eigenvalue = gram_eigenvalues[0]
+    numerator = _INVERSE_BOUND_FACTOR * jnp.maximum(jnp.linalg.norm(B, 2) ** 2, 1)
+    inverse_bound = numerator / (jnp.minimum(smallest_gram_eigenvalue, 1) * _SHIFTED_CURVATURE)
+
+    # The second bounds the norms of the Jacobian and the Hessian, and is at least 1.
     derivative_norm = jnp.maximum(jnp.linalg.norm(jacobian, 2), jnp.linalg.norm(hessian, 2))
     return System(
         matrix=jnp.block([[B, jacobian.T], [jacobian, jnp.zeros((m, m), dtype)]]),
         right=-jnp.concatenate([current.gradient, current.violation]),
         hessian=hessian,
         jacobian=jacobian,
-        is_convex=is_convex,
+        is_convex=is_positive_along_constraints,
         gram_eigenvalues=gram_eigenvalues,
         inverse_bound=inverse_bound,
         derivative_bound=jnp.maximum(derivative_norm, 1),
@@ -473,20 +498,24 @@ def exact_augmented_lagrangian(
 ) -> ExactAugmentedLagrangian:
     """Newton's method for equality constraints with an exact augmented Lagrangian (Hong et al. 2023).
 
+    The problem is to minimize f(x) subject to c(x) = 0. With the Lagrangian L = f + λᵀc, the KKT residual is
+    ‖[∇ₓL; c]‖.
+
     **Arguments:**
     - `inner`: how the Newton system is solved: `"lu"` exactly, `"minres"` by Krylov's method, `"kaczmarz"` from
       single rows, `"gaussian"` from random combinations of them. The last two need a random key.
-    - `tolerance`: the run ends where ‖[∇ₓL; c]‖ is at most this, in units in which the gradients of f and c have a
-      length of about 1 or more at the start.
-    - `relaxation`: θ, how inexact the solves may be; with `superlinear` it is multiplied by ‖[∇ₓL; c]‖ where that is
-      below 1.
+    - `tolerance`: the run ends when the KKT residual is at most this. The residual is that of a scaled problem: f and
+      c are scaled so that their gradients at the start have a norm of about 1 or more.
+    - `relaxation`: θ, how inexact the solves may be.
+    - `superlinear`: whether θ is multiplied by the KKT residual once that residual is below 1.
     - `armijo`: β, below ½, the fraction of the predicted decrease that a step must achieve.
     - `growth`: ν, above 1, the factor by which the penalties of the merit function are adapted.
 
     **Returns:** a solver for `minimize`.
 
-    **Raises:** `InputError` for numbers outside these ranges, and for a problem that is not `Constrained`. A run
-    diverges with a message that names them where constraints depend on each other.
+    **Raises:** `InputError` for numbers outside these ranges, and for a problem that is not `Constrained`.
+
+    If some constraints are linearly dependent, the run ends as diverged, and its message names these constraints.
 
     **Example:** Minimize x₀ + x₁ on the circle x₀² + x₁² = 2.
 

@@ -288,7 +288,9 @@ def _check_sizes(rows: int, columns: int, sparsity: int, components: int, batch_
 
 
 def _loss_result(objective: LinearObjective, outcome: _Outcome, unscaled_x: Vector) -> GraphSignal:
-    """Build the result of a run with the user's loss. It is a poor fit unless the loss is below that of x = 0.
+    """Build the result of a run with the user's loss.
+
+    A run that converged is reported as a poor fit instead if its loss is not below the loss at x = 0.
 
     `objective` and `outcome.x` belong to the rescaled problem that was solved. `unscaled_x` is the same point in the
     user's units.
@@ -299,21 +301,24 @@ def _loss_result(objective: LinearObjective, outcome: _Outcome, unscaled_x: Vect
     beats_baseline = mean_loss < baseline
     if outcome.ending is Ending.CONVERGED and not beats_baseline:
         outcome = outcome._replace(ending=Ending.POOR_FIT, cause="the loss is no lower than at x = 0")
+
+    status = ended(solver="graph_sto_iht", ending=outcome.ending, steps=outcome.passes, cause=outcome.cause)
     return GraphSignal(
         x=unscaled_x,
         support=np.flatnonzero(outcome.x),
-        misfit=mean_loss,
-        status=ended("graph_sto_iht", outcome.ending, outcome.passes, outcome.cause),
+        misfit=mean_loss,  # For a user's loss, the misfit is defined as the mean loss.
+        status=status,
         baseline=baseline,
         is_least_squares=False,
     )
 
 
-def _least_squares_result(A: Matrix, y: np.ndarray, outcome: _Outcome, noise: float) -> GraphSignal:
+def _least_squares_result(A: Matrix, y: np.ndarray, outcome: _Outcome, max_misfit_ratio: float) -> GraphSignal:
     """Build the result of a least-squares run, and judge whether its point x explains the data.
 
     The misfit is ‖Ax − y‖ / ‖y‖, and the baseline is the misfit of predicting the mean of y. The run counts as a poor
-    fit if its misfit is above `noise` times the baseline, or if x has so many non-zeros that it could fit any data.
+    fit if misfit / baseline is above `max_misfit_ratio`, or if x has so many non-zeros that it could fit any data.
+    The user gives that limit as the argument `noise`.
     """
     x, ending, passes, cause = outcome
     support = np.flatnonzero(x)
@@ -321,15 +326,17 @@ def _least_squares_result(A: Matrix, y: np.ndarray, outcome: _Outcome, noise: fl
     baseline = norm(y - y.mean()) / norm(y) if np.ptp(y) > 0 else 1.0
 
     if ending is not Ending.DIVERGED:
-        was_stopped = ending == current_stop_reason()  # by the user or by a time limit
-        if misfit > noise * baseline and not was_stopped:
+        # A run that the user or a time limit has interrupted is not blamed for a large misfit.
+        interruption = current_stop_reason()
+        was_interrupted = ending == interruption
+        if misfit > max_misfit_ratio * baseline and not was_interrupted:
             ending = Ending.POOR_FIT
-            cause = f"{misfit / baseline:.2g} of the misfit of the mean, above noise={noise:g}"
+            cause = f"{misfit / baseline:.2g} of the misfit of the mean, above noise={max_misfit_ratio:g}"
         elif len(support) >= len(y):
             ending = Ending.POOR_FIT
             cause = f"{len(support)} non-zeros can explain any {len(y)} measurements"
 
-    status = ended("graph_sto_iht", ending, passes, cause)
+    status = ended(solver="graph_sto_iht", ending=ending, steps=passes, cause=cause)
     return GraphSignal(x=x, support=support, misfit=misfit, status=status, baseline=baseline)
 
 
@@ -411,7 +418,7 @@ def _run_hard_thresholding(
     blocks = np.array_split(rng.permutation(n), n // batch_size)
     block_gradients = [objective.make_block_gradient(rows) for rows in blocks]
 
-    # The stochastic method uses the gradient of ‖Ax − y‖², and the full-batch GraphIHT that of half of it.
+    # With several blocks the method descends ‖Ax − y‖². With a single block it is GraphIHT, which descends ½‖Ax − y‖².
     gradient_factor = 1.0 if len(blocks) == 1 else 2.0
 
     def take_pass(state: _Pass, pass_number: int) -> _Pass:
@@ -427,12 +434,18 @@ def _run_hard_thresholding(
                 return state._replace(ending=Ending.DIVERGED)
         return _record_pass(objective, state._replace(x=x), pass_number)
 
-    # The state has the `best` point with its misfit `least`, and the misfit (`mark`) and the pass (`since`) of the last
-    # clear progress.
     initial_misfit = objective.value(np.zeros(p))
+    initial_state = _Pass(
+        x=np.zeros(p),
+        best=np.zeros(p),  # the best point so far
+        least=initial_misfit,  # the misfit of that point
+        mark=initial_misfit,  # the misfit at the last clear progress
+        since=0,  # the pass of the last clear progress
+        rng=rng,
+    )
     loop = run_host_loop(
         "graph_sto_iht",
-        _Pass(x=np.zeros(p), best=np.zeros(p), least=initial_misfit, mark=initial_misfit, since=0, rng=rng),
+        initial_state,
         take_pass,
         passes,
         is_done=lambda state: state.ending is not Ending.RUNNING,
@@ -440,29 +453,35 @@ def _run_hard_thresholding(
         get_point=lambda state: state.best,
     )
 
-    # A stop by the user or a time limit comes first. `Ending.RUNNING` is false, and means that the passes ran out.
-    ending = loop.stop_reason or loop.state.ending or Ending.STEP_LIMIT
+    if loop.stop_reason:  # the user or a time limit
+        ending = loop.stop_reason
+    elif loop.state.ending is Ending.RUNNING:  # The passes ran out.
+        ending = Ending.STEP_LIMIT
+    else:
+        ending = loop.state.ending
     return _Outcome(loop.state.best, ending, loop.step)
 
 
 def _record_pass(objective: LinearObjective, state: _Pass, pass_number: int) -> _Pass:
-    """Update the best point after a pass, and end the run if it fits exactly or has made no progress for long.
+    """Update the best point after a pass, and end the run if it fits exactly or has made no progress for long."""
+    best_misfit = state.least
+    misfit_at_last_progress = state.mark
+    pass_of_last_progress = state.since
 
-    In the state, `best` is the best point so far and `least` its misfit. `since` is the last pass that made clear
-    progress, and `mark` was the best misfit then.
-    """
     misfit = objective.value(state.x)
-    if misfit < state.least:
-        state = state._replace(best=state.x, least=misfit)
+    if misfit < best_misfit:
+        best_misfit = misfit
+        state = state._replace(best=state.x, least=best_misfit)
 
-    # `objective.exact_fit_level` is the misfit that counts as 0. Finish with the exact optimum on the support that was
-    # found.
-    if state.least <= objective.exact_fit_level:
+    # If the misfit counts as 0, finish with the exact optimum on the support that was found.
+    if best_misfit <= objective.exact_fit_level:
         polished, _ = objective.refit_on_support(state.best != 0)
         return state._replace(best=polished, ending=Ending.CONVERGED)
-    if objective.is_progress(state.least, state.mark):
-        return state._replace(mark=state.least, since=pass_number)
-    if pass_number - state.since >= _PATIENCE:
+
+    # Clear progress restarts the count of passes toward a stall.
+    if objective.is_progress(best_misfit, misfit_at_last_progress):
+        return state._replace(mark=best_misfit, since=pass_number)
+    if pass_number - pass_of_last_progress >= _PATIENCE:
         return state._replace(ending=Ending.STALLED)
     return state
 

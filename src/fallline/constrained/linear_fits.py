@@ -139,23 +139,26 @@ def equilibrate_system(A: Matrix, y: np.ndarray, may_center: bool) -> tuple[Matr
 
     Return the new matrix, the new right-hand side, and the numbers by which the columns were divided.
 
-    With `may_center`, a large mean row of A and the mean of y are both scaled down, until the column means are as small
-    as in a random matrix. They are not removed, since the mean of the equations is an equation too. This preserves
-    exact solutions, but would change the minimum of a general loss.
+    With `may_center`, large column means are shrunk to the size that they would have in a random matrix. To do so, a
+    fraction of the average equation is subtracted from every equation. Subtracting all of it would lose one equation.
+    This step preserves exact solutions, but would change the minimum of a general loss.
     """
     matrix = A
-    is_centered = False
+    needs_centering = False
     if may_center:
         # `mean_excess` is the factor by which the column means exceed those that chance would give.
         means, mean_excess = _measure_column_means(A)
-        is_centered = mean_excess > _MAX_IMBALANCE
-        if is_centered:
-            matrix = _subtract_row(A, means - means / mean_excess)
-            y = y - y.mean() + y.mean() / mean_excess
+        needs_centering = mean_excess > _MAX_IMBALANCE
+        if needs_centering:
+            remaining_means = means / mean_excess
+            remaining_y_mean = y.mean() / mean_excess
+            matrix = _subtract_row(A, means - remaining_means)
+            y = y - y.mean() + remaining_y_mean
 
     # Leave a matrix as it is if it was not centered and its nonzero columns already have similar norms.
     norms = _column_norms(matrix)
-    if not is_centered and norms.max() <= _MAX_IMBALANCE * norms[norms > 0].min():
+    max_norm_ratio = _MAX_IMBALANCE  # Means and norms are both tolerated up to this factor.
+    if not needs_centering and norms.max() <= max_norm_ratio * norms[norms > 0].min():
         column_scales = np.ones_like(norms)
     else:
         column_scales = np.where(norms > 0, norms, 1)
@@ -200,10 +203,11 @@ class LinearObjective:
         raise NotImplementedError
 
     def make_block_gradient(self, rows: np.ndarray) -> Callable[[Vector], Vector]:
-        """Build the function that computes, at a point x, the gradient of the losses of the rows with these indices.
+        """Build the function that maps x to the scaled gradient of the losses of the rows with these indices.
 
-        `scaled_loss_derivatives(predictions, y)` is the derivative of each row's loss in its prediction, divided by the
-        loss's curvature.
+            scaled gradient = Σ_i a_i ℓ′(a_iᵀx, y_i) / curvature of ℓ
+
+        The sum runs over the selected rows a_i of A, and ℓ′ is the derivative of the loss in its prediction.
         """
         y = self.y[rows]
         can_select_rows = hasattr(self.A, "__getitem__")
@@ -214,7 +218,9 @@ class LinearObjective:
         # An operator cannot be sliced, so apply all of it and keep only the derivatives of these rows.
         def operator_gradient(x: Vector) -> Vector:
             derivatives = self.scaled_loss_derivatives((self.A @ x)[rows], y)
-            padded = np.bincount(rows, derivatives, len(self.y))  # 0 for all other rows
+
+            # Put each derivative at the index of its row, and 0 at all other indices.
+            padded = np.bincount(rows, weights=derivatives, minlength=len(self.y))
             return self.A.T @ padded
 
         return operator_gradient

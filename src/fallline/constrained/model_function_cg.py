@@ -126,35 +126,41 @@ class ModelFunctionCG(Solver):
     def step(self, problem: Problem, state: ModelState, *, key: Array | None) -> ModelState:
         """Step toward the minimizer of the current convex model, and minimize the model around the new point.
 
-        `state.target` is that minimizer, and `state.decrease` the model's decrease Δ from x to it. A step of size γ
-        must lower the objective by `self.share` · γΔ. It is found by Armijo's backtracking, or in closed form if a
-        smoothness constant L is known.
+        Let Δ be the model's decrease from x to its minimizer. A step of size γ must lower the objective by ρ γ Δ, for
+        a fixed fraction ρ. The step size comes from Armijo's backtracking, or from a formula if a smoothness constant L
+        is known.
         """
-        direction = jax.tree.map(jnp.subtract, state.target, state.x)
+        rho = self.share
+        model_minimizer = state.target
+        direction = jax.tree.map(jnp.subtract, model_minimizer, state.x)
 
         def point_at(step_size: Array) -> PyTree:
             return jax.tree.map(lambda x, d: (x + step_size * d).astype(x.dtype), state.x, direction)
 
         if self.smoothness is None:
+            first_step_size = self.first
+            max_trials = self.searches
             step_size, _, evaluations = armijo(
                 lambda step_size: problem.value(point_at(step_size)),
                 state.value,
                 state.decrease,
-                share=self.share,
-                first=self.first,
+                share=rho,
+                first=first_step_size,
                 shrink=self.shrink,
-                most=self.searches,
+                most=max_trials,
             )
         else:
             # The objective exceeds its model by at most L γ² ‖direction‖² / 2. Take the largest γ ≤ 1 for which this
             # still leaves the required decrease.
             curvature = self.smoothness * trees.norm(direction) ** 2
             safe_curvature = jnp.where(curvature > 0, curvature, 1)
-            step_size = jnp.minimum(1, 2 * (1 - self.share) * state.decrease / safe_curvature)
+            step_size = jnp.minimum(1, 2 * (1 - rho) * state.decrease / safe_curvature)
             evaluations = 0
 
+        # Building the new state minimizes the model around the new point, starting from the previous minimization.
+        warm_start = state.memory
         calls = state.calls + Calls(model=1, value=evaluations)
-        return _state_at(cast(ModelFunction, problem), point_at(step_size), calls, step_size, state.memory)
+        return _state_at(cast(ModelFunction, problem), point_at(step_size), calls, step_size, memory=warm_start)
 
     def check(self, problem: Problem, x: PyTree) -> None:
         if isinstance(problem, Built):  # the library's own models need no test
@@ -219,13 +225,18 @@ def model_function_cg(
 ) -> ModelFunctionCG:
     """Conditional gradients with convex models (Malitsky and Ochs 2019), for a problem with the oracle `model`.
 
+    Each step minimizes a convex model of the objective f over the set, and moves x toward that minimizer. The gap is an
+    upper bound on the decrease that the model allows. It vanishes at a stationary point.
+
     **Arguments:**
-    - `smoothness`: L, how far f can be from its model: then steps need no search. By default each step searches.
-    - `tolerance`: the run has converged where the gap is at most this fraction of its largest and of the value. A value
-      that tends to 0 is followed down to its rounding errors.
-    - `share`: ρ, the fraction of the model's decrease that a step must achieve.
-    - `first`, `shrink`, `searches`: the line search tries the step size γ̄ = `first`, and multiplies it by δ = `shrink`
-      after each failure, for at most `searches` trials.
+    - `smoothness`: a constant L such that f exceeds its model by at most L ‖d‖²/2 after a step d. If L is given, the
+      step size comes from a formula. By default it comes from a line search.
+    - `tolerance`: the run has converged when the gap is at most `tolerance` times the largest gap so far, and also at
+      most `tolerance` times |f|. The second condition is waived once f stops falling, which matters if f tends to 0.
+    - `share`: the fraction of the model's decrease that a step must achieve (Armijo's constant).
+    - `shrink`: the factor by which the line search reduces the step size after a failed trial.
+    - `first`: the first step size that the line search tries.
+    - `searches`: the largest number of trials in one line search.
 
     **Returns:** a solver for `minimize`.
 

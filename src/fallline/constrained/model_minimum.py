@@ -84,30 +84,36 @@ def minimize_model_by_admm(
     average: VectorMap,
     copies: Copies | None = None,
 ) -> ModelMinimum:
-    """Minimize a convex model around `x` over a set, until half of the possible decrease is reached or for 1000 steps.
+    """Minimize a convex model around `x` over a set, until at least half of the possible decrease is reached.
 
-    For a step d, the model is g(residual + jacobian d) + ⟨slope, d⟩ as given by `pieces`, plus ½ dᵀ quadratic d.
+    For a step d, the model is g(residual + jacobian d) + ⟨slope, d⟩ + ½ dᵀ quadratic d. ADMM runs in rounds of several
+    steps, and gives up after `_MAX_ROUNDS` rounds.
 
-    The set may be a Cartesian product. It is given by its projection and its linear minimization oracle `lmo`.
-    `average` replaces the entries of a vector by their mean over each factor of the product, so that the factors may
-    have different units. `copies` is the state of ADMM for an earlier model nearby, which serves as a warm start.
+    **Arguments:**
+    - `pieces`: the model's convex function g, residual, jacobian and slope.
+    - `project`, `lmo`: the projection onto the set, and the set's linear minimization oracle.
+    - `average`: for a Cartesian product of sets, the map that averages a vector's entries within each of these sets.
+      It lets ADMM choose a separate penalty for each set.
+    - `copies`: the state of ADMM for an earlier model nearby, as a warm start, or None.
 
-    The result's `gap` bounds the possible decrease. It is infinite if the set is unbounded, unless the quadratic is
-    positive definite.
+    **Returns:** the best point (`target`), its `decrease` of the model, an upper bound on the largest possible decrease
+    (`gap`), and ADMM's state. The bound is infinite if the set is unbounded, unless the quadratic is positive definite.
     """
     admm = _ADMM(pieces, quadratic, x, project, lmo, average)
 
     def run_round(carry: tuple[ModelMinimum, Array]) -> tuple[ModelMinimum, Array]:
         """Run one round of ADMM, and keep the best point and the tightest bound so far."""
         best, rounds = carry
-        copies = admm.run_round(best.copies)
-        decrease = admm.value_at_x - admm.model_value(copies.w)
+        admm_state = admm.run_round(best.copies)
+        feasible_point = admm_state.w
+        decrease = admm.value_at_x - admm.model_value(feasible_point)
+        max_possible_decrease = admm.value_at_x - admm.lower_bound(admm_state)
         is_better = decrease > best.decrease
         best = ModelMinimum(
-            target=jnp.where(is_better, copies.w, best.target),
+            target=jnp.where(is_better, feasible_point, best.target),
             decrease=jnp.where(is_better, decrease, best.decrease),
-            gap=jnp.minimum(best.gap, admm.value_at_x - admm.lower_bound(copies)),
-            copies=copies,
+            gap=jnp.minimum(best.gap, max_possible_decrease),
+            copies=admm_state,
         )
         return best, rounds + 1
 
@@ -142,11 +148,18 @@ class _ADMM:
     ):
         """Store the model g(r + Kd) + ⟨c, d⟩ + ½ dᵀBd of a step d from x, and choose ADMM's two penalties.
 
-        ADMM splits off a copy z of g's argument and a copy w of the point x + d, which stays in the set. The set is
-        given by its projection and its linear minimization oracle `lmo`. If it is a product of sets, `average` replaces
-        the entries of a vector by their mean over each factor.
+        ADMM splits off a copy z of g's argument and a copy w of the point x + d, which stays in the set.
+
+        **Arguments:**
+        - `project`, `lmo`: the projection onto the set, and the set's linear minimization oracle.
+        - `average`: for a Cartesian product of sets, the map that averages a vector's entries within each of these
+          sets. For a product of two planes it maps (1, 3, 10, 20) to (2, 2, 15, 15).
         """
-        self.r, self.K, self.c, self.g, self.prox = pieces
+        self.r = pieces.residual
+        self.K = pieces.jacobian
+        self.c = pieces.slope
+        self.g = pieces.value
+        self.prox = pieces.prox  # the proximal map of g
         self.has_quadratic = quadratic is not None
         self.B = jnp.zeros((x.size, x.size), x.dtype) if quadratic is None else quadratic
         self.x = x
@@ -155,7 +168,7 @@ class _ADMM:
         self.average = average
         self.value_at_x = self.g(self.r)
 
-        # The penalty on the copy of g's argument is the curvature of a parabola through (0, 0) and (r, g(r)).
+        # The penalty on z is g(r) / ‖r‖², so that penalty · ‖z‖² has the same size as g at z = r.
         self.z_penalty = jnp.ones((), x.dtype)
         if self.r.size > 0:
             squared_norm = jnp.maximum(jnp.sum(self.r**2), jnp.finfo(x.dtype).tiny)
@@ -189,25 +202,27 @@ class _ADMM:
 
             ⟨p, r⟩ + ⟨c + Kᵀp, d⟩ + ½ dᵀBd.
 
-        This quadratic in d is bounded in two ways, and the better bound is returned. In the state, w is a feasible
-        point, and q is normal to the set at w.
+        The last two terms are bounded in two ways, and the better bound is used.
         """
-        d = state.w - self.x
-        linear_term = self.c + state.p @ self.K
+        subgradient = state.p
+        feasible_point = state.w
+        normal = state.q  # the outward normal of the set at the feasible point
+        d0 = feasible_point - self.x
+        linear_term = self.c + subgradient @ self.K
 
-        # Replace the quadratic by its tangent at d, and minimize over the set.
-        gradient = linear_term + self.B @ d
-        bounds = [jnp.vdot(gradient, self.lmo(gradient) - self.x) - d @ self.B @ d / 2]
+        # First bound: the convex quadratic lies above its tangent at d0, which is ⟨gradient, d⟩ − ½ d0ᵀB d0.
+        # The linear minimization oracle minimizes that tangent over the set.
+        gradient = linear_term + self.B @ d0
+        bounds = [jnp.vdot(gradient, self.lmo(gradient) - self.x) - d0 @ self.B @ d0 / 2]
 
-        # Or replace the set by its tangent half-space, and minimize the quadratic. This is NaN for a singular B.
+        # Second bound: on the set, ⟨normal, d − d0⟩ ≤ 0. Add this term and minimize over all d. The minimum is
+        # −⟨normal, d0⟩ − ½ sᵀB⁻¹s with the slope s = linear_term + normal. It is NaN for a singular B.
         if self.has_quadratic:
-            lagrangian_slope = linear_term + state.q
-            bounds.append(
-                -jnp.vdot(state.q, d) - lagrangian_slope @ cho_solve(cho_factor(self.B), lagrangian_slope) / 2
-            )
+            slope = linear_term + normal
+            bounds.append(-jnp.vdot(normal, d0) - slope @ cho_solve(cho_factor(self.B), slope) / 2)
 
         bound_values = jnp.stack(bounds)
-        return state.p @ self.r + jnp.max(jnp.where(jnp.isnan(bound_values), -jnp.inf, bound_values))
+        return subgradient @ self.r + jnp.max(jnp.where(jnp.isnan(bound_values), -jnp.inf, bound_values))
 
     def run_round(self, state: Copies) -> Copies:
         """Take a round of ADMM steps with fixed penalties, and then adapt the penalties.
@@ -215,24 +230,29 @@ class _ADMM:
         The model is g(r + Kd) + ⟨c, d⟩ + ½ dᵀBd in the step d. The copy z of r + Kd has the multiplier p and the
         penalty σ. The copy w of x + d, which lies in the set, has the multiplier q and the penalties τ.
         """
-        # `scale` balances the primal and dual residuals. `hold` lowers τ where the set's constraint is not active.
-        sigma = state.scale * self.z_penalty
-        tau = state.scale * self.w_penalty * state.hold
+        common_factor = state.scale  # adapted so that the primal and dual residuals stay balanced
+        factor_by_entry = state.hold  # lowered for the entries in which the set does not constrain the point
+        sigma = common_factor * self.z_penalty
+        tau = common_factor * self.w_penalty * factor_by_entry
         hessian = self.B + sigma * self.K.T @ self.K + jnp.diag(tau)
         inverse = cho_solve(cho_factor(hessian), jnp.eye(self.x.size, dtype=self.x.dtype))
 
         def step(_index: Array, last_two: tuple[Copies, Copies]) -> tuple[Copies, Copies]:
             """Update the step d, then the copies z of g's argument and w of the point, and their multipliers."""
-            old, _ = last_two
+            old, _older = last_two
 
-            # Minimize the augmented Lagrangian, a quadratic in d with this gradient at d = 0.
-            gradient = self.c + (old.p + sigma * (self.r - old.z)) @ self.K + old.q + tau * (self.x - old.w)
+            # Minimize the augmented Lagrangian, a quadratic in d. Its gradient at d = 0 has a term for each copy.
+            z_term = (old.p + sigma * (self.r - old.z)) @ self.K
+            w_penalty_term = tau * (self.x - old.w)
+            gradient = self.c + z_term + old.q + w_penalty_term
             d = -inverse @ gradient
 
+            # Update the copy z of g's argument by g's proximal map, and then its multiplier.
             argument = self.r + self.K @ d
             z = self.prox(argument + old.p / sigma, 1 / sigma)
             p = old.p + sigma * (argument - z)
 
+            # Update the copy w of the point by a projection, and then its multiplier.
             unprojected = self.x + d + old.q / tau
             w = self.project(unprojected)
             q = tau * (unprojected - w)
@@ -240,9 +260,9 @@ class _ADMM:
 
         # The loop carries the last two states, whose difference gives the residuals for adapting the penalties.
         new, old = jax.lax.fori_loop(0, _STEPS_PER_ROUND, step, (state, state))
-        return new._replace(
-            scale=_balance_scale(state.scale, new, old, sigma, tau), hold=self._relax_inactive_penalties(state, new)
-        )
+        new_common_factor = _balance_scale(common_factor, new, old, sigma, tau)
+        new_factor_by_entry = self._relax_inactive_penalties(state, new)
+        return new._replace(scale=new_common_factor, hold=new_factor_by_entry)
 
     def _relax_inactive_penalties(self, before: Copies, after: Copies) -> Array:
         """Cut the penalty tenfold on each factor of the set that is inactive, where it only slows the steps."""

@@ -98,9 +98,11 @@ class Built(ModelFunction):
     def minimum(self, x: PyTree, quadratic: Float[Array, "n n"] | None, memory: PyTree) -> Found:
         """Minimize the convex model around `x` plus ½ dᵀ quadratic d, for the step d, over the set `within`.
 
-        ADMM does this on flat vectors of at least 32 bits, starting from `memory`, its state after the previous call.
-        Return the objective at `x`, the minimizer (`target`), the model's `decrease` to there, an upper bound on the
-        largest possible decrease (`gap`), and ADMM's new state.
+        The minimization runs ADMM on flat vectors, in float32 or a higher precision. `memory` is ADMM's state after the
+        previous call, which serves as a warm start.
+
+        Return the objective's `value` at `x`, the minimizer (`target`), the model's `decrease` to there, an upper bound
+        on the largest possible decrease (`gap`), and the `memory` for the next call.
         """
         promoted_x = jax.tree.map(lambda leaf: leaf.astype(jnp.promote_types(leaf.dtype, jnp.float32)), x)
 
@@ -108,23 +110,28 @@ class Built(ModelFunction):
             """Turn an oracle of the set, which maps pytrees like x, into one that maps flat vectors."""
             return lambda v: trees.flatten(oracle(trees.unflatten(v, promoted_x)))
 
-        value, pieces = self.pieces(x)
+        value, model_terms = self.pieces(x)  # The model's terms are g(residual + jacobian d) + ⟨slope, d⟩.
+        admm_warm_start = memory
+
+        # For a product of sets, this averages a vector within each set, so that each set gets its own ADMM penalty.
+        average_within_sets = on_flat_vectors(self.within.average_by_factor)
         flat_x = trees.flatten(promoted_x)
         minimum = minimize_model_by_admm(
-            pieces,
+            model_terms,
             quadratic,
             flat_x,
             project=on_flat_vectors(self.within.project),
             lmo=on_flat_vectors(self.within.lmo),
-            average=on_flat_vectors(self.within.average_by_factor),
-            copies=memory,
+            average=average_within_sets,
+            copies=admm_warm_start,
         )
+        new_admm_state = minimum.copies
         return Found(
             value=value.astype(flat_x.dtype),
             target=trees.unflatten(minimum.target, x),
             decrease=minimum.decrease,
             gap=minimum.gap,
-            memory=minimum.copies,
+            memory=new_admm_state,
         )
 
 
@@ -333,26 +340,30 @@ class Hybrid(ModelFunction):
     def _matrix(self, x: PyTree) -> Float[Array, "n n"]:
         """Build the matrix B of the quadratic ½ dᵀBd at `x`, for the n flattened variables.
 
-        With `newton` it is the Hessian with its eigenvalues made non-negative. Otherwise it is the user's n × n matrix,
-        or the diagonal matrix of the user's weights, each of which applies to a whole part of the pytree `x`.
+        There are three cases:
+        - With `newton`, B is the objective's Hessian with its eigenvalues made non-negative.
+        - If the user's `quadratic` is an n × n matrix, B is that matrix.
+        - Otherwise `quadratic` holds weights, and B is diagonal. The weights are a prefix tree of `x`: for x = (u, v),
+          a single number applies to all entries, and a pair of numbers applies to u and to v.
         """
         n = trees.flat_size(x)
         dtype = trees.real_dtype(x)
         if self.newton:
-            return _absolute_hessian(cast(Smooth | Additive, self.base).objective, x)
+            wrapped_problem = cast(Smooth | Additive, self.base)
+            return _absolute_hessian(wrapped_problem.objective, x)
         if np.shape(self.quadratic) == (n, n):
             return jnp.asarray(self.quadratic, dtype)
 
-        def repeat_weight(weight: float, part: PyTree) -> PyTree:
-            return jax.tree.map(lambda leaf: jnp.full_like(leaf, weight), part)
+        def repeat_weight(weight: float, subtree: PyTree) -> PyTree:
+            return jax.tree.map(lambda leaf: jnp.full_like(leaf, weight), subtree)
 
         try:
-            weights = jax.tree.map(repeat_weight, self.quadratic, x)
+            weight_by_entry = jax.tree.map(repeat_weight, self.quadratic, x)
         except (ValueError, TypeError) as error:
             shapes = ", ".join(map(trees.describe_array, jax.tree.leaves(self.quadratic)))
             expected = f"a number, one for each part of x0, or a ({n}, {n}) matrix"
             raise InputError("quadratic", got=shapes, expected=expected) from error
-        return jnp.diag(trees.flatten(weights).astype(dtype))
+        return jnp.diag(trees.flatten(weight_by_entry).astype(dtype))
 
     @property
     def lower_bound(self) -> Scalar | float | None:

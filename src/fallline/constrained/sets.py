@@ -89,7 +89,14 @@ class Within(eqx.Module):
         return distance <= eps**0.5 * jnp.maximum(1, trees.norm(x))
 
     def check(self, name: str, x: PyTree, *, bounded: bool = True) -> None:
-        """Raise an `InputError` unless the sets match the structure of `x`, contain it, and if asked are `bounded`."""
+        """Raise an `InputError` unless the sets match the pytree structure of the point `x`, and contain that point.
+
+        **Arguments:**
+        - `name`: the name of the user's argument `x`, for error messages. The messages call the sets `within`, which is
+          the argument by which the user gave them.
+        - `bounded`: whether the sets must also be bounded. This is not needed if the model has a quadratic term, which
+          the problem class `Hybrid` adds.
+        """
         try:
             extreme_points, contains_x = _probe_set(self, x)
         except (ValueError, TypeError) as error:
@@ -98,6 +105,7 @@ class Within(eqx.Module):
                 "within", got=description, expected=f"one set, or sets for {jax.tree.structure(x)}"
             ) from error
 
+        # An unbounded set has an extreme point at infinity.
         is_bounded = all(np.isfinite(np.asarray(leaf)).all() for leaf in jax.tree.leaves(extreme_points))
         if bounded and not is_bounded:
             raise InputError(

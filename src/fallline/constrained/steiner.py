@@ -38,6 +38,9 @@ _MIN_RELATIVE_PRIZE = 1e-15  # smaller prizes are lost in rounding beside the la
 
 Prizes = Float[np.ndarray, " nodes"]
 
+_MIN_DIVISOR = _MIN_RELATIVE_PRIZE  # the range in which a divisor of the prizes is searched
+_MAX_DIVISOR = 1 / _MIN_RELATIVE_PRIZE
+
 
 class Forest(NamedTuple):
     """The sorted nodes of a forest, and the sorted indices of its edges in the graph's list."""
@@ -126,53 +129,60 @@ class _MoatGrowth:
         costs: list[float],
         incident: list[list[tuple[int, int, float]]],
         prizes: Prizes,
-        due_times: Float[np.ndarray, " edges"],
+        initial_due_times: Float[np.ndarray, " edges"],
     ):
         """Begin with each node as a cluster of its own, whose moat grows at unit speed until its prize is spent.
 
-        An edge is due when the moats around its two ends cover its cost. `due_times` has the first estimate of that
-        time for each edge. The queue is a heap of these events, and of the times at which clusters stop growing.
+        A moat is a ring around a cluster that covers a growing part of the cluster's edges. An edge is due when the
+        moats around its two ends cover its cost. `initial_due_times` has the first estimate of that time for each edge.
+        The queue is a heap of these events, and of the times at which clusters stop growing.
         """
         self.edges = edges
         self.costs = costs
         self.incident_edges = incident  # for each node, its triples (edge, neighbor, cost)
-        self.due_time: list[float] = due_times.tolist()  # a queue entry with another time is outdated
-        self.queue = _initial_queue(prizes, due_times)
+        self.due_time_of_edge: list[float] = initial_due_times.tolist()  # a queue entry with another time is outdated
+        self.queue = _initial_queue(prizes, initial_due_times)
         self.merges: list[_Merge] = []
 
         # For each node: its cluster, and the total time for which its moat has stood still.
         size = len(prizes)
-        self.cluster = list(range(size))
+        self.cluster_of_node = list(range(size))
         self.paused_time = [0.0] * size
 
-        # These lists are indexed by cluster, and a cluster is named by one of its nodes. `stop_time` is when its prize
-        # is spent. `assumed_stop` is the stop that the due times of its edges assume. It is infinite for a merged
-        # cluster that still grows, so that further merges can prolong its growth without rescheduling its edges.
+        # The remaining lists are indexed by cluster, and a cluster is named by one of its nodes.
         self.members = [[node] for node in range(size)]
-        self.stop_time: list[float] = prizes.tolist()
+        self.stop_time: list[float] = prizes.tolist()  # when the cluster's prize will be spent
+
+        # The due times of edges are computed as if each cluster stopped at this time. A merge sets it to infinity, so
+        # that later merges can extend the cluster's growth without rescheduling its edges.
         self.assumed_stop = self.stop_time.copy()
+
         self.is_growing = [prize > 0 for prize in self.stop_time]
         self.growing_count = sum(self.is_growing)
 
     def run(self, components: int) -> set[int]:
         """Process events in the order of time until only `components` clusters still grow. Return their nodes.
 
-        An event is the index of an edge that the moats around its ends may have covered, or the negative number
-        ~cluster for a cluster that has spent its prize.
+        The queue holds two kinds of events, which are encoded as integers:
+        - An event ≥ 0 is the index of an edge. The moats around its ends may now cover its cost.
+        - An event < 0 is the bitwise complement of a cluster's index. That cluster may now have spent its prize.
         """
         queue = self.queue
-        while self.growing_count > components:
+        num_final_clusters = components
+        while self.growing_count > num_final_clusters:
             time, event = heappop(queue)
             if event >= 0:
-                if self.due_time[event] == time:  # otherwise the entry is outdated
-                    self._visit_edge(event, time)
+                edge = event
+                was_rescheduled = self.due_time_of_edge[edge] != time
+                if not was_rescheduled:
+                    self._visit_edge(edge, time)
                 continue
 
             # The cluster stops growing, unless a merge has absorbed it or changed its stop time since it was queued.
             cluster = ~event
             if self.is_growing[cluster] and self.stop_time[cluster] == time:
                 self.is_growing[cluster] = False
-                self.assumed_stop[cluster] = time
+                self.assumed_stop[cluster] = time  # From now on, its edges are scheduled with the actual stop.
                 self.growing_count -= 1
 
         growing_clusters = [cluster for cluster, grows in enumerate(self.is_growing) if grows]
@@ -185,10 +195,10 @@ class _MoatGrowth:
         cluster is assumed to stop growing, and pause is the total time for which the moat has stood still.
         """
         # The edge has left the queue. Drop it if it lies inside one cluster, or if neither of its clusters grows.
-        self.due_time[edge] = math.inf
+        self.due_time_of_edge[edge] = math.inf
         u, v = self.edges[edge]
-        cluster_of_u = self.cluster[u]
-        cluster_of_v = self.cluster[v]
+        cluster_of_u = self.cluster_of_node[u]
+        cluster_of_v = self.cluster_of_node[v]
         if cluster_of_u == cluster_of_v or not (self.is_growing[cluster_of_u] or self.is_growing[cluster_of_v]):
             return
 
@@ -207,7 +217,7 @@ class _MoatGrowth:
                 return  # both stop before they meet
 
         if meeting_time > time:
-            self.due_time[edge] = meeting_time
+            self.due_time_of_edge[edge] = meeting_time
             heappush(self.queue, (meeting_time, edge))
         else:
             self._merge(edge, cluster_of_u, cluster_of_v, time)
@@ -221,75 +231,86 @@ class _MoatGrowth:
         members = self.members
         if len(members[a]) < len(members[b]):
             a, b = b, a
-        remaining_prize, revived_nodes, prolonged_nodes = self._resume_growth(a, b, time)
-
-        # If both clusters were growing, one cluster fewer grows now.
-        if not revived_nodes:
+        were_both_growing = self.is_growing[a] and self.is_growing[b]
+        if were_both_growing:
             self.growing_count -= 1
 
-        # Lists of members are only appended to, so a list and its length identify the revived nodes without a copy.
+        # The revived nodes are those of a cluster that had stopped growing, if there is one.
+        remaining_prize, revived_nodes, nodes_to_reschedule = self._resume_growth(a, b, time)
+
+        # The list of revived nodes is shared and may be appended to later. Record its present length instead of a copy.
         u, v = self.edges[edge]
         self.merges.append((edge, u, v, revived_nodes, len(revived_nodes)))
 
         for node in members[b]:
-            self.cluster[node] = a
+            self.cluster_of_node[node] = a
         members[a] += members[b]
 
         self.is_growing[a] = True
         self.is_growing[b] = False
         self.stop_time[a] = time + remaining_prize
-        self.assumed_stop[a] = math.inf
         heappush(self.queue, (self.stop_time[a], ~a))  # The event ~a means that the cluster a stops growing.
-        self._reschedule_edges(prolonged_nodes, a, time)
+
+        # Schedule the union's edges as if it grew forever, so that later merges need not reschedule them. An edge that
+        # comes due too early as a result is queued again then.
+        self.assumed_stop[a] = math.inf
+        self._reschedule_edges(nodes_to_reschedule, a, time)
 
     def _resume_growth(self, a: int, b: int, time: float) -> tuple[float, list[int], list[int]]:
         """Prepare two merging clusters to grow on from `time`. At most one of the two has stopped growing.
 
-        The nodes of a stopped cluster are revived, and the length of the stop is added to their `paused_time`.
+        A growing cluster spends one unit of prize per unit of time, so its unspent prize is the time until it stops.
+        The nodes of a stopped cluster are revived, and the time since it stopped is added to their `paused_time`.
+
+        The edges of a merged cluster are scheduled as if the cluster grew forever. So a node's edges must be
+        rescheduled if their due times assumed a stop, which is the case for single nodes and for stopped clusters.
 
         Return the unspent prize of both clusters, the revived nodes, and the nodes whose edges must be rescheduled.
         """
         remaining_prize = 0.0
         revived_nodes = []
-        prolonged_nodes = []
+        nodes_to_reschedule = []
         for cluster in (a, b):
             nodes = self.members[cluster]
             if self.is_growing[cluster]:
                 remaining_prize += self.stop_time[cluster] - time
-                # The edges of a growing cluster with several nodes are already scheduled for endless growth.
                 if len(nodes) == 1:
-                    prolonged_nodes += nodes
+                    nodes_to_reschedule += nodes
             else:
                 revived_nodes = nodes
-                prolonged_nodes += nodes
+                nodes_to_reschedule += nodes
                 for node in nodes:
                     self.paused_time[node] += time - self.stop_time[cluster]
-        return remaining_prize, revived_nodes, prolonged_nodes
+        return remaining_prize, revived_nodes, nodes_to_reschedule
 
     def _reschedule_edges(self, nodes: list[int], cluster: int, time: float) -> None:
-        """Move up the due times of the edges that leave `cluster` from these nodes, whose moats now grow indefinitely.
+        """Queue the edges from these nodes of `cluster` to other clusters for an earlier time, where that is needed.
 
-        An edge is due when the moats around its two ends cover its cost. A moat grows at unit speed, except for its
-        pauses, until the `assumed_stop` of its cluster. No edge is queued for earlier than the current `time`.
+        An edge is due when the moats around its two ends cover its cost. At time t, a node's moat has the width
+
+            min(t, stop) − pause,
+
+        where pause is the time for which the moat has stood still, and stop is when its cluster is assumed to stop
+        growing. `cluster` itself is assumed to grow forever. No edge is queued for earlier than the current `time`.
         """
         pause = self.paused_time  # the time for which each node's moat has stood still
-        due_time = self.due_time
+        due_time_of_edge = self.due_time_of_edge
         for node in nodes:
             for edge, neighbor, cost in self.incident_edges[node]:
-                other_cluster = self.cluster[neighbor]
+                other_cluster = self.cluster_of_node[neighbor]
                 if other_cluster == cluster:
                     continue
 
-                # Each moat covers half of the edge, unless the neighbor's stops before that.
-                length = cost + pause[node] + pause[neighbor]
+                # Solve t + min(t, other_stop) = cost + both pauses for the time t at which the moats meet.
+                cost_with_pauses = cost + pause[node] + pause[neighbor]
                 other_stop = self.assumed_stop[other_cluster]
-                meeting_time = length / 2
+                meeting_time = cost_with_pauses / 2
                 if meeting_time > other_stop:
-                    meeting_time = length - other_stop
+                    meeting_time = cost_with_pauses - other_stop
 
-                if meeting_time < due_time[edge]:
-                    due_time[edge] = meeting_time if meeting_time > time else time
-                    heappush(self.queue, (due_time[edge], edge))
+                if meeting_time < due_time_of_edge[edge]:
+                    due_time_of_edge[edge] = meeting_time if meeting_time > time else time
+                    heappush(self.queue, (due_time_of_edge[edge], edge))
 
 
 def _initial_queue(prizes: Prizes, due_times: Float[np.ndarray, " edges"]) -> list[tuple[float, int]]:
@@ -429,52 +450,56 @@ class GraphProjection:
         prizes = (v / largest_entry) ** 2
         prizes[prizes < _MIN_RELATIVE_PRIZE] = 0
 
-        # The support should have at least `self.least` nodes. Divide the prizes by the one of that rank, so that the
-        # search for the forest can start from the scale that suited the previous call.
-        rank = min(self.least, np.count_nonzero(prizes), self.graph.size)
-        marginal_prize = float(np.partition(prizes, -rank)[-rank])
+        # The marginal prize is the k-th largest, where k is the smallest size that the support should have.
+        # Prizes relative to it are comparable between calls, which lets the search reuse its previous result.
+        min_support_size = self.least
+        k = min(min_support_size, np.count_nonzero(prizes), self.graph.size)
+        marginal_prize = float(np.partition(prizes, -k)[-k])
         support[self._find_forest(prizes / marginal_prize)] = True
         return support
 
     def _find_forest(self, prizes: Prizes) -> Int[np.ndarray, " support"]:
-        """Search for a divisor of the prizes whose Steiner forest has `least` to `most` nodes, and return those nodes.
+        """Search for a divisor of the prizes whose Steiner forest has an allowed number of nodes. Return those nodes.
 
-        A larger divisor (the multiplier) gives a smaller forest. The search starts from the previous call's multiplier,
-        and stores its own for the next call. If no forest fits, return the last one that was too small, or else the
-        node with the largest prize.
+        A larger divisor gives a smaller forest. The search starts from the previous call's divisor, and stores its own
+        for the next call. If no forest fits, return the last one that was too small, or else the node with the largest
+        prize.
         """
-        # The forest was too large at the multiplier `low`, and too small at `high`.
-        low = 0.0
-        high = math.inf
+        min_nodes = self.least
+        max_nodes = self.most
+
+        # A suitable divisor lies between these two bounds.
+        low_divisor = 0.0
+        high_divisor = math.inf
         expansion = 2.0
-        multiplier = self._last_multiplier
+        divisor = self._last_multiplier
         fallback_nodes = np.array([np.argmax(prizes)])
 
         for _ in range(_MAX_SOLVES):
-            nodes = self.graph.forest(prizes / multiplier, self.components, self.pruning).nodes
+            nodes = self.graph.forest(prizes / divisor, self.components, self.pruning).nodes
             self.solves += 1
-            if len(nodes) > self.most:
-                low = multiplier
-            elif len(nodes) < self.least:
-                high = multiplier
+            if len(nodes) > max_nodes:
+                low_divisor = divisor
+            elif len(nodes) < min_nodes:
+                high_divisor = divisor
                 fallback_nodes = nodes
             else:
-                self._last_multiplier = multiplier
+                self._last_multiplier = divisor
                 return nodes
 
-            # Expand ever faster until the multiplier is bracketed, and then bisect its logarithm.
-            is_bracketed = low > 0 and high < math.inf
+            # Expand ever faster until the divisor is bracketed, and then bisect its logarithm.
+            is_bracketed = low_divisor > 0 and high_divisor < math.inf
             if is_bracketed:
-                if high <= (1 + _MIN_BRACKET_WIDTH) * low:
+                if high_divisor <= (1 + _MIN_BRACKET_WIDTH) * low_divisor:
                     break
-                multiplier = math.sqrt(low * high)
+                divisor = math.sqrt(low_divisor * high_divisor)
             else:
-                multiplier = multiplier * expansion if high == math.inf else multiplier / expansion
+                divisor = divisor * expansion if high_divisor == math.inf else divisor / expansion
                 expansion **= 2
-                if not _MIN_RELATIVE_PRIZE < multiplier < 1 / _MIN_RELATIVE_PRIZE:
+                if not _MIN_DIVISOR < divisor < _MAX_DIVISOR:
                     break
 
-        self._last_multiplier = min(max(multiplier, _MIN_RELATIVE_PRIZE), 1 / _MIN_RELATIVE_PRIZE)
+        self._last_multiplier = min(max(divisor, _MIN_DIVISOR), _MAX_DIVISOR)
         return fallback_nodes
 
 

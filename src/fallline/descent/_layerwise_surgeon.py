@@ -321,7 +321,7 @@ def _split_into_blocks(array: Tensor, block_size: int) -> Tensor:
 def _compute_inverse_diagonal(G: Tensor) -> Tensor:
     """Compute the diagonal of (I + Gᵀ G)⁻¹ for each matrix G in a stack, by Woodbury's identity.
 
-        (I + Gᵀ G)⁻¹ = I − Gᵀ (I + G Gᵀ)⁻¹ G
+    (I + Gᵀ G)⁻¹ = I − Gᵀ (I + G Gᵀ)⁻¹ G
     """
     solution = _solve_damped_gram(G)  # (I + G Gᵀ)⁻¹ G
     diagonal = 1 - solution.mul_(G).sum(1)  # The product overwrites the solution, to save memory.

@@ -75,7 +75,7 @@ class OverlappedRun:
         return self._export_model()
 
     def _set_up_checkpoints(self, loop: HostLoop, checkpoint: Checkpoint | str | Path | None) -> None:
-        """Let the loop save the state in checkpoints, and restore the state of the latest checkpoint if there is one."""
+        """Let the loop save the state in checkpoints, and restore the latest saved state if there is one."""
 
         def save_state() -> None:
             loop.write(self._rounds_taken, self._state)

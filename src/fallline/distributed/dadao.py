@@ -35,6 +35,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import ClassVar, NamedTuple
 
 import equinox as eqx
@@ -366,8 +367,8 @@ def compute_flow_matrices(times: Float[Array, "*n"], nu: Scalar, s: Scalar) -> F
         x' = α/2 (x̃ − x),     y' = α (ỹ − y),             z' = α (z̃ − z),
         x̃' = α/2 (x − x̃),     ỹ' = −θ (y + z + ν x̃),      z̃' = α/2 (z − z̃).
 
-    The differences x − x̃ and z − z̃ decay, and drive the damped oscillator (y, ỹ). So the result is a sum of four fixed
-    matrices, with two exponentials, a damped cosine and a damped sine as their factors.
+    The differences x − x̃ and z − z̃ decay, and drive the damped oscillator (y, ỹ). So the result is a sum of four
+    fixed matrices, with two exponentials, a damped cosine and a damped sine as their factors.
     """
     alpha = s / 4
     theta = 1 / (2 * s)
@@ -404,8 +405,8 @@ def _compute_oscillating_modes(
 ) -> tuple[Array, Array]:
     """Return the matrices that the damped cosine and the damped sine multiply in the flow of the oscillator (y, ỹ).
 
-    Both y and ỹ have the equilibrium −(ν (x + x̃)/2 + (z + 2 z̃)/3). Let u and v be their deviations from it, without the
-    parts that the projection `decaying_modes` accounts for. Then u' = α (v − u) and v' = −θ u.
+    Both y and ỹ have the equilibrium −(ν (x + x̃)/2 + (z + 2 z̃)/3). Let u and v be their deviations from it, without
+    the parts that the projection `decaying_modes` accounts for. Then u' = α (v − u) and v' = −θ u.
     """
     x, x_tilde, y, y_tilde, z, z_tilde = jnp.eye(6, dtype=dtype)  # the unit vector of each variable
 

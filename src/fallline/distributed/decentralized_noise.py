@@ -50,7 +50,7 @@ from ..parts._number_types import Count, Scalar
 from ._schedules import ScalarOrSchedule
 from .client import Client, check_optimizer, check_step_size, evaluate_schedule, run_optimizer_steps
 from .federation import DEFAULT_STEP_SIZE, Federation, FederationState, Network, Reply, choose_tunable_settings
-from .sharded import Sharded
+from .sharded import Batch, Sharded
 
 __all__ = ["PLACEMENTS", "DecentralizedNoise", "decentralized_noise"]
 
@@ -136,10 +136,9 @@ class DecentralizedNoise(Federation):
         if self.placement == "step":
             optimizer = self._add_noise_to_updates(optimizer, draw_noise)
         elif self.placement in ("start", "averaging"):
-            if self.placement == "start":
-                is_noise_due = client.round == 0
-            else:  # `was_averaged` is also true before the first round, which does not count.
-                is_noise_due = was_averaged & (client.round > 0)
+            is_first_round = client.round == 0
+            follows_averaging = was_averaged & (client.round > 0)  # The flag is also true before the first round.
+            is_noise_due = is_first_round if self.placement == "start" else follows_averaging
             noisy_model = optax.tree.add(initial_model, draw_noise(initial_model, k=0))
             initial_model = optax.tree.where(is_noise_due, noisy_model, initial_model)
 

@@ -225,8 +225,8 @@ class Diff2(Federation):
         mean of the clipped differences between the gradients at x and at the previous model. The reported loss is
         always 0, since the true loss would not be private.
 
-        `self.noise_by` says who adds the noise. With "server" the client adds none. With "clients" it adds a share, whose
-        standard deviation is in the `message`. With "each" it adds enough noise to make its own reply private.
+        `self.noise_by` says who adds the noise. With "server" the client adds none. With "clients" it adds a share,
+        whose standard deviation is in the `message`. With "each" it adds enough noise to make its own reply private.
         """
         x, previous_x, noise_share_std = message
         batch = client.full_batch()._replace(key=client.problem.dropout_key(key))
@@ -377,8 +377,8 @@ class Diff2(Federation):
         if not (_is_wide_network(x) and are_defaults(self.step_size)):
             return None
 
-        # Every T rounds, the gradient estimate restarts from a new noisy mean, whose noise then enters T steps. A run of
-        # R rounds has R/T restarts. At the step size 1, a parameter therefore drifts by √(R T) standard deviations.
+        # Every T rounds, the gradient estimate restarts from a new noisy mean, whose noise then enters T steps. A run
+        # of R rounds has R/T restarts. At the step size 1, a parameter therefore drifts by √(R T) standard deviations.
         restart_period = self.plan.restart
         drift = self._compute_restart_noise_std(problem) * math.sqrt(self.plan.rounds * restart_period)
         typical_parameter = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
@@ -392,12 +392,10 @@ class Diff2(Federation):
     def _compute_restart_noise_std(self, problem: Sharded) -> float:
         """Compute the standard deviation of the noise in the weighted mean of all examples' clipped gradients."""
         example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)  # of one example of each client
-        if self.noise_by == "each":
-            # Each client adds independent noise in proportion to its entry, so the total is √(Σ entries²).
-            effective_weight = np.linalg.norm(example_weights)
-        else:
-            # The noise is added once, and must hide the example with the largest weight.
-            effective_weight = example_weights.max()
+
+        # Usually the noise must hide only the example with the largest weight. But if each client hides its own
+        # examples, independent noises add up, and the total is in proportion to √(Σ example_weights²).
+        effective_weight = np.linalg.norm(example_weights) if self.noise_by == "each" else example_weights.max()
         sensitivity = 2 * float(self.clip) * effective_weight
         noise_multiplier = self.plan.of_restarts
         return sensitivity * noise_multiplier

@@ -23,6 +23,7 @@ from typing import Any, ClassVar, NamedTuple, cast
 import equinox as eqx
 import jax
 import jax.numpy as jnp
+import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 
 from .._deprecated import serve_old_names
@@ -350,8 +351,8 @@ class Network:
         mean_bytes_up = state.bytes_up + reply_count * (bytes_per_reply / self.num_clients)
         failure_counts = state.missed + (was_asked & ~has_replied)
 
-        # To detect a divergence, the state marks the clients that were asked in vain since the last reply of any client.
-        # Any reply clears all marks. A client without a weight is not expected to reply, so it is never marked.
+        # To detect a divergence, the state marks the clients that were asked in vain since the last reply of any
+        # client. Any reply clears all marks. A client without a weight is not expected to reply, so it is never marked.
         nobody_replied = reply_count == 0
         has_weight = self.problem.weights > 0
         was_asked_in_vain = (state.unanswered | was_asked) & nobody_replied & has_weight

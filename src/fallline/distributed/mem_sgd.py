@@ -154,8 +154,9 @@ def mem_sgd(
         η_t = γ / (λ (t + a)),     average = Σ (t + a)² x_t / Σ (t + a)².
 
     **Arguments:**
-    - `codec`: the compression, the paper's comp_k. Its error must be smaller than the vector. The default sends the
-      largest 0.4% of the entries, and at least one. `RandomK` is the paper's random-k, without rescaling.
+    - `codec`: the compression, the paper's comp_k. It must be a contraction: its error is smaller than the vector. The
+      default sends the largest 0.4% of the entries, and at least one. `RandomK` is the paper's random-k, without
+      rescaling.
     - `step_size`: a number or a schedule `round -> number` that replaces the formula for η_t. Without it you must give
       `strong_convexity` and `shift`.
     - `strong_convexity`: λ, the strong convexity of the objective, such as the weight of its ℓ2 penalty (λ/2)‖x‖².

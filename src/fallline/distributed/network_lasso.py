@@ -183,7 +183,8 @@ class NetworkLasso(OnGraph):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> LassoState:
         """Start ADMM with each edge's two copies equal to its nodes' models, or continue from an earlier ADMM state.
 
-        For a `Coupled` problem, x has a model for each node. For any other problem, all nodes start from the one model x.
+        For a `Coupled` problem, x has a model for each node. For any other problem, all nodes start from the one model
+        x.
         """
         node_problem, template = _get_node_problem_and_template(problem, x)
         workers = node_problem.workers
@@ -238,7 +239,8 @@ class NetworkLasso(OnGraph):
         subproblem_error = jnp.sqrt(degrees @ solved.error**2)
         primal = self._primal_residual(old, new, subproblem_error, model_norm, strengths)
 
-        # A node without edges has no copies whose movement shows its progress. So its own step enters the dual residual.
+        # A node without edges has no copies whose movement shows its progress. So its own step enters the dual
+        # residual.
         isolated_steps = is_isolated * (models - centers)
         dual, largest_dual_so_far = _dual_residual(old, new, isolated_steps, model_norm)
         rounds = state.rounds + 1
@@ -313,8 +315,8 @@ class NetworkLasso(OnGraph):
             residual = (‖models − copies‖ + node_error) / model_norm
 
         The copies are the edges' variables z. `node_error` estimates how inexactly the nodes solved their subproblems.
-        If the penalty uses a weighted norm, that norm can magnify a small mismatch. Then the result is the larger of this
-        residual and a residual in the weighted norm.
+        If the penalty uses a weighted norm, that norm can magnify a small mismatch. Then the result is the larger of
+        this residual and a residual in the weighted norm.
         """
         tiny = jnp.finfo(model_norm.dtype).tiny
         mismatch = new.u - old.u  # The multipliers change by the models minus their copies.
@@ -322,13 +324,14 @@ class NetworkLasso(OnGraph):
         has_weighted_norm = self.metric is not None
         if not has_weighted_norm:
             return residual
-        return jnp.maximum(residual, self._penalty_residual(new, mismatch, strengths))
+        return jnp.maximum(residual, self._penalty_residual(new, mismatch, strengths, tiny))
 
-    def _penalty_residual(self, admm: Admm, mismatch: Array, strengths: np.ndarray) -> Array:
+    def _penalty_residual(self, admm: Admm, mismatch: Array, strengths: np.ndarray, tiny: Scalar) -> Array:
         """Compute the penalty of the `mismatch` between the models and their copies, relative to the copies' penalty.
 
         The copies z and the mismatch have the shape (2, edges, d), where the first axis is for the two ends of an edge.
-        The result is 0 if the two copies are equal on every edge, since their penalty is then 0.
+        The result is 0 if the two copies are equal on every edge, since their penalty is then 0. The number `tiny`
+        prevents a division by 0.
         """
 
         def total_penalty(ends: Array) -> Array:
@@ -337,7 +340,6 @@ class NetworkLasso(OnGraph):
         copy_penalty = total_penalty(admm.z)
         mismatch_penalty = total_penalty(mismatch)
         are_all_copies_equal = admm.have_met.all()
-        tiny = jnp.finfo(mismatch.dtype).tiny
         return jnp.where(are_all_copies_equal, 0, mismatch_penalty / (_PENALTY_RESIDUAL_SLACK * copy_penalty + tiny))
 
     def _balancing_factor(self, old: Admm, new: Admm, primal: Array, dual: Array, strengths: np.ndarray) -> Array:
@@ -522,8 +524,8 @@ def network_lasso(
       models are returned for the features as they were given.
 
     **Returns:** a method for `federated.train`. It is also a solver of a `Sharded` problem for `minimize`, but with
-    limits: `x` and its value are those of the mean model, the nodes' own models are in `state.models`, and the run never
-    counts as converged. So prefer `network_lasso_path` for a `Sharded` problem.
+    limits: `x` and its value are those of the mean model, the nodes' own models are in `state.models`, and the run
+    never counts as converged. So prefer `network_lasso_path` for a `Sharded` problem.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for a graph with more nodes than there
     are clients.
@@ -629,7 +631,6 @@ def _summarize_run(
     node_count = len(model_vectors)
     value = node_count * float(_mean_objective(problem, models))
     scaling_warnings = solver.doubts
-    initial_label = "the initial point"  # The summary compares the objective with its value at this baseline.
     return Clustered(
         strength=solver.strength,
         x=rebuild(solver.to_original_units(models)),
@@ -637,7 +638,7 @@ def _summarize_run(
         value=value,
         status=status,
         warnings=scaling_warnings,
-        quality=Quality("objective", value, initial_value, initial_label),
+        quality=Quality(name="objective", value=value, baseline=initial_value, baseline_name="the initial point"),
     )
 
 

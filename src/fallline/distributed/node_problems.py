@@ -9,6 +9,7 @@ of the round before.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 from typing import NamedTuple
 
 import jax
@@ -230,8 +231,9 @@ class NodeSolver:
             """Return the gradient of the objective at the flat vector x, which `self.template` turns into a model."""
             return full_gradient(self.problem, self.local_data, x, self.template) + a * (x - center)
 
-        # The loop has an extra pass k = 0, which only computes the first gradient. That pass starts with a zero gradient,
-        # so it does not move. It also ignores the growth factor, for which any number of the right type will do.
+        # The loop has an extra pass k = 0, which only computes the first gradient. That pass starts with a zero
+        # gradient, so it does not move. It also ignores the growth factor, for which any number of the right type will
+        # do.
         initial_carry = initial_x, jnp.zeros_like(initial_x), initial_step_size, jnp.ones_like(initial_step_size)
 
         def step(k: Array, carry: PyTree) -> PyTree:
@@ -325,11 +327,12 @@ class _HingeNode(_LinearNode):
     def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
         """Minimize loss(x) + a/2 ‖x − center‖² by accelerated projected gradient steps on the dual problem.
 
-        The model x consists of coefficients and an offset. The dual is a quadratic in one multiplier α for each row, over
-        the box 0 ≤ α ≤ `max_alpha`. Its gradient is the amount by which each row's margin exceeds the required margin.
+        The model x consists of coefficients and an offset. The dual is a quadratic in one multiplier α for each row,
+        over the box 0 ≤ α ≤ `max_alpha`. Its gradient is the amount by which each row's margin exceeds the required
+        margin.
 
-        `memory` has the α of the last round, the signed rows (features, 1) · label, and a Gram matrix of their features.
-        The start `v` is not used, since α determines the model.
+        `memory` has the α of the last round, the signed rows (features, 1) · label, and a Gram matrix of their
+        features. The start `v` is not used, since α determines the model.
         """
         initial_alpha, signed_rows, gram = memory
         row_weights = self.weights

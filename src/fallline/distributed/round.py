@@ -318,12 +318,13 @@ class Round(Solver):
     def _count_transport_bytes(self, message_bytes: int, aggregate_bytes: int, devices: int) -> int:
         """Count the bytes that one device sends to the other devices in a round.
 
-        `message_bytes` is the size of the messages of all its workers, and `aggregate_bytes` that of the whole aggregate.
+        `message_bytes` is the size of the messages of all its workers, and `aggregate_bytes` that of the whole
+        aggregate.
         """
         other_devices = devices - 1
         if self.exchange == "sliced":
-            # Each device aggregates the fraction 1 / devices of the coordinates. So every other device gets that fraction
-            # of the messages, and then that fraction of the aggregate.
+            # Each device aggregates the fraction 1 / devices of the coordinates. So every other device gets that
+            # fraction of the messages, and then that fraction of the aggregate.
             return (message_bytes + aggregate_bytes) * other_devices // devices
         return message_bytes * other_devices
 
@@ -466,8 +467,8 @@ class Round(Solver):
     def _exchange_with_losses(self, problem: Sharded, payloads: PyTree, losses: Array) -> tuple[PyTree, Array, Count]:
         """Exchange the payloads and the losses of this device's workers with the other devices.
 
-        The payloads have the leading axes (workers, blocks). Return all workers' payloads for the blocks that this device
-        aggregates, all workers' losses, and the number of the first of these blocks.
+        The payloads have the leading axes (workers, blocks). Return all workers' payloads for the blocks that this
+        device aggregates, all workers' losses, and the number of the first of these blocks.
         """
         # A device may receive only some blocks, so a copy of the worker's loss travels with each block.
         losses_by_block = stack_copies(losses, self.blocks).T
@@ -567,7 +568,8 @@ class Round(Solver):
             attack_key, codec_key = _server_keys(key, problem.workers.count, block_number)
             received_payloads = self._apply_attack(honest_payloads, model_blocks, block_number, attack_key)
 
-            # The aggregator decodes and combines the payloads. Entries beyond the end of the model are then set to zero.
+            # The aggregator decodes and combines the payloads. Entries beyond the end of the model are then set to
+            # zero.
             padded = self.aggregator.of_payloads(received_payloads, get_codec(self.uplink), block_size)
             aggregate = self._zero_padding(padded.astype(model_blocks.dtype), first_block=block_number, size=model.size)
             if self.downlink is None:

@@ -73,8 +73,9 @@ def topk_sparsified(
     Each worker sends only the K largest entries of its step, and adds the other entries to its next step.
 
     **Arguments:**
-    - `step_size`: α_t, a number or a schedule `round -> number`. It is applied before the entries are selected. The
-      default is the same as in the solver `double_squeeze`: 0.1, or the result of short trials for a large model.
+    - `step_size`: α_t, a number or a schedule `round -> number`. It is applied before the entries are selected. By
+      default `minimize` chooses it by short trials of SGD. Without minibatches, with a stream, on a mesh, and outside
+      `minimize` the default is 0.1.
     - `k`: K, the number of entries that a worker sends.
     - `density`: K as a fraction of all entries, instead of `k`. At least one entry is sent.
     - `options`: keyword arguments of `Round`. `channel` simulates an unreliable network, `attack` Byzantine workers,

@@ -104,8 +104,8 @@ class UnreliableNetwork(Replicated):
     def step(self, problem: Problem, state: UnreliableState, *, key: Array | None) -> UnreliableState:
         """Let each worker take a gradient step, and average over the lossy network.
 
-        Either the gradients are averaged before the step, or the models are averaged after the step. Each worker's model
-        is a row of `state.replicas`. The new `x` is the mean of these models.
+        Either the gradients are averaged before the step, or the models are averaged after the step. Each worker's
+        model is a row of `state.replicas`. The new `x` is the mean of these models.
         """
         assert isinstance(problem, Sharded) and key is not None
         workers = problem.workers
@@ -119,7 +119,7 @@ class UnreliableNetwork(Replicated):
         shared = template, evaluate_schedule(self.step_size, state.rounds), arrived, key
 
         def on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
-            """Update the workers of one device. Return their models and optimizer states, and the mean of all models."""
+            """Update one device's workers. Return their models and optimizer states, and the mean of all models."""
             data, models, optimizer_states = local
             template, step_size, arrived, key = shared
             compute_gradient = functools.partial(_stochastic_gradient, problem)

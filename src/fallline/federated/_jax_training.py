@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+from collections.abc import Callable
 from typing import NamedTuple, cast
 
 import jax
@@ -242,10 +243,10 @@ def _run_rounds(
     def export(point: PyTree) -> PyTree:
         return user_model.export(point, problem.statistics(point) if has_statistics else None)
 
-    if data.loaders:  # The loop then gets a stream that reads new batches for each round.
-        loop_problem = data.loaders.make_stream_problem(plan.conditioning.problem)
-    else:
-        loop_problem = plan.problem
+    loop_problem = plan.problem
+    if data.loaders:  # The loop gets a stream instead, which reads new batches for each round.
+        preconditioned_problem = plan.conditioning.problem
+        loop_problem = data.loaders.make_stream_problem(preconditioned_problem)
     with using_point_transform(to_model_variables, export, metrics):
         return loop.run(
             loop_problem,

@@ -179,7 +179,8 @@ class Ferret(FedAvg):
     ) -> Float[Array, " 2"]:
         """Measure how fast the loss falls along a client's change, and its curvature along the compression error.
 
-        `blocks` is the change, as a list of vectors. Return the array [slope, curvature], from which the server computes
+        `blocks` is the change, as a list of vectors. Return the array [slope, curvature], from which the server
+        computes
 
             step size = slope / (slope + curvature).
         """

@@ -185,7 +185,7 @@ class Clients(Sharded):
         return subsample, Calls(minibatch=math.ceil(rows_per_client / self.batch_size))
 
     def _with_equal_clients(self, rows: PyTree, rows_per_client: int) -> Clients:
-        """Return a copy of the problem with other `rows`, of which each client owns `rows_per_client` consecutive ones."""
+        """Return a copy of the problem with other `rows`, of which each client owns `rows_per_client` in turn."""
         client_count = self.workers.count
         first_rows = rows_per_client * jnp.arange(client_count, dtype=jnp.int32)
         sizes = jnp.full(client_count, rows_per_client, jnp.int32)

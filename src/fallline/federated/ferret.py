@@ -33,7 +33,6 @@ Use it where communication is what costs, and a noisy step does no harm. With er
 from __future__ import annotations
 
 import dataclasses
-import functools
 from typing import NamedTuple, Unpack
 
 import equinox as eqx

@@ -24,7 +24,7 @@ __all__ = ["UserModel"]
 
 
 def _check_method_suits_pytorch(method: Solver) -> None:
-    """Raise `InputError` if a method needs more than values and gradients, which is all that PyTorch's callbacks give."""
+    """Raise `InputError` if a method needs more than the values and gradients that PyTorch's callbacks give."""
     needs_model_internals = isinstance(method, Method) and (method.needs_layers or method.needs_input_gradients)
     unavailable_oracles = method.needs - {"workers", "gradient"}
     if needs_model_internals or unavailable_oracles:

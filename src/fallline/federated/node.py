@@ -9,7 +9,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
-from jaxtyping import PyTree
+from jaxtyping import Array, PyTree
 
 from .._deprecated import serve_old_names
 from ..core.arrays._columns import column_names, reorder_columns
@@ -218,7 +218,8 @@ class _Node:
         if self.party.method.is_private:
             self._spend_privacy(header["round"], request_number)
 
-        # Some methods send only the updates since an earlier version of the model, which the node applies to its replica.
+        # Some methods send only the updates since an earlier version of the model, which the node applies to its
+        # replica.
         has_whole_model = "since" not in header
         if has_whole_model:
             content = self._unpack_with_model(

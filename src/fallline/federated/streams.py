@@ -119,8 +119,8 @@ class Loaders(Iterator[PyTree]):
         self.sample = [_concatenate(batches) for batches in first_batches]
         self._batch_sizes = [count_examples(batches[0]) for batches in first_batches]
 
-        # `train` may choose settings such as the step size from the sample. A resumed run must then use the same sample,
-        # although its loaders shuffle anew.
+        # `train` may choose settings such as the step size from the sample. A resumed run must then use the same
+        # sample, although its loaders shuffle anew.
         has_tunable_settings = bool(getattr(method, "measured", ""))
         if checkpoint is not None and has_tunable_settings:
             self.sample = _store_or_restore_sample(self.sample, Path(Checkpoint.of(checkpoint).folder) / _SAMPLE_FILE)

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 from jax.scipy.linalg import cho_solve, solve_triangular
+from jax.typing import DTypeLike
 from jaxtyping import Array, Float, Int
 
 from .._deprecated import serve_old_names

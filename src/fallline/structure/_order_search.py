@@ -36,19 +36,21 @@ def search_by_insertions(score: Score, order: Order, rng: np.random.Generator) -
     """Improve an order of the variables by moving each in turn to its best position, and return the final order.
 
     Each sweep visits all variables in a random sequence. The search ends after a sweep that has moved none.
-    `score.places(order, variable)` gives the loss for every position of the variable, and `score.rounding` is the
-    relative difference below which two losses count as equal.
+    Two losses count as equal if their relative difference is below `score.rounding`.
     """
 
     def move_next_variable(state: _Placing, _step: int) -> _Placing:
         """Reinsert one variable where the loss is lowest. Begin a new sweep if the last one is complete."""
-        # `waiting` lists the variables that this sweep has yet to visit, and `draw` is the random generator.
+        # `waiting` lists the variables that this sweep has yet to visit.
         if len(state.waiting) == 0:
-            state = state._replace(waiting=state.draw.permutation(len(order)), has_moved=False)
+            generator = state.draw
+            state = state._replace(waiting=generator.permutation(len(order)), has_moved=False)
         variable = state.waiting[0]
 
+        # Compute the loss for each position to which the variable could move.
         loss_by_position = score.places(state.order, variable)
-        current_loss = loss_by_position[state.order == variable][0]
+        current_position = state.order.tolist().index(variable)
+        current_loss = loss_by_position[current_position]
         best_position = np.argmin(loss_by_position)
         if loss_by_position[best_position] < current_loss * (1 - score.rounding):
             others = state.order[state.order != variable]
@@ -59,7 +61,8 @@ def search_by_insertions(score: Score, order: Order, rng: np.random.Generator) -
         return len(state.waiting) == 0 and not state.has_moved
 
     # The initial state looks like the end of a sweep that moved something, so that a first sweep begins.
-    initial_state = _Placing(order=order, waiting=order[:0], has_moved=True, draw=rng)
+    no_variables = np.empty(0, order.dtype)
+    initial_state = _Placing(order=order, waiting=no_variables, has_moved=True, draw=rng)
 
     # The host loop adds progress, time limits and checkpoints to the iteration.
     loop = run_host_loop(
@@ -87,6 +90,11 @@ def search_by_swaps(
 ) -> tuple[Order, list[float]]:
     """Run TOPO (Deng et al. 2023): reorder pairs of variables for as long as the loss falls.
 
+    Each step ranks the pairs, and tries three things in turn until one lowers the loss:
+    1. a small search among the top-ranked pairs,
+    2. a large search among further pairs, if any large searches are left,
+    3. a reordering that admits the missing edge with the largest gradient.
+
     **Arguments:**
     - `move_kind`: the kind of move that reverses a pair.
     - `acyclicity`: the name of the acyclicity function whose gradient ranks the pairs.
@@ -99,23 +107,28 @@ def search_by_swaps(
 
     def take_step(state: _Swapping, step: int) -> _Swapping:
         """Return the state with a better order, or the same state if none is found."""
-        candidates = _rank_moves(score, state.order, move_kind, acyclicity, count=large)
-        searches_left = state.searches
+        small_search_size = small
+        large_search_size = large
+        candidates = _rank_moves(score, state.order, move_kind, acyclicity, count=large_search_size)
+        top_candidates = candidates[:small_search_size]
+        further_candidates = candidates[small_search_size:]
+        large_searches_left = state.searches
 
-        better_order = _try_moves(score, state.order, candidates[:small], state.loss)
-        if better_order is None and searches_left > 0:
-            searches_left -= 1
-            better_order = _try_moves(score, state.order, candidates[small:], state.loss)
+        better_order = _try_moves(score, state.order, top_candidates, state.loss)
+        if better_order is None and large_searches_left > 0:
+            large_searches_left -= 1
+            better_order = _try_moves(score, state.order, further_candidates, state.loss)
         if better_order is None:
             better_order = _try_steepest_edge(score, state.order, state.loss)
 
         if better_order is None:
-            return state  # the loop ends when the count of steps stops growing
-        return _Swapping(order=better_order, loss=score.loss(better_order), steps=step, searches=searches_left)
+            return state
+        return _Swapping(order=better_order, loss=score.loss(better_order), steps=step, searches=large_searches_left)
 
     initial_state = _Swapping(order=order, loss=score.loss(order), steps=0, searches=large_searches)
 
-    # The host loop adds progress, time limits and checkpoints, and records the loss of each step.
+    # The host loop adds progress, time limits and checkpoints, and records the loss of each step. It stops when a step
+    # leaves `count` unchanged, which `take_step` does by returning the same state.
     loop = run_host_loop(
         "notears_topo",
         initial_state,

@@ -85,19 +85,24 @@ class Graph(Result):
         return [(self.names[i], self.names[j], float(self.weights[i, j])) for i, j in sorted_pairs]
 
     def __str__(self) -> str:
-        """Summarize the graph's size, its loss and the ratio of its errors, and list the strongest edges."""
+        """Summarize the graph's size, its loss and how far it can be trusted, and list the strongest edges."""
         edges = self.edges
         headline = f"{len(edges)} edges between {len(self.names)} variables, no cycle"
 
-        # `by_chance` is the expected number of false edges. It is not shown if a warning puts the model in doubt.
-        if self.by_chance is not None and not self.warnings:
-            headline += f"; chance alone would give {self.by_chance:.2g}"
+        # The expected number of false edges is not shown if a warning puts the model in doubt.
+        expected_false_edges = self.by_chance
+        if expected_false_edges is not None and not self.warnings:
+            headline += f"; chance alone would give {expected_false_edges:.2g}"
 
-        lines = [headline, f"loss {self.fit.loss:.6g}; variables sorted by variance: {self.by_variance.loss:.6g}"]
+        # The baseline is the loss of the naive graph that orders the variables by their variance.
+        baseline_loss = self.by_variance.loss
+        lines = [headline, f"loss {self.fit.loss:.6g}; variables sorted by variance: {baseline_loss:.6g}"]
 
-        # `unevenness` is the ratio of the largest to the smallest standard deviation of the variables' residuals.
-        if self.unevenness is not None:
-            lines.append(f"errors differ by a factor {self.unevenness:.3g}; the best graph is the true one only near 1")
+        # The graph of lowest loss is the true graph only if all variables have about equal noise. So report the ratio
+        # of the largest to the smallest standard deviation of their residuals, which should be near 1.
+        noise_ratio = self.unevenness
+        if noise_ratio is not None:
+            lines.append(f"errors differ by a factor {noise_ratio:.3g}; the best graph is the true one only near 1")
 
         for parent, child, weight in edges[:_MAX_PRINTED_EDGES]:
             lines.append(f"  {parent} → {child}  {weight:.3g}")

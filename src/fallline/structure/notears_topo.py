@@ -250,7 +250,9 @@ def _read_initial_order(x0: ArrayLike, d: int) -> Order:
 def _select_edges(
     table: Table, score: str, fit: OrderFit, threshold: float, *, tests_edges: bool
 ) -> tuple[Float[np.ndarray, "d d"], float | None]:
-    """Drop the weights of a fit that are below `threshold`, and with `tests_edges` first those that fail a t test.
+    """Select the edges of a fit by setting the weights below `threshold` to 0.
+
+    If `tests_edges` is true, the weights are first fitted again with only the edges that pass a t test.
 
     Return the remaining weights, and the expected number of false edges. That number is None unless the score is
     linear and the table has more rows than columns.
@@ -264,12 +266,14 @@ def _select_edges(
     if score not in _LINEAR_SCORES or rows <= columns:
         return weights, None
 
-    # Count how many weights would pass the threshold by chance if all true ones were 0. The level of the t tests bounds
-    # that number too.
-    false_edges = OrderLoss(table.covariance).by_chance(fit.order, rows, threshold)
+    # Compute how many least-squares weights are expected to pass the threshold if all true weights are 0.
+    least_squares_score = OrderLoss(table.covariance)
+    expected_false_edges = least_squares_score.by_chance(fit.order, rows, threshold)
+
+    # The significance level of the t tests is chosen to let at most `EXPECTED_FALSE_EDGES` false edges pass on average.
     if tests_edges:
-        false_edges = min(false_edges, EXPECTED_FALSE_EDGES)
-    return weights, false_edges
+        expected_false_edges = min(expected_false_edges, EXPECTED_FALSE_EDGES)
+    return weights, expected_false_edges
 
 
 def _check_equal_errors(table: Table, score: str, order: Order, errors: Float[np.ndarray, " d"]) -> list[str]:

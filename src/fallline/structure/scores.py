@@ -155,8 +155,11 @@ class LassoScore(RegressionScore):
     def fit(self, j: int, mask: Bool[np.ndarray, " d"]) -> Fit:
         """Regress variable j on the variables in `mask` by the lasso, from their covariance S.
 
-        The result has the penalized loss, the error without the penalty, the weights of all d variables, and as
-        `slopes` the amount by which the gradient for each variable outside the mask exceeds the penalty.
+        **Returns:** a `Fit` with these fields:
+        - `error`: half the mean squared residual.
+        - `loss`: the error plus the L1 penalty.
+        - `weights`: the coefficients of all d variables, which are 0 outside the mask.
+        - `slopes`: max(|gradient| − penalty, 0) for each variable outside the mask, and 0 inside it.
         """
         S = self.covariance
         predictors = np.flatnonzero(mask)
@@ -164,9 +167,12 @@ class LassoScore(RegressionScore):
         if len(predictors) > 0:
             weights[predictors] = solve_lasso(S[np.ix_(predictors, predictors)], S[predictors, j], self.penalty)
 
-        # Half the mean squared residual is (S_jj − 2 wᵀS_j + wᵀS w) / 2, and its gradient is S w − S_j.
+        # The gradient of the error is S w − S_j.
         gradient = S @ weights - S[j]
-        error = float(S[j, j] + weights @ (gradient - S[j])) / 2
+
+        # The mean squared residual is S_jj + wᵀ(S w − 2 S_j), and S w − 2 S_j = gradient − S_j.
+        mean_squared_residual = float(S[j, j] + weights @ (gradient - S[j]))
+        error = mean_squared_residual / 2
         loss = error + self.penalty * float(np.sum(np.abs(weights)))
 
         # Another variable would enter the fit only if its gradient exceeded the penalty.

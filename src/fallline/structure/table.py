@@ -63,27 +63,37 @@ def read_table(X: ArrayLike, *, require_independent: bool, is_binary: bool) -> T
     largest_entry = float(np.max(column_maxima)) or 1.0
     scaled = values / largest_entry
     centered = scaled - np.mean(scaled, axis=0)
-    deviations = np.std(centered, axis=0)
+    scaled_deviations = np.std(centered, axis=0)
 
     # A column is constant if it varies only by rounding, relative to its own largest entry.
-    constant_columns = np.flatnonzero(deviations <= _MIN_RELATIVE_DEVIATION * column_maxima / largest_entry)
+    constant_columns = np.flatnonzero(scaled_deviations <= _MIN_RELATIVE_DEVIATION * column_maxima / largest_entry)
     if len(constant_columns) > 0:
         name = names[constant_columns[0]]
         raise InputError("X", got=f"column {name!r}, which is constant", expected="columns that vary: leave it out")
 
     # All columns are divided by the same number, since their relative variances determine the graph.
-    min_deviation = np.min(deviations)
+    min_scaled_deviation = np.min(scaled_deviations)
     table = Table(
-        values=centered / min_deviation,
+        values=centered / min_scaled_deviation,
         names=names,
-        deviations=deviations * largest_entry,
-        unit=float(min_deviation) * largest_entry,
+        deviations=scaled_deviations * largest_entry,
+        unit=float(min_scaled_deviation) * largest_entry,
     )
 
-    # The columns of `table.values` have the standard deviations `deviations / min_deviation`.
-    correlations = table.covariance / deviations / deviations[:, None] * min_deviation**2
+    correlations = _compute_correlations(table.covariance, scaled_deviations)
     _refuse_redundant_columns(table, correlations, require_independent=require_independent)
     return table
+
+
+def _compute_correlations(
+    covariance: Float[np.ndarray, "d d"], deviations: Float[np.ndarray, " d"]
+) -> Float[np.ndarray, "d d"]:
+    """Convert a covariance matrix to correlations, for columns that were divided by the smallest of `deviations`.
+
+    `deviations` are the standard deviations of the columns before that division. After it, column i has the standard
+    deviation deviations[i] / min(deviations).
+    """
+    return covariance / deviations / deviations[:, None] * np.min(deviations) ** 2
 
 
 def _read_columns(X: ArrayLike) -> tuple[Float[np.ndarray, "n d"], tuple[Hashable, ...]]:

@@ -165,7 +165,7 @@ def sparsity_constrained_ot(
         solution = find_sparse_plan(problem, state, is_feasible=problem.has_met_marginals(state))
         return SparsePlan(
             lines=lines,
-            prices=gather_costs(lines, solution.indices),
+            prices=gather_costs(lines, solution.places),
             by_rows=by_rows,
             has_default_gamma=has_default_gamma,
             unscaled=scale_warnings,

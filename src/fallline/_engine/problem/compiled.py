@@ -455,7 +455,11 @@ class Compiled(Function):
     # ---- second derivatives ------------------------------------------------------------------------
 
     def _pad_weights(self, weights: np.ndarray) -> np.ndarray:
-        return weights if self.num_outputs == self.size else np.concatenate([weights, np.zeros(self.size - self.num_outputs)])
+        return (
+            weights
+            if self.num_outputs == self.size
+            else np.concatenate([weights, np.zeros(self.size - self.num_outputs)])
+        )
 
     def _curvature_products(self, x: np.ndarray, weights: np.ndarray, seeds: np.ndarray) -> np.ndarray | None:
         """Multiply the Hessian of the weighted sum of the outputs at `x` with each row of `seeds`.

@@ -210,7 +210,7 @@ class RoundLoop:
         return self._compute_metric(carry)
 
     def _evaluate_first_batch(self) -> tuple[float, np.uint32]:
-        """Return the initial model's loss on the first batch of the first monitored client, and the batch's checksum."""
+        """Return the initial model's loss on the first batch of one client, and the batch's checksum."""
         simulation = self._simulation
         data = simulation.training_data[simulation.monitored_clients[0]]
         with simulation.loss.borrow_module(data.name):  # This locks the user's module, and restores it afterward.

@@ -305,7 +305,7 @@ def fit_output_weights(
     features = jax.nn.relu(X @ units.T)
     gram = features @ features.T
 
-    def prepare(split: Split) -> LinearStep:
+    def make_linear_step(split: Split) -> LinearStep:
         """Factorize ADMM's first step, which reduces to an equation for the loss's derivatives θ."""
         (rho,) = split.weights  # ADMM's penalty parameter
         solve_for_theta = make_loss_derivative_solver(loss, gram / rho + inverse_bias_penalty, y)
