@@ -113,3 +113,16 @@ def test_flipped_labels_are_ranked_last_among_few_rows_of_two_classes():
     is_wrong = draw.random(300) < 0.4
     weights = example_weights(rows[:300], truth[:300] ^ is_wrong, trusted=(rows[300:], truth[300:])).weights
     assert np.mean(weights[is_wrong, None] < weights[~is_wrong]) > 0.85  # the area under the ROC curve
+
+
+def test_predictions_clip_the_outliers_that_the_fit_clipped():
+    """Two values of the first column are gross errors, so the fit clips that column."""
+    rows = np.array(X)
+    rows[:2, 0] = 1e6
+    found = example_weights(rows, TRUE, trusted=FEW)
+    spiked = np.array(TEST)
+    spiked[:, 0] = 1e6
+    at_limit = np.array(TEST)
+    at_limit[:, 0] = found.limits[1][0]
+    assert at_limit[0, 0] < 100
+    np.testing.assert_array_equal(found.probabilities(spiked), found.probabilities(at_limit))

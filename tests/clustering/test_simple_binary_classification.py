@@ -86,3 +86,13 @@ def test_as_an_estimator(estimator, check):
 def test_bad_input(call, message):
     with pytest.raises(InputError, match=message):
         call()
+
+
+def test_new_points_are_clipped_like_the_outliers_of_the_training():
+    points = np.random.default_rng(0).normal(size=(200, 2))
+    labels = points[:, 1] > 0
+    points[:2, 0] = 1e6
+    model = simple_binary_classification(points, labels)
+    at_limit = np.array([[model.limits_[1][0], 1.0]])
+    assert at_limit[0, 0] < 100
+    np.testing.assert_array_equal(model.transform([[1e6, 1.0]]), model.transform(at_limit))

@@ -216,7 +216,6 @@ NAMES: dict[str, str] = {
     "clustering.sign_patterns:scored": "clustering.sign_patterns:score_points",
     "compat.scipy.arguments:Exhausted": "_global.meter:CallsExhausted",
     "compat.scipy.minimization:DIFFERENCES": "compat.scipy._problem:FINITE_DIFFERENCE_SCHEMES",
-    "compat.torch:assign": "core.models.torch_model:assign_parameters",
     "constrained.linear_fits:Fit": "constrained.linear_fits:LinearObjective",
     "constrained.linear_fits:equilibrated": "constrained.linear_fits:equilibrate_system",
     "constrained.linear_fits:frobenius": "constrained.linear_fits:frobenius_norm",
@@ -232,7 +231,6 @@ NAMES: dict[str, str] = {
     "core.errors:in_one_line": "core.errors:summarize_error",
     "core.errors:is_transformed": "core.errors:is_inside_jax_transform",
     "core.errors:warn": "core.errors:warn_user",
-    "core.models.adapter:split": "core.arrays.inputs:split_parameters",
     "core.models.tensors:arrays_in": "core.models.tensors:arrays_by_path",
     "core.models.tensors:pytorch": "core.models.tensors:import_torch",
     "core.models.torch_model:assign": "core.models.torch_model:assign_parameters",
@@ -703,17 +701,5 @@ NAMES: dict[str, str] = {
 
 # What to use in place of a name that only `removed.py` still defines.
 REPLACEMENTS: dict[str, str] = {
-    "_deprecated.removed:BEAT_SECONDS": "fallline launch --heartbeat",
     "_deprecated.removed:COUNTED": 'the names "calls.<oracle>" for the oracles in Calls.counts',
-    "_deprecated.removed:MEASURED": "Problem.measures",
-    "_deprecated.removed:Point": "the dictionary that Problem.measure returns",
-    "_deprecated.removed:digest": "fallline.core.tracing.fingerprint.fingerprint",
-    "_deprecated.removed:warn_if_uninterruptible": "no call",
-    "_deprecated.removed:evaluate": "jax.extend.core.Primitive.bind",
-    "_deprecated.removed:in_chunks": "a Solver in fallline.minimize",
-    "_deprecated.removed:watched": "a Solver in fallline.minimize",
-    "_deprecated.removed:is_watched": "no test: callbacks and checkpoints do not change a run",
-    "_deprecated.removed:levenberg_marquardt": "fallline.fit",
-    "_deprecated.removed:train": "fallline.minimize",
-    "_deprecated.removed:dense": "jax.jacfwd(product)(jnp.zeros(n, dtype))",
 }

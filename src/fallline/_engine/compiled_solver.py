@@ -14,6 +14,7 @@ from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import is_inside_jax_transform, is_traced
 from ..core.objectives.constrained import Constrained
 from ..core.objectives.prepared import PreparedProblem
+from ..core.objectives.problem import Problem
 from ..core.results.solution import Solution
 from ..core.results.status import SOLVER_TEST_INDEX, Ending
 from ..core.running import loop
@@ -65,26 +66,33 @@ class CompiledSolver:
         """
         prepared = self.prepared
         method = self.method
-        problem, start = jax.tree.map(_stop_gradient_if_traced, (prepared.problem, prepared.x))
-        detached = PreparedProblem(problem=problem, x=start, rebuild=lambda x: x, declared=problem)
+        detached_problem, start = jax.tree.map(_stop_gradient_if_traced, (prepared.problem, prepared.x))
+        loop_input = PreparedProblem(problem=detached_problem, x=start, rebuild=lambda x: x, declared=detached_problem)
 
-        # In a batch, full histories would fill the memory. So nothing is recorded unless the user asks for it.
+        # Under `vmap`, full histories would fill the memory. So nothing is recorded unless the user asks for it.
         has_history = self.options.record is not None
         options = self.options if has_history else dataclasses.replace(self.options, record=())
-        solution = loop.run(detached, start, method, steps=self.steps, checkpoint=checkpoint, **vars(options))
+        option_keywords = vars(options)
+        raw_solution = loop.run(loop_input, start, method, steps=self.steps, checkpoint=checkpoint, **option_keywords)
+        checked_solution = self._correct_status(raw_solution, detached_problem)
 
-        # No certificate can run in traced code, so cheap tests correct the status instead.
+        solution = attach_implicit_derivatives(prepared.problem, checked_solution, method)
+        x_in_user_structure = prepared.rebuild(solution.x)
+        return dataclasses.replace(solution, x=x_in_user_structure, history=solution.history if has_history else {})
+
+    def _correct_status(self, solution: Solution, problem: Problem) -> Solution:
+        """Correct the status of a solution by cheap tests, since no full certificate can run in traced code."""
+        method = self.method
         if isinstance(method, InteriorPoint):
-            solution = _mark_infeasible(solution)
-        else:
-            # Lower values beyond Newton's step reveal a false minimum, such as an inflection point.
-            has_converged = (solution.status.code == Ending.CONVERGED) & (solution.status.test == SOLVER_TEST_INDEX)
-            is_false_minimum = has_converged & method.falls_beyond_newton_step(problem, solution.state)
-            solution = _set_termination_where(solution, is_false_minimum, Ending.UNCERTIFIED)
+            return _mark_infeasible(solution)
 
-        differentiable = attach_implicit_derivatives(prepared.problem, solution, method)
-        history = differentiable.history if has_history else {}
-        return dataclasses.replace(differentiable, x=prepared.rebuild(differentiable.x), history=history)
+        has_converged = solution.status.code == Ending.CONVERGED
+        ended_by_own_test = solution.status.test == SOLVER_TEST_INDEX  # and not by a stopping rule of the user's
+
+        # If the value keeps falling beyond Newton's step, the point is no minimum. It may be an inflection point.
+        keeps_falling = method.falls_beyond_newton_step(problem, solution.state)
+        is_false_minimum = has_converged & ended_by_own_test & keeps_falling
+        return _set_termination_where(solution, is_false_minimum, Ending.UNCERTIFIED)
 
 
 def _stop_gradient_if_traced(leaf: PyTree) -> PyTree:

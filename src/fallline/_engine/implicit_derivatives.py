@@ -52,7 +52,7 @@ def attach_implicit_derivatives(problem: Problem, solution: Solution, solver: Tr
 
 
 def _conditions_with_constraints(
-    problem: Constrained, solution: Solution, solver: InteriorPoint
+    solved_problem: Constrained, solution: Solution, solver: InteriorPoint
 ) -> _OptimalityConditions:
     """Return the KKT conditions at a solution as equations F(z, problem) = 0, for the implicit function theorem.
 
@@ -60,44 +60,68 @@ def _conditions_with_constraints(
     - A coordinate of v at an active bound stays there.
     - The Lagrangian's gradient vanishes in all other coordinates.
     - The constraints hold.
+
+    The result holds the equations, their solution z, and a mask of the bounds that are only weakly active.
     """
     flat_x = trees.flatten(solution.x)
     tolerance = jnp.finfo(flat_x.dtype).eps ** 0.5
-    v, multipliers, bound_multipliers = (jax.lax.stop_gradient(array) for array in solution.state.at_end)
-    lower, upper = solver.bounds(problem, flat_x)
+    final_v, final_multipliers, final_bound_multipliers = solution.state.at_end
+    v = jax.lax.stop_gradient(final_v)
+    multipliers = jax.lax.stop_gradient(final_multipliers)
+    bound_multipliers = jax.lax.stop_gradient(final_bound_multipliers)
+
+    # The objective's initial value sets the scale on which the multiplier of a bound counts as zero.
+    lower, upper = solver.bounds(solved_problem, flat_x)
     is_active, is_weakly_active = _classify_bounds(
-        v, lower, upper, bound_multipliers, solution.state.first_value, tolerance
+        v, lower, upper, bound_multipliers, initial_objective=solution.state.first_value, tolerance=tolerance
     )
 
     def equations(z: Array, problem: Constrained) -> Array:
         trial_v, trial_multipliers = z[: v.size], z[v.size :]
-        gradient, violation = solver.lagrangian_gradient_and_violation(problem, trial_v, trial_multipliers, solution.x)
+        gradient, violation = solver.lagrangian_gradient_and_violation(
+            problem, trial_v, trial_multipliers, template=solution.x
+        )
         return jnp.concatenate([jnp.where(is_active, trial_v - v, gradient), violation])
 
-    return _OptimalityConditions(equations, jnp.concatenate([v, multipliers]), is_weakly_active)
+    return _OptimalityConditions(
+        equations=equations, solution=jnp.concatenate([v, multipliers]), is_weakly_active=is_weakly_active
+    )
 
 
 def _classify_bounds(
-    v: Array, lower: Array, upper: Array, bound_multipliers: Array, first_value: Array, tolerance: float | np.floating
+    v: Array,
+    lower: Array,
+    upper: Array,
+    bound_multipliers: Array,
+    initial_objective: Array,
+    tolerance: float | np.floating,
 ) -> tuple[Array, Array]:
-    """Return two masks for the final point `v` of an interior-point run: its active and its weakly active bounds.
+    """Return the masks (is_active, is_weakly_active) of the bounds at the final point `v` of an interior-point run.
 
-    A bound is active if its relative distance is within `tolerance`. It is weakly active if its multiplier vanishes
-    too. `bound_multipliers` has a row for each side, and the objective's `first_value` gives them a scale.
+    A bound is active if its relative distance from `v` is at most `tolerance`, which is √ε for the machine epsilon ε.
+    A bound is weakly active in two cases:
+    - It is active, but its multiplier is negligible.
+    - Its distance is so close to the tolerance, on either side, that the test cannot be trusted.
+
+    `bound_multipliers` has one row for the lower bounds and one row for the upper bounds.
     """
     sizes = jnp.maximum(jnp.abs(v), 1)
-    multiplier = jnp.max(bound_multipliers, axis=0)
-    distance = jnp.minimum(v - lower, upper - v) / sizes
-    is_active = distance <= tolerance
+    multipliers = jnp.max(bound_multipliers, axis=0)
+    distances = jnp.minimum(v - lower, upper - v) / sizes
+    is_active = distances <= tolerance
 
-    limit_from_multipliers = tolerance * jnp.max(multiplier)
-    limit_from_value = (_WEAKLY_ACTIVE_FACTOR * tolerance) ** 2 * jnp.abs(first_value) / sizes
-    has_small_multiplier = multiplier <= jnp.maximum(limit_from_multipliers, limit_from_value)
+    # A multiplier is negligible if it is tiny beside the largest multiplier. It is also negligible if its effect on the
+    # objective, multiplier · size, is only a small multiple of the rounding error ε · |initial objective|.
+    tiny_multiplier = tolerance * jnp.max(multipliers)
+    negligible_effect = (_WEAKLY_ACTIVE_FACTOR * tolerance) ** 2 * jnp.abs(initial_objective)
+    has_negligible_multiplier = multipliers <= jnp.maximum(tiny_multiplier, negligible_effect / sizes)
 
-    # Distance times multiplier equals the last barrier parameter, which is a rounding error. At a weakly active bound,
-    # both factors are about its square root, so the distance is close to the tolerance.
-    is_borderline = (tolerance / _WEAKLY_ACTIVE_FACTOR < distance) & (distance < _WEAKLY_ACTIVE_FACTOR * tolerance)
-    return is_active, ((is_active & has_small_multiplier) | is_borderline) & (lower < upper)
+    # The run ends with distance · multiplier ≈ ε. If both factors tend to 0, each ends near √ε, which is the tolerance.
+    is_borderline = (tolerance / _WEAKLY_ACTIVE_FACTOR < distances) & (distances < _WEAKLY_ACTIVE_FACTOR * tolerance)
+
+    can_move = lower < upper
+    is_weakly_active = ((is_active & has_negligible_multiplier) | is_borderline) & can_move
+    return is_active, is_weakly_active
 
 
 def _conditions_with_bounds(solution: Solution, solver: TrustRegion | InteriorPoint) -> _OptimalityConditions:

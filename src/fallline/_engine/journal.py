@@ -46,6 +46,7 @@ __all__ = ["Journal", "is_host_journal"]
 
 _SOLVER_NAME = "default solver on the host"
 _LAYOUT_VERSION = "1"  # of the restart points, so that a later version can tell which arrays they have
+_NOISE_MARGIN = 10  # a stored value may differ by this multiple of the noise that was stored with it
 
 
 def is_host_journal(saved: SavedRun) -> bool:
@@ -84,12 +85,17 @@ class Journal:
     ):
         """Open the journal of checkpoints for a call of the default solver from `start`.
 
-        `checkpoint` says where and how often to write. `saved` is the last checkpoint in that folder, or None. It is
-        loaded to be continued, and an `InputError` is raised if it belongs to another call.
+        One call may run several algorithms in turn. The journal has one entry for each of these runs.
+
+        **Arguments:**
+        - `checkpoint`: says where and how often to write.
+        - `saved`: the checkpoint from which to resume, or None for a new call.
+
+        **Raises:** `InputError` if `saved` was written by a call with other arguments.
         """
         self._problem = problem
         self._folder = Path(checkpoint.folder)
-        self._record_interval = options.every or 1  # the interval of the history's rows
+        self._record_interval = options.every or 1  # the number of iterations between two rows of the history
         self._start_time = time.perf_counter()
         self._start = start
 
@@ -98,10 +104,10 @@ class Journal:
         self._identifying_values = _summarize_values(problem, self._identifying_points)
 
         self._writer = files.CheckpointManager(checkpoint, _checkpoint_header(problem, start, options))
-        self._entries: list[_JournalEntry] = []  # one for each run of the solver in this call
-        self._next_index = 0
-        self._file_number = 0
-        self.steps = 0  # the iterations in the loaded checkpoint
+        self._entries: list[_JournalEntry] = []
+        self._next_index = 0  # the index of the entry that the next run will use
+        self._file_number = 0  # the number in the name of the newest checkpoint file
+        self.steps = 0  # the number of iterations that were made before resuming
         if saved is not None:
             self._load_checkpoint(saved)
 
@@ -145,46 +151,39 @@ class Journal:
     def _reproduces_stored_values(self, identity: NamedArrays) -> bool:
         """Return whether the problem's functions still give the values that a checkpoint has stored to identify them.
 
-        For each function and each of its "points", `identity` holds sums of the function's outputs: two sums of
-        magnitudes under "values", and the plain sum under "signed". The sums are compared as a table with one column
-        for each kind of sum.
+        `identity` holds the "points" at which the functions were evaluated, and a table of sums of their outputs.
         """
         problem = self._problem
 
-        # Release 0.4.0 and earlier stored no points, but the noise of their values.
+        # Release 0.4.0 and earlier stored no points, so their points are computed again.
         points = identity["points"] if "points" in identity else _legacy_identifying_points(problem, self._start)
-        noise = identity.get("noise", 0.0)
-
-        # Earlier checkpoints have only the two sums of magnitudes, and not the signed sum.
-        stored_sums = identity["values"].reshape(-1, 2)
-        errors = np.zeros((len(stored_sums), 3))
-        errors[:, :2] = np.broadcast_to(10 * noise, stored_sums.size).reshape(-1, 2)
-        if "signed" in identity:
-            stored_sums = np.column_stack([stored_sums, identity["signed"]])
-            # The terms of a signed sum may cancel, so its error is relative to their magnitudes.
-            errors[:, 2] = problem.rounding ** (2 / 3) * np.nan_to_num(stored_sums[:, 0], posinf=0)
-        num_sums = stored_sums.shape[1]
+        stored_sums, tolerances = _read_stored_sums(identity, eps=problem.rounding)
+        num_columns = stored_sums.shape[1]
 
         def evaluate(factor: float) -> np.ndarray:
-            """Return the table of sums at the stored points times `factor`."""
-            scaled_points = [problem.inside(factor * point) for point in points]
-            return _summarize_values(problem, scaled_points)[:, :num_sums]
+            """Recompute the table at the points times `factor`, clipped to the bounds."""
+            clipped_points = [problem.inside(factor * point) for point in points]
+            return _summarize_values(problem, clipped_points)[:, :num_columns]
 
-        return reproduces_values(stored_sums, evaluate, problem.rounding, errors[:, :num_sums])
+        # The comparison uses the factor 1 first. If that fails, it moves the points slightly to measure the noise.
+        return reproduces_values(stored_sums, evaluate, rounding=problem.rounding, error=tolerances)
 
     def open_next_entry(self, start: np.ndarray, previous_run: Run | None, *, is_tentative: bool) -> _JournalEntry:
         """Return the entry for the solver's next run, which begins at `start` and continues `previous_run`.
 
-        If a loaded checkpoint contains the run, the entry holds its restart point. The entry gets a callback that
-        writes a checkpoint whenever one is due.
+        If a loaded checkpoint contains the run, the entry holds its restart point. The entry gets the callback
+        `on_tick`, which the run calls at each restart point, and which writes a checkpoint if one is due.
+
+        `is_tentative` says that the run is only a trial, whose result may be discarded.
         """
         index = self._next_index
         self._next_index += 1
 
         is_stored = index < len(self._entries) and np.array_equal(self._entries[index].start, start)
         if not is_stored:
-            # A higher step limit may have let an earlier run go further. Then all later entries are obsolete.
-            self._entries[index:] = [_JournalEntry(start)]
+            # The run is new. Any loaded entries from here on belong to runs that will no longer take place.
+            del self._entries[index:]
+            self._entries.append(_JournalEntry(start))
 
         def save_if_due(run_so_far: Callable[[], Run]) -> None:
             if not self._writer.is_due():
@@ -210,18 +209,31 @@ class Journal:
         sections = {str(index): _entry_arrays(entry) for index, entry in enumerate(self._entries)}
         journal = join_sections({**sections, "identity": identity})
 
-        # Keep only the recorded names and the recorded rows.
+        # The history keeps the columns that the user records, and every `interval`-th row.
         interval = self._record_interval
-        history = {name: run.history[name][::interval] for name in self._writer.run_header["record"]}
+        recorded_names = self._writer.run_header["record"]
+        history = {name: run.history[name][::interval] for name in recorded_names}
+
+        # In a checkpoint, the column "step" numbers the kept rows: 0, 1, 2, and so on.
         history["step"] = run.history["step"][::interval] // interval
 
-        status_code = encode_status(run.status.ending, int(run.status.test))
+        stopping_test_index = int(run.status.test)
+        status_code = encode_status(run.status.ending, stopping_test_index)
         seconds = time.perf_counter() - self._start_time
-        tree = build_checkpoint_tree(
-            run.steps, self._problem.tree(run.x), status_code, journal, history, seconds, calls
+        x_as_pytree = self._problem.tree(run.x)
+        contents = build_checkpoint_tree(
+            step=run.steps,
+            point=x_as_pytree,
+            status_code=status_code,
+            arrays=journal,
+            history=history,
+            seconds=seconds,
+            calls=calls,
         )
-        self._file_number = max(self._file_number, run.steps)  # The newest file must be the last by name.
-        self._writer.save(self._file_number, tree)
+
+        # Files are named by their step count. The number must never fall, since the last file by name is resumed.
+        self._file_number = max(self._file_number, run.steps)
+        self._writer.save(self._file_number, contents)
 
     def _build_identity(self, x: np.ndarray) -> dict[str, np.ndarray]:
         """Return the arrays by which a resumed call recognizes the problem.
@@ -282,24 +294,55 @@ def _checkpoint_header(problem: HostProblem, start: np.ndarray, options: RunOpti
     The fingerprints cover the bounds, the constraints' limits, the loss, the `start`, and the arrays of data that the
     problem's functions expose.
     """
-    measures = metric_names_of(problem)
-    rules = parse_stopping_rules(options.stop, None, measures, problem.lower_bound, "the problem")
+    metric_names = metric_names_of(problem)
+    rules = parse_stopping_rules(
+        options.stop, default=None, metric_names=metric_names, lower_bound=problem.lower_bound, label="the problem"
+    )
     data = _collect_data_arrays(problem)
 
-    limits = () if problem.constraints is None else (problem.constraints.least, problem.constraints.most)
+    constraints = problem.constraints
+    constraint_limits = () if constraints is None else (constraints.least, constraints.most)
+
+    # A robust loss ρ is a function, which has no fingerprint. The number ρ(1) represents it.
     loss = getattr(problem.objective, "loss", None)
+    loss_at_one = None
+    if loss is not None:
+        rho, *_derivatives = loss(np.ones(1))
+        loss_at_one = rho.astype(np.float32)
 
-    # A robust loss is a function, so its value ρ(1) stands for it. The loss returns ρ, ρ' and ρ''.
-    loss_at_one = None if loss is None else loss(np.ones(1))[0].astype(np.float32)
-
+    solver_test_description = ""  # The solver's own stopping test follows the user's rules, and has no text.
     return build_run_header(
-        _SOLVER_NAME,
-        measures if options.record is None else options.record,
-        problem=fingerprint(problem.lower, problem.upper, *limits, loss_at_one),
+        solver=_SOLVER_NAME,
+        record=metric_names if options.record is None else options.record,
+        problem=fingerprint(problem.lower, problem.upper, *constraint_limits, loss_at_one),
         start=fingerprint(start.astype(problem.dtype)),
-        stop=[*(rule.describe() for rule in rules), ""],
+        stop=[*(rule.describe() for rule in rules), solver_test_description],
         every=options.every or 1,
         software={"journal": _LAYOUT_VERSION, **describe_software()},
         data=fingerprint(*data),
-        summaries={"data": summarize_arrays(data), "x0": []},
+        summaries={"data": summarize_arrays(data), "x0": []},  # The format requires "x0", which stays empty here.
     )
+
+
+def _read_stored_sums(identity: NamedArrays, eps: float) -> tuple[np.ndarray, np.ndarray]:
+    """Return the table of sums that identifies a problem in a checkpoint, and an absolute tolerance for each entry.
+
+    A row summarizes the outputs y of one function at one point. The columns are
+
+        Σ |yᵢ|,    Σ i · |yᵢ|,    Σ yᵢ.
+
+    `identity` has the first two columns under "values". The third is under "signed", except in old checkpoints. `eps`
+    is the machine epsilon of the functions.
+    """
+    magnitude_sums = identity["values"].reshape(-1, 2)
+    noise = identity.get("noise", 0.0)  # Only old checkpoints have it.
+    flat_tolerances = np.broadcast_to(_NOISE_MARGIN * noise, magnitude_sums.size).astype(np.float64)
+    magnitude_tolerances = flat_tolerances.reshape(magnitude_sums.shape)
+    if "signed" not in identity:
+        return magnitude_sums, magnitude_tolerances
+
+    # The terms of Σ yᵢ may cancel, so its tolerance is relative to Σ |yᵢ|.
+    sums = np.column_stack([magnitude_sums, identity["signed"]])
+    relative_tolerance = eps ** (2 / 3)  # the same as in `reproduces_values`
+    signed_tolerances = relative_tolerance * np.nan_to_num(sums[:, 0], posinf=0)
+    return sums, np.column_stack([magnitude_tolerances, signed_tolerances])

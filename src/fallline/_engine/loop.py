@@ -175,10 +175,11 @@ class IterationMonitor:
     ):
         """Begin a run of the method `name`, or resume the run from a restart point.
 
+        A restart point is a snapshot of the run after some iteration.
+
         **Arguments:**
         - `step_callback`: called with (x, value) after each iteration. It ends the run by returning True.
-        - `restart_store`: keeps the run's restart point for checkpoints. If it already has a restart point, the
-          attribute `restart_state` gets the arrays from which the method continues.
+        - `restart_store`: keeps the run's latest restart point. If the store has one already, the run resumes there.
         """
         check_count("steps", max_steps, 0)
         check_count("every", 1 if options.every is None else options.every, 1)
@@ -190,7 +191,8 @@ class IterationMonitor:
         self.step_callback = step_callback
         self.restart_store = restart_store
 
-        # A row of the history has the measures, such as the value, and then the extra scalars that `record` names.
+        # A row of the history has the metrics, such as the value and the gradient's norm. They are followed by the
+        # extras: any other scalars that the user wants recorded, such as the trust radius.
         self.metric_names = metric_names_of(problem)
         self.recorded_names = _recorded_names(problem, options.record)
         self.extra_names = tuple(name for name in self.recorded_names if name not in self.metric_names)
@@ -198,17 +200,21 @@ class IterationMonitor:
 
         # Each of the user's stopping rules has a memory of its own.
         self.stopping_rules = parse_stopping_rules(
-            options.stop, None, self.metric_names, problem.lower_bound, "the problem"
+            options.stop,
+            default=None,
+            metric_names=self.metric_names,
+            lower_bound=problem.lower_bound,
+            label="the problem",
         )
         self.rule_states = [rule.init() for rule in self.stopping_rules]
-        self.may_stall = True  # whether a run with finite differences ends when its value stagnates
+        self.stops_on_stall = True  # whether a run with finite differences ends when its value stagnates
         self.should_hand_over: Callable[[], bool] = lambda: False  # whether another method takes over now
 
         self.step = -1  # the initial point will be step 0
         self.termination = Ending.RUNNING
         self.stopping_test_index = SOLVER_TEST_INDEX  # or the index of the stopping rule that ends the run
         self.x = np.zeros(0)
-        self.method_scalars = dict[str, Scalar]()
+        self.method_scalars = dict[str, Scalar]()  # the extras that the method has reported last
         self.start_time = time.perf_counter()
 
         # The loop shows the progress, calls the user's callback, and watches for interrupts and the time limit.
@@ -219,41 +225,55 @@ class IterationMonitor:
             display_options={"callback": options.callback, "progress": options.progress},
         )
 
-        self.restart_state: NamedArrays | None = None
-        restart = None if restart_store is None else restart_store.restart
-        if restart is not None and restart.num_rows <= max_steps:  # a restart point beyond the step limit is ignored
-            self._restore(restart)
+        self.restart_state: NamedArrays | None = None  # the method's own arrays, if the run is resumed
+        restart_point = None if restart_store is None else restart_store.restart
+        if restart_point is not None:
+            next_step = restart_point.num_rows  # The history has one row for each step from 0 on.
+            if next_step <= max_steps:
+                self._restore(restart_point)
 
     def __call__(self, x: np.ndarray, *metrics: Scalar, done: Scalar = False, **scalars: Scalar) -> bool:
         """Record an iteration at `x`, set `termination` if the run must end, and return whether it has ended.
 
-        `metrics` are the value and the gradient's norm, or under constraints the value, the stationarity and the
-        infeasibility. `done` is the method's own test of convergence. `scalars` are further numbers of the method, such
-        as its radius.
+        **Arguments:**
+        - `metrics`: (value, gradient norm), or under constraints (value, stationarity, infeasibility).
+        - `done`: whether the method's own test of convergence is met.
+        - `scalars`: further numbers that the user may want recorded, such as the trust radius.
         """
         self.step += 1
         self.x = x
         self.method_scalars = scalars
-        self.history_rows.append((*metrics, *map(self._extra_value, self.extra_names)))
+        recorded_extras = [self._extra_value(name) for name in self.extra_names]
+        self.history_rows.append((*metrics, *recorded_extras))
 
+        is_initial_point = self.step == 0
         is_interrupted = False
-        if self.step > 0 and self.step_callback is not None:
-            is_interrupted = bool(self.step_callback(x.copy(), float(metrics[0])))
+        if not is_initial_point and self.step_callback is not None:
+            value, *_ = metrics
+            is_interrupted = bool(self.step_callback(x.copy(), float(value)))
 
         # The first reason that applies decides. A stall or a handover to another method counts as convergence here.
         if not np.isfinite(sum(map(float, metrics))):
             self.termination = Ending.DIVERGED
         elif is_interrupted:
             self.termination = Ending.INTERRUPTED
-        elif done or (self.may_stall and self._has_stalled()) or self.should_hand_over():
+        elif done or (self.stops_on_stall and self._has_stalled()) or self.should_hand_over():
             self.termination = Ending.CONVERGED
-        elif self.stopping_rules and self._meets_stopping_rule():
-            pass  # the rule has set the ending
-        elif self._may_stop() and self.loop.report_and_check_stop():  # an interrupt, the callback or the time limit
+        else:
+            self._end_if_user_limit_reached()
+        return self.has_ended
+
+    def _end_if_user_limit_reached(self) -> None:
+        """Set `termination` if a stopping rule, an interrupt, the callback, or the time or step limit ends the run."""
+        if self.stopping_rules and self._meets_stopping_rule():
+            return  # A rule that is met sets `termination` itself.
+
+        # The loop shows the progress, and checks for an interrupt, the user's callback and the time limit.
+        is_stop_requested = self._may_stop() and self.loop.report_and_check_stop()
+        if is_stop_requested:
             self.termination = self.loop.stop_reason or Ending.INTERRUPTED
         elif self.step >= self.max_steps:
             self.termination = Ending.STEP_LIMIT
-        return self.has_ended
 
     def _may_stop(self) -> bool:
         """Whether the user or the clock may end the run now.
@@ -328,8 +348,8 @@ class IterationMonitor:
     def mark_restart_point(self, get_state: Callable[[], Mapping[str, np.ndarray | np.generic | float]]) -> None:
         """Make the last iteration the point from which a run resumes, and write a checkpoint if one is due.
 
-        `get_state()` returns the arrays that the method needs in order to continue. The most recent first derivatives
-        must have been computed at the point of this iteration.
+        `get_state()` returns the arrays that the method needs in order to continue. The problem's state is saved too,
+        so the problem's most recent first derivatives must be those at the point of this iteration.
         """
         if self.restart_store is None:
             return
@@ -341,11 +361,17 @@ class IterationMonitor:
             "rules": rule_arrays,
             "problem": self.problem.export_state(),
         }
+
+        # The list of rows is shared and keeps growing, so `num_rows` notes how many rows belong to this restart point.
         self.restart_store.restart = Restart(
             arrays=join_sections(sections), rows=self.history_rows, num_rows=len(self.history_rows)
         )
+
+        # There is now progress to resume from, so the time limit may end the run.
         self.loop.job.has_advanced = True
-        self.restart_store.tick(self.build_run)
+
+        write_checkpoint_if_due = self.restart_store.tick
+        write_checkpoint_if_due(self.build_run)
 
     def _restore(self, restart: Restart) -> None:
         """Return the monitor and the problem to their state at a restart point."""
@@ -364,49 +390,53 @@ class IterationMonitor:
     def _has_stalled(self) -> bool:
         """Return whether a run with finite differences has stalled, as happens along a kink or a jump.
 
-        The test looks at the last `_STALL_WINDOW` iterations. The run has stalled if the value hardly changes or many
-        steps are rejected, and no measure of optimality has halved. An oscillating run has stalled too.
+        The test looks at the last `_STALL_WINDOW` iterations. The run has stalled in two cases:
+        - No optimality error has halved, and the run is stuck: its value hardly changes, or many steps are rejected.
+        - The run oscillates.
         """
-        uses_differences = any(function.is_approximate for function in self.problem.functions)
-        if len(self.history_rows) <= _STALL_WINDOW or not uses_differences:
+        uses_finite_differences = any(function.is_approximate for function in self.problem.functions)
+        if len(self.history_rows) <= _STALL_WINDOW or not uses_finite_differences:
             return False
 
-        # The value is followed by the gradient's norm, or by the stationarity and the infeasibility.
-        window = np.array(self.history_rows[-_STALL_WINDOW:])[:, : len(self.metric_names)]
-        values = window[:, 0]
-        optimality_errors = window[:, 1:]
+        # Column 0 has the value. The next columns have the optimality errors, such as the gradient's norm.
+        recent_rows = np.array(self.history_rows[-_STALL_WINDOW:])
+        values = recent_rows[:, 0]
+        optimality_errors = recent_rows[:, 1 : len(self.metric_names)]
         has_halved_error = np.any(optimality_errors[-1] < 0.5 * optimality_errors[0])
         is_stagnant = np.ptp(values) <= _STALL_CHANGE * abs(values[-1])
 
         # A rejected step repeats the value.
         rejected_fraction = np.mean(np.diff(values) == 0)
-        if (is_stagnant or rejected_fraction >= _STALL_REJECTED_FRACTION) and not has_halved_error:
+        is_stuck = is_stagnant or rejected_fraction >= _STALL_REJECTED_FRACTION
+        if is_stuck and not has_halved_error:
             return True
         return self._is_oscillating()
 
     def _is_oscillating(self) -> bool:
-        """Return whether a constrained run has oscillated about one value, without getting nearer stationary.
+        """Return whether a constrained run oscillates about one value, while its stationarity error does not halve.
 
-        The test is made at the end of each window of `_STALL_WINDOW` iterations, from the second one on. A row of
-        `self.history_rows` begins with an iteration's value and its stationarity, the norm of the Lagrangian's
-        gradient.
+        The stationarity error is the norm of the Lagrangian's gradient. The run is divided into windows of
+        `_STALL_WINDOW` iterations, and the test compares the window that has just ended with the earlier ones.
         """
-        ends_later_window = self.step % _STALL_WINDOW == 0 and self.step >= 2 * _STALL_WINDOW
-        if self.problem.constraints is None or not ends_later_window:
+        is_end_of_window = self.step % _STALL_WINDOW == 0
+        has_two_windows = self.step >= 2 * _STALL_WINDOW
+        if self.problem.constraints is None or not (is_end_of_window and has_two_windows):
             return False
 
-        rows = np.array(self.history_rows)
-        stationarity = rows[:, 1]
-        values = rows[-_STALL_WINDOW:, 0]
-        previous_values = rows[-2 * _STALL_WINDOW : -_STALL_WINDOW, 0]
-        is_hovering = np.ptp(values) <= _HOVERING_RANGE * abs(values[-1])
+        values, errors, *_ = np.array(self.history_rows).T
+        window_start = len(values) - _STALL_WINDOW
+        recent_values = values[window_start:]
+        previous_values = values[window_start - _STALL_WINDOW : window_start]
+        oscillates = np.ptp(recent_values) <= _HOVERING_RANGE * abs(recent_values[-1])
 
-        # Long after the best point, wide oscillations about the same median count too.
-        if np.argmin(stationarity) < len(rows) - _WINDOWS_WITHOUT_PROGRESS * _STALL_WINDOW:
-            is_hovering |= abs(np.median(values) - np.median(previous_values)) <= np.std(values)
+        # If the smallest error lies far back, wide oscillations count too, as long as their median stays in place.
+        steps_since_smallest_error = len(errors) - np.argmin(errors)
+        if steps_since_smallest_error > _WINDOWS_WITHOUT_PROGRESS * _STALL_WINDOW:
+            median_change = abs(np.median(recent_values) - np.median(previous_values))
+            oscillates |= median_change <= np.std(recent_values)
 
-        lacks_progress = stationarity[-_STALL_WINDOW:].min() >= 0.5 * stationarity[:-_STALL_WINDOW].min()
-        return bool(is_hovering and lacks_progress)
+        fails_to_halve_error = errors[window_start:].min() >= 0.5 * errors[:window_start].min()
+        return bool(oscillates and fails_to_halve_error)
 
     def _meets_stopping_rule(self) -> bool:
         """Update the user's stopping rules. If one is met, set the ending and return True."""

@@ -103,19 +103,23 @@ def _finish_distinct_endpoints(
 def list_minima(
     solutions: Iterable[Solved], is_same_point: Callable[[np.ndarray, np.ndarray], bool]
 ) -> tuple[Certificate, ...]:
-    """Return the certificates of the first distinct minima. Minima with flat directions count once for each value."""
+    """Return the certificates of the distinct minima among the solutions, in order, and at most `MAX_MINIMA` of them.
+
+    A flat minimum is not isolated: it may lie in a valley of equally good points. So a later solution that has the
+    value of a flat minimum counts as the same minimum, even at another point.
+    """
+
+    def repeats(candidate: Solved, known: Solved) -> bool:
+        is_in_same_valley = known.is_flat_minimum_with_value(candidate.run.value)
+        return is_in_same_valley or is_same_point(candidate.run.x, known.run.x)
+
     minima: list[Solved] = []
-    for solved in solutions:
-        is_minimum = solved.is_flat_minimum or (solved.certificate is not None and solved.certificate.is_minimum)
-        if not is_minimum:
-            continue
-        is_repeated = any(
-            other.is_flat_minimum_with_value(solved.run.value) or is_same_point(solved.run.x, other.run.x)
-            for other in minima
-        )
-        if not is_repeated:
-            minima.append(solved)
-    return tuple(solved.certificate for solved in minima[:MAX_MINIMA] if solved.certificate is not None)
+    for candidate in solutions:
+        certificate = candidate.certificate
+        is_minimum = candidate.is_flat_minimum or (certificate is not None and certificate.is_minimum)
+        if is_minimum and not any(repeats(candidate, known) for known in minima):
+            minima.append(candidate)
+    return tuple(minimum.certificate for minimum in minima[:MAX_MINIMA] if minimum.certificate is not None)
 
 
 def draw_starts(problem: HostProblem, count: int, seed: int) -> np.ndarray:
@@ -125,22 +129,24 @@ def draw_starts(problem: HostProblem, count: int, seed: int) -> np.ndarray:
     value, and reflected at a bound that it crosses.
     """
     check_count("starts", count, 1)
-    point = problem.form.flatten(problem.like).astype(np.float64)
+    initial_pytree = problem.like
+    x0 = problem.form.flatten(initial_pytree).astype(np.float64)
     random = np.random.default_rng(seed)
     lower = problem.lower
     upper = problem.upper
 
-    sizes = np.where(point == 0, 1, np.abs(point))
-    distances = 10 ** random.uniform(-0.5, 1, (count, 1))  # from a third of each variable's size to ten times it
-    around = point + distances * sizes * random.standard_normal((count, len(point)))
-    fractions = latin_hypercube(random, count, len(point))
+    # Each start has its own standard deviation, from a third of each variable's size to ten times that size.
+    sizes = np.where(x0 == 0, 1, np.abs(x0))
+    spread_factors = 10 ** random.uniform(-0.5, 1, (count, 1))
+    normal_draws = x0 + spread_factors * sizes * random.standard_normal((count, len(x0)))
+    fractions = latin_hypercube(random, count, len(x0))
 
-    # `between` is not finite where a bound is infinite, which selects the other draw.
-    with np.errstate(invalid="ignore"):
-        reflected = np.where(around > upper, 2 * upper - around, around)
-        reflected = np.where(around < lower, 2 * lower - around, reflected)
-        between = (1 - fractions) * lower + fractions * upper
-    return np.vstack([point, np.where(np.isfinite(between), between, reflected)])
+    with np.errstate(invalid="ignore"):  # Bounds may be infinite.
+        reflected_at_upper = np.where(normal_draws > upper, 2 * upper - normal_draws, normal_draws)
+        reflected_draws = np.where(normal_draws < lower, 2 * lower - normal_draws, reflected_at_upper)
+        box_draws = (1 - fractions) * lower + fractions * upper
+    has_two_bounds = np.isfinite(box_draws)
+    return np.vstack([x0, np.where(has_two_bounds, box_draws, reflected_draws)])
 
 
 def flatten_starts(point: PyTree, starts: PyTree) -> np.ndarray:
@@ -201,18 +207,28 @@ def _explore_in_one_sweep(solver: DefaultSolver, starts: np.ndarray) -> _Endpoin
     if compiled is None:
         return None
 
-    # `sweep` asks for an initial point for each of its seeds. The seed is ignored, and the next start is given.
     remaining_starts = iter(starts)
+
+    def next_start(_key: object) -> object:
+        """Return the next start as a pytree within the bounds. `sweep` calls this once for each run, in order."""
+        clipped_start = problem.inside(next(remaining_starts))
+        return problem.tree(clipped_start)
+
+    traceable_problem = compiled.prepared.problem
+    seeds = range(len(starts))
     runs = sweep(
-        compiled.prepared.problem,
-        lambda _: problem.tree(problem.inside(next(remaining_starts))),
+        traceable_problem,
+        next_start,
         compiled.method,
-        range(len(starts)),
+        seeds,
         steps=min(solver.steps, SHORT_RUN_STEPS),
         record=(),
         progress=solver.options.progress,
     )
-    problem.objective.calls.update({name: int(np.sum(np.asarray(n))) for name, n in runs.calls.counts.items()})
+
+    calls_per_run = runs.calls.counts
+    total_calls = {name: int(np.sum(np.asarray(counts))) for name, counts in calls_per_run.items()}
+    problem.objective.calls.update(total_calls)  # This counter adds them.
 
     return _Endpoints(
         points=np.asarray(jax.vmap(trees.flatten)(runs.x), np.float64),

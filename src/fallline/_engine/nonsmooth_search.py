@@ -61,29 +61,32 @@ class _PenaltyBFGS:
     def __init__(self, problem: HostProblem, x: np.ndarray, monitor: IterationMonitor):
         """Set up the search at `x`, and choose the first penalties of the merit function f + Σ penalty · |violation|.
 
-        An exact penalty must exceed its constraint's multiplier, which is estimated as
+        An exact penalty must exceed its constraint's multiplier. For the objective f and a constraint c, the multiplier
+        is estimated as
 
-            (change of the objective) / (change of the constraint)
+            (Σ |∂f/∂xᵢ| · sizeᵢ) / (Σ |∂c/∂xᵢ| · sizeᵢ),
 
-        for a move of each variable by its size. The derivatives are taken at a random point near `x`, because `x`
+        where sizeᵢ is the typical magnitude of xᵢ. The derivatives are taken at a random point near `x`, because `x`
         itself may be on a kink.
         """
         self.problem = problem
         self.monitor = monitor
-        self.variable_sizes = variable_sizes_of(x) * (problem.lower < problem.upper)  # 0 for a fixed variable
-        self.units = self.variable_sizes  # Each round of BFGS measures better units.
+        is_free = problem.lower < problem.upper
+        self.variable_sizes = np.where(is_free, variable_sizes_of(x), 0.0)
+        self.units = self.variable_sizes  # BFGS works in the scaled variables x / units, and adapts the units later.
         self.difference_steps = np.full(len(x), _DIFFERENCE_STEP)
 
         nearby = self._perturb(x, seed=0)
-        effects = np.nan_to_num(np.abs(self._objective_gradient(nearby))) * self.variable_sizes
-        self.objective_change = float(effects.sum()) or 1.0
+        absolute_gradient = np.nan_to_num(np.abs(self._objective_gradient(nearby)))
+        self.objective_change = float((absolute_gradient * self.variable_sizes).sum()) or 1.0
 
         self.penalties = np.zeros(0)
         if problem.constraints is not None:
-            jacobian = problem.constraints.function.rough_jacobian(nearby, _DIFFERENCE_STEP)
+            # This Jacobian comes from forward differences, unless the user has given the exact one.
+            jacobian = problem.constraints.function.rough_jacobian(nearby, step=_DIFFERENCE_STEP)
             constraint_changes = abs(jacobian) @ self.variable_sizes
-            constraint_changes = np.where(constraint_changes > 0, constraint_changes, 1)
-            self.penalties = _PENALTY_MARGIN * self.objective_change / constraint_changes
+            nonzero_changes = np.where(constraint_changes > 0, constraint_changes, 1)
+            self.penalties = _PENALTY_MARGIN * self.objective_change / nonzero_changes
 
         self.best_point = x
         self.best_merit = self.merit(x)
@@ -91,27 +94,42 @@ class _PenaltyBFGS:
     def _choose_units(self) -> None:
         """Set `self.units`, so that moving a variable by one unit changes the merit by about the merit's magnitude.
 
-        The merit is the objective plus its penalties. The effect of a variable is the change of the merit when the
-        variable moves by its size. The effect is extrapolated from a short step to each side of the best point.
+        The merit is the objective plus its penalties. At the best point x, where xᵢ has the typical magnitude sizeᵢ,
 
-        The relative steps of the finite differences are adapted to the new units.
+            sensitivityᵢ = |∂merit/∂xᵢ| · sizeᵢ,    unitᵢ = sizeᵢ · |merit| / sensitivityᵢ.
         """
         x = self.best_point
         sizes = variable_sizes_of(x)
-        effects = np.zeros(len(x))
-        for i in np.flatnonzero(self.variable_sizes).tolist():
-            step = _PROBE_DISTANCE * sizes[i] * np.eye(1, len(x), i)[0]
-            forward_change = abs(self.merit(self.problem.inside(x + step)) - self.best_merit)
-            backward_change = abs(self.merit(self.problem.inside(x - step)) - self.best_merit)
-            effects[i] = np.fmax(forward_change, backward_change) / _PROBE_DISTANCE
-        effects = np.nan_to_num(effects, posinf=0)
+        is_free = self.variable_sizes > 0  # False for a variable that its bounds fix
+        sensitivities = self._measure_sensitivities(sizes, is_free)
 
-        # The floor on the effects keeps each unit below `_MAX_UNIT` times its variable's size.
-        merit_scale = max(abs(self.best_merit), _MIN_MERIT_SCALE * float(np.median(effects))) or 1.0
-        effects = np.maximum(effects, merit_scale / _MAX_UNIT)
-        is_free = self.variable_sizes > 0
-        self.units = sizes * merit_scale / effects * is_free
-        self.difference_steps = _DIFFERENCE_STEP * np.maximum(self.units, np.abs(x)) / sizes
+        # A merit near 0 gives no scale, so a fraction of the median sensitivity replaces it.
+        min_merit_scale = _MIN_MERIT_SCALE * float(np.median(sensitivities))
+        merit_scale = max(abs(self.best_merit), min_merit_scale) or 1.0
+
+        # The floor keeps each unit below `_MAX_UNIT` times its variable's size.
+        floored_sensitivities = np.maximum(sensitivities, merit_scale / _MAX_UNIT)
+        self.units = sizes * merit_scale / floored_sensitivities * is_free
+
+        # The steps of finite differences follow the new units, and are stored relative to the sizes.
+        absolute_steps = _DIFFERENCE_STEP * np.maximum(self.units, np.abs(x))
+        self.difference_steps = absolute_steps / sizes
+
+    def _measure_sensitivities(self, sizes: np.ndarray, is_free: np.ndarray) -> np.ndarray:
+        """Estimate |∂merit/∂xᵢ| · sizes[i] at the best point for each free variable, and return 0 for the others.
+
+        The point may be on a kink, so the larger of the two one-sided differences is used.
+        """
+        x = self.best_point
+        clip_to_bounds = self.problem.inside
+        sensitivities = np.zeros(len(x))
+        for i in np.flatnonzero(is_free).tolist():
+            step = np.zeros(len(x))
+            step[i] = _PROBE_DISTANCE * sizes[i]
+            forward_change = abs(self.merit(clip_to_bounds(x + step)) - self.best_merit)
+            backward_change = abs(self.merit(clip_to_bounds(x - step)) - self.best_merit)
+            sensitivities[i] = np.fmax(forward_change, backward_change) / _PROBE_DISTANCE
+        return np.nan_to_num(sensitivities, posinf=0)
 
     def _perturb(self, x: np.ndarray, seed: int) -> np.ndarray:
         """Return a random point near `x`, which is almost surely on no kink."""
@@ -139,29 +157,31 @@ class _PenaltyBFGS:
         penalty = self.penalties @ np.abs(self._violations(inside)) + self.objective_change * bound_violations.sum()
         return problem.objective.value(inside) + float(penalty)
 
-    def _with_merit_gradient(self, x: np.ndarray, merit: float) -> _MeritPoint:
-        """Return the point `x` with its `merit` and the merit's gradient in the scaled variables x / units.
+    def _record_and_differentiate(self, x: np.ndarray, merit: float) -> _MeritPoint:
+        """Update the best point so far, and return `x` with its `merit` and the merit's gradient.
 
         The merit is the objective plus exact penalties for the constraints and the bounds. The functions are evaluated
-        at `x` clipped to the bounds. That point becomes `self.best_point` if its merit is the lowest so far.
+        at `x` clipped to the bounds. The gradient is with respect to the scaled variables x / `self.units` of BFGS.
         """
         problem = self.problem
-        inside = problem.inside(x)
+        clipped_x = problem.inside(x)
         if merit < self.best_merit:
-            self.best_point = inside
+            self.best_point = clipped_x
             self.best_merit = merit
 
-        gradient = self._objective_gradient(inside)
-        violations = self._violations(inside)
+        gradient = self._objective_gradient(clipped_x)
+        violations = self._violations(clipped_x)
         if problem.constraints is not None and violations.any():
-            jacobian = problem.constraints.function.rough_jacobian(inside, self.difference_steps)
+            jacobian = problem.constraints.function.rough_jacobian(clipped_x, self.difference_steps)
             gradient = gradient + (self.penalties * np.sign(violations)) @ jacobian
 
-        # A variable beyond its bound changes only the penalty of that bound.
-        violated_side = np.sign(x - np.clip(x, problem.lower, problem.upper))
-        bound_gradient = violated_side * self.objective_change / np.where(self.variable_sizes, self.variable_sizes, 1)
-        gradient = np.where(violated_side != 0, bound_gradient, gradient)
-        return _MeritPoint(x, merit, gradient * self.units)
+        # Beyond a bound, a variable affects the merit only through the penalty of that bound, which is
+        #     objective_change · (distance to the bound) / (the variable's size).
+        violated_side = np.sign(x - np.clip(x, problem.lower, problem.upper))  # +1 above, −1 below, 0 within
+        nonzero_sizes = np.where(self.variable_sizes != 0, self.variable_sizes, 1)
+        bound_gradient = violated_side * self.objective_change / nonzero_sizes
+        merit_gradient = np.where(violated_side != 0, bound_gradient, gradient)
+        return _MeritPoint(x=x, merit=merit, gradient=merit_gradient * self.units)
 
     def report_best_point(self, gradient_norm: float, *, done: bool = False) -> bool:
         """Record the best point as an iteration, and return whether the monitor ends the run."""
@@ -179,7 +199,7 @@ class _PenaltyBFGS:
         """
         self._choose_units()
         x = self._perturb(self.best_point, seed)
-        current = self._with_merit_gradient(x, self.merit(x))
+        current = self._record_and_differentiate(x, self.merit(x))
 
         # This multiple of the identity gives the first step the length `_START_OFFSET`.
         inverse_hessian = np.eye(len(x)) * _START_OFFSET / (np.linalg.norm(current.gradient) or 1)
@@ -199,29 +219,36 @@ class _PenaltyBFGS:
         return float(np.nan_to_num(np.linalg.norm(current.gradient)))
 
     def _line_search(self, current: _MeritPoint, direction: np.ndarray) -> _MeritPoint | None:
-        """Return a point along a direction in the scaled variables that meets the weak Wolfe conditions, or None.
+        """Return a point along `direction` at which the merit meets the weak Wolfe conditions, or None.
 
-        The function is the merit: the objective plus its penalties. `wolfe_line_search` chooses the step lengths, and
-        calls `differentiate` only on a trial whose value it accepts.
+        The merit is the objective plus its penalties. `direction` and all gradients refer to the scaled variables
+        x / `self.units`, so the step in x is length · direction · units.
         """
         slope = float(current.gradient @ direction)
         if not slope < 0:
             return None
 
         def evaluate(length: Scalar) -> tuple[tuple[np.ndarray, float, float], float, float]:
-            """Return the trial (x, merit, length), its merit, and the change that the linear model predicts."""
+            """Return the data that `differentiate` needs, the merit, and the predicted change of the merit."""
             x = current.x + float(length) * direction * self.units
             merit = self.merit(x)
-            return (x, merit, float(length)), merit, float(length) * slope
+            trial = (x, merit, float(length))
+            predicted_change = float(length) * slope
+            return trial, merit, predicted_change
 
         def differentiate(trial: tuple[np.ndarray, float, float]) -> tuple[_MeritPoint, float]:
-            """Return the trial point with its gradient, and the derivative there along the whole step."""
+            """Return the trial point with its gradient g, and the inner product of g with the step."""
             x, merit, length = trial
-            point = self._with_merit_gradient(x, merit)
+            point = self._record_and_differentiate(x, merit)
             return point, length * float(point.gradient @ direction)
 
         point, has_succeeded = wolfe_line_search(
-            None, current.merit, evaluate, differentiate, max_trials=_MAX_LINE_SEARCH_TRIALS, curvature=_WOLFE_CURVATURE
+            start=None,  # The start is only needed as the result of a failed search, which is discarded.
+            value=current.merit,
+            evaluate=evaluate,
+            differentiate=differentiate,
+            max_trials=_MAX_LINE_SEARCH_TRIALS,
+            curvature=_WOLFE_CURVATURE,
         )
         return point if has_succeeded else None
 
@@ -229,18 +256,22 @@ class _PenaltyBFGS:
 def nonsmooth_search(problem: HostProblem, x: np.ndarray, monitor: IterationMonitor) -> None:
     """Run BFGS on an exact penalty function from `x`, with restarts until it is feasible and stops improving.
 
-    The `monitor` records the best point after each iteration and may end the run, in which case
-    `search.report_best_point` returns True. After a round that ends infeasible, the penalties are raised.
+    Each round runs BFGS from a random point near the best point. After a round that ends infeasible, the penalties are
+    raised. The `monitor` records the best point after each iteration, and may end the run.
     """
-    monitor.may_stall = False  # the best value stagnates while the inverse Hessian learns the kinks
+    # The best value stagnates while the inverse Hessian learns the kinks, so a stall must not end the run.
+    monitor.stops_on_stall = False
     search = _PenaltyBFGS(problem, x, monitor)
-    gradient_norm = search.objective_change  # only an estimate, for the first report
-    if search.report_best_point(gradient_norm):
+
+    # BFGS has no gradient yet. The first report uses Σ |∂f/∂xᵢ| · (size of xᵢ) as an estimate of the gradient's norm.
+    gradient_norm = search.objective_change
+    has_ended = search.report_best_point(gradient_norm)
+    if has_ended:
         return
 
-    for seed in range(_MAX_ROUNDS):
+    for round_index in range(_MAX_ROUNDS):
         previous_merit = search.best_merit
-        gradient_norm = search.run_round(seed)
+        gradient_norm = search.run_round(seed=round_index)  # the norm of the round's last gradient
         if monitor.has_ended:
             return
 

@@ -53,6 +53,9 @@ _FIRST_METHOD_STEPS = 500  # after which the plan's second algorithm takes over;
 _KKT_BYTES_PER_ENTRY = 48.0  # six copies of the dense matrix in float64, while it is factorized
 _ESCAPE_NOISE_FRACTIONS = 10.0 ** -np.arange(0, 12, 2)  # tried in turn, down to about the rounding of the step
 _FINAL_TERMINATIONS = (Ending.CONVERGED, Ending.INTERRUPTED, Ending.BUDGET)  # after which no other algorithm is tried
+_SEARCH_EXTRA_VARIABLES = 5  # are added to the number of variables, so that tiny problems get enough steps too
+_SEARCH_MIN_DECREASE = 1e-3  # of a certificate's tolerance: the relative decrease that makes such a search useful
+_NEGLIGIBLE_INFEASIBILITY = 1e-9  # a restart may always end with this violation of the constraints
 
 _METHODS: dict[Algorithm, tuple[str, HostMethod]] = {
     Algorithm.TRUST_REGION: ("TrustRegion", functools.partial(solve_with_kinks, trust_region_on_host)),
@@ -113,8 +116,8 @@ class DefaultSolver:
     def finish_and_certify(self, run: Run) -> Solved:
         """Continue a run that was cut short, certify its final point, and escape from saddles.
 
-        If the result has neither converged nor been stopped by the user, a second algorithm gets the remaining steps.
-        The first algorithm has a reduced step limit for this reason.
+        The problem's plan lists one or two algorithms. If there are two, the first gets only part of the step limit
+        `self.steps`. The second gets the remaining steps if the first has neither converged nor been stopped.
         """
         first_limit = self._first_algorithm_step_limit(run.x)
         if run.status.ending is Ending.STEP_LIMIT and run.steps < first_limit:
@@ -123,8 +126,10 @@ class DefaultSolver:
 
         algorithms = choose_plan(self.problem, run.x).algorithms
         remaining_steps = self.steps - solved.run.steps
-        has_met_user_rule = int(solved.run.status.test) != SOLVER_TEST_INDEX
-        if solved.termination in _FINAL_TERMINATIONS or remaining_steps <= 0 or has_met_user_rule:
+        stopping_test_index = int(solved.run.status.test)
+        has_met_user_rule = stopping_test_index != SOLVER_TEST_INDEX  # Other indices belong to the user's rules.
+        is_converged_or_stopped = solved.termination in _FINAL_TERMINATIONS
+        if is_converged_or_stopped or remaining_steps <= 0 or has_met_user_rule:
             return solved
 
         if len(algorithms) > 1 and run.start is not None:
@@ -134,7 +139,7 @@ class DefaultSolver:
             return solved_again if solved_again.termination in _FINAL_TERMINATIONS else solved
 
         if solved.termination is Ending.STEP_LIMIT:
-            # JAX lacks a derivative that the second algorithm needs, so the first algorithm gets the remaining steps.
+            # No second algorithm can run, so the steps that were reserved for it go back to the first.
             continued_run = self.run_algorithm(solved.run.x, remaining_steps, previous_run=solved.run)
             return self._certify_and_escape(continued_run)
         return solved
@@ -187,23 +192,26 @@ class DefaultSolver:
     def _resume_compiled(self, start: np.ndarray, checkpoint: Checkpoint, saved: SavedRun) -> Run:
         """Finish a run of release 0.2.0 or earlier, whose checkpoint `saved` is a state of the compiled solver.
 
-        Return it as a run on the host, with a flat NumPy point. Raise an `InputError` if JAX cannot trace the problem,
-        since the checkpoint then belongs to another one.
+        Return the finished run, with a flat NumPy point. Raise an `InputError` if JAX cannot trace the problem, since
+        the compiled solver cannot have written a checkpoint for such a problem.
         """
         solver = self.to_compiled_solver(self.steps)
         if solver is None:
             raise checkpoint_mismatch_error(checkpoint.folder, "problem")
-        solution = solver.resume(self.problem.tree(start), checkpoint, saved)
+        start_as_pytree = self.problem.tree(start)
+        solution = solver.resume(start_as_pytree, checkpoint, saved)
         self.problem.objective.calls.update(solution.calls.as_dict())
 
         state, measures = jax.tree.map(np.asarray, (solution.state, solution.measures))
         status = solution.status
 
-        # Leave it to the certificate, which follows, to decide whether the run has converged.
+        # The caller certifies converged runs. So a run that the compiled solver has doubted is passed on as converged,
+        # and the certificate has the last word. A status stores its ending as the integer `code`.
         if status.ending is Ending.UNCERTIFIED:
             status = dataclasses.replace(status, code=np.int32(Ending.CONVERGED))
-        x = self.problem.form.flatten(state.x).astype(np.float64)
-        return Run(x, measures, status, solution.history, state=state)
+
+        flat_x = self.problem.form.flatten(state.x).astype(np.float64)
+        return Run(flat_x, measures, status, solution.history, state=state)
 
     # ---- the certificate ---------------------------------------------------------------------------
 
@@ -220,13 +228,14 @@ class DefaultSolver:
     def _certify_and_escape(self, run: Run) -> Solved:
         """Certify the final point of a run, and continue from a lower point for as long as it is not a minimum.
 
-        A lower point is sought in three ways, in this order:
-        1. a search across kinks, which is made only once,
+        Each escape uses the first of these ways that applies and succeeds:
+        1. a search across kinks, which is made at most once,
         2. the descent step that the certificate has found,
         3. restarts nearby.
 
         Return the last run with its certificate. A run that has diverged or was stopped gets no certificate.
         """
+        step_limit = self.steps
         solved = Solved(run)
         has_searched_kinks = False
         for num_escapes in range(_MAX_ESCAPES + 1):
@@ -235,30 +244,35 @@ class DefaultSolver:
             solved = self.certify(run)
             certificate = solved.certificate
             assert certificate is not None
-            remaining_steps = self.steps - run.steps
+            remaining_steps = step_limit - run.steps
             if remaining_steps <= 0 or num_escapes == _MAX_ESCAPES or certificate.is_minimum:
                 break
 
-            # The algorithm has ended by its own test, and not by a limit or a stopping rule of the user's.
-            has_converged = run.status.ending is Ending.CONVERGED and int(run.status.test) == SOLVER_TEST_INDEX
-            has_descent_step = certificate.step is not None
-
-            # The certificate's step comes first, until repeated stops suggest that the run is jammed on kinks.
-            prefers_descent_step = has_descent_step and num_escapes < _ESCAPES_BEFORE_SEARCH
-            may_search_kinks = has_converged and not has_searched_kinks and not prefers_descent_step
-
+            has_converged = _has_converged_by_own_test(run)
             lower_run = None
-            if may_search_kinks and self._may_be_on_kink(certificate):
+            if has_converged and not has_searched_kinks and self._should_search_kinks(certificate, num_escapes):
                 has_searched_kinks = True
                 lower_run = self._search_across_kinks(run)
-            if lower_run is None and has_descent_step:
-                lower_run = self.run_algorithm(self._choose_escape_point(run, certificate), remaining_steps, run)
+            if lower_run is None and certificate.step is not None:
+                escape_point = self._choose_escape_point(run, certificate)
+                lower_run = self.run_algorithm(escape_point, remaining_steps, previous_run=run)
             if lower_run is None and has_converged:
                 lower_run = self._restart_nearby(run, certificate.verdict)
             if lower_run is None:
                 break
             run = lower_run
         return _match_status_to_certificate(solved, self.problem)
+
+    def _should_search_kinks(self, certificate: Certificate, num_escapes: int) -> bool:
+        """Return whether to search across kinks from a certified point, after `num_escapes` escapes from other points.
+
+        If the certificate has found a descent step, the search is postponed until repeated escapes suggest that the run
+        is jammed on kinks.
+        """
+        has_descent_step = certificate.step is not None
+        if has_descent_step and num_escapes < _ESCAPES_BEFORE_SEARCH:
+            return False
+        return self._may_be_on_kink(certificate)
 
     def _may_be_on_kink(self, certificate: Certificate) -> bool:
         """Whether a small problem may have stopped on a kink that the method of multipliers does not know."""
@@ -272,25 +286,29 @@ class DefaultSolver:
         return is_unresolved and may_have_kinks and not must_stay_feasible and len(problem.lower) <= MAX_DENSE_VARIABLES
 
     def _search_across_kinks(self, run: Run) -> Run | None:
-        """Continue a run by BFGS for nonsmooth functions, and return the continued run if it is useful.
+        """Continue a run by BFGS for nonsmooth functions. Return the continued run, or None if it is of no use.
 
-        A useful search ends at a feasible point. It must also lower the value, or start from an infeasible point, or
-        have been stopped early, which the caller needs to know. Otherwise the result is None.
+        The continued run is returned if it ends at a feasible point, and one of these holds:
+        - It has lowered the value.
+        - It began at an infeasible point.
+        - It was stopped early, which the caller needs to know.
         """
         problem = self.problem
-        limit = min(self.steps - run.steps, _SEARCH_STEPS_PER_VARIABLE * (len(run.x) + 5))
-        search = self.run_algorithm(run.x, limit, run, algorithm=Algorithm.NONSMOOTH_SEARCH)
+        remaining_steps = self.steps - run.steps
+        search_steps = min(remaining_steps, _SEARCH_STEPS_PER_VARIABLE * (len(run.x) + _SEARCH_EXTRA_VARIABLES))
+        search = self.run_algorithm(run.x, search_steps, previous_run=run, algorithm=Algorithm.NONSMOOTH_SEARCH)
         if search.status.ending is Ending.STEP_LIMIT and search.steps < self.steps:
             # The search's own limit is its normal end; the user's limit was not reached.
             search = search._replace(status=dataclasses.replace(search.status, code=np.int32(Ending.CONVERGED)))
 
-        tolerance = default_tolerance(problem.rounding)
+        machine_epsilon = problem.rounding
+        tolerance = default_tolerance(machine_epsilon)
         if problem.constraints is not None and problem.infeasibility(search.x) > tolerance:
             return None
-        has_become_feasible = problem.constraints is not None and problem.infeasibility(run.x) > tolerance
-        is_lower = search.value < run.value - 1e-3 * tolerance * abs(run.value)
+        began_infeasible = problem.constraints is not None and problem.infeasibility(run.x) > tolerance
+        is_lower = search.value < run.value - _SEARCH_MIN_DECREASE * tolerance * abs(run.value)
         was_stopped = search.status.ending is not Ending.CONVERGED
-        return search if is_lower or has_become_feasible or was_stopped else None
+        return search if is_lower or began_infeasible or was_stopped else None
 
     def _choose_escape_point(self, run: Run, certificate: Certificate) -> np.ndarray:
         """Return the lower point that a certificate has found near a run's end, moved a little at random.
@@ -317,29 +335,43 @@ class DefaultSolver:
         The restarts are short and tentative. One that is lower and no less feasible is continued with all remaining
         steps. Return None if there is none, or if a restart cannot help with this verdict.
         """
-        constraints = self.problem.constraints
-        num_constraints = 0 if constraints is None else len(constraints.least)
-        if verdict is Verdict.SECOND_ORDER_STATIONARY and len(run.x) + num_constraints <= MAX_SMALL_PROBLEM_SIZE:
-            distances = _RESTART_DISTANCES  # beside a flat point the way down may be curved
-        elif verdict is Verdict.NOT_STATIONARY and constraints is None:
-            distances = (0.0,)  # the same point, with a new radius and scale
-        else:
+        distances = self._choose_restart_distances(verdict, num_variables=len(run.x))
+        if not distances:
             return None
 
-        # This random direction moves each variable by about its size.
-        direction = np.sqrt(run.x.size) * variable_sizes_of(run.x) * _random_direction(run.x.size)
-        max_infeasibility = max(1e-9, float(run.measures.get("infeasibility", 0)))
-        limit = min(self.steps - run.steps, SHORT_RUN_STEPS)
+        # A unit vector has entries of about 1/√n, so this direction moves each variable by about its size.
+        n = run.x.size
+        direction = np.sqrt(n) * variable_sizes_of(run.x) * _random_direction(n)
+        max_infeasibility = max(_NEGLIGIBLE_INFEASIBILITY, float(run.measures.get("infeasibility", 0)))
+
+        # The limit applies to all runs together, and the `steps` of a run include those of its previous runs.
+        step_limit = self.steps
+        trial_steps = min(step_limit - run.steps, SHORT_RUN_STEPS)
         for distance in distances:
-            restart = self.run_algorithm(run.x + distance * direction, limit, run, is_tentative=True)
+            restart = self.run_algorithm(run.x + distance * direction, trial_steps, previous_run=run, is_tentative=True)
             is_lower = restart.value < run.value - MIN_RELATIVE_DECREASE * abs(run.value)
             is_feasible = restart.measures.get("infeasibility", 0) <= max_infeasibility
             if not (is_lower and is_feasible):
                 continue
-            if restart.status.ending is Ending.STEP_LIMIT and restart.steps < self.steps:
-                return self.run_algorithm(restart.x, self.steps - restart.steps, restart)
+            if restart.status.ending is Ending.STEP_LIMIT and restart.steps < step_limit:
+                return self.run_algorithm(restart.x, step_limit - restart.steps, previous_run=restart)
             return restart
         return None
+
+    def _choose_restart_distances(self, verdict: Verdict, num_variables: int) -> tuple[float, ...]:
+        """Return the relative distances at which to restart from a point with this verdict; none if that is useless."""
+        constraints = self.problem.constraints
+        lower_limits = () if constraints is None else constraints.least  # one for each constraint
+        is_small = num_variables + len(lower_limits) <= MAX_SMALL_PROBLEM_SIZE
+
+        # Where the Hessian is singular, a curved path may still lead down.
+        if verdict is Verdict.SECOND_ORDER_STATIONARY and is_small:
+            return _RESTART_DISTANCES
+
+        # Even a restart at the same point can help, because it resets the trust radius and the scaling.
+        if verdict is Verdict.NOT_STATIONARY and constraints is None:
+            return (0.0,)
+        return ()
 
 
 def _check_kkt_matrix_fits(problem: HostProblem, x: np.ndarray) -> None:
@@ -368,7 +400,8 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
     """Return the result with a status that agrees with its certificate.
 
     The first case that applies decides:
-    - Converged: the certificate proves a minimum, or the algorithm has converged at a flat point without a descent.
+    - Converged: the certificate proves a minimum. It also suffices that the algorithm has converged at a second-order
+      stationary point, near which no lower point is known.
     - Infeasible: the final point violates the constraints, and the run did not begin at a feasible point.
     - Uncertified: the algorithm claims convergence, but the certificate does not confirm it.
     """
@@ -377,12 +410,14 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
         return solved
     status = solved.run.status
 
-    # Errors of Hessian products by differences, relative to the largest curvature, could hide a saddle.
-    has_accurate_hessian = certificate.product_error <= _MAX_PRODUCT_ERROR * (certificate.largest or 0)
+    # Hessian–vector products may come from finite differences, whose error could hide a saddle.
+    hessian_error = certificate.product_error
+    largest_eigenvalue = certificate.largest or 0
+    has_accurate_hessian = hessian_error <= _MAX_PRODUCT_ERROR * largest_eigenvalue
 
-    # A certificate without a `step` knows no lower point.
-    is_flat = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and certificate.step is None
-    is_flat_minimum = is_flat and has_accurate_hessian and status.ending is Ending.CONVERGED
+    has_descent_step = certificate.step is not None
+    looks_like_minimum = certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and not has_descent_step
+    is_flat_minimum = looks_like_minimum and has_accurate_hessian and status.ending is Ending.CONVERGED
     is_infeasible = (certificate.infeasibility or 0) > certificate.tolerance
 
     ending = status.ending
@@ -396,5 +431,11 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
         ending = Ending.UNCERTIFIED
         cause = certificate.reason
 
-    status = dataclasses.replace(status, code=np.int32(ending), cause=cause)
-    return solved._replace(run=solved.run._replace(status=status))
+    # A status stores its ending as the integer `code`.
+    new_status = dataclasses.replace(status, code=np.int32(ending), cause=cause)
+    return solved._replace(run=solved.run._replace(status=new_status))
+
+
+def _has_converged_by_own_test(run: Run) -> bool:
+    """Return whether a run has converged by the algorithm's own test, and not by a stopping rule of the user's."""
+    return run.status.ending is Ending.CONVERGED and int(run.status.test) == SOLVER_TEST_INDEX

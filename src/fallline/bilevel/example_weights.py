@@ -91,6 +91,9 @@ class ExampleWeights(Result):
     status: Status | None = dataclasses.field(default=None, repr=False)
     names: ColumnNames = dataclasses.field(default=(), repr=False)
 
+    # Columns with extreme outliers were clipped to these lower and upper limits for the fit, so new rows are too.
+    limits: tuple[np.ndarray | float, np.ndarray | float] = dataclasses.field(default=(-np.inf, np.inf), repr=False)
+
     x = property(lambda self: self.weights)
 
     @property
@@ -122,7 +125,7 @@ class ExampleWeights(Result):
         """Predict the probability of each class for each row."""
         slopes, offsets = self.model
         rows = _check_rows("X", reorder_columns("X", X, self.names), len(slopes))
-        scores = rows @ slopes + offsets
+        scores = np.clip(rows, *self.limits) @ slopes + offsets
         exponentials = np.exp(scores - scores.max(axis=1, keepdims=True))
         return exponentials / exponentials.sum(axis=1, keepdims=True)
 
@@ -215,6 +218,7 @@ def example_weights(
         guessed=majority_class_accuracy,
         status=Status(code=ending, step=steps, test=no_stopping_rule, solver=solver),
         names=column_names(X),
+        limits=(scaling.low, scaling.high),
     )
 
 

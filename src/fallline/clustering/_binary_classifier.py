@@ -40,6 +40,9 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
 
     scales_: ColumnScales | None
 
+    # `simple_binary_classification` clips columns with extreme outliers to these limits. New points are clipped alike.
+    limits_: tuple[np.ndarray, np.ndarray]
+
     def __init__(
         self,
         measurements: int = 200,
@@ -79,6 +82,7 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
 
         # The first stage sees the points, standardized if requested. The class scores of each stage feed the next.
         features = learn_scales(self, X, points)
+        self.limits_ = np.full(points.shape[1], -np.inf), np.full(points.shape[1], np.inf)
         self.projections_: list[_Projection] = []
         self.levels_: list[list[Level]] = []
         for _ in range(self.stages):
@@ -115,7 +119,9 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         check_is_fitted(self, "levels_")
         if not self.projections_:
             raise InputError("X", got="points for a classifier of bits", expected="its own bits: `predict_bits`")
-        features = prepare_new_points(self, X)
+        lower, upper = getattr(self, "limits_", (-np.inf, np.inf))  # A model pickled by release 0.4.0 has none.
+        points = prepare_new_points(self, X)
+        features = np.clip(points, lower, upper).astype(points.dtype, copy=False)
         for projection, levels in zip(self.projections_, self.levels_, strict=True):
             features = score_points(_measure_bits(features, projection), levels)
         return features

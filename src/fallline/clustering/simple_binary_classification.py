@@ -115,6 +115,7 @@ def simple_binary_classification(
     unscaled_center = scaling.center + center / column_factors
     unscaled_directions = directions * column_factors
     model.projections_[0] = unscaled_center, unscaled_directions, thresholds
+    model.limits_ = scaling.low, scaling.high
     return model
 
 

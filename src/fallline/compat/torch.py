@@ -27,7 +27,6 @@ import numpy as np
 import numpy.typing as npt
 from jaxtyping import PyTree
 
-from .._deprecated import serve_old_names
 from ..core.errors import InputError, join_first_names, warn_user
 from ..core.models import torch_model
 from ..core.models.tensors import as_tensor, is_torch_module
@@ -217,6 +216,3 @@ def _warn_of_dense_adapters(module: Module, sparse_names: Collection[str]) -> No
             "fill the zeros. Tune first and prune afterward, train the weights themselves, "
             "or prune with pattern='units'"
         )
-
-
-serve_old_names(__name__)

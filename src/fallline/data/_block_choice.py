@@ -26,14 +26,19 @@ _MAX_NOTES = 6  # on rows that were left out, so that the summary stays short
 def choose_blocks(read_lines: GridReader, file: str, options: TableOptions, argument: str) -> CellGrid:
     """Return the cells of a file's one table, or of the blocks that the option `block` asks for.
 
-    A block is one of several tables below each other. `read_lines(options, lines)` splits a range of lines into cells,
-    or the whole file for None. A file with clearly separate blocks needs the option; the error calls it `argument`, and
-    shows its name as `file`.
+    A block is one of several tables below each other. A file with clearly separate blocks needs the option. The value
+    "all" stacks the blocks, and adds a column with their numbers.
+
+    **Arguments:**
+    - `read_lines`: `read_lines(options, lines)` splits a range of lines into cells, or the whole file for None.
+    - `file`, `argument`: the names of the file and of the user's argument, for error messages.
     """
-    # Blocks are not sought in a file without numeric columns or rows, or if the user has said where its table ends.
     grid = read_lines(options, None)
-    has_manual_end = options.footer is not None and options.block is None
-    if not grid.layout.numeric_columns or not len(grid.lines) or has_manual_end:
+    if not grid.layout.numeric_columns or not len(grid.lines):
+        return grid
+
+    # With `--footer` and without `--block`, the user has said where the file's single table ends.
+    if options.footer is not None and options.block is None:
         return grid
     blocks = find_blocks(_select_preamble(grid, options), grid.columns, grid.lines, grid.layout)
 
@@ -112,14 +117,18 @@ def _read_as_one_table(
     if not blocks:
         return grid
     first_block = blocks[0]
-    trailing_list_line = blocks[-1].next_line
 
     misses_start = _has_data_in_preamble(grid, first_block) and not _has_manual_start(options)
     if misses_start:
         options = dataclasses.replace(options, skip=first_block.first_line - 1)
 
+    # Anything that follows the last block is a list. `next_line` is its first line, or None if nothing follows.
+    trailing_list_line = blocks[-1].next_line
     if trailing_list_line is not None:
-        start_line = first_block.top_line if first_block.first_line > grid.layout.first_data_line else 1
+        # If the grid's data begin above the block's data, the grid begins with a list too. Reading then starts at the
+        # block's `top_line`, where its title and header begin. Otherwise it starts at line 1 of the file.
+        has_leading_list = grid.layout.first_data_line < first_block.first_line
+        start_line = first_block.top_line if has_leading_list else 1
         table_grid = read_lines(options, range(start_line, trailing_list_line))
         table_grid.layout.notes.append(f"from line {trailing_list_line} on there is another list, which is left out")
     elif misses_start:

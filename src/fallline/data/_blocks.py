@@ -117,55 +117,52 @@ def describe_blocks(blocks: Sequence[Block]) -> str:
 def find_blocks(
     preamble: Sequence[Row], columns: Sequence[ChunkedArray], lines: np.ndarray, layout: TableLayout
 ) -> list[Block]:
-    """Find the tables in a file, given as the `preamble` above its first row of data and the `columns` from there on.
+    """Find the tables that stand below each other in a file, and return a `Block` for each table.
 
-    `lines` has the line number of each row of the columns. Runs of data are merged unless the rows between them (the
-    gap) mark a new table. Lists of settings or results, which are short and have another shape than the longest table,
-    are left out.
+    The file is first cut into runs, which are uninterrupted rows of data. A run starts a new table if the rows above it
+    suggest so, as a title does. Short lists of settings or results are left out.
+
+    **Arguments:**
+    - `preamble`: the rows above the file's first row of data.
+    - `columns`, `lines`: the cells from that row on, and the line number of each row.
     """
-    blocks: list[Block] = []
-    for block, gap in _split_into_runs(preamble, columns, lines, layout):
-        if not blocks:
-            blocks.append(block)
+    tables: list[Block] = []
+    for run, rows_above in _split_into_runs(preamble, columns, lines, layout):
+        if not tables:
+            tables.append(run)
             continue
 
-        previous = blocks[-1]
-        boundary = _classify_boundary(previous, block, gap, layout)
-
-        # Without a boundary, the run only extends the previous block.
+        current_table = tables[-1]
+        boundary = _classify_boundary(current_table, run, rows_above, layout)
         if boundary is _Boundary.NONE:
-            previous.last_line = block.last_line
-            previous.last_cells = block.last_cells
-            previous.row_count += block.row_count
+            # The run extends the current table.
+            current_table.last_line = run.last_line
+            current_table.last_cells = run.last_cells
+            current_table.row_count += run.row_count
         else:
-            previous.next_line = block.top_line
-            block.is_separate = boundary is _Boundary.CERTAIN
-            blocks.append(block)
-    return _keep_tables(blocks, layout)
+            # The run starts a new table. Record where the old table is cut off, and whether the cut is certain.
+            current_table.next_line = run.top_line
+            run.is_separate = boundary is _Boundary.CERTAIN
+            tables.append(run)
+    return _keep_tables(tables, layout)
 
 
 def _split_into_runs(
     preamble: Sequence[Row], columns: Sequence[ChunkedArray], lines: np.ndarray, layout: TableLayout
 ) -> Iterator[tuple[Block, list[Row]]]:
-    """Yield each uninterrupted run of data as a block, together with the gap above it: the rows that are not data.
+    """Yield each uninterrupted run of data as a block, together with the rows above it that are not data.
 
     `preamble` has the rows above the table's first row of data. `columns` has the cells from there on, and `lines`
     their line numbers.
     """
-    # Only the preamble and the suspect rows are examined. All other rows count as data.
+    # To save time, only the preamble and the rows that do not look numeric are inspected. All other rows are data.
     inspected_rows = [*preamble, *_extract_suspect_rows(columns, lines, layout)]
     inspected_by_line = {row.line: row for row in inspected_rows}
-    numeric_title_lines = _find_numeric_titles(inspected_rows, layout) if len(columns) > 1 else set[int]()
-    gap_rows = [row for row in inspected_rows if row.line in numeric_title_lines or not _is_data(row, layout)]
-    gap_lines = [row.line for row in gap_rows]
 
+    # A lone number above a table, such as a wavelength, is a title and not data.
+    title_lines = _find_numeric_titles(inspected_rows, layout) if len(columns) > 1 else set[int]()
+    non_data_rows = [row for row in inspected_rows if row.line in title_lines or not _is_data(row, layout)]
     all_lines = np.concatenate([[row.line for row in preamble], lines]).astype(int)
-    data_lines = all_lines[~np.isin(all_lines, gap_lines)]
-
-    # Group the rows of each gap, under the index in `data_lines` of the row that follows them.
-    gaps: dict[int, list[Row]] = {}
-    for row, index in zip(gap_rows, np.searchsorted(data_lines, gap_lines).tolist(), strict=True):
-        gaps.setdefault(index, []).append(row)
 
     def get_cells(line: int) -> list[str]:
         """Return the cells of the row that has this line number."""
@@ -174,41 +171,64 @@ def _split_into_runs(
         row = int(np.searchsorted(lines, line))
         return [column[row].as_py() for column in columns[:MAX_INSPECTED_COLUMNS]]
 
-    # The gaps cut `data_lines` into runs. In a run of one row, that row also serves as the second.
-    for start, end in itertools.pairwise(sorted({0, *gaps, len(data_lines)})):
-        gap = gaps.get(start, [])
-        first_line, second_line, last_line = data_lines[[start, min(start + 1, end - 1), end - 1]].tolist()
+    for run_lines, rows_above in _cut_at_rows(all_lines, non_data_rows):
+        first_line = int(run_lines[0])
+        second_line = int(run_lines[1]) if len(run_lines) > 1 else first_line
+        last_line = int(run_lines[-1])
         block = Block(
-            top_line=gap[0].line if gap else first_line,
-            heading_rows=[row for row in gap if row.line in numeric_title_lines or _is_heading(row, layout)],
+            top_line=rows_above[0].line if rows_above else first_line,
+            heading_rows=[row for row in rows_above if row.line in title_lines or _is_heading(row, layout)],
             first_line=first_line,
             last_line=last_line,
-            row_count=end - start,
+            row_count=len(run_lines),
             first_cells=get_cells(first_line),
             second_cells=get_cells(second_line),
             last_cells=get_cells(last_line),
         )
-        yield block, gap
+        yield block, rows_above
+
+
+def _cut_at_rows(lines: np.ndarray, separators: list[Row]) -> Iterator[tuple[np.ndarray, list[Row]]]:
+    """Cut ascending line numbers at the `separators`. Yield each remaining run, with the separators right above it.
+
+    For the lines 1 to 5 and a separator in line 3, this yields ([1, 2], []) and ([4, 5], [the separator]).
+    """
+    separator_lines = [row.line for row in separators]
+    remaining_lines = lines[~np.isin(lines, separator_lines)]
+
+    # Each separator is filed under the index at which the next run starts in `remaining_lines`.
+    next_run_starts = np.searchsorted(remaining_lines, separator_lines).tolist()
+    separators_by_start: dict[int, list[Row]] = {}
+    for row, start in zip(separators, next_run_starts, strict=True):
+        separators_by_start.setdefault(start, []).append(row)
+
+    run_boundaries = sorted({0, *next_run_starts, len(remaining_lines)})
+    for start, end in itertools.pairwise(run_boundaries):
+        yield remaining_lines[start:end], separators_by_start.get(start, [])
 
 
 def _extract_suspect_rows(columns: Sequence[ChunkedArray], lines: np.ndarray, layout: TableLayout) -> list[Row]:
     """Return the rows that may not be data, with their line numbers from `lines`.
 
-    These are the rows whose cell in the first numeric column does not begin like a number, and rows right below them
-    whose last cell is empty. Their number is limited, to bound the time.
+    A row is suspect if its cell in the first numeric column does not begin like a number.
     """
     first_characters = pc.utf8_slice_codeunits(columns[layout.numeric_columns[0]], 0, 1)
     is_suspect = ~pc.is_in(first_characters, pa.array(list("0123456789-+."))).to_numpy(zero_copy_only=False)
 
-    # A number that stands alone below a suspect row, such as a blank line, may be a title, such as a wavelength.
+    # A title can be a number too, such as a wavelength. It follows a suspect row, and leaves the last column empty.
     if len(columns) > 1 and is_suspect.any():
+        follows_suspect = np.append(False, is_suspect[:-1])
         lacks_last_cell = pc.binary_length(columns[-1]).to_numpy() == 0
-        is_suspect[1:] |= is_suspect[:-1] & lacks_last_cell[1:]
-    is_suspect[np.flatnonzero(is_suspect)[_MAX_INSPECTED_ROWS:]] = False
+        is_suspect |= follows_suspect & lacks_last_cell
+
+    # Only a limited number of rows is returned, to bound the time.
+    excess_rows = np.flatnonzero(is_suspect)[_MAX_INSPECTED_ROWS:]
+    is_suspect[excess_rows] = False
 
     mask = pa.array(is_suspect)
-    suspect_columns = [column.filter(mask).to_pylist() for column in columns[:MAX_INSPECTED_COLUMNS]]
-    return [Row(line, cells) for line, *cells in zip(lines[is_suspect].tolist(), *suspect_columns, strict=True)]
+    cells_by_column = [column.filter(mask).to_pylist() for column in columns[:MAX_INSPECTED_COLUMNS]]
+    cells_by_row = zip(*cells_by_column, strict=True)
+    return [Row(line, list(cells)) for line, cells in zip(lines[is_suspect].tolist(), cells_by_row, strict=True)]
 
 
 def _find_numeric_titles(rows: Sequence[Row], layout: TableLayout) -> set[int]:
@@ -267,37 +287,41 @@ def _read_names(row: Row) -> list[str]:
 
 
 def _classify_boundary(previous: Block, block: Block, gap: list[Row], layout: TableLayout) -> _Boundary:
-    """Decide whether a run of data certainly begins a new table, possibly does, or continues the `previous` table.
+    """Decide whether a block of data certainly begins a new table, possibly does, or continues the `previous` block.
 
-    `gap` has the rows between the two runs, such as blank lines, comments, a title or column names. Further evidence
-    is the trend of the first numeric column, often a time, which may restart or continue in `block`.
+    `gap` has the rows between the two blocks, such as blank lines, comments, a title or column names. Further evidence
+    is the trend of the first numeric column, often a time. After 0, 1, 2, the values 0, 1 restart it, the values 3, 4
+    continue it, and unordered values do neither.
     """
-    names = block.column_names
+    has_names = bool(block.column_names)
     has_blank = any(not any(row.cells) for row in gap)
     has_comment = any(_is_comment(row) for row in block.heading_rows)
+    has_blank_or_comment = has_blank or has_comment
     has_title = _has_title(block, has_blank, layout)
-    has_table_header = layout.header is not None and any(row.line == layout.header.line for row in gap)
-    is_set_off = has_blank or has_comment
     trend = _compare_trends(previous, block, layout)
 
     # New column names begin a table if any other evidence supports them.
-    has_new_names = _has_new_column_names(previous, block, trend)
-    if has_new_names and (is_set_off or has_title or has_table_header or trend.restarts):
-        return _Boundary.CERTAIN
+    if _has_new_column_names(previous, block, trend):
+        gap_has_main_header = layout.header is not None and any(row.line == layout.header.line for row in gap)
+        if has_blank_or_comment or has_title or gap_has_main_header or trend.restarts:
+            return _Boundary.CERTAIN
 
     # A title begins a table if the data below the title start afresh or look different.
-    has_header_of_new_series = bool(names) and not trend.continues
-    if has_title and (trend.restarts or has_header_of_new_series):
-        return _Boundary.CERTAIN
-    if has_title and has_blank and _has_different_shape(previous, block, trend):
-        return _Boundary.CERTAIN
+    if has_title:
+        starts_afresh = trend.restarts or (has_names and not trend.continues)
+        if starts_afresh or (has_blank and _has_different_shape(previous, block, trend)):
+            return _Boundary.CERTAIN
 
-    # Without a title, a restart may be a replicate, or a group that a column of labels already tells apart.
-    if trend.restarts and is_set_off and names and not _differ_in_label(previous, block):
-        return _Boundary.CERTAIN
-    if trend.restarts and (is_set_off or names):
-        return _Boundary.POSSIBLE
-    return _Boundary.POSSIBLE if has_comment and has_header_of_new_series else _Boundary.NONE
+    if trend.restarts:
+        # A restart below a break and a header is certain, unless a column of labels already tells the blocks apart.
+        if has_blank_or_comment and has_names and not _differ_in_label(previous, block):
+            return _Boundary.CERTAIN
+
+        # With less evidence, the restart may be only a repeated measurement within one table.
+        return _Boundary.POSSIBLE if has_blank_or_comment or has_names else _Boundary.NONE
+
+    # Without a restart, it takes a comment and a header above data that do not continue the trend.
+    return _Boundary.POSSIBLE if has_comment and has_names and not trend.continues else _Boundary.NONE
 
 
 def _has_new_column_names(previous: Block, block: Block, trend: _Trend) -> bool:
@@ -337,17 +361,15 @@ def _has_title(block: Block, follows_blank: bool, layout: TableLayout) -> bool:
 def _compare_trends(previous: Block, block: Block, layout: TableLayout) -> _Trend:
     """Find whether the first numeric column of a block restarts or continues that column of the previous block.
 
-    After the times 0, 1, 2, a block with 0, 1, 2 restarts, and a block with 3, 4, 5 continues.
+    After the times 0, 1, 2, a block with 0, 1, 2 restarts, and a block with 3, 4, 5 continues. A block's `first_cells`,
+    `second_cells` and `last_cells` are its first, second and last row.
     """
-    shortest_row = min(len(previous.first_cells), len(previous.last_cells), len(block.first_cells))
-    column = min(layout.numeric_columns[0], shortest_row - 1)
+    min_row_length = min(len(previous.first_cells), len(previous.last_cells), len(block.first_cells))
+    column = min(layout.numeric_columns[0], min_row_length - 1)
 
-    def read_value(cells: list[str]) -> float:
-        """Return a row's number or time in the compared column, or NaN if the row has none."""
-        return approximate_cell_value(cells[min(column, len(cells) - 1)])
-
-    def get_first_two_cells(run: Block) -> list[str]:
-        return run.first_cells[column : column + 1] + run.second_cells[column : column + 1]
+    def read_value(row: list[str]) -> float:
+        """Return the number or time in the compared column, or in the last cell if the row is too short."""
+        return approximate_cell_value(row[min(column, len(row) - 1)])
 
     previous_first = read_value(previous.first_cells)
     previous_last = read_value(previous.last_cells)
@@ -360,14 +382,20 @@ def _compare_trends(previous: Block, block: Block, layout: TableLayout) -> _Tren
     keeps_pace = abs(total_change) >= abs(first_step) * previous.row_count / 10
     is_ordered = previous.row_count > 1 and keeps_direction and keeps_pace
 
-    repeats_start = first_step != 0 and get_first_two_cells(block) == get_first_two_cells(previous)
+    # The column restarts if it repeats the same two cells, or if it jumps back to within one step of its start.
+    repeats_start = first_step != 0 and _get_column_head(block, column) == _get_column_head(previous, column)
     begins_near_start = abs(new_first - previous_first) <= abs(first_step)
     begins_far_from_end = abs(first_step) < abs(new_first - previous_last)
-    returns_to_start = block.row_count > 1 and begins_near_start and begins_far_from_end
-    return _Trend(
-        restarts=repeats_start or (is_ordered and returns_to_start),
-        continues=is_ordered and (new_first - previous_last) * first_step > 0,
-    )
+    jumps_back = is_ordered and block.row_count > 1 and begins_near_start and begins_far_from_end
+
+    # The column continues if the step between the blocks has the direction of the first step.
+    continues = is_ordered and (new_first - previous_last) * first_step > 0
+    return _Trend(restarts=repeats_start or jumps_back, continues=continues)
+
+
+def _get_column_head(block: Block, column: int) -> list[str]:
+    """Return the cells of one column in the first two rows of a block, as far as these rows have the column."""
+    return [row[column] for row in (block.first_cells, block.second_cells) if 0 <= column < len(row)]
 
 
 def _differ_in_label(previous: Block, block: Block) -> bool:
@@ -389,19 +417,21 @@ def _keep_tables(blocks: list[Block], layout: TableLayout) -> list[Block]:
     if not blocks:
         return []
 
-    def count_table_rows(block: Block) -> int:
-        """Return a block's number of rows, or 0 if it lies above the table's data and begins with a label."""
-        is_labeled_preamble = not block.begins_with_value and block.last_line < layout.first_data_line
-        return 0 if is_labeled_preamble else block.row_count
+    def is_settings_list(block: Block) -> bool:
+        """Return whether a block lies above the table's data and begins with a label, as `Gain,100` does."""
+        return not block.begins_with_value and block.last_line < layout.first_data_line
 
-    longest = max(blocks, key=count_table_rows)
+    # The longest table is the reference. A list of settings must not take that role, however long it is.
+    possible_tables = [block for block in blocks if not is_settings_list(block)]
+    longest = max(possible_tables, key=lambda block: block.row_count, default=blocks[0])
 
-    # Blocks that are not clearly separate stay or go together, so that a short run of replicates is not lost.
-    groups: list[list[Block]] = []
-    for block in blocks:
+    # A block that is not clearly separate may be a part of the table above it. So both stay or go together.
+    groups = [[blocks[0]]]
+    for block in blocks[1:]:
         if block.is_separate:
-            groups.append([])
-        groups[-1].append(block)
+            groups.append([block])
+        else:
+            groups[-1].append(block)
     table_groups = [group for group in groups if any(_is_table(block, longest, layout) for block in group)]
     return list(itertools.chain.from_iterable(table_groups))
 
@@ -409,30 +439,29 @@ def _keep_tables(blocks: list[Block], layout: TableLayout) -> list[Block]:
 def _is_table(block: Block, longest: Block, layout: TableLayout) -> bool:
     """Return whether a block is a table like the file's `longest` one, and not a list of settings or results.
 
-    A block's `names` are those of its columns. Its `first_row_extent` gives the columns in which the filled cells of
-    its first row start and end, and the kind of the first of them.
+    Two blocks have the same shape if their first rows span the same columns and begin with the same kind of cell.
     """
-    names = block.column_names
+    column_names = block.column_names
     has_same_shape = block.first_row_extent == longest.first_row_extent
-    if block is longest or (names and names == longest.column_names and has_same_shape):
+    if block is longest or (column_names and column_names == longest.column_names and has_same_shape):
         return True
 
     # A short block above the table's header, with none of its column names, is a list of settings.
     is_above_header = layout.header is not None and block.last_line < layout.header.line
     is_much_shorter = _MIN_TABLE_TO_SETTINGS_RATIO * block.row_count <= longest.row_count
-    if is_above_header and is_much_shorter and set(names).isdisjoint(longest.column_names):
+    if is_above_header and is_much_shorter and set(column_names).isdisjoint(longest.column_names):
         return False
 
     # Very few rows are only a remark with numbers.
-    header_rows = 1 if names else 0
-    if block.row_count + header_rows < _MIN_TABLE_ROWS:
+    row_count_with_header = block.row_count + (1 if column_names else 0)
+    if row_count_with_header < _MIN_TABLE_ROWS:
         return False
     if has_same_shape:
         return True
 
-    # A table of another shape begins with numbers, and has a header or many rows.
+    # A table of another shape begins with numbers, and has column names or many rows.
     is_comparably_long = 2 * block.row_count >= longest.row_count
-    is_long_with_title = (
-        block.row_count >= _LONG_BLOCK_ROWS and block.first_row_extent.end > 1 and bool(block.heading_rows)
-    )
-    return block.begins_with_value and (bool(names) or is_comparably_long or is_long_with_title)
+    has_several_columns = block.first_row_extent.end > 1
+    has_title_or_comment = bool(block.heading_rows)
+    is_long_with_title = block.row_count >= _LONG_BLOCK_ROWS and has_several_columns and has_title_or_comment
+    return block.begins_with_value and (bool(column_names) or is_comparably_long or is_long_with_title)

@@ -99,7 +99,7 @@ def _read_in_guessed_form(column: ChunkedArray, times: _Interpretations, column_
 
 
 def _interpret_both_ways(fields: ChunkedArray, is_time: np.ndarray) -> _Interpretations:
-    """Compute the seconds of cells `[days] first:second[:third][.fraction]`, taking 1:30 as h:mm and as m:ss.
+    """Convert cells of the form `[days] a:b[:c][.fraction]` to seconds, once taking 1:30 as h:mm and once as m:ss.
 
     `fields` holds these parts of each cell as text, and `is_time` marks the cells that matched. The others give NaN.
     """
@@ -107,27 +107,29 @@ def _interpret_both_ways(fields: ChunkedArray, is_time: np.ndarray) -> _Interpre
     def read_field(name: str, default: str = "0") -> np.ndarray:
         """Return one part of each cell as a number, with `default` where it is absent."""
         text = pc.replace_substring(pc.struct_field(fields, name), ",", ".").fill_null("")
-        text = pc.replace_substring_regex(text, r"\D+$", "")  # such as the word "days"
+        text = pc.replace_substring_regex(text, r"\D+$", "")  # This removes a word such as "days".
         return pc.cast(pc.if_else(pc.equal(text, ""), default, text), pa.float64()).to_numpy()
 
     days = read_field("days")
-    first = read_field("first")
-    second = read_field("second")
-    third = read_field("third", default="nan")
+    a = read_field("first")
+    b = read_field("second")
+    c = read_field("third", default="nan")
     fraction = read_field("fraction")
-    has_one_colon = is_time & np.isnan(third)
+    has_one_colon = is_time & np.isnan(c)
 
-    # With one colon, the fraction belongs to the second number: in h:mm, it is a fraction of a minute.
-    seconds_in_minute = np.where(has_one_colon, 60 * fraction, third + fraction)
-    as_hours = _SECONDS_PER_DAY * days + 3600 * first + 60 * second + seconds_in_minute
-    as_hours[~is_time] = np.nan
-    as_minutes = np.where(has_one_colon, _SECONDS_PER_DAY * days + 60 * first + second + fraction, as_hours)
+    # Here a counts hours and b minutes. With one colon, the fraction is therefore a fraction of a minute.
+    seconds_in_minute = np.where(has_one_colon, 60 * fraction, c + fraction)
+    seconds_if_h_mm = _SECONDS_PER_DAY * days + 3600 * a + 60 * b + seconds_in_minute
+    seconds_if_h_mm[~is_time] = np.nan
+
+    # Here a counts minutes and b seconds. A cell with two colons can only mean h:mm:ss.
+    seconds_if_m_ss = np.where(has_one_colon, _SECONDS_PER_DAY * days + 60 * a + b + fraction, seconds_if_h_mm)
     return _Interpretations(
-        as_hours=as_hours,
-        as_minutes=as_minutes,
+        as_hours=seconds_if_h_mm,
+        as_minutes=seconds_if_m_ss,
         is_time=is_time,
         has_one_colon=has_one_colon,
-        leading_numbers=first,
+        leading_numbers=a,
         fractions=fraction,
         days=days,
     )
@@ -139,25 +141,28 @@ def _guess_form(times: _Interpretations, column_name: str) -> tuple[str, bool]:
     `times` has the seconds of each cell under both readings. The evidence is, in this order: decimals, days, a unit in
     the column's name, and neighboring cells with two colons. Without any, the guess is "h:mm".
     """
-    if times.fractions[times.has_one_colon].any():  # only seconds are written with decimals
+    has_decimals = times.fractions[times.has_one_colon].any()  # An example is 1:30.5.
+    if has_decimals:  # Only seconds are written with decimals.
         return "m:ss", False
     if _NAME_WITH_HOURS.search(column_name) or times.days.any():
         return "h:mm", False
     if _NAME_WITH_MINUTES.search(column_name):
         return "m:ss", False
 
-    has_two_colons = times.is_time & ~times.has_one_colon
+    is_valid_cell = times.is_time
+    seconds_if_h_mm = times.as_hours[is_valid_cell]
+    has_two_colons = is_valid_cell & ~times.has_one_colon
     if has_two_colons.any():
         # The right form gives the smaller jumps: 59:30 is followed by 1:00:00, but 10:00 by 10:00:30.
-        variation_as_hours = np.abs(np.diff(times.as_hours[times.is_time])).sum()
-        variation_as_minutes = np.abs(np.diff(times.as_minutes[times.is_time])).sum()
-        return ("m:ss" if variation_as_minutes < variation_as_hours else "h:mm"), False
+        variation_if_h_mm = np.abs(np.diff(seconds_if_h_mm)).sum()
+        variation_if_m_ss = np.abs(np.diff(times.as_minutes[is_valid_cell])).sum()
+        return ("m:ss" if variation_if_m_ss < variation_if_h_mm else "h:mm"), False
 
-    # The guess is in doubt if the times may be a stopwatch's, which begins near 0 or passes 24. Times of day that begin
-    # near midnight would go on until the end of the day.
-    hours = times.leading_numbers[times.is_time]
-    ends_early = hours[0] <= 1 and not _reaches_end_of_day(times.as_hours[times.is_time])
-    may_be_stopwatch = bool(hours.max() > 24 or ends_early)
+    # The guess is in doubt if the cells look like a stopwatch. A stopwatch may pass 24, or begin near 0 and stop early.
+    numbers_before_colon = times.leading_numbers[is_valid_cell]
+    begins_near_zero = numbers_before_colon[0] <= 1
+    is_short_run_from_zero = begins_near_zero and not _reaches_end_of_day(seconds_if_h_mm)
+    may_be_stopwatch = bool(numbers_before_colon.max() > 24 or is_short_run_from_zero)
     return "h:mm", may_be_stopwatch
 
 

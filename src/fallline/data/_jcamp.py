@@ -30,16 +30,24 @@ def refuse_packed_jcamp(data: bytes, file_name: str, argument: str) -> None:
         end = next_label if next_label >= 0 else len(data)
         rows = _COMMENT_PATTERN.sub(b"", data[table.end() : end])
 
-        # Each letter before the dots is a number of one point, so the form (XY..XY) has two. The form (X++(Y..Y)) is
-        # always packed.
+        # The form (XY..XY) says that a point consists of the two numbers X and Y.
         form = table["form"].decode().strip()
-        numbers_per_point = len(re.findall(r"[A-Za-z]", form.partition(".")[0]))
+        first_point, _, _ = form.partition(".")
+        numbers_per_point = len(re.findall(r"[A-Za-z]", first_point))
 
-        # This pattern matches a line with at least one number more than a point has.
-        overlong_line = re.compile(rb"(?<![^\s,;()])(?:[^\s,;()]+[ \t,;()]+){%d}[^\s,;()]" % numbers_per_point)
-        if "++" in form or overlong_line.search(rows):
+        # The form (X++(Y..Y)) always has several points in a line.
+        if "++" in form or _has_line_with_more_numbers(rows, numbers_per_point):
             got = f"{file_name}, a JCAMP-DX table of the form {form} with several points in a line"
             raise InputError(argument, got, expected="one point in each line: export the spectrum as CSV")
+
+
+def _has_line_with_more_numbers(text: bytes, count: int) -> bool:
+    """Return whether any line has more than `count` numbers, which spaces, commas, semicolons or brackets separate."""
+    number_character = rb"[^\s,;()]"
+    separator_within_line = rb"[ \t,;()]+"
+    start_of_number = rb"(?<!%b)" % number_character
+    first_numbers = rb"(?:%b+%b){%d}" % (number_character, separator_within_line, count)
+    return re.search(start_of_number + first_numbers + number_character, text) is not None
 
 
 def describe_jcamp_factors(data: bytes) -> list[str]:

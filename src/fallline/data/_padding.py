@@ -14,8 +14,8 @@ from .cells import approximate_cell_value, classify_cell
 __all__ = ["blank_out_padding", "count_zero_rows"]
 
 _ZERO_PATTERN = re.compile(r"[0:.,]*")
-_MIN_ZERO_ROWS = 5  # of plain numbers; fewer may be the replicated blanks of a calibration
-_MIN_ZERO_TIMES = 3  # in full rows; fewer may be measurements at midnight
+_MIN_ZERO_NUMBER_ROWS = 5  # of plain numbers; fewer may be the replicated blanks of a calibration
+_MIN_ZERO_CLOCK_ROWS = 3  # in full rows; fewer may be measurements at midnight
 _TREND_ROWS = 5  # above the zeros, over which the column must increase
 
 
@@ -41,25 +41,26 @@ def blank_out_padding(lines: Sequence[str]) -> list[str]:
 
 
 def _find_padding(lines: Sequence[str], delimiter: str | None) -> set[int]:
-    """Return the indices of the lines in runs of short rows that directly follow wider rows of data.
+    """Return the indices of the lines that pad a table, such as lines with only `0:00:00` below full rows of data.
 
-    A run is a stretch of lines with equally many cells, of which all or none begin with a value. A short run is padding
-    if its lines are all equal, or if the wider rows have a header of their own width. A `delimiter` of None splits at
-    whitespace.
+    The lines are grouped into runs of equal width, which is the number of cells. Lines that begin with text form
+    separate runs. A `delimiter` of None splits at whitespace.
     """
     runs = _group_into_runs(lines, delimiter)
     padding = set[int]()
     for index in range(1, len(runs)):
-        full_run = runs[index - 1]
-        short_run = runs[index]
-        if not (full_run.is_data and short_run.is_data and short_run.width < full_run.width):
+        # Padding is a narrow run right below a wide run. Both must be data: several lines that begin with a number.
+        wide_run = runs[index - 1]
+        narrow_run = runs[index]
+        if not (wide_run.is_data and narrow_run.is_data and narrow_run.width < wide_run.width):
             continue
 
+        # As further evidence, a header must confirm the wide run's width, or all narrow lines must be equal.
         run_above = runs[index - 2] if index >= 2 else None
-        has_header = run_above is not None and run_above.width == full_run.width and not run_above.begins_with_value
-        are_all_equal = len({lines[line_index] for line_index in short_run.line_indices}) == 1
+        has_header = run_above is not None and run_above.width == wide_run.width and not run_above.begins_with_value
+        are_all_equal = len({lines[line_index] for line_index in narrow_run.line_indices}) == 1
         if has_header or are_all_equal:
-            padding.update(short_run.line_indices)
+            padding.update(narrow_run.line_indices)
     return padding
 
 
@@ -81,7 +82,9 @@ def count_zero_rows(rows: Sequence[Sequence[str]], time_column: int) -> int:
     The zeros are padding only if the times in `time_column` were increasing above them.
     """
     zero_count = 0
-    while zero_count < len(rows) and _is_zero_row(rows[-1 - zero_count], time_column):
+    for row in reversed(rows):
+        if not _is_zero_row(row, time_column):
+            break
         zero_count += 1
     data_rows = rows[: len(rows) - zero_count]
 
@@ -89,17 +92,18 @@ def count_zero_rows(rows: Sequence[Sequence[str]], time_column: int) -> int:
     if len(last_times) < 2 or not np.all(np.diff(last_times) > 0):
         return 0
 
-    # A few zero rows may be measurements if enough of their cells are filled. A row with a clock time needs as many
-    # filled cells as the last row of data. A row with a plain number needs two.
+    def count_filled_cells(row: Sequence[str]) -> int:
+        return sum(1 for cell in row if cell)
+
     last_row = rows[-1]
-    filled_count = sum(map(bool, last_row))
     if ":" in last_row[time_column]:
-        looks_measured = filled_count >= sum(map(bool, data_rows[-1]))
-        min_padding_rows = _MIN_ZERO_TIMES
+        # A few complete rows at the clock time 0:00 may be measurements at midnight.
+        is_complete = count_filled_cells(last_row) >= count_filled_cells(data_rows[-1])
+        may_be_measurements = is_complete and zero_count < _MIN_ZERO_CLOCK_ROWS
     else:
-        looks_measured = filled_count > 1
-        min_padding_rows = _MIN_ZERO_ROWS
-    return 0 if looks_measured and zero_count < min_padding_rows else zero_count
+        # A few rows such as `0, 0` may be the blanks of a calibration.
+        may_be_measurements = count_filled_cells(last_row) > 1 and zero_count < _MIN_ZERO_NUMBER_ROWS
+    return 0 if may_be_measurements else zero_count
 
 
 def _is_zero_row(row: Sequence[str], time_column: int) -> bool:

@@ -41,6 +41,7 @@ _NAT = np.datetime64("NaT", "us")
 # The first cells show cheaply that a column is not worth converting as a whole.
 _PEEKED_ISO_CELLS = 50
 _PEEKED_DAYS = 20
+_MAX_DAYS_TO_BUSINESS_DAY = 4  # the first or last business day lies among so many days at that end of a month
 
 
 class DateColumn(NamedTuple):
@@ -93,7 +94,7 @@ def _try_iso_cast(column: ChunkedArray) -> np.ndarray | None:
 
 
 def _read_days_with_times(column: ChunkedArray, order: str | None, first_year: int | None) -> DateColumn | None:
-    """Split each cell into a day and a time of day, convert both, and add them. Return None if these are no dates.
+    """Split each cell into a date and a time of day, convert both, and add them. Return None if these are no dates.
 
     `order` is "dmy", "mdy" or "ymd", or None to infer it. `first_year` is the earliest year that two digits can mean,
     or None to guess it.
@@ -101,26 +102,30 @@ def _read_days_with_times(column: ChunkedArray, order: str | None, first_year: i
     fields = pc.extract_regex(column, _DAY_AND_TIME_PATTERN)
     time_of_day = _read_time_of_day(fields)
 
-    # Each distinct day is parsed once. A null cell gets the index after the last day, which will stand for NaT.
-    encoded_days = pc.dictionary_encode(pc.struct_field(fields, "day").combine_chunks())
-    day_texts = encoded_days.dictionary.to_pylist()
-    day_indices = encoded_days.indices.fill_null(len(day_texts)).to_numpy()
+    # Each distinct date is parsed once. A null cell gets the index after the last date, which will stand for NaT.
+    encoded_dates = pc.dictionary_encode(pc.struct_field(fields, "day").combine_chunks())
+    date_texts = encoded_dates.dictionary.to_pylist()
+    null_index = len(date_texts)
+    date_indices = encoded_dates.indices.fill_null(null_index).to_numpy()
 
-    # If no cell has a day, the column holds times of day, which count from the start of 1970.
-    if day_texts == [""]:
-        return DateColumn(np.where(day_indices == 0, _EPOCH + time_of_day, _NAT), clock=True)
+    # If all dates are empty, the column holds only clock times. They are put on the first day of 1970.
+    has_only_clock_times = date_texts == [""]
+    if has_only_clock_times:
+        return DateColumn(np.where(date_indices == null_index, _NAT, _EPOCH + time_of_day), clock=True)
 
-    days, note = _read_days(day_texts, order, first_year, example_row=int(np.argmin(day_indices)))
-    if days is None:
+    row_of_first_date = int(np.argmin(date_indices))  # An error message shows this row as its example.
+    dates, note = _read_days(date_texts, order, first_year, example_row=row_of_first_date)
+    if dates is None:
         return None
 
     # Tell the user in which century two-digit years were put.
-    has_short_year = [not re.search(r"\d{4}", text) for text in day_texts]
-    guessed_years = years_of(days[has_short_year])
+    has_short_year = [not re.search(r"\d{4}", text) for text in date_texts]
+    guessed_years = years_of(dates[has_short_year])
     if len(guessed_years) and first_year is None:
-        span = " to ".join(map(str, sorted({guessed_years.min(), guessed_years.max()})))
+        earliest, latest = guessed_years.min(), guessed_years.max()
+        span = f"{earliest}" if earliest == latest else f"{earliest} to {latest}"
         note = join_notes(note, f"two-digit years are read as {span} (--first-year)")
-    return DateColumn(np.append(days, _NAT)[day_indices] + time_of_day, note=note)
+    return DateColumn(np.append(dates, _NAT)[date_indices] + time_of_day, note=note)
 
 
 def _read_time_of_day(fields: ChunkedArray) -> np.ndarray:
@@ -290,14 +295,18 @@ def months_if_monthly(dates: np.ndarray) -> np.ndarray | None:
     months = dates.astype("datetime64[M]")
     days = dates.astype("datetime64[D]")
     next_months = (months + np.timedelta64(1, "M")).astype("datetime64[D]")
-    days_since_start = (days - months).astype(int)
-    days_until_next = (next_months - days).astype(int)
+    day_from_start = (days - months).astype(int) + 1  # The first day of a month is 1.
+    day_from_end = (next_months - days).astype(int)  # The last day of a month is 1.
 
-    # The same day of the month counts, where a short month may have its last day instead. So do the first or the last
-    # four days, any of which may be the first or last business day.
-    are_on_same_day = np.all((days_since_start == days_since_start.max()) | (days_until_next == 1))
-    are_near_start = np.all(days_since_start < 4)
-    are_near_end = np.all(days_until_next <= 4)
+    # January 30, February 28 and March 30 count as the same day, since a short month ends before the usual day.
+    usual_day = day_from_start.max()
+    is_last_day = day_from_end == 1
+    are_on_same_day = np.all((day_from_start == usual_day) | is_last_day)
+
+    # The first or the last business day of each month is monthly too.
+    are_near_start = np.all(day_from_start <= _MAX_DAYS_TO_BUSINESS_DAY)
+    are_near_end = np.all(day_from_end <= _MAX_DAYS_TO_BUSINESS_DAY)
+
     is_monthly = are_on_same_day or are_near_start or are_near_end
     if is_monthly and len(np.unique(months)) == len(dates):
         return months.astype(np.int64)

@@ -33,7 +33,8 @@ class LabeledExamples(NamedTuple):
 def read_examples(table: Table, client: str, label: str, features: Sequence[str] | None = None) -> LabeledExamples:
     """Read examples from a table, given the names of the columns with the client, the label and the features.
 
-    By default the features are all other columns of numbers, except those that number the rows.
+    The client is the owner of an example in federated learning, such as a user or a hospital. By default the features
+    are all other columns of numbers, except those that number the rows.
 
     **Raises:** `InputError` for an unknown column, if no feature is left, and as `Table.select` does.
     """
@@ -42,46 +43,49 @@ def read_examples(table: Table, client: str, label: str, features: Sequence[str]
     if client == label:
         raise InputError("label", got=repr(label), expected="another column than that of the client")
 
+    # There must be features, and they must not include the client or the label.
     notes: list[str] = []
     if features is None:
         features = _choose_features(table, [name for name in table.names if name not in (client, label)], notes)
-    features = [table.resolve_column_name(name, "features") for name in features]
-    if not features or {client, label} & set(features):
-        got = f"{table.file} with the features {format_name_list(features) or 'none'}"
+    feature_names = [table.resolve_column_name(name, "features") for name in features]
+    if not feature_names or client in feature_names or label in feature_names:
+        got = f"{table.file} with the features {format_name_list(feature_names) or 'none'}"
         raise InputError("data", got, expected=f"numbers to predict from, beside {client} and {label}")
 
-    # `select` has dropped the rows with empty cells. Also drop those whose label is a mark such as NA.
-    columns_by_name, row_indices, reading = table.select(features, texts=(client, label))
+    # `select` drops the rows with empty cells, and reports that in a summary. A label such as NA is dropped too.
+    columns_by_name, row_indices, summary = table.select(feature_names, texts=(client, label))
     has_label = ~np.isin(columns_by_name[label], _MISSING_LABELS)
     if not has_label.all():
-        reading = reading.with_dropped_lines(f"without a value of {label}", table.lines[row_indices[~has_label]])
+        summary = summary.with_dropped_lines(f"without a value of {label}", table.lines[row_indices[~has_label]])
 
     labels = _unify_spellings(columns_by_name[label][has_label], label, notes)
     clients = _unify_spellings(columns_by_name[client][has_label], client, notes)
     return LabeledExamples(
-        features=np.column_stack([columns_by_name[name][has_label] for name in features]),
+        features=np.column_stack([columns_by_name[name][has_label] for name in feature_names]),
         labels=labels,
         clients=clients,
         lines=table.lines[row_indices[has_label]],
-        reading=reading.with_notes(*notes),
+        reading=summary.with_notes(*notes),
     )
 
 
 def _choose_features(table: Table, candidates: list[str], notes: list[str]) -> list[str]:
-    """Return the candidate columns that hold numbers and do not label the rows. Add a note on the others to `notes`.
+    """Return the candidate columns that hold numbers and are no index. Add a note on the others to `notes`."""
+    may_guess_index = table.options.index is not False  # The user can declare that the table has no index.
 
-    The rows are labeled by the table's index, and by a column that counts up unless the user has turned that off.
-    """
-    may_have_index = table.options.index is not False
-    reason_by_name = dict[str, str]()
-    for name in candidates:
-        if (may_have_index and table.is_row_counter(name)) or name == table.index_column:
-            reason_by_name[name] = "row labels"
-    for name in candidates:
-        # The kind "nothing" means that all cells are missing. `can_label_rows` is true for text and dates.
-        if table.column_kind(name) == "nothing" or table.can_label_rows(name):
-            reason_by_name[name] = "not numbers"
+    def is_index(name: str) -> bool:
+        """Return whether a column counts the rows, as 1, 2, 3 does, or is the table's index."""
+        return (may_guess_index and table.is_row_counter(name)) or name == table.index_column
 
+    def lacks_numbers(name: str) -> bool:
+        """Return whether a column is empty, or holds text or dates."""
+        is_empty = table.column_kind(name) == "nothing"
+        return is_empty or table.can_label_rows(name)
+
+    # For a column that fails both tests, the second reason is shown.
+    index_reasons = {name: "row labels" for name in candidates if is_index(name)}
+    content_reasons = {name: "not numbers" for name in candidates if lacks_numbers(name)}
+    reason_by_name = index_reasons | content_reasons
     if reason_by_name:
         rejected = format_name_list([f"{name} ({reason})" for name, reason in reason_by_name.items()])
         notes.append(f"not features: {rejected}; --option features=A,B chooses them")

@@ -151,9 +151,10 @@ def read_mixtures(path: Path | str) -> Mixtures:
 
 
 def read_labeled_image(path: Path | str, labels: Path | str | None = None) -> LabeledImage:
-    """Read a `.mat` or `.npz` file with an image and labels of its pixels, which may be in a second file, `labels`.
+    """Read a `.mat` or `.npz` file with an image and labels of its pixels.
 
-    The arrays are recognized by their shapes, whatever they are called. An array `names` names the classes.
+    If the labels are in a second file, `labels` is its path. The arrays are recognized by their shapes, whatever they
+    are called. An array `names` names the classes.
 
     **Raises:** `InputError` where there is no such array, or more than one.
     """
@@ -161,16 +162,24 @@ def read_labeled_image(path: Path | str, labels: Path | str | None = None) -> La
     images = {name: array for name, array in arrays.items() if array.ndim == 3 and _is_real(array)}
     image = _require_only_one(path, images, "image")
 
+    label_path = labels or path
     label_arrays = arrays if labels is None else _read_mat_or_npz(labels)
     shape = image.shape[:2]
     label_maps = {name: array for name, array in label_arrays.items() if array.shape == shape and _is_real(array)}
-    label_map = _require_only_one(labels or path, label_maps, f"array of labels of shape {shape}")
+    label_map = _require_only_one(label_path, label_maps, f"array of labels of shape {shape}")
 
     stored_names = label_arrays.get("names", arrays.get("names"))
-    if stored_names is None:
-        return LabeledImage(image, label_map, names=None)
-    # MATLAB's cells come as arrays within an array, and its rows of characters with blanks at their ends.
-    return LabeledImage(image, label_map, names=[str(np.ravel(name)[0]).strip() for name in np.ravel(stored_names)])
+    class_names = None if stored_names is None else _unpack_strings(stored_names)
+    return LabeledImage(image, label_map, names=class_names)
+
+
+def _unpack_strings(array: np.ndarray) -> list[str]:
+    """Convert an array of strings from a NumPy or MATLAB file to a flat list."""
+    strings = []
+    for entry in np.ravel(array):
+        text = np.ravel(entry)[0]  # A MATLAB cell array wraps each string in an array of its own.
+        strings.append(str(text).strip())  # A MATLAB character matrix pads its strings with blanks.
+    return strings
 
 
 def _read_mat_or_npz(path: Path | str) -> dict[str, np.ndarray]:

@@ -101,27 +101,29 @@ def _read_text_grid(
     `data` is the text in UTF-8, and `encoding` the one that it had in the file. Lines are numbered from 1. Errors are
     raised for `argument`, and show the name `file_name`.
     """
-    skipped_lines = max(options.skip or 0, options.header or 0)
+    # The sample of the first lines must reach beyond `--skip`, `--header` and the start of the range.
+    lines_before_table = max(options.skip or 0, options.header or 0)
     if line_range is not None:
         data = _keep_lines(data, line_range)
-        skipped_lines = max(skipped_lines, line_range.start)
+        lines_before_table = max(lines_before_table, line_range.start)
+    sample = _read_sample(data, lines_before_table, file_name, argument)
 
-    # Find the delimiter, the header and the first line of data (`layout.first_data_line`) from the first lines.
-    sample = _read_sample(data, skipped_lines, file_name, argument)
+    # Find the delimiter, the header and the first line of data. Filler lines that an instrument writes below its data
+    # would mislead this, so they are blanked. An empty sample counts as one blank line.
     layout = sniff_layout(blank_out_padding(sample) or [""], options)
     if layout.first_data_line > len(sample):
         raise InputError(argument, got=f"{file_name} without data", expected=EXPECTED_TABLE)
-    layout.notes += _jcamp.describe_jcamp_factors(data)
+    layout.notes += _jcamp.describe_jcamp_factors(data)  # A JCAMP-DX spectrum may have scale factors to warn about.
 
-    # Split the text from the byte at which the data begin. Spaces as delimiters are first reduced to single ones.
     preamble = sample[: layout.first_data_line - 1]
-    data_start = sum(len(line.encode()) + 1 for line in preamble)
+    preamble_bytes = sum(len(line.encode()) + 1 for line in preamble)
     if layout.delimiter == " ":
-        data = _collapse_spaces(data, data_start)
-        data_start = 0
-    grid = _parse_checked(data, data_start, layout, file_name, argument)
+        body = _collapse_spaces(data, preamble_bytes)  # This is the text below the preamble, with single spaces.
+        grid = _parse_checked(body, 0, layout, file_name, argument)
+    else:
+        grid = _parse_checked(data, preamble_bytes, layout, file_name, argument)
 
-    # Record how the file was read, and the lines above the data: which are not blank, and their cells.
+    # Record the file's format and the lines above the data.
     grid.format = [_describe_delimiter(layout.delimiter), encoding]
     grid.nonblank_lines_above = [number for number, line in enumerate(preamble, 1) if line.strip(" \t,;")]
     grid.preamble = split_into_rows(preamble, layout.delimiter)
@@ -203,47 +205,51 @@ def _parse_checked(data: bytes, start: int, layout: TableLayout, file_name: str,
     header_width = len(layout.header.cells) if layout.header else 0
     column_count = max(layout.width, header_width)
 
-    # A text has no more lines than bytes, so counting them can usually be skipped.
-    may_be_too_large = len(data) * column_count > limits.MAX_CELLS
-    row_count = data.count(b"\n") if may_be_too_large else 0
-    check_table_size(argument, file_name, row_count, column_count)
+    # Counting the lines takes time. So it is done only if the number of bytes, an upper bound, allows too many cells.
+    if len(data) * column_count > limits.MAX_CELLS:
+        check_table_size(argument, file_name, data.count(b"\n"), column_count)
+    else:
+        check_table_size(argument, file_name, 0, column_count)  # With 0 rows, only the columns are checked.
 
     try:
         grid = _parse_cells(data, start, layout, column_count)
     except pa.ArrowException as error:
         raise InputError(argument, got=file_name, expected=f"{EXPECTED_TABLE} ({error})") from None
 
-    # A quote that is not closed swallows the rest of the file into one cell. The last row then begins before the file's
-    # last line.
+    # A quote that is not closed swallows the rest of the file into one cell, so the last row begins too early.
     has_unpaired_quote = data.find(b'"', start) >= 0 and data.count(b'"', start) % 2 == 1
-    if has_unpaired_quote and grid.lines[-1] < layout.first_data_line + data.count(b"\n", start) - 1:
-        raise InputError(
-            argument, got=f"{file_name}, line {grid.lines[-1]}: a quote that is not closed", expected="a second one"
-        )
+    if has_unpaired_quote:
+        line_of_last_row = grid.lines[-1]
+        line_count = data.count(b"\n", start)
+        last_line_of_file = layout.first_data_line + line_count - 1
+        if line_of_last_row < last_line_of_file:
+            got = f"{file_name}, line {line_of_last_row}: a quote that is not closed"
+            raise InputError(argument, got=got, expected="a second one")
     return grid
 
 
 def _parse_cells(data: bytes, start: int, layout: TableLayout, column_count: int) -> CellGrid:
     """Split a text into `column_count` columns from the byte `start` on, and find each row's line and width.
 
-    A row's width is its number of cells in the file. `layout.width` is the usual width, and `layout.first_data_line`
-    is the line number at `start`.
+    A row's width is its number of cells in the file. `layout.first_data_line` is the line number at `start`.
     """
+    usual_width = layout.width
     has_quotes = data.find(b'"', start) >= 0
-    table, irregular_rows = _read_csv(data, start, layout, column_count, has_quotes)
+    table, irregular_rows_by_index = _read_csv(data, start, layout, column_count, has_quotes)
 
-    # The header may name more columns than the rows have.
+    # The header may name more columns than the usual row has. These columns are empty.
     empty_column = pa.chunked_array([pa.repeat("", len(table))])
-    columns = table.columns + [empty_column] * (column_count - layout.width)
+    columns = table.columns + [empty_column] * (column_count - usual_width)
 
     # Put the rows of other widths, which Arrow has set aside, back in their places.
-    widths = np.full(len(table) + len(irregular_rows), layout.width, np.int32)
-    if irregular_rows:
-        widths[list(irregular_rows)] = [len(cells) for cells in irregular_rows.values()]
-        columns = _insert_rows(columns, irregular_rows)
+    row_widths = np.full(len(table) + len(irregular_rows_by_index), usual_width, np.int32)
+    for index, cells in irregular_rows_by_index.items():
+        row_widths[index] = len(cells)
+    if irregular_rows_by_index:
+        columns = _insert_rows(columns, irregular_rows_by_index)
 
     # Line breaks within quoted cells shift the line numbers of all later rows.
-    lines = np.arange(layout.first_data_line, layout.first_data_line + len(widths), dtype=np.int32)
+    lines = np.arange(layout.first_data_line, layout.first_data_line + len(row_widths), dtype=np.int32)
     if has_quotes and len(lines) < _count_lines(data, start):
         lines += _count_quoted_line_breaks(columns, layout)
 
@@ -251,11 +257,16 @@ def _parse_cells(data: bytes, start: int, layout: TableLayout, column_count: int
         columns = [_trim_column(column, has_quotes) for column in columns]
 
     # Arrow fills a blank line with empty cells. In a table of several columns, a blank line gets the width 0 instead.
-    has_empty_first_cell = column_count > 1 and pc.min(pc.binary_length(columns[0])).as_py() == 0
-    if has_empty_first_cell and data.find(b"\n\n", start) >= 0:
+    if column_count > 1 and _has_empty_cell(columns[0]) and data.find(b"\n\n", start) >= 0:
         blank_lines = layout.first_data_line + _find_blank_lines(data, start)
-        widths[np.isin(lines, blank_lines)] = 0
-    return CellGrid(columns, lines, widths, layout, format=[])
+        row_widths[np.isin(lines, blank_lines)] = 0
+    return CellGrid(columns, lines, row_widths, layout, format=[])  # The caller describes the file's format.
+
+
+def _has_empty_cell(column: ChunkedArray) -> bool:
+    """Return whether a column of text contains an empty string."""
+    shortest_length = pc.min(pc.binary_length(column)).as_py()
+    return shortest_length == 0
 
 
 def _find_blank_lines(data: bytes, start: int) -> np.ndarray:
@@ -267,19 +278,21 @@ def _find_blank_lines(data: bytes, start: int) -> np.ndarray:
 def _read_csv(
     data: bytes, start: int, layout: TableLayout, column_count: int, has_quotes: bool
 ) -> tuple[pyarrow.Table, dict[int, list[str]]]:
-    """Read the rows with `layout.width` cells as a table of strings, from the byte `start` on.
+    """Read delimited text as strings from the byte `start` on, and set aside the rows of an unusual length.
 
-    Return that Arrow table, and the cells of all other rows by their index among all rows. These lose empty cells
-    beyond `column_count`.
+    A usual row has `layout.width` cells. `column_count` is the number of columns of the final table, which is larger
+    if the header has more names. Empty cells beyond the last column are dropped from the unusual rows.
+
+    Return an Arrow table of the usual rows, and a dictionary from the index of each unusual row to its cells.
     """
     from pyarrow import csv
 
-    arrow_csv: Any = csv  # it has no static types
-    irregular_rows: dict[int, list[str]] = {}
+    arrow_csv: Any = csv  # The module has no static types.
+    unusual_rows: dict[int, list[str]] = {}
 
     def set_aside(row: InvalidRow) -> str:
         """Record a row with another number of cells, and tell Arrow to skip it. Arrow counts rows from 1."""
-        irregular_rows[row.number - 1] = _split_irregular_row(row.text, layout.delimiter, column_count)
+        unusual_rows[row.number - 1] = _split_irregular_row(row.text, layout.delimiter, column_count)
         return "skip"
 
     # The columns get their numbers as names.
@@ -293,16 +306,16 @@ def _read_csv(
     convert_options = arrow_csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()), check_utf8=False)
 
     def read(block_size: int) -> pyarrow.Table:
-        irregular_rows.clear()
+        unusual_rows.clear()
         source = pa.BufferReader(pa.py_buffer(data)[start:])
         read_options = arrow_csv.ReadOptions(column_names=names, use_threads=False, block_size=block_size)
         return arrow_csv.read_csv(source, read_options, parse_options, convert_options)
 
     try:
         table = read(block_size=max(_BLOCK_BYTES, _BLOCK_BYTES_PER_COLUMN * layout.width))
-    except pa.ArrowInvalid:  # a row may be longer than a block; one block for all takes more memory
+    except pa.ArrowInvalid:  # A row may be longer than a block. A single block avoids that, but takes more memory.
         table = read(block_size=min(len(data) + 1, limits.MAX_TABLE_BYTES))
-    return table, irregular_rows
+    return table, unusual_rows
 
 
 def _split_irregular_row(text: str, delimiter: str, column_count: int) -> list[str]:
@@ -321,17 +334,17 @@ def _insert_rows(columns: list[ChunkedArray], rows: dict[int, list[str]]) -> lis
     old_count = len(columns[0])
     new_columns = _transpose(list(rows.values()), len(columns))
     extended = [pa.chunked_array([*old.chunks, *new.chunks]) for old, new in zip(columns, new_columns, strict=True)]
-
-    final_indices = np.array(list(rows))
-    belong_at_end = final_indices[0] >= old_count
-    if belong_at_end:
+    if min(rows) >= old_count:  # All new rows belong below the old rows.
         return extended
 
-    # Then move each new row to its place among the old rows.
-    appended_indices = old_count + np.arange(len(rows))
-    old_rows_before = final_indices - np.arange(len(rows))
-    order = np.insert(np.arange(old_count), old_rows_before, appended_indices)
-    return [column.take(order) for column in extended]
+    # Then reorder the rows. Row i of the result is row `source[i]` of the extended columns.
+    total_count = old_count + len(rows)
+    is_new_row = np.zeros(total_count, bool)
+    is_new_row[list(rows)] = True
+    source = np.empty(total_count, int)
+    source[~is_new_row] = np.arange(old_count)
+    source[is_new_row] = np.arange(old_count, total_count)
+    return [column.take(source) for column in extended]
 
 
 def _count_lines(data: bytes, start: int) -> int:
@@ -514,33 +527,42 @@ def _count_numbers(sheet: CalamineSheet) -> int:
 def _read_sheet_grid(sheet: _Sheet, options: TableOptions, line_range: range | None) -> CellGrid:
     """Find the layout of a sheet, or of a range of its lines, and turn the table's rows into columns.
 
-    Lines are the row numbers that the spreadsheet shows. `sheet.rows` begins at the line `sheet.first_line`.
+    Lines are the row numbers that the spreadsheet shows.
     """
-    first_line = sheet.first_line
-    rows = sheet.rows
-    if line_range:
-        first_line = max(first_line, line_range.start)
-    if line_range is not None:
-        rows = rows[first_line - sheet.first_line : line_range.stop - sheet.first_line]
+    rows, top_line = _select_sheet_rows(sheet, line_range)
 
-    # Find the header and the first line of data (`layout.first_data_line`) from the first rows.
+    # Find the header and the first line of data from the first rows.
     sample_size = max(options.skip or 0, options.header or 0) + _MAX_SAMPLE_LINES
-    sample = [Row(line, cells) for line, cells in enumerate(rows[:sample_size], first_line)]
+    sample = [Row(line, cells) for line, cells in enumerate(rows[:sample_size], top_line)]
     layout = find_layout(sample, delimiter="", options=options)
     layout.notes += sheet.notes
 
-    preamble = sample[: layout.first_data_line - first_line]
-    body = rows[layout.first_data_line - first_line :]
+    preamble_length = layout.first_data_line - top_line
+    preamble = sample[:preamble_length]
+    body = rows[preamble_length:]
+    source_description = f"sheet {sheet.name}"
     return CellGrid(
         columns=_transpose(body, layout.width),
         lines=layout.first_data_line + np.arange(len(body)),
         widths=np.full(len(body), layout.width),
         layout=layout,
-        format=[f"sheet {sheet.name}"],
+        format=[source_description],
         nonblank_lines_above=[row.line for row in preamble if any(row.cells)],
         preamble=preamble,
         duration_columns=sheet.duration_columns,
     )
+
+
+def _select_sheet_rows(sheet: _Sheet, line_range: range | None) -> tuple[list[list[str]], int]:
+    """Return a sheet's rows within a range of line numbers, or all for None, and the line number of the first row."""
+    if line_range is None:
+        return sheet.rows, sheet.first_line
+
+    # Row i of `sheet.rows` has the line number `sheet.first_line + i`.
+    top_line = max(sheet.first_line, line_range.start) if len(line_range) > 0 else sheet.first_line
+    start_index = top_line - sheet.first_line
+    stop_index = line_range.stop - sheet.first_line
+    return sheet.rows[start_index:stop_index], top_line
 
 
 def _format_cell(cell: object) -> str:

@@ -27,6 +27,10 @@ _MAX_COMPARED_ROWS = 50  # of data, with which a row of numbers is compared to s
 _MAX_NUMERIC_HEADER_ROW = 30  # within a run of data, above which such a header is looked for
 
 _NAME_WITH_UNIT = r"[^\s(\[]+(?:\s*[(\[][^)\]]*[)\]])?"  # `time (s)` is one name, although it has a space
+_CONCLUSIVE_SCORE_FRACTION = 0.9  # of the highest possible score, from which a layout fits nearly all lines
+_MIN_COMMA_SCORE_FRACTION = 0.25  # of the best score, from which commas are preferred to a single unnamed column
+_MIN_TABLE_ROWS = 3  # with numbers; fewer are too few to tell a table from a list of settings
+_BOUND_OR_ESTIMATE = re.compile(r"(?:[<>~≈]|ca\.) ?\d")  # as in `<0.5` or `ca. 3`
 
 
 class Row(NamedTuple):
@@ -99,29 +103,29 @@ def _split_quoted_row(lines: Sequence[str], delimiter: str) -> tuple[list[str], 
 def sniff_layout(lines: Sequence[str], options: TableOptions) -> TableLayout:
     """Find the layout of a text file from its first lines, by trying each delimiter unless one is declared.
 
-    The user's options declare a delimiter, or a first line such as `sep=;`. A layout's `fit_score` sums the positions
-    of the rows that fit it, and its `mean_text_length` measures how much of these rows is not values.
+    A delimiter can be declared in the options, or by a first line such as `sep=;`.
     """
-    declaration = re.fullmatch(r'"?sep=([\t;,| ])"?', lines[0], re.IGNORECASE)  # as Excel reads it
+    declaration = re.fullmatch(r'"?sep=([\t;,| ])"?', lines[0], re.IGNORECASE)  # This is Excel's convention.
     declared_delimiter = options.delimiter_mark or (declaration and declaration[1])
     if declared_delimiter:
         return find_layout(split_into_rows(lines, declared_delimiter), declared_delimiter, options)
 
-    sample = "\n".join(lines)
-
     # The delimiter " " stands for any run of spaces and tabs.
+    sample = "\n".join(lines)
     candidates = [mark for mark in "\t;| ," if mark in sample or (mark == " " and "\t" in sample)]
-    max_support = len(lines) ** 2 / 2  # about 1 + 2 + … + n, which n rows that all fit a layout would give it
+
+    # Line k adds k to a layout's `fit_score` if it fits that layout. So n lines give at most about n² / 2.
+    max_fit_score = len(lines) ** 2 / 2
 
     layouts: dict[str, TableLayout] = {}
     for delimiter in (*candidates, _NO_DELIMITER):
         layout = find_layout(split_into_rows(lines, delimiter), delimiter, options)
         layouts[delimiter] = layout
 
-        # A header above nothing but values needs no comparison with other delimiters.
-        fits_nearly_all_lines = layout.fit_score >= 0.9 * max_support
-        has_only_values = not layout.mean_text_length
-        if fits_nearly_all_lines and has_only_values and layout.width > 1 and _has_fitting_header(layout):
+        # A clean table of numbers with a header is accepted at once, without trying further delimiters.
+        fits_nearly_all_lines = layout.fit_score >= _CONCLUSIVE_SCORE_FRACTION * max_fit_score
+        has_no_text_in_data = layout.mean_text_length == 0
+        if fits_nearly_all_lines and has_no_text_in_data and layout.width > 1 and _has_fitting_header(layout):
             return layout
     return _choose_layout(layouts)
 
@@ -129,32 +133,31 @@ def sniff_layout(lines: Sequence[str], options: TableOptions) -> TableLayout:
 def _choose_layout(layouts: dict[str, TableLayout]) -> TableLayout:
     """Choose among the layouts that different delimiters give for one file.
 
-    The contenders are those whose `fit_score`, a weighted count of the rows that fit, is at least half the best. Of
-    these, the one that leaves the least `mean_text_length` among the values wins, and then one that has a header.
+    A layout's `fit_score` is a weighted count of the rows that fit it. The contenders have at least half the best
+    score. A wrong delimiter leaves cells such as `1;2` that count as text, so the contender with the least text wins.
     `_NO_DELIMITER` stands for reading each line as a single cell.
     """
-    best_support = max(layout.fit_score for layout in layouts.values())
-    if not best_support:  # the file has no values at all
+    best_score = max(layout.fit_score for layout in layouts.values())
+    if not best_score:  # The file has no numbers or dates at all.
         return next(layout for delimiter, layout in layouts.items() if delimiter != " ")
 
     contenders = [
         delimiter
         for delimiter, layout in layouts.items()
-        if layout.fit_score >= best_support / 2 and (layout.width > 1 or delimiter == _NO_DELIMITER)
+        if layout.fit_score >= best_score / 2 and (layout.width > 1 or delimiter == _NO_DELIMITER)
     ]
     with_header = {delimiter for delimiter in contenders if _has_fitting_header(layouts[delimiter])}
 
-    # Spaces also stand between the words of a cell. So if they leave text, they win against another delimiter only by
-    # being the only one with a header.
-    spaces_leave_text = " " in contenders and layouts[" "].mean_text_length
-    has_rival = bool(set(contenders) - {" ", _NO_DELIMITER})
-    if spaces_leave_text and has_rival:
-        if with_header - {_NO_DELIMITER} == {" "}:
+    # In a table with text, spaces may only separate words. Then they beat a rival only if they alone give a header.
+    rivals_of_space = set(contenders) - {" ", _NO_DELIMITER}
+    may_spaces_separate_words = " " in contenders and layouts[" "].mean_text_length > 0
+    if may_spaces_separate_words and rivals_of_space:
+        if " " in with_header and with_header.isdisjoint(rivals_of_space):
             return layouts[" "]
         contenders.remove(" ")
 
     def rank(delimiter: str) -> tuple[int, bool]:
-        """Order the layouts by their amount of text, and then put those with a header first."""
+        """Order the layouts by their text per row, in whole characters. In a tie, those with a header come first."""
         return round(layouts[delimiter].mean_text_length), delimiter not in with_header
 
     winner = min(contenders or layouts, key=rank)
@@ -162,9 +165,8 @@ def _choose_layout(layouts: dict[str, TableLayout]) -> TableLayout:
     # A line such as `1,2` counts as one number with a decimal comma only below a header. Otherwise the comma is taken
     # as the delimiter.
     is_unnamed_single_column = winner == _NO_DELIMITER and winner not in with_header
-    if is_unnamed_single_column and "," in layouts and layouts[","].fit_score >= best_support / 4:
-        return layouts[","]
-    return layouts[winner]
+    is_comma_plausible = "," in layouts and layouts[","].fit_score >= _MIN_COMMA_SCORE_FRACTION * best_score
+    return layouts[","] if is_unnamed_single_column and is_comma_plausible else layouts[winner]
 
 
 def _has_fitting_header(layout: TableLayout) -> bool:
@@ -215,8 +217,8 @@ class _LayoutSample:
     def __init__(self, rows: Sequence[Row], delimiter: str, options: TableOptions):
         """Classify the cells, and let the rows vote on the table's width and on which of its columns are numeric.
 
-        `kinds[i][column]` is "missing", "value" (a number, date or time) or "text". `candidates` and `typical_rows` are
-        lists of indices into `rows`.
+        `kinds[i][column]` is "missing", "value" (a number, date or time) or "text". Two lists of row indices are kept:
+        `candidates` may be data, and `typical_rows` are certainly data.
         """
         self.rows = rows
         self.delimiter = delimiter
@@ -227,42 +229,49 @@ class _LayoutSample:
             [classify_cell(cell, missing_marks) for cell in row.cells[:MAX_INSPECTED_COLUMNS]] for row in rows
         ]
 
-        # Candidates for data are the rows that are not blank, below the lines that the options skip.
-        skipped_lines = options.skip if options.skip is not None else options.header or 0
-        self.candidates = [i for i, row in enumerate(rows) if row.line > skipped_lines and not self.is_blank(i)]
-        value_rows = [i for i in self.candidates if "value" in self.kinds[i] and not self.is_certain_comment(i)]
-        value_rows = self.drop_leading_settings(value_rows)
+        # The data begin below the lines of `--skip`, or else below the line of `--header`. Blank rows are no data.
+        last_skipped_line = (options.header or 0) if options.skip is None else options.skip
+        self.candidates = [i for i, row in enumerate(rows) if row.line > last_skipped_line and not self.is_blank(i)]
 
-        # Rows with values decide the width, if there are any. Those of that width decide the numeric columns.
-        self.width = self.vote_on_width(value_rows or self.candidates)
-        full_rows = [i for i in value_rows if self.has_full_width(i)]
-        self.numeric_columns = self.vote_on_numeric_columns(full_rows)
+        # The rows with values vote on the width, except for comments and leading settings such as `Gain,100`.
+        rows_with_values = [i for i in self.candidates if "value" in self.kinds[i] and not self.is_certain_comment(i)]
+        voters = self.drop_leading_settings(rows_with_values)
+        self.width = self.vote_on_width(voters or self.candidates)
 
-        # Typical rows are certainly data: they have values and no text in the numeric columns.
-        self.typical_rows = [i for i in full_rows if self.count_values(i) and not self.count_texts(i)]
+        # The voters of that width decide the numeric columns. They are typical if these columns hold values, not text.
+        full_width_voters = [i for i in voters if self.has_full_width(i)]
+        self.numeric_columns = self.vote_on_numeric_columns(full_width_voters)
+        self.typical_rows = [i for i in full_width_voters if self.count_values(i) and not self.count_texts(i)]
 
     # ---- the form of the table ---------------------------------------------------------------------------
 
     def drop_leading_settings(self, value_rows: list[int]) -> list[int]:
-        """Remove a leading list of settings, such as `Gain,100`, from the indices of the rows that have values.
+        """Remove a leading list of settings, such as `Gain,100`, from the indices of the rows that contain numbers.
 
-        The list ends at the last row without values that has at least three rows with values below it. It is removed
-        if most of its rows have text, and less than a tenth of those below do.
+        A row without numbers, such as the header, divides the settings from the table. The settings mostly contain
+        text, and the table hardly does.
         """
-        if len(value_rows) <= 3:
+        if len(value_rows) <= _MIN_TABLE_ROWS:
             return value_rows
-        rows_without_values = [i for i in self.candidates if "value" not in self.kinds[i]]
-        last_row_without_values = max((i for i in rows_without_values if i < value_rows[-3]), default=-1)
-        value_rows_above = [i for i in value_rows if i < last_row_without_values]
-        value_rows_below = [i for i in value_rows if i > last_row_without_values]
-        if not value_rows_above:
+
+        # Take the lowest divider that still leaves enough rows for a table below it.
+        latest_table_start = value_rows[-_MIN_TABLE_ROWS]
+        rows_without_numbers = [i for i in self.candidates if "value" not in self.kinds[i]]
+        possible_dividers = [i for i in rows_without_numbers if i < latest_table_start]
+        if not possible_dividers:
+            return value_rows
+        divider = max(possible_dividers)
+        rows_above = [i for i in value_rows if i < divider]
+        rows_below = [i for i in value_rows if i > divider]
+        if not rows_above:
             return value_rows
 
         def fraction_with_text(indices: list[int]) -> float:
+            """Return the fraction of these rows that have a cell of text."""
             return sum("text" in self.kinds[i] for i in indices) / len(indices)
 
-        are_settings = fraction_with_text(value_rows_above) > 0.5 and fraction_with_text(value_rows_below) < 0.1
-        return value_rows_below if are_settings else value_rows
+        are_settings = fraction_with_text(rows_above) > 0.5 and fraction_with_text(rows_below) < 0.1
+        return rows_below if are_settings else value_rows
 
     def weigh_vote(self, index: int) -> int:
         """Weigh a row's vote. Later rows count more than a preamble, and rows of values more than a setting."""
@@ -353,13 +362,14 @@ class _LayoutSample:
         return has_values and not has_text and self.delimiter != " "
 
     def is_data_without_values(self, index: int) -> bool:
-        """Return whether a row without values is data all the same.
+        """Return whether a row that contains no number or date is nevertheless a row of data.
 
-        It is if all its cells are bounds or estimates such as `<0.5`. It also is if it has the table's width, and each
-        of its cells outside the numeric columns also occurs in that column of a typical row of data.
+        There are two such cases:
+        - All cells are bounds or estimates, such as `<0.5`.
+        - The row has the labels of other rows of data, as `control, n.d.` has above `control, 1.5`.
         """
         cells = self.rows[index].cells
-        if all(re.match(r"(?:[<>~≈]|ca\.) ?\d", cell) for cell in cells):
+        if all(_BOUND_OR_ESTIMATE.match(cell) for cell in cells):
             return True
 
         inspected_columns = range(min(self.width, MAX_INSPECTED_COLUMNS))
@@ -368,6 +378,7 @@ class _LayoutSample:
             return False
 
         def label_occurs_in_data(column: int) -> bool:
+            """Return whether a row that is certainly data has the same label in this column."""
             return any(self.rows[i].cells[column] == cells[column] for i in self.typical_rows)
 
         return all(label_occurs_in_data(column) for column in label_columns)
@@ -420,57 +431,66 @@ class _LayoutSample:
     # ---- the names in a row ------------------------------------------------------------------------------
 
     def read_names(self, index: int) -> list[str] | None:
-        """Split a row into names for the table's columns. Return None if it cannot be their header.
-
-        The names must cover the columns that hold data. Unless the user has declared the row to be the header, at least
-        one name above a numeric column must be text.
-        """
+        """Split a row into names for the table's columns. Return None if it cannot be their header."""
         row = self.rows[index]
         is_comment = self.is_comment(index)
-        may_have_extra_names = self.delimiter not in (" ", _NO_DELIMITER) and not is_comment
+        splits = self.list_possible_splits(index)
+        exact_splits = [names for names in splits if len(names) == self.width]
+        other_splits = [names for names in splits if len(names) != self.width]
 
-        # The splits that give one name for each column are tried first.
-        possible_splits = sorted(self.list_possible_splits(index), key=lambda names: len(names) != self.width)
-        for names in possible_splits:
-            # R and pandas may write no name above the row labels. An empty one is put in front then.
-            lacks_one_name = 0 < len(names) == self.width - 1 and self.filled_width == self.width
-            if lacks_one_name and not is_comment and self.omits_name_of_row_labels(row):
-                names = ["", *names]
+        # The names must reach the last column that holds any data. Surplus names suggest prose and not a header, unless
+        # a real delimiter separates them outside a comment.
+        min_name_count = self.filled_width
+        has_real_delimiter = self.delimiter not in (" ", _NO_DELIMITER)
+        allows_surplus_names = has_real_delimiter and not is_comment
 
-            # `filled_width` counts the columns up to the last one with any data.
-            if len(names) < self.filled_width:
+        for split in (*exact_splits, *other_splits):
+            names = split if is_comment else self._add_name_of_row_labels(split, row)
+            if len(names) < min_name_count or (len(names) > self.width and not allows_surplus_names):
                 continue
-            if len(names) > self.width and not may_have_extra_names:
-                continue
-            numeric_names = [names[column] for column in self.numeric_columns if column < len(names)]
-            if self.options.header == row.line or any(classify_cell(name) == "text" for name in numeric_names):
+
+            # A header differs from data by having text above a numeric column, unless the user has declared it.
+            is_declared_header = self.options.header == row.line
+            above_numbers = [names[column] for column in self.numeric_columns if column < len(names)]
+            if is_declared_header or any(classify_cell(name) == "text" for name in above_numbers):
                 return names
         return None
 
-    def list_possible_splits(self, index: int) -> list[list[str]]:
-        """List the ways to split a row into names.
+    def _add_name_of_row_labels(self, names: list[str], row: Row) -> list[str]:
+        """Put an empty name in front if a header has no name above the row labels, as R and pandas may write it."""
+        is_one_name_short = len(names) > 0 and len(names) == self.width - 1
+        has_data_in_last_column = self.filled_width == self.width
+        if is_one_name_short and has_data_in_last_column and self.omits_name_of_row_labels(row):
+            return ["", *names]
+        return names
 
-        A header in a comment may use another delimiter than the data, and between spaces a name may have several words.
-        """
+    def list_possible_splits(self, index: int) -> list[list[str]]:
+        """List the ways to split a row into column names."""
         row = self.rows[index]
         text = row.text.strip()
-        is_comment_line = bool(self.delimiter) and self.is_comment(index)  # a workbook has no delimiter
+        is_text_file = bool(self.delimiter)  # A workbook has no delimiter.
+        is_comment_line = is_text_file and self.is_comment(index)
 
+        # A header in a comment, such as `# x, y`, may use another delimiter than the data.
         if is_comment_line and not self.comment_mark_is_part_of_name(index):
-            text = text.lstrip("".join(self.comment_marks)).strip(" ")
-            splits = [
-                split_into_rows([text], delimiter)[0].cells for delimiter in (self.delimiter, "\t", ",", ";", " ")
-            ]
-        else:
-            splits = [row.cells]
+            uncommented = text.lstrip("".join(self.comment_marks)).strip(" ")
+            delimiters = (self.delimiter, "\t", ",", ";", " ")
+            splits = [split_into_rows([uncommented], delimiter)[0].cells for delimiter in delimiters]
+            return splits + self._split_names_with_spaces(uncommented)
 
         if is_comment_line or self.delimiter == " ":
-            # Also try the text without a leading label, as in NIST's "Data:  y  x". Split it into words that keep a
-            # unit in brackets, and at wide gaps.
-            without_label = re.sub(r"^\w+:\s", "", text).strip()
-            for line in (text, without_label):
-                splits.append(re.findall(_NAME_WITH_UNIT, line))
-                splits.append(re.split(r"\s{2,}|\t", line))
+            return [row.cells, *self._split_names_with_spaces(text)]
+        return [row.cells]
+
+    def _split_names_with_spaces(self, text: str) -> list[list[str]]:
+        """List the ways to split a header at spaces, given that a name may itself contain a space."""
+        without_label = re.sub(r"^\w+:\s", "", text).strip()  # NIST's files begin the header with "Data:".
+        splits = []
+        for line in (text, without_label):
+            splits.append(re.findall(_NAME_WITH_UNIT, line))  # This keeps `time (s)` together.
+            splits.append(
+                re.split(r"\s{2,}|\t", line)
+            )  # This splits only at wide gaps, and keeps `flow rate` together.
         return splits
 
     def comment_mark_is_part_of_name(self, index: int) -> bool:
@@ -502,91 +522,111 @@ class _LayoutSample:
     # ---- where the data begin ----------------------------------------------------------------------------
 
     def find_first_data_row(self) -> int:
-        """Return the index of the table's first row of data, which may be a faulty row right below the header."""
-        # Group the rows into runs of possible data, and choose the run with which the table begins. A typical row is
-        # certainly data, even if it looks like a comment.
-        typical_rows = set(self.typical_rows)
-        uncommented = [i for i in self.candidates if i in typical_rows or not self.is_comment(i)]
+        """Return the index of the table's first row of data."""
+        # Leave out the comments. A row that is certainly data stays, even if it looks like a comment.
+        certain_data = set(self.typical_rows)
+        uncommented = [i for i in self.candidates if i in certain_data or not self.is_comment(i)]
+
+        # Group the rows into runs of possible data, and choose the run with which the table begins.
         runs = [list(run) for is_data, run in itertools.groupby(uncommented, self.is_data) if is_data]
         first_run = self.choose_first_run(runs)
-        top_row = first_run[0]
-        rows_above = [i for i in uncommented if i < top_row]
+        rows_above = [i for i in uncommented if i < first_run[0]]
 
-        # A row without values between the header and the run may be data too.
-        if len(rows_above) >= 2 and self.is_header(rows_above[-2]) and self.is_data_without_values(rows_above[-1]):
-            return rows_above[-1]
+        # A row without numbers between the header and the run may be data too.
+        if len(rows_above) >= 2:
+            possible_header, row_between = rows_above[-2:]
+            if self.is_header(possible_header) and self.is_data_without_values(row_between):
+                return row_between
 
-        # Below a header, a row with text in numeric columns is faulty data, unless it has more text than values.
         follows_header = bool(rows_above) and self.is_header(rows_above[-1])
-        text_count = self.count_texts(top_row)
-        if follows_header and text_count and self.explain_numeric_header(top_row) is None:
-            is_faulty_data = self.count_values(top_row) >= text_count
-            return top_row if is_faulty_data else first_run[1]
+        return self._find_start_within_run(first_run, follows_header)
 
-        # A header of numbers looks like data. If such a header follows a gap within the run, the table starts there.
-        for previous, index in itertools.pairwise(first_run[:_MAX_NUMERIC_HEADER_ROW]):
-            follows_gap = index > previous + 1
-            if follows_gap and self.explain_numeric_header(index):
+    def _find_start_within_run(self, run: list[int], follows_header: bool) -> int:
+        """Return the row at which a table begins, given the indices of a run of rows that look like data."""
+
+        def is_header_of_numbers(index: int) -> bool:
+            """Return whether a row consists of numbers that name the columns, such as years."""
+            return self.explain_numeric_header(index) is not None
+
+        # Right below a header, a row may have text in numeric columns. It is skipped if it has more text than numbers.
+        top_row = run[0]
+        text_count = self.count_texts(top_row)
+        if follows_header and text_count > 0 and not is_header_of_numbers(top_row):
+            is_mostly_text = text_count > self.count_values(top_row)
+            return run[1] if is_mostly_text else top_row
+
+        # A header of numbers below a blank line or a comment starts the table, even in the middle of the run.
+        for previous, index in itertools.pairwise(run[:_MAX_NUMERIC_HEADER_ROW]):
+            follows_skipped_row = index > previous + 1
+            if follows_skipped_row and is_header_of_numbers(index):
                 return index
 
-        # Otherwise the table starts at the run's first row without text in the numeric columns.
-        return next(i for i in first_run if not self.count_texts(i))
+        # Otherwise the table starts at the first row without text in the numeric columns.
+        return next(i for i in run if not self.count_texts(i))
 
     def choose_first_run(self, runs: list[list[int]]) -> list[int]:
         """Choose among `runs`, lists of the indices of consecutive rows of data, the one with which the table begins.
 
-        The run whose typical rows (those that are certainly data) have the most weight is in the table. The table
-        extends upward from there, until a blank line and a header separate it from what looks like a list of settings.
+        The main run certainly belongs to the table. The table extends upward from there, until a blank line and a
+        header separate it from what looks like a list of settings.
         """
-        typical = set(self.typical_rows)
-        weights = [sum(self.weigh_vote(i) for i in run if i in typical) for run in runs]
-        heaviest_position = weights.index(max(weights))
+        # The main run has the most rows that are certainly data. Later rows and purely numeric rows count more.
+        certain_data = set(self.typical_rows)
+        scores = [sum(self.weigh_vote(i) for i in run if i in certain_data) for run in runs]
+        main_position = scores.index(max(scores))
 
-        first_run = runs[heaviest_position]
-        for position in reversed(range(heaviest_position)):
+        # If the table's first column holds text, settings such as `Gain,100` look just like its rows.
+        do_settings_resemble_data = 0 not in self.numeric_columns
+
+        first_run = runs[main_position]
+        for position in reversed(range(main_position)):
             run = runs[position]
             gap = range(run[-1] + 1, runs[position + 1][0])
             is_separated = any(self.is_blank(i) for i in gap) and any(self.is_header(i) for i in gap)
 
-            # A list of settings is very short, or has their names in the first column.
-            typical_count = len(typical.intersection(run))
-            may_be_settings = typical_count < 3 or 0 not in self.numeric_columns
+            data_row_count = len(certain_data.intersection(run))
+            may_be_settings = data_row_count < _MIN_TABLE_ROWS or do_settings_resemble_data
             if is_separated and may_be_settings:
                 break
-            if typical_count:
+            if data_row_count:
                 first_run = run
         return first_run
 
     def find_layout(self) -> TableLayout:
-        """Locate the first row of data, the header and the units, as far as `--skip` and `--header` leave them open.
-
-        `candidates` are the indices of the rows that are neither blank nor skipped. `typical_rows` are the indices of
-        the rows that are certainly data.
-        """
+        """Locate the first row of data, the header and the units. `--skip` and `--header` override the guesses."""
         options = self.options
         layout = self.start_layout()
-        if not self.candidates:
+        if not self.candidates:  # All rows are blank or skipped.
             return layout
         if options.skip is None and options.header is None:
             self._guess_header_and_data(layout)
             return layout
 
-        # With `--skip`, the data begin at the first candidate. With only `--header`, a row of units may come first.
-        first_data_row = self.candidates[0]
-        if options.skip is None and self.typical_rows:
-            if options.header == 0:  # The table has no header.
-                first_data_row = self.find_first_data_row()
-            elif self.is_units(first_data_row):
-                layout.units = self.rows[first_data_row]
-                if len(self.candidates) > 1:
-                    first_data_row = self.candidates[1]
-        layout.first_data_line = self.rows[first_data_row].line
-
+        data_index = self._locate_data_from_options(layout)
+        layout.first_data_line = self.rows[data_index].line
         if options.header is None:
-            self.find_header(layout, first_data_row)
+            self.find_header(layout, data_index)
         else:
-            layout.header = self.read_declared_header(first_data_row)
+            layout.header = self.read_declared_header(data_index)
         return layout
+
+    def _locate_data_from_options(self, layout: TableLayout) -> int:
+        """Return the index of the first row of data, when the user has given `--skip` or `--header`.
+
+        A row of units below the header, such as `s, m/s`, is passed over and stored in `layout.units`.
+        """
+        unskipped_rows = self.candidates
+        top_index = unskipped_rows[0]
+        has_recognizable_data = bool(self.typical_rows)
+        if self.options.skip is not None or not has_recognizable_data:
+            return top_index
+        if self.options.header == 0:  # `--header 0` says that there is no header, but not where the data begin.
+            return self.find_first_data_row()
+        if not self.is_units(top_index):
+            return top_index
+
+        layout.units = self.rows[top_index]
+        return unskipped_rows[1] if len(unskipped_rows) > 1 else top_index
 
     def _guess_header_and_data(self, layout: TableLayout) -> None:
         """Set the layout's header and first line of data, when the user has given neither.
@@ -608,24 +648,27 @@ class _LayoutSample:
             self.find_header(layout, first_index)
 
     def start_layout(self) -> TableLayout:
-        """Return a provisional layout that has the table's columns, but no header and no data yet.
+        """Return a provisional layout that has the table's columns, and two scores by which delimiters are compared."""
+        data_rows = self.typical_rows  # These rows are certainly data under this delimiter.
 
-        The layout also gets two scores by which delimiters are compared. `fit_score` sums the positions of the typical
-        rows, which are certainly data. `mean_text_length` is the mean number of characters in the text cells of such a
-        row, counting one delimiter for each cell.
-        """
+        # Row k adds k to the score, so that the later rows of the table count more than a preamble.
+        fit_score = sum(index + 1 for index in data_rows)
+
+        # A wrong delimiter leaves cells such as `1;2`, which count as text. Each text cell adds its length plus 1.
         text_length = 0
-        for index in self.typical_rows:
+        for index in data_rows:
             cells_with_kinds = zip(self.rows[index].cells, self.kinds[index], strict=False)
             text_length += sum(len(cell) + 1 for cell, cell_kind in cells_with_kinds if cell_kind == "text")
+
+        # Until the data are located, their first line lies beyond the sample, which means that there are no data.
         line_after_sample = self.rows[-1].line + 1
         return TableLayout(
             delimiter=self.delimiter,
             width=self.width,
             numeric_columns=self.numeric_columns,
             first_data_line=line_after_sample,
-            fit_score=sum(index + 1 for index in self.typical_rows),
-            mean_text_length=text_length / max(len(self.typical_rows), 1),
+            fit_score=fit_score,
+            mean_text_length=text_length / max(len(data_rows), 1),
         )
 
     # ---- the header --------------------------------------------------------------------------------------
@@ -665,43 +708,50 @@ class _LayoutSample:
         layout.units = units_row._replace(cells=self.read_names(indices[position]) or units_row.cells)
         return indices[position + 1 :]
 
-    def _find_nearest_names(self, indices: list[int]) -> tuple[int, list[str]] | None:
-        """Return the index and the column names of the header among the first two of these rows, or None.
+    def _find_nearest_names(self, rows_upward: list[int]) -> tuple[int, list[str]] | None:
+        """Look for the header right above the data. Return its row index and its column names, or None.
 
-        `indices` lists the rows above the data from the bottom up.
+        `rows_upward` has the indices of the rows above the data, the nearest first.
         """
-        if not indices:
+        if not rows_upward:
+            return None
+        nearest_row = rows_upward[0]
+        names = self.read_names(nearest_row)
+        if names:
+            return nearest_row, names
+
+        # One line such as ">>> Begin data <<<" may stand between the header and the data. A comment is no such line.
+        if self.is_comment(nearest_row) or len(rows_upward) < 2:
             return None
 
-        # One line such as ">>> Begin data <<<" may stand between the names and the data. The row above such a line
-        # must pass the stricter test `is_header`.
-        nearest_row = indices[0]
-        search_depth = 1 if self.is_comment(nearest_row) else 2
-        for index in indices[:search_depth]:
-            names = self.read_names(index)
-            if names and (index == nearest_row or self.is_header(index)):
-                return index, names
-        return None
+        # The row above such a line must also pass the stricter test `is_header`.
+        second_row = rows_upward[1]
+        names = self.read_names(second_row)
+        return (second_row, names) if names and self.is_header(second_row) else None
 
     def locate_units(self, indices: list[int]) -> int | None:
         """Find a row of units that stands directly below a row of names, and return its position in `indices`, or None.
 
-        `indices` lists the rows above the data from the bottom up. The units must be one of the first two.
+        `indices` lists the rows above the data, the nearest first. Only the two nearest rows can be the units.
         """
-        position = next((position for position, i in enumerate(indices[:2]) if self.is_units(i)), None)
-        if position is None or position + 1 == len(indices):
-            return None
-
-        # The next row up must be adjacent, and have no values in the numeric columns.
-        names_row = indices[position + 1]
-        if names_row != indices[position] - 1 or self.count_values(names_row):
-            return None
-
-        # Only the first column may lack a name, since it may label the rows.
-        names = self.read_names(names_row)
-        if names and all(names[column] for column in self.numeric_columns if column > 0):
-            return position
+        for position, units_row in enumerate(indices[:2]):
+            if self.is_units(units_row):
+                row_above = units_row - 1
+                has_names_above = row_above in indices and self._names_all_numeric_columns(row_above)
+                return position if has_names_above else None
         return None
+
+    def _names_all_numeric_columns(self, index: int) -> bool:
+        """Return whether a row has a name, and no number, above each numeric column.
+
+        The first column may lack a name, since it may label the rows.
+        """
+        if self.count_values(index):
+            return False
+        names = self.read_names(index)
+        if not names:
+            return False
+        return all(names[column] for column in self.numeric_columns if column > 0)
 
     def set_header(self, layout: TableLayout, index: int, names: list[str], first_data_row: int) -> None:
         """Make a row the layout's header, with a note if it has more or fewer names than the data have columns."""
@@ -733,22 +783,29 @@ class _LayoutSample:
             layout.notes.append(f"line {line} is taken as data (--header {line} if it numbers the columns)")
 
     def _note_rejected_header(self, layout: TableLayout, index: int, is_adjacent: bool) -> None:
-        """Record in the layout that a row above the data looks like a header, but has the wrong number of names.
+        """Record in the layout why a row above the data was not accepted as the header, if it looks like one.
+
+        A row that is clearly meant as the header has too few names, and is stored as `layout.short_header`. That leads
+        to an error unless the user names the columns. A less clear row only gets a note for the user.
 
         `is_adjacent` says that the data begin right below the row.
         """
         row = self.rows[index]
-        has_only_names = len(row.cells) > 1 and set(self.kinds[index]) == {"text"}
-
-        # The table reports a short header as an error, unless the user names the columns.
-        if is_adjacent and not self.is_comment(index) and has_only_names and self.delimiter != " ":
+        cell_kinds = set(self.kinds[index])
+        has_only_text = len(row.cells) > 1 and cell_kinds == {"text"}
+        may_be_prose = self.delimiter == " " or self.is_comment(index)  # Spaces split any sentence into cells.
+        if is_adjacent and has_only_text and not may_be_prose:
             layout.short_header = row
-        elif "value" not in self.kinds[index]:
-            comment_characters = "".join(self.comment_marks)
-            names = [cell for cell in row.cells if cell.lstrip(comment_characters)]
-            is_setting = "=" in row.text
-            if len(names) != self.width and not is_setting:
-                self.note_name_count(layout, index, len(names), "it is not taken as the header")
+            return
+
+        has_number_or_date = "value" in cell_kinds
+        is_assignment = "=" in row.text  # An example is `gain = high`.
+        if has_number_or_date or is_assignment:
+            return
+        comment_characters = "".join(self.comment_marks)
+        names = [cell for cell in row.cells if cell.lstrip(comment_characters)]
+        if len(names) != self.width:
+            self.note_name_count(layout, index, len(names), "it is not taken as the header")
 
     def note_name_count(self, layout: TableLayout, index: int, count: int, outcome: str) -> None:
         """Add a note that a row has more or fewer names than there are columns."""

@@ -52,6 +52,9 @@ _NULL = pa.scalar(None, pa.string())
 _USUALLY_MISSING = pa.array(["", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "-", "?"])
 
 _PEEKED_CELLS = 20  # at the top of a column, in which the fast path looks for the decimal separator
+_MAX_FRACTION = 2  # a number from 2 on, which would mean 200%, is not taken for a fraction among percentages
+_TWO_OR_THREE_DIGIT_INTEGER = r"^[-+]?[1-9]\d\d?$"
+_THREE_DIGIT_INTEGER = r"^[-+]?[1-9]\d\d$"
 
 
 class NumberColumn(NamedTuple):
@@ -100,7 +103,7 @@ def read_numbers(
 
     **Raises:** `AmbiguousError` where nothing tells 1,303 from 1.303.
     """
-    values, is_faulty, note = _convert(column, decimal, missing_marks, delimiter, get_table_decimals)
+    values, is_faulty, note = _convert_to_floats(column, decimal, missing_marks, delimiter, get_table_decimals)
 
     # A numeric mark is compared by value, so that -999 also covers -999.0.
     for missing_mark in missing_marks:
@@ -115,35 +118,37 @@ def read_numbers(
 
 
 def apply_percent_option(column: ChunkedArray, numbers: NumberColumn, percent: str | None) -> NumberColumn:
-    """Apply the option `percent` to the numbers `numbers` in a column of text.
+    """Adjust the `numbers` that were read from a `column` of text, according to the option `percent`.
 
-    With "fraction", `17%` becomes 0.17. Otherwise it stays 17; if the option is not set and only some cells have a
-    percent sign, a note says so.
+    - "fraction": `17%` becomes 0.17.
+    - "number": `17%` stays 17.
+    - None: `17%` stays 17, with a note for the user if only some cells have a `%`.
 
-    **Raises:** `AmbiguousError` where the cells without the sign have the size of fractions, as 0.19 beside 17%.
+    **Raises:** `AmbiguousError` with the row of a cell that may be a fraction among percentages, as 0.19 beside 17%.
     """
     if percent == "number" or not is_text_column(column):
         return numbers
-    has_percent_sign = pc.match_substring(column, "%").fill_null(False).to_numpy()
-    if not has_percent_sign.any():
+    has_percent = pc.match_substring(column, "%").fill_null(False).to_numpy()
+    if not has_percent.any():
         return numbers
     if percent == "fraction":
-        return numbers._replace(values=np.where(has_percent_sign, numbers.values / 100, numbers.values))
+        return numbers._replace(values=np.where(has_percent, numbers.values / 100, numbers.values))
 
-    # Zero means the same with and without the sign.
+    # Zeros are ignored, since 0 and 0% mean the same.
     magnitudes = np.abs(numbers.values)
-    is_percentage = has_percent_sign & (magnitudes > 0)
-    is_plain = ~has_percent_sign & (magnitudes > 0)
+    is_percentage = has_percent & (magnitudes > 0)
+    is_plain = ~has_percent & (magnitudes > 0)
     if not is_percentage.any() or not is_plain.any():
         return numbers
 
-    # A fraction is below 2 (200%), and an order of magnitude below the typical percentage.
+    # A plain number may be a fraction if it is small, and ten times smaller than the typical percentage.
     is_far_smaller = 10 * magnitudes < np.median(magnitudes[is_percentage])
-    may_be_fraction = is_plain & is_far_smaller & (magnitudes < 2)
+    may_be_fraction = is_plain & is_far_smaller & (magnitudes < _MAX_FRACTION)
     if may_be_fraction.any():
-        raise AmbiguousError(int(np.argmax(may_be_fraction)))
+        first_ambiguous_row = int(np.argmax(may_be_fraction))
+        raise AmbiguousError(first_ambiguous_row)
 
-    row = int(np.argmax(is_percentage))
+    row = int(np.argmax(is_percentage))  # The note shows the first percentage as an example.
     note = f"only some cells have a percent sign; {column[row].as_py()} is {numbers.values[row]:g} (--percent fraction)"
     return numbers._replace(note=join_notes(numbers.note, note))
 
@@ -164,7 +169,7 @@ def find_decimal_marks(column: ChunkedArray) -> set[str]:
     return marks
 
 
-def _convert(
+def _convert_to_floats(
     column: ChunkedArray,
     decimal: str | None,
     missing_marks: Collection[str],
@@ -173,26 +178,35 @@ def _convert(
 ) -> NumberColumn:
     """Convert a column to numbers: by a fast cast if its cells are plain numbers, or else by regular expressions.
 
-    `decimal` is the user's decimal separator, if any, and `delimiter` is that of the file. `get_table_decimals()`
-    returns the separators that the table's columns use, for a column that does not show its own.
+    **Arguments:**
+    - `decimal`: the decimal separator that the user has set, or None.
+    - `delimiter`: the character between the cells of the file.
+    - `get_table_decimals`: returns the decimal separators of the whole table. They decide if this column is ambiguous.
     """
     no_faulty_cells = np.zeros(len(column), bool)
     if not is_text_column(column):
         return NumberColumn(pc.cast(column, pa.float64(), safe=False).to_numpy(), no_faulty_cells)
 
-    # The cast needs to know the separator, from the user or from the first cells.
-    evident_decimal = decimal or _peek_decimal_mark(column)
-    if evident_decimal is None and not pc.any(pc.match_substring(column, ".")).as_py():
-        # Without any point, the cast succeeds only for cells that need no separator.
-        evident_decimal = "."
-    if evident_decimal is not None:
-        values = _cast_column(column, evident_decimal)
+    cast_separator = decimal or _find_separator_for_cast(column)
+    if cast_separator is not None:
+        values = _cast_column(column, cast_separator)
         if values is not None:
-            return NumberColumn(values, no_faulty_cells, "decimal comma" if evident_decimal == "," else "")
+            return NumberColumn(values, no_faulty_cells, "decimal comma" if cast_separator == "," else "")
 
     is_missing = find_missing_cells(column, missing_marks)
     normalized = _normalize_notation(set_missing_to_null(column, is_missing))
     return _convert_by_patterns(normalized, is_missing, decimal, delimiter, get_table_decimals)
+
+
+def _find_separator_for_cast(column: ChunkedArray) -> str | None:
+    """Return a decimal separator with which a cast cannot misread the column, or None if there is no safe choice."""
+    separator_in_first_cells = _peek_decimal_mark(column)
+    if separator_in_first_cells is not None:
+        return separator_in_first_cells
+
+    # If no cell contains a period, "." is safe: integers are read correctly, and a cell with a comma fails the cast.
+    has_period = pc.any(pc.match_substring(column, ".")).as_py()
+    return None if has_period else "."
 
 
 def _peek_decimal_mark(column: ChunkedArray) -> str | None:
@@ -252,28 +266,29 @@ def _parse_with_decimal_marks(column: ChunkedArray, decimal_marks: set[str]) -> 
     return values
 
 
-def _choose_decimal_mark(cell: str, column: ChunkedArray, decimals: set[str], delimiter: str) -> str | None:
+def _choose_decimal_mark(cell: str, column: ChunkedArray, known_separators: set[str], delimiter: str) -> str | None:
     """Choose the decimal separator of a column with an ambiguous `cell` such as 1,303. Return None if it is undecided.
 
-    `decimals` are the separators that unambiguous cells use, and `delimiter` separates the cells of the file.
+    `known_separators` are the decimal separators of unambiguous cells. `delimiter` separates the cells of the file.
     """
     # If the unambiguous cells use one separator, it decides. If they use both, nothing can.
-    if len(decimals) == 1:
-        return next(iter(decimals))
-    if decimals:
+    if len(known_separators) == 1:
+        return next(iter(known_separators))
+    if known_separators:
         return None
 
-    # Otherwise look at the cell's own separator, which stands before its last three digits.
-    if cell[-4] == ".":
-        # Beside 697, the cell 1.303 may mean 1303, unless the file is comma-separated.
-        may_be_thousands = delimiter != "," and cells_matching(column, r"^[-+]?[1-9]\d\d?$").any()
+    separator_in_cell = cell[-4]  # It stands before the last three digits.
+    if separator_in_cell == ".":
+        # A period is normally decimal. But beside integers such as 697, the cell 1.303 may mean 1303. A comma-separated
+        # file is exempt, since it would not use decimal commas.
+        may_be_thousands = delimiter != "," and cells_matching(column, _TWO_OR_THREE_DIGIT_INTEGER).any()
         return None if may_be_thousands else "."
 
-    # Beside 697 and 997, the cell 1,303 means 1303.
-    has_hundreds = cells_matching(column, r"^[-+]?[1-9]\d\d$").any()
-    if has_hundreds:
+    # Beside integers such as 697, the comma in 1,303 separates thousands. The decimal separator is then the period.
+    if cells_matching(column, _THREE_DIGIT_INTEGER).any():
         return "."
-    # Semicolons separate the cells where commas separate the decimals.
+
+    # Files with decimal commas usually separate their cells by semicolons.
     return "," if delimiter == ";" else None
 
 

@@ -69,32 +69,37 @@ class _RowFilter:
 
         Dropping a row clears its entry in the mask `is_kept`, and records its line in `dropped_lines`.
         """
-        grid = self.grid
-        options = self.options
+        is_empty = _find_empty_rows(self.grid)
+        self._drop_empty_rows(is_empty)
 
-        # An empty row of full width within the table stays, since it is data with missing values.
-        is_empty = _find_empty_rows(grid)
-        self.drop(np.flatnonzero(is_empty & (grid.widths < self.layout.width)))
-        self.drop_rows_after_last(~is_empty)
-
-        suspect_rows, leading_cells = self._find_rows_without_leading_digit()
-        possible_rules = suspect_rows[cells_matching(leading_cells, HORIZONTAL_RULE_PATTERN)]
-        self.drop([row for row in possible_rules if _is_horizontal_rule(grid, row)])
-        if options.comment_marks:
-            self.drop_comments(suspect_rows)
+        # Only a row that does not begin with a digit can be a rule such as `-----`, a comment, a header or a total.
+        text_rows, first_cells = self._find_rows_without_leading_digit()
+        rows_like_rules = text_rows[cells_matching(first_cells, HORIZONTAL_RULE_PATTERN)]
+        self.drop([row for row in rows_like_rules if _is_horizontal_rule(self.grid, row)])
+        if self.options.comment_marks:
+            self.drop_comments(text_rows)
         if self.layout.header is not None and self.layout.numeric_columns:
-            self.drop_repeated_headers(self.layout.header, suspect_rows, leading_cells)
+            self.drop_repeated_headers(self.layout.header, text_rows, first_cells)
 
-        if options.footer is not None:
+        if self.options.footer is not None:
             rows_from_bottom = np.flatnonzero(self.is_kept)[::-1]
-            self.drop(rows_from_bottom[: options.footer], "by --footer")
+            self.drop(rows_from_bottom[: self.options.footer], "by --footer")
             self.drop(self.find_subtotals(is_empty), _TOTALS_REASON)
         elif self.layout.numeric_columns:
-            # In a numeric first column, a label such as `Total` cannot be a category.
+            # If the first column holds numbers, a word such as `Total` in it certainly marks a total, and is not data.
             labeled_totals: list[int] = []
             if 0 in self.layout.numeric_columns:
-                labeled_totals = suspect_rows[cells_matching(leading_cells, SUMMARY_LABEL_PATTERN)].tolist()
+                labeled_totals = text_rows[cells_matching(first_cells, SUMMARY_LABEL_PATTERN)].tolist()
             self.drop_totals_and_footer(labeled_totals, is_empty)
+
+    def _drop_empty_rows(self, is_empty: np.ndarray) -> None:
+        """Drop the rows that `is_empty` marks, except for rows such as `,,` within the table, which are missing data."""
+        has_too_few_cells = self.grid.widths < self.layout.width
+        self.drop(np.flatnonzero(is_empty & has_too_few_cells))
+
+        # Below the last row with any content, all rows are dropped.
+        has_content = ~is_empty
+        self.drop_rows_after_last(has_content)
 
     def _find_rows_without_leading_digit(self) -> tuple[np.ndarray, ChunkedArray]:
         """Return the indices and the leading cells of the kept rows that do not begin with a digit.
@@ -113,15 +118,16 @@ class _RowFilter:
         self.drop(np.arange(len(mask) - trailing_count, len(mask)))
 
     def drop_comments(self, suspects: np.ndarray) -> None:
-        """Drop the comments among the rows with the indices `suspects`.
+        """Drop the comments among the rows with the indices `suspects`, which do not begin with a digit.
 
-        If the user has set the comment mark, all rows that begin with it are dropped. Otherwise rows that fit the table
-        stay, such as those with `#N/A` or a label `#5`.
+        If the user has chosen the comment mark, all rows that begin with it are dropped. With the default marks, a row
+        stays if it looks like data, as a row that begins with `#N/A` or with the label `#5` does.
         """
         first_column = self.grid.columns[0]
         any_mark = "|".join(map(re.escape, self.options.comment_marks))
         marked_rows = suspects[cells_matching(_take_rows(first_column, suspects), f"^(?:{any_mark})")]
-        if self.options.comment is not None:
+        is_mark_chosen_by_user = self.options.comment is not None
+        if is_mark_chosen_by_user:
             self.drop(marked_rows, "comments")
             return
 
@@ -129,9 +135,11 @@ class _RowFilter:
         self.drop(marked_rows[~is_data], "comments")
 
         # Tell the user about marked rows that were kept, except for spreadsheet errors such as `#N/A` and `#NUM!`.
-        labels = [first_column[int(row)].as_py() for row in marked_rows[is_data][:_MAX_LABELS]]
-        if any(not label.lower().startswith("#n") for label in labels):
-            mark = labels[0][0]
+        kept_cells = [first_column[int(row)].as_py() for row in marked_rows[is_data][:_MAX_LABELS]]
+        are_all_spreadsheet_errors = all(cell.lower().startswith("#n") for cell in kept_cells)
+        if not are_all_spreadsheet_errors:
+            example_cell = kept_cells[0]
+            mark = example_cell[0]
             self.layout.notes.append(f"rows that begin with {mark} and fit the table are data (--comment '{mark}')")
 
     def drop_repeated_headers(self, header: Row, suspects: np.ndarray, leading_cells: ChunkedArray) -> None:
@@ -145,29 +153,33 @@ class _RowFilter:
         self.drop(repeats, "the header again")
 
     def drop_totals_and_footer(self, labeled_totals: list[int], is_empty: np.ndarray) -> None:
-        """Drop the padding, the totals and the notes below the table, when the user has not set `--footer`.
+        """Drop trailing rows of zeros, totals, and remarks below the table, when the user has not set `--footer`.
 
         `labeled_totals` are the indices of rows that are already known to be totals, and `is_empty` marks the rows
-        without any content. Padding is rows of zeros at the end. Equally short last rows get the full width in the
-        grid.
+        without any content.
         """
         grid = self.grid
+        has_content = ~is_empty
         if len(grid.columns) > 1:
-            padding = _find_padding(grid, np.flatnonzero(self.is_kept & ~is_empty))
-            self.drop(padding, "padding (--footer 0 keeps it)")
+            trailing_zero_rows = _find_padding(grid, np.flatnonzero(self.is_kept & has_content))
+            self.drop(trailing_zero_rows, "padding (--footer 0 keeps it)")
 
-        inner_totals = self.find_subtotals(is_empty)
-        last_rows = np.flatnonzero(self.is_kept & ~is_empty)[-_MAX_FOOTER_ROWS:]
+        # Further totals may stand within the table, or among its last rows.
+        subtotals = self.find_subtotals(is_empty)
+        last_rows = np.flatnonzero(self.is_kept & has_content)[-_MAX_FOOTER_ROWS:]
         final_totals, footer = _find_totals_and_footer(grid, last_rows, is_empty)
-        if self.skips_totals:
-            self.drop(sorted({*final_totals, *labeled_totals, *inner_totals}), _TOTALS_REASON)
+        if self.should_drop_totals:
+            self.drop(sorted({*final_totals, *labeled_totals, *subtotals}), _TOTALS_REASON)
         self.drop(footer, "below the table (--footer 0 keeps them)")
 
-        self.drop_rows_after_last(self.is_kept & ~is_empty)
+        # Drop the empty rows that are now at the end.
+        self.drop_rows_after_last(self.is_kept & has_content)
+
+        # If the last rows all lack the same number of cells, these cells count as missing values and not as errors.
         _complete_short_rows(grid, np.flatnonzero(self.is_kept))
 
     @property
-    def skips_totals(self) -> bool:
+    def should_drop_totals(self) -> bool:
         """Whether totals are dropped: by default they are, unless `--footer 0` asks for every row."""
         if self.options.totals is None:
             return self.options.footer != 0
@@ -175,7 +187,7 @@ class _RowFilter:
 
     def find_subtotals(self, is_empty: np.ndarray) -> list[int]:
         """Return the rows anywhere in the table that sum up others, if totals are to be dropped."""
-        if not self.skips_totals or not self.layout.numeric_columns:
+        if not self.should_drop_totals or not self.layout.numeric_columns:
             return []
         return find_subtotal_rows(self.grid, self.is_kept & ~is_empty, self.options).tolist()
 
@@ -212,24 +224,28 @@ def _take_rows(column: ChunkedArray, rows: np.ndarray) -> ChunkedArray:
 
 
 def _find_padding(grid: CellGrid, rows: np.ndarray) -> np.ndarray:
-    """Find the rows of zeros that pad the end of the data, and return their indices, which are a part of `rows`.
+    """Among the row indices `rows`, return those of the rows of zeros that pad the end of the data.
 
-    Rows with notes may follow the padding. The first numeric column is taken as the time.
+    Rows of text may follow the padding. The first numeric column is taken as the time column.
     """
-    # As a cheap test, the last time that begins with a digit must be zero.
-    time_column = grid.layout.numeric_columns[0]
-    last_times = _take_rows(grid.columns[time_column], rows[-_MAX_FOOTER_ROWS:])
-    digit_positions = np.flatnonzero(cells_matching(last_times, r"^\d"))
-    no_rows = rows[:0]
-    if not len(digit_positions):
-        return no_rows
-    last_position = int(digit_positions[-1])
-    if not re.fullmatch("[0:.,]+", last_times[last_position].as_py()):
-        return no_rows
+    no_padding = np.empty(0, rows.dtype)
 
-    # Leave out the notes below that time, and count the rows of zeros from there upward.
-    note_count = len(last_times) - 1 - last_position
-    inspected_rows = rows[: len(rows) - note_count][-_MAX_PADDING_ROWS:]
+    # Find the lowest row whose time cell begins with a digit. Any rows below it are text.
+    time_column = grid.layout.numeric_columns[0]
+    time_cells = _take_rows(grid.columns[time_column], rows[-_MAX_FOOTER_ROWS:])
+    numeric_positions = np.flatnonzero(cells_matching(time_cells, r"^\d"))
+    if not len(numeric_positions):
+        return no_padding
+    last_position = int(numeric_positions[-1])
+
+    # As a cheap first test, that time cell must be zero, such as `0` or `0:00:00`.
+    if not re.fullmatch("[0:.,]+", time_cells[last_position].as_py()):
+        return no_padding
+
+    # Count the rows of zeros from there upward.
+    text_row_count = len(time_cells) - 1 - last_position
+    rows_above_text = rows[: len(rows) - text_row_count]
+    inspected_rows = rows_above_text[-_MAX_PADDING_ROWS:]
     columns = [_take_rows(column, inspected_rows).to_pylist() for column in grid.columns[:MAX_INSPECTED_COLUMNS]]
     cells_by_row = list(zip(*columns, strict=True))
     padding_count = count_zero_rows(cells_by_row, time_column)
@@ -273,43 +289,54 @@ def _find_data_among_comments(grid: CellGrid, rows: np.ndarray) -> np.ndarray:
 
 
 def _find_totals_and_footer(grid: CellGrid, rows: np.ndarray, is_empty: np.ndarray) -> tuple[list[int], list[int]]:
-    """Find the totals and the footer among the last `rows` of a table, by walking up to the last row of data.
+    """Find the totals and the footer at the end of a table, by scanning from the bottom until a row of data is met.
 
-    The footer reaches from the highest row that looks like a note to the end. `is_empty` marks the rows of the grid
-    that have no content.
+    `rows` has the indices of the table's last rows, and `is_empty` marks the rows of the grid without content. The
+    footer reaches from the highest remark to the end.
 
     Return the row indices of the totals, and those of the footer.
     """
-    layout = grid.layout
     totals: list[int] = []
     footer: list[int] = []
-    for row in reversed(rows[1:].tolist()):
-        cells = _get_cells(grid, row)
-        first_filled_column = next((column for column, cell in enumerate(cells) if cell), 0)
-        has_total_label = _is_total_label(grid, row, first_filled_column, cells[first_filled_column])
-        if has_total_label or (row == rows[-1] and _is_sum_of_rows_above(grid, row)):
+    for row in reversed(rows[1:].tolist()):  # The first row is never dropped, so that some data remain.
+        role = _classify_final_row(grid, row, is_last=row == rows[-1], follows_blank=is_empty[row - 1])
+        if role == "data":
+            break
+        if role == "total":
             totals.append(row)
-            continue
-
-        # A row with values and no text in the numeric columns is data, unless it is a short row that begins with text.
-        numeric_kinds = [classify_cell(cells[column]) for column in layout.numeric_columns]
-        has_full_width = grid.widths[row] == layout.width
-        begins_with_text = classify_cell(cells[first_filled_column]) == "text"
-        has_clean_values = "value" in numeric_kinds and "text" not in numeric_kinds
-        if has_clean_values and (has_full_width or not begins_with_text):
-            break
-
-        # Text begins a footer if a blank line or another width sets it off, or if it is a lone remark.
-        is_set_off = is_empty[row - 1] or not has_full_width
-        if begins_with_text and (is_set_off or _is_lone_remark(cells, first_filled_column, layout)):
+        elif role == "remark":
             footer = rows[rows >= row].tolist()
-            continue
-
-        # A full row that has mostly values is data with a faulty cell, such as an overflow.
-        has_mostly_values = classify_cell(cells[0]) == "value" and 2 * numeric_kinds.count("value") > len(numeric_kinds)
-        if has_full_width and has_mostly_values:
-            break
     return totals, footer
+
+
+def _classify_final_row(
+    grid: CellGrid, row: int, is_last: bool, follows_blank: bool
+) -> Literal["total", "data", "remark", "unclear"]:
+    """Decide what a row near the end of a table is. A cell of the kind "value" holds a number, a date or a time."""
+    layout = grid.layout
+    cells = _get_cells(grid, row)
+    first_filled_column = next((column for column, cell in enumerate(cells) if cell), 0)
+    has_total_label = _is_total_label(grid, row, first_filled_column, cells[first_filled_column])
+    if has_total_label or (is_last and _is_sum_of_rows_above(grid, row)):
+        return "total"
+
+    # Clean numbers are data. The exception is a row of another width that begins with text, such as `Count: 12`.
+    numeric_kinds = [classify_cell(cells[column]) for column in layout.numeric_columns]
+    has_full_width = grid.widths[row] == layout.width
+    begins_with_text = classify_cell(cells[first_filled_column]) == "text"
+    has_clean_values = "value" in numeric_kinds and "text" not in numeric_kinds
+    if has_clean_values and (has_full_width or not begins_with_text):
+        return "data"
+
+    # Text is a remark if it follows a blank line, has another width than the table, or stands alone in its row.
+    stands_apart = follows_blank or not has_full_width
+    if begins_with_text and (stands_apart or _is_lone_remark(cells, first_filled_column, layout)):
+        return "remark"
+
+    # A full row that has mostly values is data with a faulty cell, such as an overflow.
+    begins_with_value = classify_cell(cells[0]) == "value"
+    has_mostly_values = numeric_kinds.count("value") > len(numeric_kinds) / 2
+    return "data" if has_full_width and begins_with_value and has_mostly_values else "unclear"
 
 
 def _is_total_label(grid: CellGrid, row: int, column: int, cell: str) -> bool:
@@ -337,25 +364,27 @@ def _is_category(grid: CellGrid, column: int, row: int) -> bool:
 
 
 def _is_sum_of_rows_above(grid: CellGrid, row: int) -> bool:
-    """Return whether a row holds the sums of the numeric columns above it.
-
-    The row must follow several other rows, and begin with a label instead of a number. In a table of two columns, the
-    label may be empty. Empty cells in the numeric columns are not tested.
-    """
+    """Return whether a row holds the sums of the numeric columns above it. Its empty cells are not tested."""
     cells = _get_cells(grid, row)
-    lacks_label = not cells[0] and len(cells) > 2
-    if row < _MIN_SUMMED_ROWS or classify_cell(cells[0]) == "value" or lacks_label:
+    if row < _MIN_SUMMED_ROWS:
         return False
 
-    text_columns = [grid.columns[column] for column in grid.layout.numeric_columns if column > 0 and cells[column]]
+    # A total begins with a label and not with a number. Only in a table of two columns may the label be empty.
+    label = cells[0]
+    may_omit_label = len(cells) <= 2
+    if classify_cell(label) == "value" or not (label or may_omit_label):
+        return False
+
+    tested_indices = [index for index in grid.layout.numeric_columns if index > 0 and cells[index]]
     try:
-        number_columns = [pc.cast(column[: row + 1], pa.float64()).to_numpy() for column in text_columns]
+        columns = [pc.cast(grid.columns[index][: row + 1], pa.float64()).to_numpy() for index in tested_indices]
     except pa.ArrowInvalid:
         return False
 
-    # If every row begins with a label, a single matching column may be chance.
-    min_columns = 1 if 0 in grid.layout.numeric_columns else 2
-    return len(number_columns) >= min_columns and all(map(_ends_with_its_sum, number_columns))
+    # A label in a numeric column is evidence by itself, so one matching sum suffices. Otherwise it takes two.
+    is_first_column_numeric = 0 in grid.layout.numeric_columns
+    required_sums = 1 if is_first_column_numeric else 2
+    return len(columns) >= required_sums and all(map(_ends_with_its_sum, columns))
 
 
 def _ends_with_its_sum(values: np.ndarray) -> bool:

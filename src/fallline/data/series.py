@@ -24,6 +24,8 @@ _TIME_NAME = re.compile(
 _SPREADSHEET_DAY_ZERO = np.datetime64("1899-12-30", "us")
 _STEP_TOLERANCE = 0.25  # as a fraction of the usual step, by which evenly spaced times may jitter
 _MAX_LISTED_GAPS = 4  # so that the note stays short
+_LAST_WEEK_OFFSET = 24  # days after the first of a month, from which a date lies in the month's last week
+_MONTH_END_OFFSET = 30  # days after the first of a month; `_date_months` clips this to the month's last day
 
 
 class TimeSeries(NamedTuple):
@@ -55,25 +57,25 @@ def read_series(table: Table, column: str | None = None, time: str | bool | None
     `time` names the column that orders the rows, or is False for the order of the file. By default it is the first
     column with dates, or a column with a name such as `year` or `time`.
 
-    **Raises:** `InputError` for an unknown column, a time that stands in two rows, and as `Table.select` does.
+    **Raises:** `InputError` if a column is unknown, if two rows have the same time, or if `Table.select` raises it.
     """
     _check_for_decimal_comma(table)
-    value_name, time_names = _choose_series_columns(table, column, time)
 
-    # Only a later part of a time, such as the month after the year, may be text.
+    # The time may be spread over several columns, such as `year` and `month`. All but the first may be text ("Jan").
+    value_name, time_names = _choose_series_columns(table, column, time)
     date_names = [name for name in time_names if table.column_kind(name) == "dates"]
     text_names = [name for name in time_names[1:] if table.column_kind(name) == "text"]
     number_names = [name for name in time_names if name not in (*text_names, *date_names)]
-    columns, row_indices, reading = table.select([value_name, *number_names], date_names, text_names)
+    columns, row_indices, summary = table.select([value_name, *number_names], date_names, text_names)
     values = columns[value_name]
 
     times = _combine_times([columns[name] for name in time_names], time_names) if time_names else None
     if times is None:
-        return _keep_file_order(value_name, values, row_indices, reading)
+        return _keep_file_order(value_name, values, row_indices, summary)
     is_time_guessed = time in (None, True)
     if is_time_guessed and not _can_order_rows(times):
         note = f"{time_names[0]} does not order the rows (--option time=NAME)"
-        return _keep_file_order(value_name, values, row_indices, reading.with_notes(note))
+        return _keep_file_order(value_name, values, row_indices, summary.with_notes(note))
 
     time_label = " and ".join(time_names)
     order = np.argsort(times, kind="stable")
@@ -82,8 +84,8 @@ def read_series(table: Table, column: str | None = None, time: str | bool | None
 
     span_note = _describe_span(sorted_times, time_label, order)
     next_times, gap_notes = _extrapolate_times(sorted_times)
-    summary = reading.with_notes(span_note, *gap_notes)
-    return TimeSeries(value_name, values[order], time_label, sorted_times, next_times, summary)
+    full_summary = summary.with_notes(span_note, *gap_notes)
+    return TimeSeries(value_name, values[order], time_label, sorted_times, next_times, full_summary)
 
 
 def _choose_series_columns(table: Table, column: str | None, time: str | bool | None) -> tuple[str, list[str]]:
@@ -322,22 +324,23 @@ def _name_step(length: float, unit: str) -> str:
 
 
 def _choose_time_scale(times: np.ndarray) -> _TimeScale:
-    """Count sorted times in the unit in which they are evenly spaced: months, weekdays, or else microseconds.
+    """Convert sorted times to numbers ("ticks") in a unit that spaces them evenly: months, weekdays or microseconds.
 
-    Return these counts ("ticks"), the unit's name, and a function from ticks back to times. Times that are plain
-    numbers are their own ticks.
+    Return the ticks, the unit's name, and a function from ticks back to times. Times that are plain numbers are their
+    own ticks.
     """
-    if times.dtype.kind != "M":
+    are_dates = times.dtype.kind == "M"
+    if not are_dates:
         return _TimeScale(times, "step", to_times=lambda ticks: ticks)
     days = times.astype("datetime64[D]")
 
     months = months_if_monthly(times) if len(times) > 1 else None
     if months is not None:
-        # New dates get the typical day of the month. Days that vary within the last week mean the month's end, which
-        # the offset 30 gives since `_date_months` stops at the last day.
+        # Converting a tick back to a date needs a day of the month. Dates such as January 31 and February 28 mean the
+        # month's end. Any other dates give their median day.
         days_into_month = (days - days.astype("datetime64[M]")).astype(int)
-        are_at_month_end = days_into_month.min() >= 24 and np.ptp(days_into_month) > 0
-        day_offset = 30 if are_at_month_end else int(np.median(days_into_month))
+        are_at_month_end = days_into_month.min() >= _LAST_WEEK_OFFSET and np.ptp(days_into_month) > 0
+        day_offset = _MONTH_END_OFFSET if are_at_month_end else int(np.median(days_into_month))
         return _TimeScale(months, "month", to_times=lambda ticks: _date_months(ticks, day_offset))
 
     # Only more than a week of dates can show that weekends are left out.

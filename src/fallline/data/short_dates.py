@@ -14,6 +14,9 @@ _NAT = np.datetime64("NaT", "us")
 _MIN_NET_PROGRESS = 0.8  # as a fraction of all steps' lengths: times with a few swapped rows still count as ordered
 _COMPACT_FORMS = ["YYYYMMDD", "YYYYMM", "YYYYMMDDhh", "YYYYMMDDhhmm", "YYYYMMDDhhmmss"]
 _COMPACT_FORM_BY_ORDER = {"dmy": "DDMMYYYY", "mdy": "MMDDYYYY"}
+_HALF_DAY = _MICROSECONDS_PER_DAY // 2
+_SIX_HOURS = _MICROSECONDS_PER_DAY / 4
+_MAX_CROSSING_RATIO = 1.5  # a step across midnight may be so many times as long as the longest other step
 
 
 def years_of(dates: np.ndarray) -> np.ndarray:
@@ -29,15 +32,16 @@ def assign_century(dates: np.ndarray, first_year: int | None) -> np.ndarray:
     is_known = ~np.isnat(dates)
     if not is_known.any():
         return dates
+    known_dates = dates[is_known]
 
-    years = years_of(dates)
+    years = years_of(known_dates)
     if first_year is None:
         first_year = _guess_first_year(years)
     new_years = first_year + (years - first_year) % 100
 
     # Shift by whole months, which keeps the day and the time within the month.
-    months = dates[is_known].astype("datetime64[M]")
-    time_in_month = dates[is_known] - months
+    months = known_dates.astype("datetime64[M]")
+    time_in_month = known_dates - months
     new_months = months + 12 * (new_years - years)
     new_dates = dates.copy()
     new_dates[is_known] = new_months.astype(dates.dtype) + time_in_month
@@ -47,57 +51,61 @@ def assign_century(dates: np.ndarray, first_year: int | None) -> np.ndarray:
 def _guess_first_year(years: np.ndarray) -> int:
     """Guess the earliest year of a column of which only the last two digits of each year are known.
 
-    Think of the years 00 to 99 as a circle. The data usually begin after the longest gap: 98, 99, 01 begin at 98. A gap
-    at least half as long is preferred if beginning there puts the rows in ascending or descending order.
+    Think of the years 00 to 99 as a circle. The data usually begin after the longest gap, so 98, 99, 01 begin at 98.
+    If the rows are sorted by time, their order is better evidence.
     """
     # For each two-digit year that occurs, find its distance from the previous year on the circle.
     short_years = np.unique(years % 100)
     gaps = np.diff(short_years, prepend=short_years[-1] - 100)
     gap_before = dict(zip(short_years.tolist(), gaps.tolist(), strict=True))
 
-    # The first row is a candidate if the rows ascend from it. The last row is a candidate if the rows descend to it.
-    ordered_starts = []
-    for sequence in (years, years[::-1]):
-        candidate = int(sequence[0] % 100)
-        is_ascending = np.all(np.diff((sequence - candidate) % 100) >= 0)
-        if is_ascending and 2 * gap_before[candidate] >= gaps.max():
-            ordered_starts.append(candidate)
-    candidates = ordered_starts or list(gap_before)
+    # Try the rows from the top, and from the bottom. If the years only increase, the first year read is a candidate,
+    # provided that the gap before it is at least half the longest.
+    starts_from_order = []
+    for years_as_read in (years, years[::-1]):
+        candidate = int(years_as_read[0] % 100)
+        years_since_candidate = (years_as_read - candidate) % 100
+        is_sorted = np.all(np.diff(years_since_candidate) >= 0)
+        if is_sorted and 2 * gap_before[candidate] >= gaps.max():
+            starts_from_order.append(candidate)
+    candidates = starts_from_order or list(gap_before)
     start = max(candidates, key=lambda year: gap_before[year])
 
-    # Take the latest century in which the data end by `_LAST_YEAR`.
-    end = start + 100 - gap_before[start]
-    century = (_LAST_YEAR - end) // 100 * 100
-    return century + start
+    # The data cover the whole circle except that gap. Take the latest century in which they end by `_LAST_YEAR`.
+    span = 100 - gap_before[start]
+    latest_possible_start = _LAST_YEAR - span
+    full_centuries = (latest_possible_start - start) // 100
+    return 100 * full_centuries + start
 
 
 def unwrap_midnight(times: np.ndarray, midnight: bool | None) -> tuple[np.ndarray, str]:
-    """Continue times of day into the next day where they pass midnight. Return them with a note for the user.
+    """Add a day to clock times wherever they pass midnight, as from 23:50 to 0:10. Return them with a note for the user.
 
-    `times` count from the start of 1970. If `midnight` is true, every step back in time starts a new day, and if it is
-    false none does. For None, the order of the times decides.
+    **Arguments:**
+    - `times`: clock times, stored as times on January 1, 1970.
+    - `midnight`: whether the times pass midnight. If True, every step back in time starts a new day. If False, all
+      times stay on one day. If None, the order of the times decides.
     """
     is_known = ~np.isnat(times)
     microseconds = times[is_known].astype(np.int64)
     steps = np.diff(microseconds)
-    if midnight is False or np.all(steps >= 0):
-        return times, ""
-    if microseconds.max() > _MICROSECONDS_PER_DAY:  # times beyond 24:00 are durations
+    is_ascending = np.all(steps >= 0)
+    if midnight is False or is_ascending:
         return times, ""
 
-    if midnight:
-        day_numbers = np.append(0, np.cumsum(steps < 0))
-        note = ""
-    elif np.all(steps <= 0):  # the newest row comes first
+    # Times beyond 24:00 are durations. Descending times are taken to list the newest row first.
+    are_durations = microseconds.max() > _MICROSECONDS_PER_DAY
+    is_newest_first = not midnight and np.all(steps <= 0)
+    if are_durations or is_newest_first:
         return times, ""
-    else:
-        day_numbers = _infer_days(microseconds)
-        if day_numbers is None:
-            return times, "the times are not in order, and are read as of one day (--midnight if they run on)"
-        note = "the times run on past midnight (--no-midnight if they are of one day)"
+
+    day_numbers = np.append(0, np.cumsum(steps < 0)) if midnight else _infer_days(microseconds)
+    if day_numbers is None:  # The times look shuffled, so they are left on one day.
+        return times, "the times are not in order, and are read as of one day (--midnight if they run on)"
 
     continued = times.copy()
     continued[is_known] += (day_numbers - day_numbers.min()).astype("timedelta64[D]")
+    note = "" if midnight else "the times run on past midnight (--no-midnight if they are of one day)"
     return continued, note
 
 
@@ -107,28 +115,29 @@ def _infer_days(microseconds: np.ndarray) -> np.ndarray | None:
     The first time has the day 0. Return None if there is no such jump, or if the times look shuffled even with their
     day numbers.
     """
-    day_length = _MICROSECONDS_PER_DAY
-    steps = np.diff(microseconds)
-
     # A crossing is +1 for a step into the next day, −1 for a step into the previous day, and otherwise 0.
-    is_jump = 2 * np.abs(steps) > day_length
+    steps = np.diff(microseconds)
+    is_jump = np.abs(steps) > _HALF_DAY
     crossings = np.where(is_jump, -np.sign(steps), 0)
     if not crossings.any():
         return None
     day_numbers = np.append(0, np.cumsum(crossings))
-    corrected_steps = steps + day_length * crossings
-    step_lengths = np.abs(corrected_steps)
+    unwrapped_times = microseconds + _MICROSECONDS_PER_DAY * day_numbers
 
-    # A step across midnight is plausible up to six hours, or if it is not much longer than the other steps.
-    max_crossing_length = max(day_length / 4, 1.5 * step_lengths[~is_jump].max(initial=0))
-    has_plausible_crossings = np.all(step_lengths[is_jump] <= max_crossing_length)
-
-    # The corrected times must go mostly in one direction, unless they span at most 12 hours.
-    is_ordered = abs(corrected_steps.sum()) >= _MIN_NET_PROGRESS * step_lengths.sum()
-    is_within_one_night = 2 * np.ptp(microseconds + day_length * day_numbers) <= day_length
-    if (is_ordered and has_plausible_crossings) or is_within_one_night:
+    # Times within a single night are accepted in any order.
+    if np.ptp(unwrapped_times) <= _HALF_DAY:
         return day_numbers
-    return None
+
+    # A longer series must go mostly in one direction: its net change must be most of the total distance.
+    unwrapped_steps = np.diff(unwrapped_times)
+    step_lengths = np.abs(unwrapped_steps)
+    is_ordered = abs(unwrapped_steps.sum()) >= _MIN_NET_PROGRESS * step_lengths.sum()
+
+    # Its steps across midnight must also be short, or not much longer than the other steps.
+    longest_other_step = step_lengths[~is_jump].max(initial=0)
+    max_crossing_length = max(_SIX_HOURS, _MAX_CROSSING_RATIO * longest_other_step)
+    has_plausible_crossings = np.all(step_lengths[is_jump] <= max_crossing_length)
+    return day_numbers if is_ordered and has_plausible_crossings else None
 
 
 def parse_compact_dates(values: np.ndarray, order: str | None) -> tuple[np.ndarray, str] | None:

@@ -109,9 +109,9 @@ class Table:
     """
 
     def __init__(self, grid: CellGrid, file: str, options: TableOptions, argument: str):
-        """Take the rows of data and the named or filled columns from a grid of cells, and name the columns.
+        """Make a table from a grid of cells: keep the rows of data, trim empty columns, and name the columns.
 
-        Errors are raised for `argument`, and show the name `file`.
+        `file` and `argument` are the names of the file and of the user's argument, for error messages.
         """
         self.file = file
         self.options = options
@@ -119,29 +119,28 @@ class Table:
         self.layout = grid.layout
         self._format = grid.format
 
-        # Keep the rows of data, and remember by reason which lines were left out.
-        is_data, left_out = find_data_rows(grid, options)
+        # Keep the rows of data. `_left_out` maps a reason, such as "comments", to the lines that were dropped for it.
+        is_data, dropped_lines = find_data_rows(grid, options)
         if not is_data.any() or not grid.columns:
             raise InputError(argument, got=f"{file} without data", expected=EXPECTED_TABLE)
         self._check_header_width()
-        self._left_out = _list_skipped_preamble(grid) | left_out
+        self._left_out = _list_skipped_preamble(grid) | dropped_lines
         columns, self.lines, self._row_widths = _filter_rows(grid, is_data)
 
-        # Cut empty columns without a name from both sides. `_grid_indices` is the range of the grid's columns that
-        # remain, and a column's position is its index among these.
+        # Trim empty columns without a name from both sides. Column k of the table is `_grid_indices[k]` in the grid.
         header = _clean_header(grid)
         self._grid_width = len(columns)
         self._grid_indices = _find_used_columns(columns, header, grid)
         self.header = [header[index] for index in self._grid_indices] if self.layout.header else None
         self._columns = [columns[index] for index in self._grid_indices]
-        self._duration_columns = {
-            position for position, index in enumerate(self._grid_indices) if index in grid.duration_columns
-        }
+        self._duration_columns = {k for k, index in enumerate(self._grid_indices) if index in grid.duration_columns}
 
-        # The columns that have been converted, by position.
+        # These caches map k to the converted column k.
         self._numbers: dict[int, NumberColumn] = {}
         self._dates: dict[int, DateColumn | None] = {}
         self._compact_dates: dict[int, DateColumn | None] = {}
+
+        # Give the columns their first names.
         self.rename_columns(self._choose_names())
 
     def _check_header_width(self) -> None:
@@ -248,8 +247,9 @@ class Table:
     def index_column(self) -> str | None:
         """The name of the first column if it labels the rows, or else None.
 
-        Unless the option `index_column` decides, it does so if the header leaves it without a name, or if it has a name
-        such as `id` and holds increasing integers.
+        The option `index` decides if it is set. Otherwise the first column labels the rows in two cases:
+        - Its cell in the header is empty.
+        - It has a name such as `id`, and holds increasing integers.
         """
         name = self.names[0]
         if self.options.index is not None:
@@ -257,10 +257,12 @@ class Table:
         if self.header is None or len(self.names) < 2:
             return None
 
-        heading = self.header[0]
-        if not heading or heading.startswith("Unnamed: "):  # as pandas calls such a column when it reads it back
+        # `name` may have been generated or changed, so the file's own header is examined. Pandas writes "Unnamed: 0"
+        # for a column that had no name.
+        name_in_file = self.header[0]
+        if not name_in_file or name_in_file.startswith("Unnamed: "):
             return name
-        if not _INDEX_NAMES.fullmatch(heading) or self.column_kind(name) != "numbers":
+        if not _INDEX_NAMES.fullmatch(name_in_file) or self.column_kind(name) != "numbers":
             return None
         values = self.read_numbers(name)
         are_increasing_integers = np.all(values % 1 == 0) and np.all(np.diff(values) > 0)
@@ -294,24 +296,26 @@ class Table:
         return "text" if self.read_dates(name) is None else "dates"
 
     def _is_evidently_not_numeric(self, position: int) -> bool:
-        """Return whether a sample of a long column of text has mostly cells that are not numbers.
+        """Test cheaply, on a sample of its cells, whether a long column is mostly not numbers.
 
-        This is a cheap test before a full conversion. The result is False for a short, numeric or converted column.
+        The result is False if a full conversion is cheap anyway: for a short column, or one that is already numbers.
         """
         column = self._columns[position]
-        is_converted = position in self._numbers
-        if not is_text_column(column) or is_converted or len(column) <= _LONG_COLUMN_ROWS:
+        has_cached_numbers = position in self._numbers
+        if not is_text_column(column) or has_cached_numbers or len(column) <= _LONG_COLUMN_ROWS:
             return False
 
         rows = range(0, len(column), len(column) // _SAMPLED_ROWS)
         sample = pa.chunked_array([pa.array([column[row].as_py() for row in rows])])
 
-        def is_mostly_faulty(decimal_mark: str) -> bool:
+        def is_mostly_unreadable(decimal_mark: str) -> bool:
+            # The last two arguments only help to guess the decimal mark. It is given here, so they are left empty.
             missing_marks = self.options.missing_marks
             numbers = read_numbers(sample, decimal_mark, missing_marks, delimiter="", get_table_decimals=set)
-            return bool(numbers.is_faulty.mean() > 0.5)
+            unreadable_fraction = numbers.is_faulty.mean()
+            return bool(unreadable_fraction > 0.5)
 
-        return is_mostly_faulty(".") and is_mostly_faulty(",")
+        return is_mostly_unreadable(".") and is_mostly_unreadable(",")
 
     def can_label_rows(self, name: str) -> bool:
         """Return whether a column can label rows: it holds dates, or text with hardly any numbers."""
@@ -329,8 +333,7 @@ class Table:
     def _convert_numbers(self, position: int) -> NumberColumn:
         """Convert the column at this position to numbers, and cache the result.
 
-        If it can be read in two ways, raise an `InputError` that names the option which decides. An `AmbiguousError`
-        carries the row of a cell that shows the problem.
+        If the column can be read in two ways, raise an `InputError` that names the option which decides.
         """
         if position in self._numbers:
             return self._numbers[position]
@@ -343,16 +346,18 @@ class Table:
                 decimal=options.decimal_mark,
                 missing_marks=options.missing_marks,
                 delimiter=self.layout.delimiter,
-                get_table_decimals=lambda: self._decimal_marks,
+                get_table_decimals=lambda: self._decimal_marks,  # This scans all columns, so it is done only on demand.
             )
-        except AmbiguousError as error:
-            got = f"{self._describe_cell(position, row=error.args[0])}, which may have thousands or three decimals"
+        except AmbiguousError as error:  # A cell such as 1,303 may mean 1303 or 1.303.
+            (ambiguous_row,) = error.args
+            got = f"{self._describe_cell(position, row=ambiguous_row)}, which may have thousands or three decimals"
             raise InputError(self.argument, got, expected="--decimal point or --decimal comma") from None
 
         try:
             numbers = apply_percent_option(column, numbers, options.percent)
-        except AmbiguousError as error:
-            got = f"{self._describe_cell(position, row=error.args[0])}, which may be a fraction among percentages"
+        except AmbiguousError as error:  # Beside 17%, a cell such as 0.19 may mean 19% or 0.19%.
+            (ambiguous_row,) = error.args
+            got = f"{self._describe_cell(position, row=ambiguous_row)}, which may be a fraction among percentages"
             expected = "--percent fraction (17% is 0.17) or --percent number (17% is 17)"
             raise InputError(self.argument, got, expected) from None
 
@@ -449,7 +454,8 @@ class Table:
 
         **Arguments:**
         - `keeps_missing`: whether rows with missing values stay. Missing numbers are then NaN.
-        - `series_labels`: a label for each row. Times of day run on past midnight only among rows with the same label.
+        - `series_labels`: for each row, the label of the time series to which it belongs. Clock times that pass
+          midnight are continued into the next day, separately for each series.
 
         **Raises:** `InputError` for a faulty row, unless the options say to skip it, and if no row is left.
         """
@@ -458,15 +464,20 @@ class Table:
         for name in sorted(self.duplicate_names.intersection(positions)):
             self._check_copies_agree(name)
 
+        # The selection records why each line is dropped, beginning with the lines that are not data. A row is ragged
+        # if it has too many cells, or ends before the rightmost selected column.
         selection = _RowSelection(self.lines, self._left_out)
-        selection.drop(self._find_ragged_rows(max(positions.values())), "with another number of cells")
+        rightmost_position = max(positions.values())
+        selection.drop(self._find_ragged_rows(rightmost_position), "with another number of cells")
 
         columns: dict[str, np.ndarray] = {}
         names_by_note: dict[str, list[str]] = {}
         for name in positions:
-            # Times of day can pass midnight only if no selected column gives the date.
             column = self._convert_column(name, as_text=name in texts, as_dates=name in dates)
-            if name in dates and all(map(self._has_only_times, dates)):
+
+            # If no selected column gives the date, the passing of midnight must be inferred from the clock times.
+            needs_day_inference = name in dates and all(self._has_only_times(other) for other in dates)
+            if needs_day_inference:
                 column = self._continue_past_midnight(column, series_labels, is_only_time_column=len(dates) == 1)
             columns[name] = column.values
 
@@ -561,26 +572,28 @@ class Table:
         return dates is not None and dates.clock
 
     def _continue_past_midnight(
-        self, column: _ColumnValues, series: np.ndarray | None, is_only_time_column: bool
+        self, column: _ColumnValues, series_labels: np.ndarray | None, is_only_time_column: bool
     ) -> _ColumnValues:
-        """Continue a column of times of day into the next day, separately for the rows with each label in `series`.
+        """Add a day to a column of clock times wherever they pass midnight, and attach a note for the user.
 
-        `is_only_time_column` says that no other such column is selected. Several of them could disagree about the day,
-        so they stay as they are and only get a note.
+        **Arguments:**
+        - `series_labels`: for each row, the label of its time series, or None. Each series is treated separately.
+        - `is_only_time_column`: whether no other column of clock times is selected.
         """
-        # Stacked blocks are separate series. Their numbers are in the last column.
-        if series is None and self.options.block == "all":
-            series = self.read_numbers(self.names[-1])
-        if series is None:
-            times, note = unwrap_midnight(column.values, self.options.midnight)
+        # `--block all` stacks several tables, and numbers them in a last column. Each table is a series.
+        if series_labels is None and self.options.block == "all":
+            series_labels = self.read_numbers(self.names[-1])
+        if series_labels is None:
+            times, midnight_note = unwrap_midnight(column.values, self.options.midnight)
         else:
-            times, note = _continue_each_series(column.values, series, self.options.midnight)
-
+            times, midnight_note = _continue_each_series(column.values, series_labels, self.options.midnight)
         if is_only_time_column:
-            column = column._replace(values=times)
-        elif note or self.options.midnight:
-            note = "several columns of times are read as of one day; add their dates if they pass midnight"
-        return column._replace(note=join_notes(column.note, note))
+            return column._replace(values=times, note=join_notes(column.note, midnight_note))
+
+        # Several columns could disagree about the day. So their times stay unchanged, with a warning if that matters.
+        may_pass_midnight = bool(midnight_note) or self.options.midnight
+        warning = "several columns of times are read as of one day; add their dates if they pass midnight"
+        return column._replace(note=join_notes(column.note, warning if may_pass_midnight else ""))
 
     def _summarize(
         self, names: list[str], row_count: int, left_out: Mapping[str, LineNumbers], names_by_note: dict[str, list[str]]

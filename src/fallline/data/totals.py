@@ -34,20 +34,24 @@ _MAX_SUMMED_COLUMNS = 10
 def find_subtotal_rows(grid: CellGrid, is_kept: np.ndarray, options: TableOptions) -> np.ndarray:
     """Return the indices of the rows in the mask `is_kept` that are totals or means of other rows.
 
-    A row that is labeled like a total but cannot be confirmed as one stays, and the layout gets a note on it.
+    Such a row has a label like `Total` or `Mean`. If a label like `Total` cannot be confirmed, its row counts as data,
+    and the layout gets a note for the user.
     """
     is_total = np.zeros(len(is_kept), bool)
     is_doubtful = np.zeros(len(is_kept), bool)
-    for column, has_label in _find_total_labels(grid, is_kept).items():
-        # A label such as `Total` cannot be a category in a numeric column, and `--totals skip` drops all such rows. In
-        # a column of text, it must be confirmed.
+    label_mask_by_column = _find_total_labels(grid, is_kept)
+    for column, has_total_label in label_mask_by_column.items():
+        # The label suffices if it stands among numbers, or if the user has asked to skip all totals.
         if column in grid.layout.numeric_columns or options.totals == "skip":
-            is_total |= has_label
+            is_total |= has_total_label
             continue
 
-        rows = np.flatnonzero(has_label)
-        is_confirmed, is_mean = _confirm_totals(grid, column, has_label, is_kept, options)
+        # In a column of text, the label may be ordinary data, so it must be confirmed.
+        rows = np.flatnonzero(has_total_label)
+        is_confirmed, is_mean = _confirm_totals(grid, column, has_total_label, is_kept, options)
         is_total[rows[is_confirmed]] = True
+
+        # The note is only about sums. An unconfirmed label such as `Average` silently counts as data.
         is_doubtful[rows[~is_confirmed & ~is_mean]] = True
 
     is_doubtful &= ~is_total
@@ -80,32 +84,32 @@ def _has_letters(column: ChunkedArray) -> bool:
 
 
 def _confirm_totals(
-    grid: CellGrid, column: int, has_label: np.ndarray, is_kept: np.ndarray, options: TableOptions
+    grid: CellGrid, column: int, has_total_label: np.ndarray, is_table_row: np.ndarray, options: TableOptions
 ) -> tuple[np.ndarray, np.ndarray]:
     """Decide which rows with a label such as `Total` in a text column are totals, since the label may be a category.
 
-    `has_label` masks the labeled rows, and `is_kept` masks all rows of the table.
+    `has_total_label` marks these rows of the grid. `is_table_row` marks all rows except blank lines and the like.
 
     Return two masks with an entry for each labeled row: whether the row is a total, and whether its label names a mean.
     """
-    rows = np.flatnonzero(has_label)
-    labels = grid.columns[column].filter(pa.array(has_label))
+    rows = np.flatnonzero(has_total_label)
+    labels = grid.columns[column].filter(pa.array(has_total_label))
     is_mean = cells_matching(labels, rf"\b(?:{_MEAN})\b")
-    is_explicit = cells_matching(labels, r"\b(?:grand|sub|sous)[ -]?total|zwischensumme")
 
-    # A label is confirmed if it is explicit, as `Subtotal` is, or names an adjacent group, as `A Total` does.
+    # Some labels are proof enough: `Subtotal` anywhere, or `North Total` next to rows with the label `North`.
+    is_explicit = cells_matching(labels, r"\b(?:grand|sub|sous)[ -]?total|zwischensumme")
     is_confirmed = is_explicit | _match_adjacent_groups(grid.columns[column], rows, is_mean)
     if is_confirmed.all():
         return is_confirmed, is_mean
 
-    # If most labeled rows hold the sums of other rows, every row that is simply called "Total" is trusted too.
-    is_bare_total = cells_matching(labels, rf"^(?:{_TOTAL}):?$")
-    adds_up = _check_sums(grid, is_kept & ~has_label, rows, is_mean, options)
+    is_just_total = cells_matching(labels, rf"^(?:{_TOTAL}):?$")  # The label is the word `Total` alone.
+    adds_up = _check_sums(grid, is_table_row & ~has_total_label, rows, is_mean, options)
     if 2 * adds_up.sum() > len(rows):
-        return is_confirmed | adds_up | is_bare_total, is_mean
-
-    if _are_spaced_like_totals(rows[is_bare_total], is_kept):
-        return is_confirmed | is_bare_total, is_mean
+        # Most labeled rows hold the sums of other rows, so the word is trusted in the remaining rows too.
+        is_confirmed = is_confirmed | adds_up | is_just_total
+    elif _are_spaced_like_totals(rows[is_just_total], is_table_row):
+        # The word is also trusted if its rows are few and never adjacent.
+        is_confirmed = is_confirmed | is_just_total
     return is_confirmed, is_mean
 
 
@@ -144,42 +148,51 @@ def _match_adjacent_groups(labels: ChunkedArray, rows: np.ndarray, is_mean: np.n
 
 
 def _check_sums(
-    grid: CellGrid, is_data: np.ndarray, rows: np.ndarray, is_mean: np.ndarray, options: TableOptions
+    grid: CellGrid, is_data: np.ndarray, total_rows: np.ndarray, is_mean: np.ndarray, options: TableOptions
 ) -> np.ndarray:
-    """Mark which of the `rows` hold the sum of a span of data rows, or their mean where `is_mean` says so.
+    """Mark which of the supposed `total_rows` really hold the sum of data rows, or their mean where `is_mean`.
 
-    `is_data` masks the rows that count as terms. A span reaches back to the previous of the `rows`, on to the next, or
-    back to the top of the table. The numeric column in which the most rows add up decides.
+    `is_data` marks the ordinary rows of the grid. The numeric column in which the most totals add up decides.
     """
-    previous_rows = np.append(0, rows[:-1])
-    next_rows = np.append(rows[1:], len(is_data))
-    spans = [(previous_rows, rows), (rows, next_rows), (np.zeros_like(rows), rows)]
     decimal = options.decimal_mark or ("," if grid.layout.delimiter == ";" else ".")
-
-    best_mask = np.zeros(len(rows), bool)
+    best_mask = np.zeros(len(total_rows), bool)
     for column in grid.layout.numeric_columns[:_MAX_SUMMED_COLUMNS]:
-        values = read_numbers(
+        # The last two arguments only help to guess the decimal mark. It is given here, so they are left empty.
+        numbers = read_numbers(
             grid.columns[column], decimal, options.missing_marks, delimiter="", get_table_decimals=set
-        ).values
-        is_term = is_data & ~np.isnan(values)
-        if not is_term.any() or values[is_term].min() == values[is_term].max():
-            continue  # a constant column equals its mean in any row
-
-        # Differences of cumulative sums give the sum and the number of terms for all spans at once.
-        cumulative_sums = np.append(0, np.cumsum(np.where(is_term, values, 0)))
-        cumulative_counts = np.append(0, np.cumsum(is_term))
-
-        adds_up = np.zeros(len(rows), bool)
-        for start, end in spans:
-            counts = cumulative_counts[end] - cumulative_counts[start]
-            sums = cumulative_sums[end] - cumulative_sums[start]
-            expected = sums / np.where(is_mean, np.maximum(counts, 1), 1)
-            is_close = np.isclose(values[rows], expected, rtol=_ROUNDING_TOLERANCE, atol=0)
-
-            # A single term or a sum of 0 is no evidence.
-            adds_up |= is_close & (counts > 1) & (expected != 0)
+        )
+        values = numbers.values
+        is_summand = is_data & ~np.isnan(values)
+        if not is_summand.any() or values[is_summand].min() == values[is_summand].max():
+            continue  # A constant column equals its mean in any row.
+        adds_up = _check_sums_in_column(values, is_summand, total_rows, is_mean)
         best_mask = max(best_mask, adds_up, key=np.count_nonzero)
     return best_mask
+
+
+def _check_sums_in_column(
+    values: np.ndarray, is_summand: np.ndarray, total_rows: np.ndarray, is_mean: np.ndarray
+) -> np.ndarray:
+    """Mark the `total_rows` whose value is the sum of a span of summands, or their mean where `is_mean`."""
+    # Three spans of rows are tried for each total, each given as (start, end).
+    since_previous_total = (np.append(0, total_rows[:-1]), total_rows)
+    until_next_total = (total_rows, np.append(total_rows[1:], len(is_summand)))
+    since_top = (np.zeros_like(total_rows), total_rows)
+
+    # Differences of cumulative sums give the sum and the number of summands for all spans at once.
+    cumulative_sums = np.append(0, np.cumsum(np.where(is_summand, values, 0)))
+    cumulative_counts = np.append(0, np.cumsum(is_summand))
+
+    adds_up = np.zeros(len(total_rows), bool)
+    for start, end in (since_previous_total, until_next_total, since_top):
+        counts = cumulative_counts[end] - cumulative_counts[start]
+        sums = cumulative_sums[end] - cumulative_sums[start]
+        expected = sums / np.where(is_mean, np.maximum(counts, 1), 1)
+        is_close = np.isclose(values[total_rows], expected, rtol=_ROUNDING_TOLERANCE, atol=0)
+
+        # A single summand or a sum of 0 is no evidence.
+        adds_up |= is_close & (counts > 1) & (expected != 0)
+    return adds_up
 
 
 serve_old_names(__name__)

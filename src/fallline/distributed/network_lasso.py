@@ -183,8 +183,7 @@ class NetworkLasso(OnGraph):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> LassoState:
         """Start ADMM with each edge's two copies equal to its nodes' models, or continue from an earlier ADMM state.
 
-        For a `Coupled` problem, x has a model for each node. For any other problem, all nodes start from the one model
-        x.
+        For a `Coupled` problem, x has a model for each node. Otherwise all nodes start from the single model x.
         """
         node_problem, template = _get_node_problem_and_template(problem, x)
         workers = node_problem.workers
@@ -324,14 +323,13 @@ class NetworkLasso(OnGraph):
         has_weighted_norm = self.metric is not None
         if not has_weighted_norm:
             return residual
-        return jnp.maximum(residual, self._penalty_residual(new, mismatch, strengths, tiny))
+        return jnp.maximum(residual, self._penalty_residual(new, mismatch, strengths, model_norm.dtype))
 
-    def _penalty_residual(self, admm: Admm, mismatch: Array, strengths: np.ndarray, tiny: Scalar) -> Array:
+    def _penalty_residual(self, admm: Admm, mismatch: Array, strengths: np.ndarray, dtype: np.dtype) -> Array:
         """Compute the penalty of the `mismatch` between the models and their copies, relative to the copies' penalty.
 
         The copies z and the mismatch have the shape (2, edges, d), where the first axis is for the two ends of an edge.
-        The result is 0 if the two copies are equal on every edge, since their penalty is then 0. The number `tiny`
-        prevents a division by 0.
+        The result is 0 if the two copies are equal on every edge, since their penalty is then 0.
         """
 
         def total_penalty(ends: Array) -> Array:
@@ -340,6 +338,7 @@ class NetworkLasso(OnGraph):
         copy_penalty = total_penalty(admm.z)
         mismatch_penalty = total_penalty(mismatch)
         are_all_copies_equal = admm.have_met.all()
+        tiny = jnp.finfo(dtype).tiny
         return jnp.where(are_all_copies_equal, 0, mismatch_penalty / (_PENALTY_RESIDUAL_SLACK * copy_penalty + tiny))
 
     def _balancing_factor(self, old: Admm, new: Admm, primal: Array, dual: Array, strengths: np.ndarray) -> Array:

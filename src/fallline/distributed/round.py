@@ -672,7 +672,7 @@ class Round(Solver):
         Return None as the device's own result, and a flag for every worker as the shared result.
         """
         data, memories = local
-        local_payloads, _, _ = self._send_messages(problem, data, memories, broadcast)
+        local_payloads, _, _ = self._send_messages(problem, data, _WorkerMemories(*memories), broadcast)
         payloads = problem.workers.gather(local_payloads)  # The leading axes are (workers, blocks).
         model_blocks = self._split_into_blocks(trees.flatten(broadcast.x))
         block_size = model_blocks.shape[1]

@@ -53,22 +53,28 @@ class Curve:
     def terms(self, p: np.ndarray) -> dict[str, Curve]:
         """Split the model into the terms of its outermost sum, and return a curve for each, keyed by the term's text.
 
-        `p` has all parameters of the fit, and `places` indexes those of this data set. A Python function is first
-        traced to a formula; if that is not possible, the whole model is the only term.
+        `p` has all parameters of the fit. A Python function is first traced to a formula. If tracing fails, the whole
+        model is the only term.
         """
         model = self.model
         formula = model.formula or trace_formula(model.function, model.names, self.data.x, p[self.places])
         if formula is None:
             return {model.text: self}
 
-        # A typed formula has kept the text of each term. For a traced one, the texts are written from the tree.
-        names = (*input_names(self.data.x, model.names), *model.names)
-        terms = formula.terms or [(format_tree(tree), tree) for tree in split_sum(formula.tree)]
+        argument_names = (*input_names(self.data.x, model.names), *model.names)
+
+        # A formula that was parsed from text stores its terms as (text, tree). A traced formula has only its tree.
+        if formula.terms:
+            terms = formula.terms
+        else:
+            terms = [(format_tree(tree), tree) for tree in split_sum(formula.tree)]
+
         curves = dict[str, Curve]()
         for text, tree in terms:
-            # Equal terms are numbered, so that their keys differ.
-            label = f"{text} ({len(curves) + 1})" if text in curves else text
-            term_model = dataclasses.replace(model, function=functools.partial(_evaluate_term, tree, names))
+            # A repeated term gets its position in the sum as a suffix, as in "a*x (2)", so that the keys differ.
+            position = len(curves) + 1
+            label = f"{text} ({position})" if text in curves else text
+            term_model = dataclasses.replace(model, function=functools.partial(_evaluate_term, tree, argument_names))
             curves[label] = dataclasses.replace(self, model=term_model)
         return curves
 
@@ -94,22 +100,10 @@ class Curve:
         If `p` is None, the model is replaced by the constant that fits best, which gives the denominator of R². Robust
         losses and errors in x are ignored.
         """
-        least_squares = self.residuals.replaced(loss="linear", sigma_x=None)
-
-        def compute_residuals(predicted: ArrayLike) -> np.ndarray:
-            """Weigh the differences between these predictions and the data, as the fit does."""
-            return np.ravel(least_squares.replaced(model=lambda *_: predicted).misfit(None, np))
-
-        if p is not None:
-            predicted = self.fitted_values(p)
-        else:
-            # The residuals of a constant c are at_zero + c · slope, so the best c is a projection. A step as large as
-            # the data gives the slope accurately.
-            step = np.max(np.abs(least_squares.targets)) or 1.0
-            at_zero = compute_residuals(0.0)
-            slope = (compute_residuals(step) - at_zero) / step
-            predicted = -np.vdot(slope, at_zero) / np.vdot(slope, slope)
-        return float(np.sum(np.abs(compute_residuals(predicted)) ** 2))
+        least_squares_problem = self.residuals.replaced(loss="linear", sigma_x=None)
+        predicted = _fit_constant(least_squares_problem) if p is None else self.fitted_values(p)
+        residuals = _compute_weighted_residuals(least_squares_problem, predicted)
+        return float(np.sum(np.abs(residuals) ** 2))
 
 
 def _evaluate_term(tree: Tree, names: Sequence[str], x: PyTree, *p: float) -> np.ndarray:
@@ -117,3 +111,24 @@ def _evaluate_term(tree: Tree, names: Sequence[str], x: PyTree, *p: float) -> np
     inputs = jax.tree.leaves(x)
     values = dict(zip(names, (*inputs, *p), strict=True))
     return evaluate_tree(tree, values, np) + np.zeros(np.broadcast_shapes(*map(np.shape, inputs)))
+
+
+def _compute_weighted_residuals(problem: Residuals, predicted: ArrayLike) -> np.ndarray:
+    """Return the differences between these predictions and the data as a vector, weighted as in the fit."""
+    # The problem gets a model that ignores its arguments, so no parameters need to be passed.
+    fixed_problem = problem.replaced(model=lambda *_: predicted)
+    return np.ravel(fixed_problem.misfit(x=None, xp=np))
+
+
+def _fit_constant(problem: Residuals) -> ArrayLike:
+    """Return the constant c that fits the data of a least-squares problem best.
+
+    The weighted residuals are linear in c, r(c) = r(0) + c · slope. So ‖r‖² is smallest at
+
+        c = −⟨slope, r(0)⟩ / ⟨slope, slope⟩.
+    """
+    # The slope is a finite difference. A step as large as the data avoids cancellation.
+    step = np.max(np.abs(problem.targets)) or 1.0
+    at_zero = _compute_weighted_residuals(problem, 0.0)
+    slope = (_compute_weighted_residuals(problem, step) - at_zero) / step
+    return -np.vdot(slope, at_zero) / np.vdot(slope, slope)

@@ -8,6 +8,7 @@ higher one it is *poor* and gets a warning; white noise gets there in fewer than
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterator
 from typing import NamedTuple
 
 import jax
@@ -59,6 +60,11 @@ _SUSPECT_SPIKE = 4.2  # of at most √21, for one point far off: a line as narro
 _SUSPECT_CHI2_PROBABILITY = 3e-3
 _POOR_CHI2_PROBABILITY = 1e-4
 _POOR_DURBIN_WATSON_PROBABILITY = 5e-4
+_MIN_DIVISOR = 1e-300  # prevents a division by zero
+_LOG_SLACK = 1e-3  # lets a gap of 0.0999999 count as 0.1
+_GRID_TOLERANCE = 1e-2  # the fraction of a rounding step by which a value may miss the grid
+_ROUNDING_MARGIN = 1.5  # the factor by which residuals may exceed the variance of rounding errors
+_WORSE_THAN_CONSTANT_RATIO = 1 + 1e-6  # of sums of squares; a smaller ratio counts as a tie
 
 
 class Judgment(NamedTuple):
@@ -187,56 +193,70 @@ def _standardize(series: ResidualSeries, min_variance: float) -> np.ndarray:
 
     `series.values` has a row for each fit: `series.lengths[i]` residuals in the order of the input, and then zeros. The
     noise is estimated from the differences of neighbors, which a smooth misfit hardly affects. `min_variance` is a
-    known lower bound on its variance.
+    known lower bound on the variance of the noise.
     """
     values = series.values
-    counts = series.lengths[:, None]
+    lengths = series.lengths[:, None]
 
-    # If all rows are equally long, one row of the mask serves them all.
-    lengths = counts if np.ptp(counts) else counts[:1]
-    has_successor = np.arange(values.shape[1]) < lengths - 1
+    # If all rows are equally long, a mask of one row is broadcast to all rows, which saves work.
+    are_equally_long = np.ptp(lengths) == 0
+    mask_lengths = lengths[:1] if are_equally_long else lengths
+    has_successor = np.arange(values.shape[1]) < mask_lengths - 1
 
-    # Half the squared difference of two neighbors estimates the variance. Average that over a moving window.
+    # Half the squared difference of two neighbors estimates the variance. It is averaged over a moving window.
     variances = np.zeros(values.shape)
     variances[:, :-1] = np.diff(values) ** 2 / 2
     variances *= has_successor
     window_counts = np.maximum(sum_over_windows(has_successor, _NOISE_WINDOW), 1)
     local_variance = sum_over_windows(variances, _NOISE_WINDOW) / window_counts
 
-    # Use at least the mean variance of the row. Where the data have no noise, as in empty channels, the residuals are
-    # smooth, and the local estimate would be nearly 0.
-    mean_variance = variances.sum(axis=1, keepdims=True) / np.maximum(counts - 1, 1)
-    variance_floor = np.maximum(mean_variance, min_variance)
-    return values / np.sqrt(np.maximum(local_variance, variance_floor + 1e-300))
+    # In a stretch of data without noise, the local variance is nearly 0. So the row's mean variance is a floor.
+    mean_variance = variances.sum(axis=1, keepdims=True) / np.maximum(lengths - 1, 1)
+    variance_floor = np.maximum(mean_variance, min_variance) + _MIN_DIVISOR
+    return values / np.sqrt(np.maximum(local_variance, variance_floor))
 
 
 def _find_largest_bump(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """Find in each row the window whose values have the largest |sum| / √width, a run of residuals of one sign.
+    """Find in each row the window whose values have the largest score |sum| / √width.
 
-    The widths are 4, 8, 16, ... up to half the row. For white noise of variance 1, each such score has the variance 1.
+    A high score shows a run of residuals of one sign. For white noise of variance 1, sum / √width has the variance 1.
+
     Return the largest score of each row, and the index of the middle of its window.
     """
     best_scores = np.zeros(len(values))
     best_centers = np.zeros(len(values), int)
-
-    # At the start of a pass, `sums` has the sums over windows of half the width, which begin every `stride` = width / 4
-    # points. So the entries i and i + 2 are adjacent windows, and add up to one of the full width.
-    sums = values[:, 1:] + values[:, :-1]
-    width = 4
-    stride = 1
-    while sums.shape[1] > 2 and 2 * width <= values.shape[1]:
-        sums = sums[:, 2:] + sums[:, :-2]
-        magnitudes = np.abs(sums)
+    for width, stride, window_sums in _sum_over_doubling_windows(values):
+        magnitudes = np.abs(window_sums)
         scores = magnitudes.max(axis=1) / np.sqrt(width)
         centers = np.argmax(magnitudes, axis=1) * stride + width // 2
         best_centers = np.where(scores > best_scores, centers, best_centers)
         best_scores = np.maximum(best_scores, scores)
+    return best_scores, best_centers
 
-        # Keep every second window, so that those of the next width again overlap by three quarters.
-        sums = sums[:, ::2]
+
+def _sum_over_doubling_windows(values: np.ndarray) -> Iterator[tuple[int, int, np.ndarray]]:
+    """Yield (width, stride, sums) for sliding windows of the widths 4, 8, 16, ... up to half the length of a row.
+
+    The stride is a quarter of the width, and
+
+        sums[:, k] = values[:, k · stride : k · stride + width].sum(axis=1).
+    """
+    width = 4
+    stride = 1
+    half_sums = values[:, 1:] + values[:, :-1]  # the sums over windows of half the width
+    while 2 * width <= values.shape[1]:
+        # The right half of a window begins two strides after its left half.
+        left_halves = half_sums[:, :-2]
+        right_halves = half_sums[:, 2:]
+        if left_halves.shape[1] == 0:
+            return
+        sums = right_halves + left_halves
+        yield width, stride, sums
+
+        # These windows are the halves of the next ones. Every second window suffices, since the stride doubles.
+        half_sums = sums[:, ::2]
         width *= 2
         stride *= 2
-    return best_scores, best_centers
 
 
 class _PatternTests:
@@ -245,30 +265,33 @@ class _PatternTests:
     def __init__(self, series: ResidualSeries, min_variance: float, is_rough_fit: np.ndarray):
         """Test each row of residuals for correlation, a run of one sign (a bump), an oscillation, and a single spike.
 
-        Weak evidence of a pattern sets `is_suspect`, which starts a new search. Strong evidence also sets `is_poor`,
-        which gives a warning. Each result has an entry for each row.
+        The results are masks with an entry for each row. `is_suspect` marks at least weak evidence of a pattern, and
+        `is_poor` marks strong evidence.
 
         **Arguments:**
         - `min_variance`: a lower bound on the variance of the noise.
-        - `is_rough_fit`: marks the fits that leave much of the data unexplained.
+        - `is_rough_fit`: marks the fits that leave much of the variance of the data unexplained.
         """
         self.series = series
-        counts = np.maximum(series.lengths, 2)
+        lengths = np.maximum(series.lengths, 2)
         values = _standardize(series, min_variance)
 
-        may_be_correlated = self._test_correlation(values, counts, is_rough_fit)
-        may_have_bump = self._test_bump(values, counts)
-        may_have_wave = self._test_oscillation(values, counts)
+        # Each test returns two masks: for weak evidence, and for strong evidence.
+        may_be_correlated, self.is_correlated = self._test_correlation(values, lengths, is_rough_fit)
+        may_have_bump, self.has_bump = self._test_bump(values, lengths)
+        may_have_wave, self.has_wave = self._test_oscillation(values, lengths)
         has_spike = np.abs(values).max(axis=1) > _SUSPECT_SPIKE
 
         may_have_pattern = may_be_correlated | may_have_bump | may_have_wave | has_spike
-        self.is_suspect = may_have_pattern & (counts >= _MIN_POINTS)
+        self.is_suspect = may_have_pattern & (lengths >= _MIN_POINTS)
         self.is_poor = self.is_suspect & (self.is_correlated | self.has_bump | self.has_wave)
 
-    def _test_correlation(self, values: np.ndarray, counts: np.ndarray, is_rough_fit: np.ndarray) -> np.ndarray:
+    def _test_correlation(
+        self, values: np.ndarray, counts: np.ndarray, is_rough_fit: np.ndarray
+    ) -> tuple[np.ndarray, np.ndarray]:
         """Test each row of standardized residuals for a correlation ρ of neighbors, by von Neumann's ratio.
 
-        Set `is_correlated` where the evidence is strong, and return where there is at least weak evidence.
+        Store ρ in `correlation`. Return the masks of the rows with at least weak evidence, and with strong evidence.
         """
         # The residuals were standardized by the variance σ² (1 − ρ), so the mean product estimates ρ / (1 − ρ).
         mean_products = np.maximum(np.einsum("ij,ij->i", values[:, 1:], values[:, :-1]) / counts, 0)
@@ -278,26 +301,24 @@ class _PatternTests:
         is_smooth = is_rough_fit & _fail_durbin_watson(values, counts)
         weak_threshold = np.clip(_SUSPECT_CORRELATION / np.sqrt(counts), _MIN_CORRELATION, 0.5)
         strong_threshold = np.clip(_POOR_CORRELATION / np.sqrt(counts), _MIN_CORRELATION, 0.8)
-        self.is_correlated = is_smooth | (self.correlation > strong_threshold)
-        return is_smooth | (self.correlation > weak_threshold)
+        return is_smooth | (self.correlation > weak_threshold), is_smooth | (self.correlation > strong_threshold)
 
-    def _test_bump(self, values: np.ndarray, counts: np.ndarray) -> np.ndarray:
+    def _test_bump(self, values: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Test each row of standardized residuals for a bump, which is a run of residuals of one sign.
 
-        Set `has_bump` where the evidence is strong, and return where there is at least weak evidence.
+        Return the masks of the rows with at least weak evidence, and with strong evidence.
         """
         score, self.bump_index = _find_largest_bump(values)
 
         # The largest of n normal variables is near √(2 log n). The score is discounted for few points, which give only
         # a rough estimate of the noise.
         excess = score / (1 + 8 / counts) - np.sqrt(2 * np.log(counts))
-        self.has_bump = excess > _POOR_BUMP
-        return excess > _SUSPECT_BUMP
+        return excess > _SUSPECT_BUMP, excess > _POOR_BUMP
 
-    def _test_oscillation(self, values: np.ndarray, counts: np.ndarray) -> np.ndarray:
+    def _test_oscillation(self, values: np.ndarray, counts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Test each row of standardized residuals for an oscillation, by the largest peak of its periodogram.
 
-        Set `has_wave` where the evidence is strong, and return where there is at least weak evidence.
+        Return the masks of the rows with at least weak evidence, and with strong evidence.
         """
         power, self.frequency_step = compute_periodogram(values, self._get_common_x(), oversampling=2)
         self.wave_index = np.argmax(power, axis=1)
@@ -305,8 +326,7 @@ class _PatternTests:
         # For white noise, power / Σ values² is exponentially distributed, and the largest of n entries is near log n.
         sums_of_squares = np.einsum("ij,ij->i", values, values)
         excess = power.max(axis=1) / np.maximum(sums_of_squares, counts) - np.log(counts)
-        self.has_wave = excess > _POOR_WAVE
-        return excess > _SUSPECT_WAVE
+        return excess > _SUSPECT_WAVE, excess > _POOR_WAVE
 
     def _get_common_x(self) -> np.ndarray | None:
         """Return the input if all rows have the same one."""
@@ -314,21 +334,30 @@ class _PatternTests:
         return x if x is not None and x.ndim == 1 else None
 
     def describe(self, row: int) -> str:
-        """Describe in words the first pattern that the residuals of this row show: correlation, a bump, or a wave."""
+        """Describe in words the pattern that was found in the residuals of the fit with the index `row`."""
         if self.is_correlated[row]:
             return f"neighboring residuals are correlated ({self.correlation[row]:.2f})"
-
         if self.has_bump[row]:
-            index = int(self.bump_index[row])
-            x = self.series.x
-            if x is None:
-                return f"the residuals have one sign around point {index}"
-            position = x[index] if x.ndim == 1 else x[row, index]
-            return f"the residuals have one sign around x = {position:.4g}"
+            return self._describe_bump(row)
+        return self._describe_oscillation(row)
 
-        # `wave_index` is the position of the periodogram's peak. Without a common input, the period is counted in
-        # points.
-        period = 2 * np.pi / (self.frequency_step * max(int(self.wave_index[row]), 1))
+    def _describe_bump(self, row: int) -> str:
+        """Say where the fit with the index `row` has a run of residuals that are all positive or all negative."""
+        center_index = int(self.bump_index[row])
+        x = self.series.x
+        if x is None:
+            return f"the residuals have one sign around point {center_index}"
+        is_x_common_to_all_fits = x.ndim == 1
+        x_of_fit = x if is_x_common_to_all_fits else x[row]
+        return f"the residuals have one sign around x = {x_of_fit[center_index]:.4g}"
+
+    def _describe_oscillation(self, row: int) -> str:
+        """Say with which period the residuals of the fit with the index `row` oscillate."""
+        # Entry k of the periodogram has the angular frequency k · step. Entry 0 has no finite period.
+        peak_index = max(int(self.wave_index[row]), 1)
+        period = 2 * np.pi / (self.frequency_step * peak_index)
+
+        # The periodogram is taken along x only if all fits have the same x. Otherwise it counts data points.
         unit = " points" if self._get_common_x() is None else ""
         return f"the residuals oscillate with a period of {period:.4g}{unit}"
 
@@ -338,18 +367,23 @@ def _is_within_data_rounding(data: np.ndarray, mean_square: float) -> bool:
 
     Data that were rounded to multiples of a step q have rounding errors of the variance q² / 12.
     """
-    levels = np.unique(data)
-    if np.iscomplexobj(data) or len(levels) < _MIN_ROUNDING_LEVELS:
+    distinct_values = np.unique(data)
+    if np.iscomplexobj(data) or len(distinct_values) < _MIN_ROUNDING_LEVELS:
         return False
 
-    # If values repeat, the step is the smallest gap between them. Otherwise it is the power of ten below that gap.
-    gaps = np.diff(levels)
-    has_repeats = len(levels) < len(data)
-    step = gaps.min() if has_repeats else 10 ** np.floor(np.log10(gaps.min()) + 1e-3)
+    gaps = np.diff(distinct_values)
+    has_repeats = len(distinct_values) < len(data)
+    if has_repeats:
+        # Repeated values suggest that the data fill the grid densely, so the smallest gap is one step.
+        step = gaps.min()
+    else:
+        # Assume rounding to decimal places: a smallest gap of 0.03 gives the step 0.01.
+        exponent = np.floor(np.log10(gaps.min()) + _LOG_SLACK)
+        step = 10**exponent
 
     multiples = gaps / step
-    is_on_grid = np.all(np.abs(multiples - np.round(multiples)) < 1e-2)
-    return bool(is_on_grid and mean_square < 1.5 * step**2 / 12)
+    is_on_grid = np.all(np.abs(multiples - np.round(multiples)) < _GRID_TOLERANCE)
+    return bool(is_on_grid and mean_square < _ROUNDING_MARGIN * step**2 / 12)
 
 
 @dataclasses.dataclass
@@ -367,55 +401,62 @@ class ResidualChecks:
     data: np.ndarray | None = None  # the weighted data, in which rounding may show
 
     def __post_init__(self) -> None:
-        """Run all tests, and set the masks `is_poor` (the fit gets a warning) and `is_suspect` (it is worth a search).
+        """Run all tests, and set two masks that have an entry for each fit.
 
-        `model_squares` and `constant_squares` are the sums of squared residuals of the model and of the best constant.
-        Each array has an entry for each fit.
+        `is_poor` marks strong evidence against a fit, which gives a warning. `is_suspect` marks at least weak evidence,
+        which is worth a search for a better minimum.
         """
         self._degrees_of_freedom = np.maximum(self.point_counts - self.num_parameters, 1)
 
         # Residuals that are mere rounding errors are no evidence against a fit.
-        is_inexact = self._exceed_rounding_errors()
-        self._is_worse_than_constant = is_inexact & (self.model_squares > self.constant_squares * (1 + 1e-6))
+        is_above_rounding = self._exceed_rounding_errors()
+
+        # Compare the model's sum of squared residuals with that of the best constant.
+        loses_to_constant = self.model_squares > self.constant_squares * _WORSE_THAN_CONSTANT_RATIO
+        self._is_worse_than_constant = is_above_rounding & loses_to_constant
         gains_little = self._gain_little_over_constant()
-        has_unlikely_chi2 = self._test_chi2()
-        may_have_pattern = self._test_patterns(is_inexact)
 
-        self.is_poor = self._is_worse_than_constant | self._exceeds_errors | self._has_pattern
-        is_doubtful = gains_little | has_unlikely_chi2 | may_have_pattern
-        self.is_suspect = self.is_poor | (is_doubtful & is_inexact)
+        # Each of these tests returns two masks: for weak evidence, and for strong evidence.
+        has_unlikely_chi2, self._is_chi2_too_large = self._test_chi2()
+        may_have_pattern, self._has_pattern = self._test_patterns(is_above_rounding)
 
-    def _test_chi2(self) -> np.ndarray:
+        has_weak_evidence = gains_little | has_unlikely_chi2 | may_have_pattern
+        self.is_poor = self._is_worse_than_constant | self._is_chi2_too_large | self._has_pattern
+        self.is_suspect = self.is_poor | (has_weak_evidence & is_above_rounding)
+
+    def _test_chi2(self) -> tuple[np.ndarray, np.ndarray]:
         """Test whether χ² is too large for its degrees of freedom. Fits without absolute errors always pass.
 
-        Set `_exceeds_errors` where the evidence is strong, and return where there is at least weak evidence.
+        Return the masks of the fits with at least weak evidence, and with strong evidence.
         """
         if self.chi2 is None:
-            self._exceeds_errors = np.zeros(len(self._degrees_of_freedom), bool)
-            return np.zeros_like(self._exceeds_errors)
+            no_evidence = np.zeros(len(self._degrees_of_freedom), bool)
+            return no_evidence, no_evidence
 
         tail_probability = special.chdtrc(self._degrees_of_freedom, self.chi2)
         is_large = self.chi2 > _MAX_REDUCED_CHI2 * self._degrees_of_freedom
-        self._exceeds_errors = is_large & (tail_probability < _POOR_CHI2_PROBABILITY)
-        return tail_probability < _SUSPECT_CHI2_PROBABILITY
+        has_strong_evidence = is_large & (tail_probability < _POOR_CHI2_PROBABILITY)
+        return tail_probability < _SUSPECT_CHI2_PROBABILITY, has_strong_evidence
 
-    def _test_patterns(self, is_inexact: np.ndarray) -> np.ndarray:
+    def _test_patterns(self, is_inexact: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Look for patterns in the residuals of each fit, sorted along each input in turn.
 
-        Set `_has_pattern` where the evidence is strong, and return where there is at least weak evidence. `is_inexact`
-        marks the fits whose residuals exceed floating-point errors.
+        `is_inexact` marks the fits whose residuals exceed floating-point errors.
+
+        Return the masks of the fits with at least weak evidence, and with strong evidence.
         """
         is_rough_fit = self.model_squares > _MAX_UNEXPLAINED_FRACTION * self.constant_squares
         testable = [series for series in self.series if series.values.shape[1] > 2]
         self._patterns = [_PatternTests(series, self.min_variance, is_rough_fit) for series in testable]
-        self._has_pattern = is_inexact & np.any([pattern.is_poor for pattern in self._patterns], axis=0)
+        may_have_pattern = np.asarray(np.any([pattern.is_suspect for pattern in self._patterns], axis=0))
+        has_pattern = is_inexact & np.any([pattern.is_poor for pattern in self._patterns], axis=0)
 
         # Rounded data leave a pattern that is no fault of the model.
         if self.data is not None:
-            for row in np.flatnonzero(self._has_pattern):
+            for row in np.flatnonzero(has_pattern):
                 mean_square = self.model_squares[row] / self.point_counts[row]
-                self._has_pattern[row] = not _is_within_data_rounding(self.data[row], mean_square)
-        return np.asarray(np.any([pattern.is_suspect for pattern in self._patterns], axis=0))
+                has_pattern[row] = not _is_within_data_rounding(self.data[row], mean_square)
+        return may_have_pattern, has_pattern
 
     def _exceed_rounding_errors(self) -> np.ndarray:
         """Mark the fits whose residuals are more than rounding errors."""
@@ -445,7 +486,7 @@ class ResidualChecks:
             pattern = next(pattern for pattern in self._patterns if pattern.is_poor[row])
             warnings.append(f"{pattern.describe(row)}: {_POOR_FIT_ADVICE}")
 
-        if self.chi2 is not None and self._exceeds_errors[row]:
+        if self.chi2 is not None and self._is_chi2_too_large[row]:
             reduced = self.chi2[row] / self._degrees_of_freedom[row]
             warnings.append(
                 f"the reduced χ² is {reduced:.3g}: the model is wrong, or the data scatter {np.sqrt(reduced):.2g} "
@@ -459,52 +500,70 @@ def judge_fit_residuals(
 ) -> Judgment:
     """Judge by its residuals whether one fit is worth a search for a better minimum, and whether it needs warnings.
 
-    A fit that is not finite is suspect, without a warning.
+    A fit that is not finite is worth a search, and gets no warning.
 
     **Arguments:**
     - `num_parameters`: the number of free parameters.
-    - `predicted`: the model's values. They may be None if `residuals` are given, except for counts and errors in x.
-    - `residuals`: the solver's weighted residuals. A fit with errors in x needs them.
+    - `predicted`: the model's values, or None. A Poisson fit and a fit with errors in x need them.
+    - `residuals`: the solver's weighted residuals, or None. They are needed without `predicted`, and with errors in x.
     """
-    is_counts = problem.loss == "poisson"
+    is_poisson = problem.loss == "poisson"
     with np.errstate(all="ignore"):
-        # The data, the constant 1 and the misfit (model minus data) are all divided by the errors.
-        data, ones, misfit = _weighted_data_and_residuals(problem, predicted, residuals)
-        if not np.isfinite(misfit).all():
+        # "Weighted" means divided by the errors. `y_residuals` are the weighted differences of model and data.
+        weighted_data, weighted_ones, y_residuals = _weighted_data_and_residuals(problem, predicted, residuals)
+        if not np.isfinite(y_residuals).all():
             return Judgment(is_suspect=True, warnings=())
-        chi2 = _sum_squares(misfit if residuals is None else residuals)
 
         # Under a robust loss, outliers are shrunk so that they count as they do in the fit.
-        constant_misfit = _subtract_best_constant(problem, data, ones)
-        tested_misfit = _apply_robust_loss(problem, misfit) if problem.is_robust else misfit
-
-        # Counts are compared by their deviance, since Pearson's χ² has long tails at low counts.
-        if is_counts:
-            chi2 = model_squares = _compute_deviance(problem, predicted)
-            constant_squares = _compute_deviance(problem, np.mean(data / ones))
-            data_squares = np.sum(np.asarray(problem.targets))
-        else:
-            model_squares = _sum_squares(tested_misfit)
-            constant_squares = _sum_squares(constant_misfit)
-            data_squares = _sum_squares(data)
-        if problem.sigma_x is not None:  # A fit with errors in x need not beat a constant in y alone.
-            constant_squares = max(constant_squares, model_squares)
+        tested_residuals = _apply_robust_loss(problem, y_residuals) if problem.is_robust else y_residuals
+        model_misfit, constant_misfit, data_size = _measure_misfits(
+            problem, predicted, weighted_data, weighted_ones, tested_residuals
+        )
+        chi2 = model_misfit if is_poisson else _sum_squares(y_residuals if residuals is None else residuals)
+        has_absolute_errors = is_poisson or (problem.absolute_sigma and not problem.is_robust)
+        point_count = 2 * tested_residuals.size if np.iscomplexobj(tested_residuals) else tested_residuals.size
 
         # `ResidualChecks` tests a batch of fits, so each quantity gets a leading axis of length 1.
-        has_absolute_errors = is_counts or (problem.absolute_sigma and not problem.is_robust)
-        point_count = 2 * tested_misfit.size if np.iscomplexobj(tested_misfit) else tested_misfit.size
         checks = ResidualChecks(
-            series=sort_residuals(tested_misfit, _list_inputs_to_sort_by(problem)),
-            model_squares=np.array([model_squares], float),
-            constant_squares=np.array([constant_squares], float),
-            data_squares=np.array([data_squares], float),
+            series=sort_residuals(tested_residuals, _list_inputs_to_sort_by(problem)),
+            model_squares=np.array([model_misfit], float),
+            constant_squares=np.array([constant_misfit], float),
+            data_squares=np.array([data_size], float),
             point_counts=np.array([point_count], float),
             num_parameters=num_parameters,
             chi2=np.array([chi2]) if has_absolute_errors else None,
-            min_variance=1.0 if is_counts else 0.0,  # Pearson's residuals have the variance 1.
-            data=data[None],
+            min_variance=1.0 if is_poisson else 0.0,  # The weighted residuals of a Poisson fit have the variance 1.
+            data=weighted_data[None],
         )
         return checks.judgment(row=0)
+
+
+def _measure_misfits(
+    problem: Residuals,
+    predicted: ArrayLike | None,
+    weighted_data: np.ndarray,
+    weighted_ones: np.ndarray,
+    model_residuals: np.ndarray,
+) -> tuple[float, float, float]:
+    """Return the misfit of the model, the misfit of the best constant, and the size of the data for comparison.
+
+    These are usually sums of squares. For Poisson data, the misfits are deviances and the size is the total count.
+    `weighted_data` and `weighted_ones` are the data and the constant 1, both divided by the errors.
+    """
+    if problem.loss == "poisson":
+        # Deviances are used because Pearson's χ² has long tails at low counts.
+        counts = weighted_data / weighted_ones
+        model_misfit = _compute_deviance(problem, predicted)
+        constant_misfit = _compute_deviance(problem, np.mean(counts))
+        data_size = np.sum(np.asarray(problem.targets))
+    else:
+        model_misfit = _sum_squares(model_residuals)
+        constant_misfit = _sum_squares(_subtract_best_constant(problem, weighted_data, weighted_ones))
+        data_size = _sum_squares(weighted_data)
+
+    if problem.sigma_x is not None:  # A fit with errors in x need not beat a constant in y alone.
+        return model_misfit, max(constant_misfit, model_misfit), data_size
+    return model_misfit, constant_misfit, data_size
 
 
 def _sum_squares(values: np.ndarray) -> float:

@@ -111,25 +111,32 @@ def load(path: str | Path, *, model: Callable[..., ArrayLike] | None = None) -> 
 
 
 def _encode_fit(fit: Fit) -> dict[str, object]:
-    """Convert a fit to the nested plain values that its file holds. The keys are part of the file format."""
-    # R² is computed lazily, so it may not be among the instance's attributes yet.
+    """Convert a fit to the nested dictionaries, tuples and arrays that its file holds.
+
+    The keys are part of the file format. The entry "plain" has the attributes that need no conversion.
+    """
+    # Private attributes are stored too, so `vars` is used. R² is a cached property, which `vars` may lack.
     attributes: dict[str, Any] = {**vars(fit), "r2": fit.r2}
     task = attributes["_task"]
-    reader = attributes["_reader"]
     are_constraints_text = all(isinstance(constraint, str) for constraint in task.constraints)
 
-    # The reader converts new inputs as it did those of the fit; `origins` are the dates that count as day 0.
-    origins = {name: str(date) for name, date in reader.origins.items()}
+    # The reader converts inputs for `predict`. Its origins, the dates that count as day 0, are stored as text.
+    reader = attributes["_reader"]
+    origins_as_text = {name: str(date) for name, date in reader.origins.items()}
+
+    # Named tuples are stored as ordinary tuples.
+    search_summary = tuple(fit.search)
+    residual_test_results = [tuple(judgment) for judgment in fit.judgments]
     return {
         "plain": {name: attributes[name] for name in _PLAIN_ATTRIBUTES},
         "solution": dataclasses.replace(fit.solution, state=None, aux=None),
-        "search": tuple(fit.search),
-        "judgments": [tuple(judgment) for judgment in fit.judgments],
-        "reader": dataclasses.asdict(reader) | {"origins": origins},
+        "search": search_summary,
+        "judgments": residual_test_results,
+        "reader": dataclasses.asdict(reader) | {"origins": origins_as_text},
         "task": {
             "lower": task.lower,
             "upper": task.upper,
-            "constraints": task.constraints if are_constraints_text else None,  # functions cannot be stored
+            "constraints": task.constraints if are_constraints_text else None,  # Functions cannot be stored.
             "steps": task.steps,
         },
         "model": _encode_model(fit.curves[0], fit.values),
@@ -227,28 +234,25 @@ def _without_constraints() -> NoReturn:
 
 
 def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
-    """Rebuild a fit from the fields of its file and from its model, without running the solver."""
+    """Rebuild a fit from its model and from the `fields` that `_encode_fit` has written, without running the solver."""
+    # The reader converts inputs for `predict`. Its origins, the dates that count as day 0, were stored as text.
     origins = {name: np.datetime64(date) for name, date in fields["reader"]["origins"].items()}
-    reader = Reader(**fields["reader"] | {"origins": origins})
+    reader_fields = fields["reader"] | {"origins": origins}
+    reader = Reader(**reader_fields)
     solution = fields["solution"]
-    plain = fields["plain"]
+    unconverted_attributes = fields["plain"]
+    curves = _decode_curves(fields, model)
 
-    # Rebuild each data set with its residuals. `places` are the indices of its parameters among all of the fit.
-    curves = []
-    for stored in fields["curves"]:
-        data = DataSet(*stored["data"])
-        residuals = data.build_residual_problem(model).replaced(is_part=len(fields["curves"]) > 1)
-        curves.append(Curve(model, data, residuals, stored["places"], stored["label"]))
-
-    # The fitted values become the starts of the task, with a row for each data set.
-    starts = plain["values"][np.array([curve.places for curve in curves])]
-    task = Task(model, starts, reader=reader, **fields["task"])
+    # Each data set gets its fitted parameters as its initial values.
+    fitted_values = unconverted_attributes["values"]
+    parameter_indices_by_data_set = np.array([curve.places for curve in curves])
+    task = Task(model, fitted_values[parameter_indices_by_data_set], reader=reader, **fields["task"])
 
     # The constructor needs a solver's run, so the attributes are set directly. The solver's problem is rebuilt only
     # when bands or intervals ask for it.
     fit = object.__new__(Fit)
     vars(fit).update(
-        {name: plain[name] for name in _PLAIN_ATTRIBUTES},
+        {name: unconverted_attributes[name] for name in _PLAIN_ATTRIBUTES},
         solution=solution,
         curves=curves,
         origins=origins,
@@ -262,6 +266,18 @@ def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
         _build_problem=_make_problem_builder(fields, task, curves),
     )
     return fit
+
+
+def _decode_curves(fields: dict[str, Any], model: Model) -> list[Curve]:
+    """Rebuild each data set of a saved fit as a `Curve`, which joins the data with the model."""
+    # One of several data sets that were fitted together may have fewer points than parameters. `is_part` allows that.
+    has_several_data_sets = len(fields["curves"]) > 1
+    curves = []
+    for stored in fields["curves"]:
+        data = DataSet(*stored["data"])
+        problem = data.build_residual_problem(model).replaced(is_part=has_several_data_sets)
+        curves.append(Curve(model, data, problem, places=stored["places"], label=stored["label"]))
+    return curves
 
 
 def _make_problem_builder(fields: dict[str, Any], task: Task, curves: list[Curve]) -> Callable[[], HostProblem]:

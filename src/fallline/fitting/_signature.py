@@ -54,26 +54,29 @@ def find_parameters(
     parameters in any case. An argument that must stay an integer is held at its default, with a warning.
     """
     arguments = _list_arguments(function)
-    start_names = _list_start_names(p0)
+    p0_keys = _list_start_names(p0)
 
-    # `named` are the parameters that the signature lists, and `extra_names` go to `*args` or `**kwargs`.
-    if start_names is None and isinstance(p0, Sized) and np.iterable(p0):
-        named, extra_names = _match_list_of_starts(function, arguments, num_starts=len(p0))
-        integer_settings = []
+    # `fitted_arguments` are listed in the signature. `variadic_names` are parameters that go to `*args` or `**kwargs`.
+    if p0_keys is None and isinstance(p0, Sized) and np.iterable(p0):
+        # `p0` is a plain list of numbers, so its length tells how many arguments are fitted.
+        fitted_arguments, variadic_names = _match_list_of_starts(function, arguments, value_count=len(p0))
+        held_integers = []
     else:
-        certain_names = {*declared_names, *(start_names or ())}
-        named, integer_settings = _select_named_parameters(function, arguments, inputs, certain_names)
-        extra_names = _name_variadic(function, arguments, inputs, named, start_names or [])
+        known_parameters = {*declared_names, *(p0_keys or ())}
+        fitted_arguments, held_integers = _select_named_parameters(function, arguments, inputs, known_parameters)
+        variadic_names = _name_variadic(function, arguments, inputs, fitted_arguments, p0_keys or [])
 
-    names = [argument.name for argument in named]
+    argument_names = [argument.name for argument in fitted_arguments]
     defaults = {
-        argument.name: float(argument.default) for argument in named if isinstance(argument.default, numbers.Real)
+        argument.name: float(argument.default)
+        for argument in fitted_arguments
+        if isinstance(argument.default, numbers.Real)
     }
     return SignatureParameters(
-        names=(*names, *extra_names),
+        names=(*argument_names, *variadic_names),
         defaults=defaults,
-        is_positional=_can_pass_by_position(arguments, names, has_extra=bool(extra_names)),
-        warnings=tuple(_describe_held_integer(setting) for setting in integer_settings),
+        is_positional=_can_pass_by_position(arguments, argument_names, has_extra=bool(variadic_names)),
+        warnings=tuple(_describe_held_integer(argument) for argument in held_integers),
     )
 
 
@@ -119,27 +122,28 @@ def _get_bound_names(function: Function) -> Collection[str]:
 
 
 def _match_list_of_starts(
-    function: Function, arguments: list[Parameter], num_starts: int
+    function: Function, arguments: list[Parameter], value_count: int
 ) -> tuple[list[Parameter], list[str]]:
-    """Choose a model's parameters when the initial values are a plain list of `num_starts` numbers.
+    """Choose which `arguments` of a model are fitted, when the initial values are a list of `value_count` numbers.
 
-    The list fills the named `arguments` in their order, and the remaining numbers go to `*args`. An argument without a
-    default is a parameter even if the list is too short for it.
+    The list fills the named arguments in their order, and the remaining numbers go to `*args`. An argument without a
+    default is fitted even if the list is too short for it.
 
-    Return the named arguments that are parameters, and names such as `p[0]` for the parameters in `*args`.
+    Return the named arguments that are fitted, and names such as `p[0]` for the numbers that go to `*args`.
     """
     star_name = _get_star_name(arguments)
     named = [argument for argument in arguments if argument.kind not in _VARIADIC]
 
-    # Arguments that `functools.partial` has bound are fitted only if the list has no other place to go.
+    # Arguments that `functools.partial` has bound keep their values, unless the list is too long for all others.
     unbound = [argument for argument in named if argument.name not in _get_bound_names(function)]
-    candidates = unbound if num_starts <= len(unbound) or star_name else named
+    is_list_too_long = value_count > len(unbound) and not star_name
+    candidates = named if is_list_too_long else unbound
 
-    with_start = candidates[:num_starts]
-    required_without_start = [argument for argument in candidates[num_starts:] if argument.default is Parameter.empty]
-    parameters = with_start + required_without_start
-    extra_names = [f"{star_name}[{i}]" for i in range(num_starts - len(parameters))] if star_name else []
-    return parameters, extra_names
+    with_value = candidates[:value_count]
+    required_without_value = [argument for argument in candidates[value_count:] if argument.default is Parameter.empty]
+    fitted = with_value + required_without_value
+    variadic_names = [f"{star_name}[{i}]" for i in range(value_count - len(fitted))] if star_name else []
+    return fitted, variadic_names
 
 
 def _select_named_parameters(
@@ -223,11 +227,10 @@ class _ProbeFloat(float):
 
 
 def _needs_integer(function: Function, inputs: PyTree, parameters: list[Parameter], argument: Parameter) -> bool:
-    """Tell whether a model needs `argument`, whose default is an integer, to stay one, as a count or a mode must.
+    """Tell whether an `argument` with an integer default must remain an integer, as a count or a mode must.
 
-    The model is called at the `inputs` with fractions in its place. It needs an integer if it then fails, gives more
-    NaN, or treats the fractions as discrete values. Without `inputs` the answer is True. `parameters` are all
-    candidates for parameters, which get their defaults, or else 1.
+    The test calls the model at the `inputs` with non-integer values of the argument. The other `parameters` get their
+    defaults, or 1.0 if they have no default. Without `inputs`, no test is possible and the answer is True.
     """
     if inputs is None:
         return True
@@ -239,19 +242,23 @@ def _needs_integer(function: Function, inputs: PyTree, parameters: list[Paramete
         positional = [keywords.pop(entry.name) for entry in parameters if entry.kind is Parameter.POSITIONAL_ONLY]
         return try_limited_call(lambda: function(inputs, *positional, **keywords))
 
-    # Both fractions round to the default. The probe is a float that sets `is_discrete` if it is converted to an integer
-    # or a truth value, hashed, or compared for equality.
+    # Both non-integer values round to the default. The probe is a float that sets `is_discrete` if it is converted to
+    # an integer or a truth value, hashed, or compared for equality.
     probe = _ProbeFloat(argument.default + 0.25)
     at_integer = evaluate_at(argument.default)
     at_probe = evaluate_at(probe)
     at_fraction = evaluate_at(argument.default + 0.375)
-    if at_integer is None:  # the model fails for another reason
+    if at_integer is None:  # The model fails for another reason.
         return False
-    if at_probe is None or at_fraction is None:
+    if at_probe is None or at_fraction is None:  # The model refuses a non-integer.
         return True
-    if np.isnan(at_fraction).sum() > np.isnan(at_integer).sum():  # a fractional power of a negative number
+    if np.isnan(at_fraction).sum() > np.isnan(at_integer).sum():  # A fractional power of a negative number gives NaN.
         return True
-    return probe.is_discrete and np.array_equal(at_probe, at_fraction, equal_nan=True)
+    if not probe.is_discrete:
+        return False
+
+    # A test such as `if a == 0` also sets `is_discrete`. So the model must also ignore the fractional part.
+    return np.array_equal(at_probe, at_fraction, equal_nan=True)
 
 
 def _count_star_arguments(function: Function, inputs: PyTree) -> int:

@@ -216,39 +216,68 @@ def read_fit_arguments(
 ) -> tuple[Model, DataSet, Reader]:
     """Convert the arguments of `fit` to a model, a data set with all points, and the reader that converts later inputs.
 
-    `model` is a Python function or a formula. `x`, `y`, the `errors` (sigma, sigma_x) and `by` are arrays, or names of
-    columns of the table `data`. The `declared_names` names are known to be parameters.
+    **Arguments:**
+    - `model`: a Python function or a formula.
+    - `x`, `y`, `errors` (sigma, sigma_x), `by`: arrays, or names of columns of the table `data`.
+    - `p0`: the user's initial values, which help to identify and order the parameters.
+    - `declared_names`: names that are known to be parameters.
     """
     sigma, sigma_x = errors
     if data is not None:
-        _index_columns(data)  # refuses anything but a table
+        _check_is_table(data)
 
     if isinstance(model, str | Formula):
-        # A formula takes its inputs from a table by name. Without one, the arguments x and y make up a table.
-        if data is None:
-            data = _make_table(x, y)
-            y = "y"
-        x = data
-        reserved = [name for name in (sigma, sigma_x, by) if isinstance(name, str)]  # columns with another role
-        if isinstance(model, str):
-            left_side, model = parse_equation(
-                model, list(_index_columns(data)), parameters=declared_names, reserved_columns=reserved
-            )
-
-            # Unless the user has named another y, the left side of the equation says what is fitted.
-            if y is None or (isinstance(y, str) and y == "y"):
-                y, sigma = _read_left_side(left_side, data, sigma)
-        fitted_model, reader = _read_formula(model, data, y, p0, reserved, declared_names)
+        # A formula takes its inputs from a table by name. If there is no table, x and y make up a new one.
+        table = _make_table(x, y) if data is None else data
+        given_y = "y" if data is None else y
+        reserved_columns = [name for name in (sigma, sigma_x, by) if isinstance(name, str)]
+        formula, targets, target_errors = _resolve_equation(
+            model, table, given_y, sigma, reserved_columns, declared_names
+        )
+        fitted_model, reader = _read_formula(formula, table, targets, p0, reserved_columns, declared_names)
+        data_set = _read_data(reader, x=table, y=targets, sigma=target_errors, sigma_x=sigma_x, table=table)
     else:
         if x is None or y is None:
             raise InputError(
                 "x" if x is None else "y", got=None, expected="an array, or the name of a column together with data="
             )
-        fitted_model, reader, x = _read_function(model, x, p0, data, declared_names)
+        fitted_model, reader, inputs = _read_function(model, x, p0, data, declared_names)
+        data_set = _read_data(reader, x=inputs, y=y, sigma=sigma, sigma_x=sigma_x, table=data)
 
-    data_set = _read_data(reader, x, y, sigma, sigma_x, data)
     _check_real_formula(fitted_model, data_set)
     return _match_shapes(fitted_model, data_set, reader), data_set, reader
+
+
+def _check_is_table(data: Columns) -> None:
+    """Raise an `InputError` unless `data` is a table, whose columns can be listed."""
+    _index_columns(data)
+
+
+def _resolve_equation(
+    model: str | Formula,
+    table: Columns,
+    y: ArrayLike | None,
+    sigma: ArrayLike | None,
+    reserved_columns: Collection[str],
+    declared_names: Collection[str],
+) -> tuple[Formula, ArrayLike | None, ArrayLike | None]:
+    """Return the model's formula, the values to fit, and their errors, for an equation such as `log(y) = a*x`.
+
+    The left side says what is fitted, unless the user has chosen a `y` other than the default column "y".
+    `reserved_columns` have another role, such as errors. `declared_names` are known to be parameters.
+    """
+    if not isinstance(model, str):  # A parsed formula has no left side.
+        return model, y, sigma
+
+    column_names = list(_index_columns(table))
+    left_side, formula = parse_equation(
+        model, column_names, parameters=declared_names, reserved_columns=reserved_columns
+    )
+    is_y_default = y is None or (isinstance(y, str) and y == "y")
+    if not is_y_default:
+        return formula, y, sigma
+    targets, target_errors = _read_left_side(left_side, table, sigma)
+    return formula, targets, target_errors
 
 
 def _make_table(x: PyTree, y: ArrayLike | None) -> dict[str, PyTree]:
@@ -302,21 +331,26 @@ def _read_formula(
 ) -> tuple[Model, Reader]:
     """Make the model of a formula, and the reader of the table's columns that the formula uses.
 
-    `reserved_columns` hold errors or labels of groups. `declared_names` are names that are known to be parameters.
+    **Arguments:**
+    - `p0`: the initial values. If they are a mapping, its keys give the order of the parameters.
+    - `reserved_columns`: the names of the columns that hold errors or group labels.
+    - `declared_names`: names that are known to be parameters.
     """
-    columns = list(_index_columns(table))
+    column_names = list(_index_columns(table))
 
-    # For complex data, j or else i is the imaginary unit, unless that name is a column or a declared parameter.
+    # For complex data, the name "j" is the imaginary unit if it is still free. The second choice is "i".
     if np.iscomplexobj(_look_up_column("y", y, table)):
-        taken_names = (*columns, *declared_names)
+        taken_names = (*column_names, *declared_names)
         imaginary_names = [name for name in ("j", "i") if name in formula.names and name not in taken_names]
         if imaginary_names:
             formula = formula.substitute(imaginary_names[0], 1j)
 
-    used_columns = [name for name in formula.names if name in columns]
+    # A constant formula uses no column, but it still needs an input that tells the number of points.
+    used_columns = [name for name in formula.names if name in column_names]
     input_columns = used_columns or _choose_dummy_input(table, y, reserved_columns)
+
     parameter_order = list(p0) if isinstance(p0, Mapping) else ()
-    return model_from_formula(formula, columns, parameter_order), Reader(tuple(input_columns), by_name=True)
+    return model_from_formula(formula, column_names, parameter_order), Reader(tuple(input_columns), by_name=True)
 
 
 def _choose_dummy_input(table: Any, y: object, reserved_columns: Collection[str]) -> list[str]:
@@ -358,8 +392,10 @@ def _takes_columns_by_name(
 def _read_data(reader: Reader, x: PyTree, y: object, sigma: object, sigma_x: object, table: Columns | None) -> DataSet:
     """Convert the data of a fit to a `DataSet` of arrays. A string in the place of an array names a column of `table`.
 
-    This also records in `reader` the labels of x and y, and whether y held dates or durations.
+    `reader` is the callable that converts the inputs x. It is also updated with the labels of x and y for plots, and
+    with the time unit of y.
     """
+    # A label is the name of a table's column, or the `name` of a pandas Series.
     x_label = reader.columns[0] if reader.columns else getattr(x, "name", None)
     y_label = y if isinstance(y, str) else str(getattr(y, "name", None) or "y")
     reader.labels = (str(x_label or "x"), y_label)
@@ -369,19 +405,25 @@ def _read_data(reader: Reader, x: PyTree, y: object, sigma: object, sigma_x: obj
     inputs = reader(x)
     y_column = _look_up_column("y", y, table)
     targets = _to_float64("y", y_column)
-
-    # Dates have an origin, which counts as day 0. Durations have no origin.
-    days_and_origin = as_days(y_column)
-    if days_and_origin:
-        _, origin = days_and_origin
-        if origin is None:
-            reader.durations = (*reader.durations, y_label)
-        else:
-            reader.y_origin = str(origin)
+    _record_time_unit(reader, y_column, y_label)
 
     # The arrays are copied, since the caller may overwrite the originals while the result still needs them.
     copies = jax.tree.map(lambda array: array.copy(), (inputs, targets, y_errors, x_errors))
-    return _flatten_single_column(DataSet(*copies))
+    return _flatten_single_column(DataSet(*copies))  # A y of shape (n, 1) becomes a vector.
+
+
+def _record_time_unit(reader: Reader, y_column: PyTree, y_label: str) -> None:
+    """If y holds dates or durations, record in `reader` how they are counted in days."""
+    days_and_origin = as_days(y_column)
+    if not days_and_origin:
+        return
+
+    # Dates have an origin, which counts as day 0. Durations have no origin, so only their label is listed.
+    _, origin = days_and_origin
+    if origin is None:
+        reader.durations = (*reader.durations, y_label)
+    else:
+        reader.y_origin = str(origin)
 
 
 def _flatten_single_column(data: DataSet) -> DataSet:

@@ -32,27 +32,33 @@ def parse_equation(
       taken for a constant or a misspelled column.
     - `reserved_columns`: columns with another role, such as the standard errors or an index.
 
-    **Raises:** `InputError` for text that is no formula, for a model without a parameter or, unless it is one constant,
-    without a column, and for a name such as `X` or `bx` beside a column `x`.
+    **Raises:** `InputError` in these cases:
+    - The text is no formula.
+    - The model has no parameter.
+    - The model uses no column, and is more than a single constant.
+    - A name looks like a typing error, such as `X` or `bx` when there is a column `x`.
     """
     text = unicodedata.normalize("NFC", text)
     left_text, right_text = _split_at_equals(text, columns)
     model = parse_formula(right_text, columns, parameters)
     target = _parse_left_side(left_text, columns) or _choose_default_target(model, columns, reserved_columns)
 
-    # The target's columns are not inputs. But if the model uses no column, a default target may be a misspelled input.
+    # Collect the columns that the user may have meant as inputs. The target's columns are excluded, unless the target
+    # is only a guess: it was chosen by default for a model that uses no column.
     uses_column = any(name in columns for name in model.names)
-    target_columns = target.names if target and (left_text or uses_column) else ()
-    input_by_spelling = _map_spellings_to_inputs(columns, excluded=(*target_columns, *reserved_columns))
+    is_target_reliable = bool(left_text) or uses_column
+    target_columns = target.names if target and is_target_reliable else ()
+    possible_inputs = _map_spellings_to_inputs(columns, excluded=(*target_columns, *reserved_columns))
 
-    model_parameters = [name for name in model.names if name not in columns]
-    for name in model_parameters:
+    # A name that is neither a column nor declared may be a misspelled input.
+    non_column_names = [name for name in model.names if name not in columns]
+    for name in non_column_names:
         if name not in parameters:
-            _check_spelling(name, model, input_by_spelling)
+            _check_spelling(name, model, possible_inputs)
 
     if not uses_column:
-        _check_constant_model(text, model, columns, input_by_spelling, has_left_side=bool(left_text))
-    if not model_parameters:
+        _check_constant_model(text, model, columns, possible_inputs, has_left_side=bool(left_text))
+    if not non_column_names:
         expected = f"a name that is no column ({_format_column_list(columns)})"
         raise InputError(FORMULA_ARGUMENT, got=f"{text!r} without a parameter", expected=expected)
     if target is None:
@@ -80,16 +86,17 @@ def _split_at_equals(text: str, columns: Sequence[str]) -> tuple[str, str]:
 
 
 def _parse_left_side(text: str, columns: Sequence[str]) -> Formula | None:
-    """Parse the left side of an equation into the formula of `columns` that is to be fitted.
+    """Parse the left side of an equation, which says what is fitted: a column, or an expression such as `log(y)`.
 
-    Return None if the text is empty, or if it names no column, as `f(x)` does.
+    Return None if the text is empty, or is only function notation such as `f(x)`. Any other text must use at least one
+    of the `columns` and no other name, or else an `InputError` is raised.
     """
-    column_by_spelling = columns_by_spelling(columns)
-    expression = _strip_function_notation(text, column_by_spelling)
+    spelling_to_column = columns_by_spelling(columns)  # A column's name may be typed in several ways.
+    expression = _strip_function_notation(text, spelling_to_column)
     if not expression:
         return None
-    if expression in column_by_spelling:
-        column = column_by_spelling[expression]
+    if expression in spelling_to_column:
+        column = spelling_to_column[expression]
         return Formula(expression, tree=column, names=(column,))
 
     target = parse_formula(expression, columns)
@@ -164,23 +171,29 @@ def _guess_intended(name: str, column: str) -> str | None:
 
 
 def _is_scale_or_origin(tree: Tree, name: str, column: str) -> bool:
-    """Return whether a formula uses `name` as the scale or the origin of a column, as in `t/T` or `x - mx`.
+    """Return whether a formula uses `name` as the scale or the origin of a column, as T is used in `t/T` or `t - T`.
 
     A name in such a role is unlikely to be a misspelling of the column.
     """
     if not isinstance(tree, tuple):
         return False
     operator, *operands = tree
-    if operator == "-" and set(operands) == {name, column}:
+    is_origin = operator == "-" and set(operands) == {name, column}
+    if is_origin or _is_ratio_of(tree, name, column):
         return True
-
-    # A scale stands on the opposite side of a fraction from the column. The numerator is side 1, the denominator −1.
-    factors = list(_list_factors(tree, side=1))
-    sides_of_name = {side for factor, side in factors if factor == name}
-    for factor, side in factors:
-        if -side in sides_of_name and column in names_in(factor):
-            return True
     return any(_is_scale_or_origin(operand, name, column) for operand in operands)
+
+
+def _is_ratio_of(tree: Tree, name: str, column: str) -> bool:
+    """Return whether a formula is a fraction with the factor `name` on one side, and the `column` on the other."""
+    factors_with_exponent_signs = list(_list_factors(tree, side=1))
+    numerator = [factor for factor, sign in factors_with_exponent_signs if sign > 0]
+    denominator = [factor for factor, sign in factors_with_exponent_signs if sign < 0]
+
+    def uses_column(factors: list[Tree]) -> bool:
+        return any(column in names_in(factor) for factor in factors)
+
+    return (name in denominator and uses_column(numerator)) or (name in numerator and uses_column(denominator))
 
 
 def _list_factors(tree: Tree, side: int) -> Iterator[tuple[Tree, int]]:

@@ -279,26 +279,34 @@ def _read_start_and_bounds(
     start = np.where(np.isnan(given_start), default_start, given_start)
     lower_bounds = model.to_parameter_vector("lower", lower, fill_value=-np.inf)
     upper_bounds = model.to_parameter_vector("upper", upper, fill_value=np.inf)
+
+    # Initial values must not be infinite, and bounds must not differ between data sets.
     if np.isinf(start).any():
         raise InputError("p0", got="other values", expected="one finite number each")
     if lower_bounds.ndim > 1 or upper_bounds.ndim > 1:
         raise InputError("lower and upper", got="other values", expected="one finite number each")
 
-    # A Voigt profile overflows for negative widths.
-    nonnegative_names = find_voigt_width_names(model.formula.tree) if model.formula else set[str]()
-    for i, name in enumerate(model.names):
-        if name in nonnegative_names:
-            lower_bounds[i] = max(lower_bounds[i], 0)
-        if not lower_bounds[i] <= upper_bounds[i]:  # This also refuses NaN.
-            raise InputError(
-                "upper", got=f"{name}={upper_bounds[i]:g}", expected=f"at least its lower bound, {lower_bounds[i]:g}"
-            )
+    _add_implied_bounds(model, lower_bounds)
+    for name, low, high in zip(model.names, lower_bounds, upper_bounds, strict=True):
+        if not low <= high:  # This also refuses NaN.
+            raise InputError("upper", got=f"{name}={high:g}", expected=f"at least its lower bound, {low:g}")
 
     for name in fixed:
         check_choice("fixed", name, model.names)
-        i = model.names.index(name)
-        lower_bounds[i] = upper_bounds[i] = start[..., i] = _read_fixed_value(model, name, fixed, start)
+        index = model.names.index(name)
+        fixed_value = _read_fixed_value(model, name, fixed, start)
+        lower_bounds[index] = fixed_value
+        upper_bounds[index] = fixed_value
+        start[..., index] = fixed_value
     return np.clip(start, lower_bounds, upper_bounds), lower_bounds, upper_bounds
+
+
+def _add_implied_bounds(model: Model, lower_bounds: np.ndarray) -> None:
+    """Raise the lower bound of each width of a `voigt` peak to 0, in place, since negative widths overflow."""
+    width_names = find_voigt_width_names(model.formula.tree) if model.formula else set[str]()
+    for index, name in enumerate(model.names):
+        if name in width_names:
+            lower_bounds[index] = max(lower_bounds[index], 0)
 
 
 def _read_fixed_value(model: Model, name: str, fixed: Collection[str], start: np.ndarray) -> float:

@@ -54,10 +54,10 @@ class Formula:
     def derive_units(self, known_names: Sequence[str]) -> dict[str, np.ndarray]:
         """Find the units of the formula's parameters by dimensional analysis.
 
-        Each unit is expressed as powers of the units of the `known_names`, followed by a power of the unit of the
-        formula's value. In `a*exp(-b*x)` with the known name x, b has the powers (-1, 0) and a has (0, 1).
+        A unit is a vector of exponents: one for each of the `known_names`, and a last one for the formula's value y.
+        In `y = a*exp(-b*x)` with the known name x, b has the unit x⁻¹ y⁰ = (-1, 0), and a has the unit x⁰ y¹ = (0, 1).
 
-        Return the powers for each name that is not known.
+        Return the unit of each name that is not known.
         """
         unknown_names = [name for name in self.names if name not in known_names]
 
@@ -66,18 +66,19 @@ class Formula:
         index_by_symbol = {name: index for index, name in enumerate([*unknown_names, *known_names, value_symbol])}
         base_units = {name: np.eye(len(index_by_symbol))[index] for name, index in index_by_symbol.items()}
 
-        # Each rule is a product of units that must be dimensionless, such as the unit of an exponent.
-        rules: list[np.ndarray] = []
-        formula_unit = _derive_unit(self.tree, base_units, rules)
-        rules.append(formula_unit - base_units[value_symbol])
+        # Walking the tree appends the unit of each quantity that must be dimensionless, such as the argument of `exp`.
+        dimensionless_units: list[np.ndarray] = []
+        formula_unit = _derive_unit(self.tree, base_units, dimensionless_units)
+        dimensionless_units.append(formula_unit - base_units[value_symbol])
 
-        # The rules are linear equations, which may be contradictory or too few. So they are solved by least squares:
-        #     unknown_columns · powers + known_columns = 0
-        matrix = np.array(rules)
+        # These conditions are linear equations, which may be contradictory or too few. So least squares solves
+        #     unknown_columns · (−exponents) = known_columns.
+        matrix = np.array(dimensionless_units)
         unknown_columns = matrix[:, : len(unknown_names)]
         known_columns = matrix[:, len(unknown_names) :]
-        solution, *_ = np.linalg.lstsq(unknown_columns, known_columns, rcond=1e-9)
-        return dict(zip(unknown_names, np.round(-solution, 2), strict=True))
+        negated_exponents, *_ = np.linalg.lstsq(unknown_columns, known_columns, rcond=1e-9)
+        exponents = np.round(-negated_exponents, decimals=2)  # Rounding makes whole exponents exact.
+        return dict(zip(unknown_names, exponents, strict=True))
 
 
 def parse_formula(text: str, columns: Sequence[str] = (), parameters: Collection[str] = ()) -> Formula:

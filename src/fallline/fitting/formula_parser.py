@@ -25,6 +25,7 @@ _WORD_KINDS = ("name", "qualified", "column")  # of tokens
 _SHORT_SYMBOL = re.compile(r"[^\W\d]_?[\d₀-₉]*")  # a, b1, x_0: a factor, where a bracket follows
 # Other functions, such as max and gamma, are ordinary names unless a bracket follows.
 _RESERVED_FUNCTION_NAME = re.compile(r"exp|ln|log(2|10)?|sqrt|abs|erf|(a|arc)?(sin|cos|tan)|(sin|cos|tan)h")
+_NO_POSITION = -1  # differs from the index of every token
 
 
 def parse_tree(text: str, columns: Sequence[str], parameters: Collection[str]) -> Tree:
@@ -55,22 +56,28 @@ class _Parser:
     def __init__(self, text: str, columns: Sequence[str], parameters: Collection[str], e_is_constant: bool = False):
         """Split the text of a formula into tokens, and start at the first one.
 
-        `columns` and the declared `parameters` are names that take precedence over constants. With `e_is_constant`, any
-        other `e` is read as Euler's number.
+        The names of `columns` and of declared `parameters` take precedence over constants such as pi. If `e` is neither
+        of these, `e_is_constant` decides whether it is Euler's number or a new parameter.
         """
         self.text = text
         self.tokens = tokenize(text, columns)
-        self.position = 0  # of the next token
-        self.column_by_spelling = columns_by_spelling(columns)  # maps each accepted spelling to the name of its column
+        self.position = 0  # This is the index of the next token.
+        self.column_by_spelling = columns_by_spelling(columns)
         self.parameters = parameters
         self.e_is_constant = e_is_constant
 
-        # What the parser collects as it reads.
+        # Parsing collects all names in the order of the text, and those that are neither columns nor declared.
+        self.names: list[str] = []
         self.undeclared_names: list[str] = []
-        self.names: list[str] = []  # in the order of the text, which the tree of a shape does not keep
-        self.exponents_of_e: list[Tree] = []  # of each power of an undeclared `e`, to decide what that means
-        self.terms: list[tuple[str, Tree]] = []  # of the sum that was read last, which in the end is the outermost
-        self.bare_exponent_end = -1  # the position after the last exponent that stood without brackets
+
+        # For each power such as `e^(-x)` with an undeclared `e`, the exponent is kept. It helps to decide what e means.
+        self.exponents_of_e: list[Tree] = []
+
+        # Each finished sum stores its terms here as (text, tree). The outermost sum finishes last.
+        self.terms: list[tuple[str, Tree]] = []
+
+        # This is the position after an exponent such as the 2 in `a^2x`, where a further factor would be ambiguous.
+        self.unclear_exponent_end = _NO_POSITION
 
     @property
     def next_token(self) -> Token:
@@ -83,15 +90,15 @@ class _Parser:
     def peek(self, offset: int) -> Token:
         return self.tokens[self.position + offset]
 
-    def accept_sign(self, *signs: str) -> str:
+    def accept_punctuation(self, *signs: str) -> str:
         """Consume and return the next token if it is one of these signs. Otherwise return an empty string."""
-        if not _is_sign(self.next_token, signs):
+        if not _is_punctuation(self.next_token, signs):
             return ""
         self.position += 1
         return self.previous_token.text
 
     def expect_closing(self, bracket: str) -> None:
-        if not self.accept_sign(bracket):
+        if not self.accept_punctuation(bracket):
             raise self.make_error(f"an operator or {bracket!r}")
 
     def make_error(self, expected: str) -> InputError:
@@ -127,7 +134,7 @@ class _Parser:
         """Parse terms with + and - between them, and record each term with its sign in `terms`."""
         tree, text = self.parse_term()
         terms = [(text, tree)]
-        while operator := self.accept_sign("+", "-"):
+        while operator := self.accept_punctuation("+", "-"):
             term, text = self.parse_term()
             if operator == "+":
                 terms.append((text, term))
@@ -147,22 +154,25 @@ class _Parser:
         """Parse factors with *, / or nothing between them."""
         tree = self.parse_signed()
         operator = "*"
-        while operator := self.accept_sign("*", "/") or self.find_implied_product(previous_operator=operator):
+        while operator := self.accept_punctuation("*", "/") or self.find_implied_product(previous_operator=operator):
             tree = self.build_operation(operator, tree, self.parse_signed())
         return tree
 
     def find_implied_product(self, previous_operator: str) -> str:
-        """Return "*" if another factor follows without a sign, as in `2x`, or else "". Refuse ambiguous cases.
+        """Return the operator that is implied before the next token: "*" for the x in `2x`, or "" if there is none.
 
-        `previous_operator` is the one before the last factor. No token is consumed.
+        `previous_operator` is the operator before the last factor. An ambiguous product raises an `InputError`. No
+        token is consumed.
         """
-        begins_factor = self.next_token.kind in _WORD_KINDS or _is_sign(self.next_token, (*_BRACKETS, "√"))
+        is_next_a_name = self.next_token.kind in _WORD_KINDS
+        begins_factor = is_next_a_name or _is_punctuation(self.next_token, (*_BRACKETS, "√"))
         if not begins_factor:
             return ""
         if previous_operator == "/":
-            raise self.make_error("'*' or brackets, since a/2x may mean (a/2)*x or a/(2*x)")
-        if self.bare_exponent_end == self.position:  # the last factor ended with an exponent without brackets
-            raise self.make_error("'*' or brackets, since a^2x may mean (a^2)*x or a^(2*x)")
+            raise self.make_error(expected="'*' or brackets, since a/2x may mean (a/2)*x or a/(2*x)")
+        follows_exponent_without_brackets = self.unclear_exponent_end == self.position
+        if follows_exponent_without_brackets:
+            raise self.make_error(expected="'*' or brackets, since a^2x may mean (a^2)*x or a^(2*x)")
 
         # Two names in a row, such as `flow rate`, are more likely the name of a column than a product, unless each is
         # known or is a short symbol such as `a` or `b1`.
@@ -170,35 +180,41 @@ class _Parser:
             for word in (self.previous_token.text, self.next_token.text):
                 is_known = word in self.column_by_spelling or word in _PI_SPELLINGS or word.lower() in FUNCTIONS
                 if not is_known and not _SHORT_SYMBOL.fullmatch(word):
-                    raise self.make_error("an operator, or quotes around the name of a column with spaces")
+                    raise self.make_error(expected="an operator, or quotes around the name of a column with spaces")
         return "*"
 
     def parse_signed(self) -> Tree:
         """Parse a power with any signs in front of it."""
-        if self.accept_sign("-"):
+        if self.accept_punctuation("-"):
             return self.build_operation("*", -1, self.parse_signed())
-        self.accept_sign("+")
+        self.accept_punctuation("+")
         return self.parse_power()
 
     def parse_power(self) -> Tree:
         """Parse a base with an optional exponent, such as `x`, `x^2` or `x²`."""
         base = self.parse_atom()
-        if self.next_token.kind == "exponent":
+        has_superscript = self.next_token.kind == "exponent"
+        if has_superscript:
             return self.make_power(base, self.parse_number())
-        if not self.accept_sign("^"):
+        if not self.accept_punctuation("^"):
             return base
         exponent = self.parse_signed()
 
-        # A closing bracket ends an exponent clearly. So does a space after a number, as in `x^2 sin(x)`, except in a
-        # power of e.
-        last_token = self.previous_token
-        ends_with_bracket = last_token.kind == "sign"
-        ends_with_space = last_token.kind == "number" and self.next_token.start > last_token.end and base != "e"
-
         # The position of an unclear end is recorded, so that an ambiguous `a^2x` can be refused later.
-        no_position = -1
-        self.bare_exponent_end = no_position if ends_with_bracket or ends_with_space else self.position
+        self.unclear_exponent_end = _NO_POSITION if self._has_exponent_ended_clearly(base) else self.position
         return self.make_power(base, exponent)
+
+    def _has_exponent_ended_clearly(self, base: Tree) -> bool:
+        """Return whether it is clear that the next token is no part of the exponent that was just parsed.
+
+        This is so after a bracket, as in `x^(a) b`, and after a number and a space, as in `x^2 sin(x)`. A space does
+        not suffice for the base e, since `e^2 x` may well mean e^(2x).
+        """
+        last_token = self.previous_token
+        if last_token.kind == "sign":  # The only punctuation that can end an exponent is a closing bracket or bar.
+            return True
+        is_followed_by_space = self.next_token.start > last_token.end
+        return last_token.kind == "number" and is_followed_by_space and base != "e"
 
     def make_power(self, base: Tree, exponent: Tree) -> Tree:
         """Build a power, as `exp` if its base is Euler's number. The exponents of an undeclared `e` are recorded."""
@@ -207,37 +223,37 @@ class _Parser:
         return self.build_operation("exp", exponent) if base == math.e else self.build_operation("^", base, exponent)
 
     def parse_atom(self) -> Tree:
-        """Parse a number, a name, a call, a root, or a sum in brackets or absolute-value bars.
-
-        Return its tree. `accept_sign` consumes the next token if it is one of the given signs. Each name that is read
-        is appended to `self.names`.
-        """
-        opening_bracket = self.accept_sign(*_BRACKETS)
+        """Parse a number, a name, a call, a root, or a sum in brackets or absolute-value bars, and return its tree."""
+        opening_bracket = self.accept_punctuation(*_BRACKETS)
         if opening_bracket:
             tree = self.parse_sum()
             self.expect_closing(_BRACKETS[opening_bracket])
             return tree
-        if self.accept_sign("|"):
+        if self.accept_punctuation("|"):
             tree = self.parse_sum()
             self.expect_closing("|")
             return self.build_operation("abs", tree)
-        if self.accept_sign("√"):
+        if self.accept_punctuation("√"):
             return self.build_operation("sqrt", self.parse_atom())
 
         if self.next_token.kind == "number":
             number = self.parse_number()
             return 1j * number if self.accept_imaginary_unit() else number
-        if self.next_token.kind not in _WORD_KINDS:
-            raise self.make_error("a number, a name or a bracket")
+        if self.next_token.kind in _WORD_KINDS:
+            return self._parse_call_or_name()
+        raise self.make_error(expected="a number, a name or a bracket")
 
-        # A name before a bracket is a call, unless it is a factor as in `a(x - b)`, for which `parse_call` returns
-        # None.
-        if self.next_token.kind != "column" and _is_sign(self.peek(1), _BRACKETS):
-            call = self.parse_call()
+    def _parse_call_or_name(self) -> Tree:
+        """Parse a call such as `exp(x)`, or else a single name. The name of a variable is appended to `self.names`."""
+        is_column_name = self.next_token.kind == "column"
+        token_after_name = self.peek(1)
+        if not is_column_name and _is_punctuation(token_after_name, _BRACKETS):
+            call = self.parse_call()  # This is None if the name is a factor, as `a` is in `a(x - b)`.
             if call is not None:
                 return call
+
         tree = self.parse_name()
-        if isinstance(tree, str):  # not a constant such as pi, which has become a number
+        if isinstance(tree, str):  # A constant such as pi has become a number instead.
             self.names.append(tree)
         return tree
 
@@ -286,44 +302,49 @@ class _Parser:
     def _bracket_holds_sum(self, opening_position: int) -> bool:
         """Return whether the bracket that opens at this token has a + or - outside of any inner brackets.
 
-        A sign right after the opening bracket, as in `(-x)`, makes no sum.
+        A leading + or -, as in `(-x)`, makes no sum.
         """
+        opening_brackets = _BRACKETS.keys()
+        closing_brackets = _BRACKETS.values()
         depth = 0
         for offset, token in enumerate(self.tokens[opening_position:]):
-            if _is_sign(token, _BRACKETS):
+            if _is_punctuation(token, opening_brackets):
                 depth += 1
-            elif _is_sign(token, _BRACKETS.values()):
+            elif _is_punctuation(token, closing_brackets):
                 depth -= 1
             if depth == 0:
                 break
-            is_leading_sign = offset == 1
-            if depth == 1 and _is_sign(token, ("+", "-")) and not is_leading_sign:
+            is_leading = offset == 1
+            if depth == 1 and _is_punctuation(token, ("+", "-")) and not is_leading:
                 return True
         return False
 
     def parse_name(self) -> Tree:
-        """Consume a name, and return the name of its column or parameter, or the value of a constant.
-
-        A "qualified" token has a module in front, as `np.pi` has, and a "column" token was quoted or has several words.
-        A name that is neither known nor a constant is a new parameter, and is added to `undeclared_names`.
-        """
-        kind = self.next_token.kind
+        """Consume a name, and return the name of its column or parameter, or the value of a constant."""
         word = self.next_token.text
-        if kind == "qualified" and word.lower() not in ("pi", "e"):
-            raise self.make_error("a function with its bracket, or one of the constants pi and e")
+        has_module_prefix = self.next_token.kind == "qualified"  # An example is `np.pi`.
+        is_certainly_column = self.next_token.kind == "column"  # The name was quoted, or has several words.
+        if has_module_prefix and word.lower() not in ("pi", "e"):
+            raise self.make_error(expected="a function with its bracket, or one of the constants pi and e")
         self.position += 1
 
-        if kind == "qualified":
+        if has_module_prefix:
             return math.pi if word.lower() == "pi" else math.e
-        if kind == "column":
+        if is_certainly_column:
             return word
-        if word not in self.column_by_spelling and _RESERVED_FUNCTION_NAME.fullmatch(word):
-            raise self.make_error(f"a bracket: {word} is a function")
+        return self._resolve_plain_name(word)
 
-        # Columns and declared parameters go before constants. `column_by_spelling` maps each spelling to the column's
-        # own name.
-        if word in self.column_by_spelling or word in self.parameters:
-            return self.column_by_spelling.get(word, word)
+    def _resolve_plain_name(self, word: str) -> Tree:
+        """Look a word up as a column, a declared parameter or a constant, in this order.
+
+        Any other word is a new parameter, and is added to `undeclared_names`. A function's name is an error here.
+        """
+        if word in self.column_by_spelling:
+            return self.column_by_spelling[word]
+        if _RESERVED_FUNCTION_NAME.fullmatch(word):
+            raise self.make_error(expected=f"a bracket: {word} is a function")
+        if word in self.parameters:
+            return word
         if word in _PI_SPELLINGS:
             return math.pi
         if word == "e" and self.e_is_constant:
@@ -343,7 +364,7 @@ class _Parser:
         opening_bracket = self.peek(1).text
         self.position += 2
         arguments = [self.parse_sum()]
-        while self.accept_sign(","):
+        while self.accept_punctuation(","):
             arguments.append(self.parse_sum())
         self.expect_closing(_BRACKETS[opening_bracket])
         return arguments
@@ -396,7 +417,7 @@ class _Parser:
         return _to_int_if_whole(number)
 
 
-def _is_sign(token: Token, signs: Collection[str]) -> bool:
+def _is_punctuation(token: Token, signs: Collection[str]) -> bool:
     return token.kind == "sign" and token.text in signs
 
 

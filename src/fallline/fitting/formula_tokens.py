@@ -24,7 +24,7 @@ _NUMBER = re.compile(r"(?:\d+\.?\d*|\.\d+)(?:[eE][+\-−]?\d+)?")
 _EXPONENT = re.compile(rf"[⁻⁺]?[{_SUPERSCRIPTS}]+")
 _NAME = re.compile(rf"π|(?!\d){_LETTER}(?:(?!π){_LETTER})*")
 _MODULE_PREFIX = re.compile(r"(?:(?:np|numpy|jnp|jax|math|Math|torch|scipy|sp|special)\.)+(?=[A-Za-z])")
-_CLOSING_QUOTES = {'"': '"', "'": "'", "`": "`", "“": "”", "‘": "’", "„": "“"}
+_CLOSING_BY_OPENING_QUOTE = {'"': '"', "'": "'", "`": "`", "“": "”", "‘": "’", "„": "“"}
 _SIGNS = {
     **{"**": "^", ".^": "^", ".*": "*", "./": "/", "==": "=", ":=": "=", "~": "=", "≈": "="},
     **{sign: sign for sign in "+-*/^()[]{}|,=√"},
@@ -32,6 +32,7 @@ _SIGNS = {
     **dict.fromkeys("×·⋅∙∗•", "*"),
     **dict.fromkeys("÷∕⁄", "/"),
 }
+_TWO_WORD_CHARACTERS = re.compile(f"{_LETTER}{{2}}")
 
 
 class Token(NamedTuple):
@@ -79,7 +80,7 @@ def _is_compound_name(name: str) -> bool:
     if _NAME.fullmatch(name) or _NUMBER.fullmatch(name) or not any(map(str.isalpha, name)):
         return False
     without_unit = re.sub(r"\([^()]*\)$|\[[^\[\]]*\]$", "", name)
-    return not any(character in _SIGNS or character in _CLOSING_QUOTES for character in without_unit)
+    return not any(character in _SIGNS or character in _CLOSING_BY_OPENING_QUOTE for character in without_unit)
 
 
 def _read_token(text: str, start: int, column_by_spelling: dict[str, str], compound_names: list[str]) -> Token:
@@ -88,14 +89,13 @@ def _read_token(text: str, start: int, column_by_spelling: dict[str, str], compo
     `compound_names`, longest first, are spellings of columns that are more than a word, such as `speed (m/s)`.
     `column_by_spelling` maps each spelling to the column's name.
     """
-    if text[start] in _CLOSING_QUOTES:
+    if text[start] in _CLOSING_BY_OPENING_QUOTE:
         return _read_quoted_column(text, start, column_by_spelling)
     for name in compound_names:
+        # The name must not end in the middle of a word, as `flow rate` would in the text `flow rates`.
         end = start + len(name)
-
-        # The name must not be the mere beginning of a longer word, with letters on both sides of its end.
-        ends_inside_word = re.match(f"{_LETTER}{{2}}", text[end - 1 : end + 1])
-        if text.startswith(name, start) and not ends_inside_word:
+        characters_around_end = text[end - 1 : end + 1]
+        if text.startswith(name, start) and not _TWO_WORD_CHARACTERS.match(characters_around_end):
             return Token("column", column_by_spelling[name], start, end)
 
     if match := _NUMBER.match(text, start):
@@ -107,20 +107,24 @@ def _read_token(text: str, start: int, column_by_spelling: dict[str, str], compo
     module = _MODULE_PREFIX.match(text, start)
     if match := _NAME.match(text, module.end() if module else start):
         return Token("qualified" if module else "name", match[0], start, match.end())
+    return _read_punctuation(text, start)
 
-    # Try two characters first, so that `**` goes before `*`. `_SIGNS` maps each way to type a sign to the standard one.
+
+def _read_punctuation(text: str, start: int) -> Token:
+    """Read the operator or bracket at the character `start` as a token of the kind "sign", or raise `InputError`."""
+    # Two characters are tried first, so that `**` is not read as `*`.
     for length in (2, 1):
         typed = text[start : start + length]
-        sign = _SIGNS.get(typed) or _SIGNS.get(unicodedata.normalize("NFKC", typed))
-        if sign:
-            return Token("sign", sign, start, start + len(typed))
+        standard_spelling = _SIGNS.get(typed) or _SIGNS.get(unicodedata.normalize("NFKC", typed))
+        if standard_spelling:
+            return Token("sign", standard_spelling, start, start + len(typed))
     expected = "numbers, names, + - * / ^ and brackets; put the name of a column in quotes if it has other signs"
     raise InputError(FORMULA_ARGUMENT, got=f"{text[start]!r} at character {start + 1} of {text!r}", expected=expected)
 
 
 def _read_quoted_column(text: str, start: int, column_by_spelling: dict[str, str]) -> Token:
     """Read the name in the quotes that open at `start`. If there are columns, it must be one of them."""
-    closing = text.find(_CLOSING_QUOTES[text[start]], start + 1)
+    closing = text.find(_CLOSING_BY_OPENING_QUOTE[text[start]], start + 1)
     if closing <= start + 1:  # the quote is not closed, or is empty
         got = f"{text[start]!r} at character {start + 1} of {text!r}"
         raise InputError(FORMULA_ARGUMENT, got, expected="the name of a column between two quotes")

@@ -192,20 +192,24 @@ class Fits(Result):
     def __getitem__(self, label: Any) -> Fit:
         """Return the whole `Fit` of the data set with this label, or with this index if the data sets are rows of y.
 
-        Only arrays of results are stored, so the data set is fitted again, locally, from its stored parameters.
+        Only arrays of results are stored. So the solver is run again from the stored parameters, without any search
+        for another minimum.
         """
-        if isinstance(self._sets, Stack):
-            # A tuple indexes the axes of the stack, and a number counts through all of them.
-            shape = self._sets.shape if isinstance(label, tuple) else -1
-            index = int(np.arange(len(self)).reshape(shape)[label])
-        elif label in self.labels:
-            index = self.labels.index(label)
-        else:
-            raise KeyError(label)
-
+        index = self._find_flat_index(label)
         start = self.values.reshape(len(self), -1)[index]
         with jax.enable_x64(True):
             return fit_one(dataclasses.replace(self._task, start=start, is_local=True), self._sets[index])
+
+    def _find_flat_index(self, label: Any) -> int:
+        """Return the position of a data set in the flat list of all, given its label or its index in the array y."""
+        if isinstance(self._sets, Stack):  # The data sets are the rows of an array, which may have several axes.
+            flat_indices = np.arange(len(self))
+            if isinstance(label, tuple):  # A tuple has an index for each axis.
+                return int(flat_indices.reshape(self._sets.shape)[label])
+            return int(flat_indices[label])
+        if label not in self.labels:
+            raise KeyError(label)
+        return self.labels.index(label)
 
     def to_frame(self) -> pd.DataFrame:
         """Return a data frame with a row for each fit: parameters, their errors, χ², R², points, status and verdict."""
@@ -244,14 +248,17 @@ class Fits(Result):
 def fit_many(task: Task, data_sets: Grouped | Stack, mesh: jax.sharding.Mesh | None, progress: bool | str) -> Fits:
     """Fit the task's model to each of many independent data sets, and return all results.
 
-    If there are enough data sets and JAX can trace the model, they are fitted in compiled batches, on the devices of
-    `mesh` if it is given. The data sets that a batch does not solve are fitted one by one. A search follows where the
-    residuals suggest a better minimum. A time limit or Ctrl-C keeps the finished fits.
+    If there are enough data sets and JAX can trace the model, a compiled fitter solves many at once, on the devices of
+    `mesh` if it is given. The remaining data sets are fitted one by one. Last, fits with suspicious residuals get a
+    search for a better minimum. After a time limit or Ctrl-C, the finished fits are kept.
     """
     fits = Fits(task, data_sets)
-    is_batch_worthwhile = len(data_sets) >= _MIN_BATCH_SIZE or mesh is not None
-    candidate_starts = _find_candidate_starts(task, data_sets) if is_batch_worthwhile else None
-    batch = None if candidate_starts is None else _trace_batch(task, data_sets, candidate_starts[0], mesh)
+    is_compiling_worthwhile = len(data_sets) >= _MIN_BATCH_SIZE or mesh is not None
+    candidate_starts = _find_candidate_starts(task, data_sets) if is_compiling_worthwhile else None
+    fitter = None
+    if candidate_starts is not None:
+        example_start = candidate_starts[0]  # Tracing needs one vector of parameters.
+        fitter = _trace_batch(task, data_sets, example_start, mesh)
 
     is_suspect = np.zeros(len(data_sets), bool)
     finished_count = 0
@@ -261,16 +268,17 @@ def fit_many(task: Task, data_sets: Grouped | Stack, mesh: jax.sharding.Mesh | N
 
     with HostLoop("fits", len(data_sets), show_progress, display_options={"progress": progress}) as loop:
         must_stop = loop.report_and_check_stop
-        for indices in _split_into_blocks(data_sets):
+        for indices in _split_into_blocks(data_sets):  # Each block of data sets fits in memory.
             unsolved = indices
-            if batch is not None and candidate_starts is not None and not must_stop():
+            if fitter is not None and candidate_starts is not None and not must_stop():
                 with np.errstate(all="ignore"):
-                    unsolved = _fit_in_batch(fits, batch, data_sets, indices, candidate_starts, is_suspect)
+                    unsolved, is_suspect[indices] = _fit_in_batch(fits, fitter, data_sets, indices, candidate_starts)
                 finished_count += len(indices) - len(unsolved)
 
             for index in unsolved.tolist():
                 if must_stop():
-                    fits.status[index] = (loop.stop_reason or Ending.INTERRUPTED).name.lower()
+                    stop_reason = loop.stop_reason or Ending.INTERRUPTED
+                    fits.status[index] = stop_reason.name.lower()
                 else:
                     _fit_one_data_set(fits, task.for_data_set(index), data_sets, index)
                     finished_count += 1
@@ -410,32 +418,28 @@ def _has_missing_inputs(x: PyTree) -> bool:
 
 
 def _fit_in_batch(
-    fits: Fits,
-    batch: BatchFitter,
-    data_sets: Grouped | Stack,
-    indices: np.ndarray,
-    candidate_starts: np.ndarray,
-    is_suspect: np.ndarray,
-) -> np.ndarray:
-    """Fit the consecutive data sets `indices` together in compiled code, and return the indices of the unsolved ones.
+    fits: Fits, fitter: BatchFitter, data_sets: Grouped | Stack, indices: np.ndarray, candidate_starts: np.ndarray
+) -> tuple[np.ndarray, np.ndarray]:
+    """Fit the consecutive data sets `indices` together in compiled code, and store the certified minima in `fits`.
 
-    **Arguments:**
-    - `fits`: receives the fits that reach a certified minimum, with warnings for the poor fits.
-    - `candidate_starts`: rows of parameters from which missing initial values are filled in.
-    - `is_suspect`: a mask of all data sets. It is set in place for the fits that may have a better minimum.
+    Missing initial values are filled in from the rows of `candidate_starts`.
+
+    Return the indices of the unsolved data sets, and a mask over `indices` of the fits that may have a better minimum.
     """
-    data, is_not_padding = data_sets.take_as_rows(indices)
-    block, has_usable_data = _make_block(data, is_not_padding)
-    results = _solve_block(batch, block, indices, candidate_starts)
+    # The block holds these data sets as the rows of padded arrays.
+    stacked_data, is_real_point = data_sets.take_as_rows(indices)
+    block, has_usable_data = _make_block(stacked_data, is_real_point)
+    results = _solve_block(fitter, block, indices, candidate_starts)
 
-    point_counts, freedom = _count_points_and_freedom(block, results)
-    is_solved = results.is_minimum & has_usable_data & (freedom > 0)
-    reduced_chi2 = results.chi2 / freedom
+    point_counts, degrees_of_freedom = _count_points_and_freedom(block, results)
+    is_solved = results.is_minimum & has_usable_data & (degrees_of_freedom > 0)
+    reduced_chi2 = results.chi2 / degrees_of_freedom
     total_squares = _compute_total_squares(block)
-    r2 = 1 - _compute_model_squares(batch, block, results) / total_squares
+    residual_squares = _compute_model_squares(fitter, block, results)
+    r2 = 1 - residual_squares / total_squares
 
-    # Unless the errors are absolute, the covariance is scaled by the reduced χ².
-    has_absolute_errors = data.options["absolute_sigma"] or data.options["loss"] == "poisson"
+    # Store the solved fits. Unless the errors are absolute, the covariance is scaled by the reduced χ².
+    has_absolute_errors = stacked_data.options["absolute_sigma"] or stacked_data.options["loss"] == "poisson"
     noise_variance = 1.0 if has_absolute_errors else reduced_chi2[is_solved, None, None]
     solved = indices[is_solved]
     fits.values[solved] = results.parameters[is_solved]
@@ -447,15 +451,18 @@ def _fit_in_batch(
     fits.status[solved] = "converged"
     fits.verdict[solved] = Verdict.LOCAL_MINIMUM
 
-    # A fit is suspect if its reduced χ² is far above the median, or if its residuals fail a test.
-    may_search = not batch.task.is_local
-    if is_solved.any() and may_search:
-        is_suspect[indices] = is_solved & (reduced_chi2 > _SUSPECT_CHI2_RATIO * np.median(reduced_chi2[is_solved]))
-    for rows, checks in _check_residuals(batch, block, results, np.flatnonzero(is_solved), point_counts, total_squares):
-        if may_search:
-            is_suspect[indices[rows]] |= checks.is_suspect
+    # Test the residuals of the solved fits, a chunk of rows at a time, and store any warnings.
+    fails_test = np.zeros(len(indices), bool)
+    solved_rows = np.flatnonzero(is_solved)
+    for rows, checks in _check_residuals(fitter, block, results, solved_rows, point_counts, total_squares):
+        fails_test[rows] = checks.is_suspect
         _store_warnings(fits, data_sets, indices[rows], checks)
-    return indices[~is_solved]
+
+    unsolved = indices[~is_solved]
+    if fitter.task.is_local or not is_solved.any():  # A local task asks for no search beyond the nearest minimum.
+        return unsolved, np.zeros(len(indices), bool)
+    has_high_chi2 = is_solved & (reduced_chi2 > _SUSPECT_CHI2_RATIO * np.median(reduced_chi2[is_solved]))
+    return unsolved, has_high_chi2 | fails_test
 
 
 def _solve_block(
@@ -528,78 +535,80 @@ def _restore_signs(
 
 
 def _find_sign_flips(task: Task, block: DataBlock, results: BatchResults, initial_values: np.ndarray) -> np.ndarray:
-    """Return −1 for each fitted parameter that should and may change its sign, and 1 for every other parameter.
+    """Return factors ±1 for the fitted parameters that correct wrong signs without changing the fitted curves.
 
-    A parameter should have the sign of its initial value, or be positive if that value is NaN. The model's symmetry is
+    A sign is wrong if it differs from that of the initial value, where NaN counts as positive. The model's symmetry is
     tested only once for all fits that have the same pattern of wrong signs.
     """
+    reference_values = np.nan_to_num(initial_values, nan=1.0)
+    has_wrong_sign = ((results.parameters * reference_values) < 0) & results.is_minimum[:, None]
+    wrong_rows = np.flatnonzero(has_wrong_sign.any(axis=1))
+    patterns, pattern_numbers = np.unique(has_wrong_sign[wrong_rows], axis=0, return_inverse=True)
 
-    def test_symmetry(row: int) -> np.ndarray:
-        """Return the sign flips that leave the fitted curve of one data set unchanged."""
-        # An input with two axes has a row for each data set. Any other input is common to all data sets.
-        x = jax.tree.map(lambda array: array[row] if array.ndim == 2 else array, block.x)
+    factors = np.ones(results.parameters.shape)
+    for number in range(len(patterns)):
+        has_this_pattern = pattern_numbers.ravel() == number
+        rows = wrong_rows[has_this_pattern]
+        example = int(rows[0])
+        factors[rows] = _find_flips_of_row(task, block, example, results.parameters[example], initial_values[example])
+    return factors
 
-        def predict(p: np.ndarray) -> np.ndarray:
-            return np.asarray(task.model(p, x))
 
-        point = results.parameters[row]
-        mirrored = normalize_signs(predict, point, initial_values[row], task.lower, task.upper)
-        return np.where(mirrored == point, 1, -1)
+def _find_flips_of_row(task: Task, block: DataBlock, row: int, fitted: np.ndarray, start: np.ndarray) -> np.ndarray:
+    """Return factors ±1 that move the signs of `fitted` toward those of `start`, and keep this row's curve the same."""
+    # An input with two axes has a row for each data set. Any other input is common to all data sets.
+    x = jax.tree.map(lambda array: array[row] if array.ndim == 2 else array, block.x)
 
-    opposes_start = results.parameters * np.nan_to_num(initial_values, nan=1.0) < 0
-    has_wrong_sign = opposes_start & results.is_minimum[:, None]
-    rows = np.flatnonzero(has_wrong_sign.any(axis=1))
-    _, first_of_pattern, pattern_of_row = np.unique(
-        has_wrong_sign[rows], axis=0, return_index=True, return_inverse=True
-    )
+    def predict(p: np.ndarray) -> np.ndarray:
+        return np.asarray(task.model(p, x))
 
-    signs = np.ones(results.parameters.shape)
-    for pattern, example_row in enumerate(rows[first_of_pattern].tolist()):
-        rows_with_pattern = rows[pattern_of_row.ravel() == pattern]
-        signs[rows_with_pattern] = test_symmetry(example_row)
-    return signs
+    normalized = normalize_signs(predict, fitted, start, task.lower, task.upper)
+    return np.where(normalized == fitted, 1, -1)
 
 
 def _check_residuals(
-    batch: BatchFitter,
+    fitter: BatchFitter,
     block: DataBlock,
-    batch_results: BatchResults,
+    results: BatchResults,
     rows: np.ndarray,
     point_counts: np.ndarray,
     total_squares: np.ndarray,
 ) -> Iterator[tuple[np.ndarray, ResidualChecks]]:
-    """Test the residuals of the fits in these `rows` of a block, and yield each chunk's rows and `ResidualChecks`.
+    """Test the residuals of some fits, in chunks that fit in the processor's cache. Yield each chunk's rows and tests.
 
-    `batch_results` has the results of the batch. `point_counts` and `total_squares`, the weighted sums of squares about
-    the mean, have an entry for each row of the block. The chunks are small enough for the processor's cache.
+    `block` holds one data set in each row, and `rows` selects the data sets to test. `results`, `point_counts` and
+    `total_squares` (the weighted sums of squares about the mean) have an entry for each row of the block.
     """
     if not len(rows):
         return
-    is_counts = batch.problem.loss == "poisson"
-    has_absolute_errors = is_counts or batch.problem.absolute_sigma
-    free_count = int(np.count_nonzero(batch.task.lower < batch.task.upper))
-    residuals = batch.residuals(block, rows, batch_results.parameters[rows])
+    is_poisson = fitter.problem.loss == "poisson"
+    has_absolute_errors = is_poisson or fitter.problem.absolute_sigma
+    free_count = int(np.count_nonzero(fitter.task.lower < fitter.task.upper))
+    residuals = fitter.residuals(block, rows, results.parameters[rows])
 
     chunk_size = max(_POINTS_PER_CHECK // block.y.shape[1], 1)
     for start in range(0, len(rows), chunk_size):
-        chunk = rows[start : start + chunk_size]
-        counts = point_counts[chunk]
-        sigma = 1.0 if block.sigma is None else np.broadcast_to(block.sigma, block.y.shape)[chunk]
-        weighted_data = block.y[chunk] / sigma
+        chunk_rows = rows[start : start + chunk_size]
+        chunk_residuals = residuals[start : start + chunk_size]
+        lengths = point_counts[chunk_rows]
+        sigma = 1.0 if block.sigma is None else np.broadcast_to(block.sigma, block.y.shape)[chunk_rows]
+        weighted_data = block.y[chunk_rows] / sigma
 
-        # For counts, χ² is a deviance, so the best constant is measured by its deviance too.
+        # The model's χ² is compared with the χ² of the best constant. For Poisson data, both are deviances.
+        model_chi2 = results.chi2[chunk_rows]
+        constant_chi2 = _compute_null_deviance(block, chunk_rows, lengths) if is_poisson else total_squares[chunk_rows]
         checks = ResidualChecks(
-            series=[_sort_along_input(block, chunk, residuals[start : start + chunk_size], counts)],
-            model_squares=batch_results.chi2[chunk],
-            constant_squares=_compute_null_deviance(block, chunk, counts) if is_counts else total_squares[chunk],
+            series=[_sort_along_input(block, chunk_rows, chunk_residuals, lengths)],
+            model_squares=model_chi2,
+            constant_squares=constant_chi2,
             data_squares=np.sum(weighted_data**2, axis=1),
-            point_counts=counts,
+            point_counts=lengths,
             num_parameters=free_count,
-            chi2=batch_results.chi2[chunk] if has_absolute_errors else None,
-            min_variance=1.0 if is_counts else 0.0,  # that of Pearson's residuals
+            chi2=model_chi2 if has_absolute_errors else None,  # The size of χ² can be tested only with absolute errors.
+            min_variance=1.0 if is_poisson else 0.0,  # The weighted residuals of a Poisson fit have the variance 1.
             data=weighted_data,
         )
-        yield chunk, checks
+        yield chunk_rows, checks
 
 
 def _sort_along_input(
@@ -625,13 +634,13 @@ def _compute_null_deviance(block: DataBlock, rows: np.ndarray, point_counts: np.
     return np.sum(weights * deviance_residuals(means, y, np) ** 2, axis=1)
 
 
-def _make_block(data: DataSet, is_not_padding: np.ndarray | None) -> tuple[DataBlock, np.ndarray]:
+def _make_block(data: DataSet, is_real_point: np.ndarray | None) -> tuple[DataBlock, np.ndarray]:
     """Turn data sets that are stored as rows into a `DataBlock` of finite floats, for a compiled batch of fits.
 
-    `is_not_padding` masks the real points, or is None if there is no padding.
+    `is_real_point` is False for the padding of short rows. It is None if no row is padded.
 
-    Return the block, whose weights mask the points that are present, and a mask of the usable rows. The other rows have
-    bad data.
+    Return the block, and a flag for each row that says whether its data are valid. In the block, padding and missing
+    points have the weight 0.
     """
 
     def to_floats(array: np.ndarray) -> np.ndarray:
@@ -641,26 +650,27 @@ def _make_block(data: DataSet, is_not_padding: np.ndarray | None) -> tuple[DataB
     originals = (data.x, data.y, data.sigma)
     x, y, sigma = jax.tree.map(to_floats, originals)
 
-    # A point is missing if any of its numbers is not finite. Unless NaN is omitted, only masked points may be missing.
-    is_present = is_not_padding
-    is_usable = np.ones(len(y), bool)
+    # A point is left out if its x, y or sigma is not finite. `weights` stays None while all points count.
+    weights = is_real_point
+    is_valid_row = np.ones(len(y), bool)
     for array, original in zip(jax.tree.leaves((x, y, sigma)), jax.tree.leaves(originals), strict=True):
-        is_complete = np.isfinite(np.sum(array))
-        if is_complete:
+        if np.isfinite(np.sum(array)):  # A finite sum shows cheaply that all entries are finite.
             continue
         is_finite = np.broadcast_to(np.isfinite(array), y.shape)
-        is_present = is_finite if is_present is None else is_present & is_finite
+        weights = is_finite if weights is None else weights & is_finite
+
+        # Gaps in a NumPy masked array are always allowed. Any other NaN needs the policy "omit".
         if data.options["nan_policy"] != "omit":
-            is_usable &= (is_finite | np.ma.getmaskarray(original)).all(axis=1)
-    if is_present is not None:
+            is_valid_row &= (is_finite | np.ma.getmaskarray(original)).all(axis=1)
+    if weights is not None:
         x, y, sigma = jax.tree.map(_fill_gaps_with_median, (x, y, sigma))
 
-    # Errors must be positive, and counts must not be negative.
+    # Errors must be positive, and Poisson counts must not be negative.
     if sigma is not None:
-        is_usable &= np.all(np.broadcast_to(sigma > 0, y.shape), axis=1)
+        is_valid_row &= np.all(np.broadcast_to(sigma > 0, y.shape), axis=1)
     if data.options["loss"] == "poisson":
-        is_usable &= np.all(y >= 0, axis=1)
-    return DataBlock(x, y, sigma, weights=is_present), is_usable
+        is_valid_row &= np.all(y >= 0, axis=1)
+    return DataBlock(x, y, sigma, weights=weights), is_valid_row
 
 
 def _fill_gaps_with_median(array: np.ndarray) -> np.ndarray:

@@ -118,31 +118,36 @@ class Fit(Result):
     ):
         """Collect the result of a finished run `solved` of the default solver, and judge its residuals.
 
-        The solver's variables are the parameters divided by `units`; all public attributes are converted back. `curves`
-        are the data sets with their model, `search` summarizes the search for initial values, and `reader` converts new
-        inputs for `predict`. `build_problem` rebuilds the solver's problem after unpickling.
+        **Arguments:**
+        - `search`: a summary of the search for initial values.
+        - `curves`: the data sets, each with its model.
+        - `reader`: converts new inputs for `predict`.
+        - `units`: the scales of the parameters. The solver's variables are the parameters divided by these scales.
+        - `build_problem`: rebuilds the solver's problem after unpickling.
         """
-        problem = solver.problem
-        self._problem = problem
+        self._problem = solver.problem
         self._build_problem = build_problem
         self._reader = reader
         self._task = task
         self.curves = curves
-        self.search = search._replace(others=[x * units for x in search.others])
-        self.origins = reader.origins
-        self.names = problem.names
-        self.values = solved.run.x * units
-        self.value = solved.run.value
+        other_minima = [x * units for x in search.others]
+        self.search = search._replace(others=other_minima)
+        self.origins = reader.origins  # For each input of dates, this has the date that counts as day 0.
 
-        # These four stay in the solver's variables; `_sure` is the uncertainty there. Saved fits hold them by these
-        # names.
-        solution = mark_if_stopped(build_solution(solver, solved))
-        self._x = solved.run.x
+        run = solved.run
+        self.names = solver.problem.names
+        self.values = run.x * units  # These are the fitted parameters.
+        self.value = run.value  # This is the objective at the minimum.
+
+        # The private attributes stay in the solver's scaled variables. Their names are part of the file format.
+        scaled_solution = mark_if_stopped(build_solution(solver, solved))
+        self._x = run.x
         self._units = units * np.ones(len(self._x))
-        self._sure = solution.uncertainty
-        self._multipliers = solved.run.multipliers
+        self._sure = scaled_solution.uncertainty
+        self._multipliers = run.multipliers
 
-        self.solution = _rescale_solution(solution, self._x, self._units)
+        # The public attributes are in the user's units.
+        self.solution = _rescale_solution(scaled_solution, self._x, self._units)
         self.status: Status = self.solution.status
         self.certificate: Certificate | None = self.solution.certificate
         self.uncertainty: Uncertainty | None = self.solution.uncertainty
@@ -150,22 +155,26 @@ class Fit(Result):
         self.warnings: tuple[str, ...] = self._collect_warnings()
 
     def _record_statistics(self, solved: Solved) -> None:
-        """Set χ², the counts of points and degrees of freedom, and the judgment of each data set's residuals."""
-        # The solver's residuals are the weighted model minus the data. The public residuals have the opposite sign.
+        """Set χ², the numbers of points and of degrees of freedom, and the judgment of each data set's residuals."""
+        # The solver's residuals are (model − data) / sigma. The public residuals have the opposite sign.
         residuals = self._problem.objective.function.values(self._x)
+        point_count = len(residuals)
         self.weighted_residuals = -residuals
         self.chi2 = float(residuals @ residuals)
-        self.points = len(residuals)
-        self.omitted = sum(curve.residuals.omitted for curve in self.curves)
+        self.points = point_count
 
-        first_problem = self.curves[0].residuals  # All data sets have the same loss.
+        problems = [curve.residuals for curve in self.curves]  # Each data set has its own least-squares problem.
+        self.omitted = sum(problem.omitted for problem in problems)
+        first_problem = problems[0]  # All data sets have the same loss.
         self.loss_scale = float(first_problem.loss_scale) if first_problem.is_robust else None
-        self._is_absolute = first_problem.absolute_sigma or first_problem.loss == "poisson"
+        has_absolute_errors = first_problem.absolute_sigma or first_problem.loss == "poisson"
+        self._is_absolute = has_absolute_errors
 
-        # The uncertainty's count is preferred, since it also allows for parameters that the data do not determine.
+        # The degrees of freedom are the points minus the free parameters. If the error analysis has counted them, its
+        # number is preferred, since it does not subtract parameters that the data leave undetermined.
         free_count = self._count_free_parameters(solved)
-        freedom_from_uncertainty = self.uncertainty.freedom if self.uncertainty else None
-        self.freedom = freedom_from_uncertainty or self.points - free_count
+        analyzed_degrees_of_freedom = self.uncertainty.freedom if self.uncertainty else None
+        self.freedom = analyzed_degrees_of_freedom or (point_count - free_count)
         self._judge_data_sets(residuals, free_count)
 
     def _count_free_parameters(self, solved: Solved) -> int:
@@ -321,7 +330,7 @@ class Fit(Result):
         return self._sure
 
     @functools.cached_property
-    def _unbounded_uncertainty(self) -> Uncertainty:
+    def _uncertainty_ignoring_bounds(self) -> Uncertainty:
         """The uncertainty of the parameters, computed as if no bound were active, in the solver's variables.
 
         The ordinary uncertainty treats a parameter at a bound as fixed. That would make confidence bands too narrow,
@@ -329,16 +338,19 @@ class Fit(Result):
         """
         uncertainty = self._require_uncertainty()
         problem = self._problem
-        has_error = ~np.isnan(uncertainty.standard_errors)
-        are_all_off_bounds = np.array_equal(has_error, problem.lower < problem.upper)
-        if are_all_off_bounds:
+
+        # A parameter at a bound has the standard error NaN. If only the fixed parameters lack one, no bound is active.
+        has_standard_error = ~np.isnan(uncertainty.standard_errors)
+        is_adjustable = problem.lower < problem.upper
+        if np.array_equal(has_standard_error, is_adjustable):
             return uncertainty
 
-        # Invert the Gauss–Newton matrix JᵀJ again, now with no bound counted as active.
+        # Invert the Gauss–Newton matrix JᵀJ again. With `may_be_held=False`, no bound counts as active.
         with jax.enable_x64(True), np.errstate(all="ignore"):
             multipliers = self._multipliers
             if problem.constraints is not None and multipliers is None:
-                multipliers = np.zeros(len(problem.constraints.least))
+                constraint_count = len(problem.constraints.least)
+                multipliers = np.zeros(constraint_count)
             active_set = ActiveSetModel(problem, self._x, multipliers, may_be_held=False)
             inverse = invert_curvature(active_set, uses_gauss_newton=True) if active_set.is_finite else None
         if inverse is None:  # The model has no derivative at the bound.
@@ -349,13 +361,13 @@ class Fit(Result):
         covariance = np.full((count, count), np.nan)
         covariance[np.ix_(active_set.is_free, active_set.is_free)] = dense(inverse.matrix) * self._noise_variance
 
-        # The flat directions are the directions in parameter space that the data do not determine.
+        # Embed the directions in which the objective is flat, so that the data do not determine the parameters.
         flat_directions = None
         if len(inverse.flat_directions):
             flat_directions = np.zeros((len(inverse.flat_directions), count))
             flat_directions[:, active_set.is_free] = inverse.flat_directions
 
-        # `rest` and `errors` were derived from the old covariance, so they are cleared.
+        # The last two fields were derived from the old covariance, so they are cleared.
         return dataclasses.replace(uncertainty, covariance=covariance, flat=flat_directions, rest=None, errors=None)
 
     @property
@@ -376,20 +388,22 @@ class Fit(Result):
 
         A complex value gets a complex error, whose parts are the errors of the real and the imaginary part.
         """
-        uncertainty = self._unbounded_uncertainty
+        uncertainty = self._uncertainty_ignoring_bounds  # A parameter at a bound is still uncertain on one side.
         parameter_errors = uncertainty.standard_errors
-        varied = indices[parameter_errors[indices] > 0]  # This leaves out fixed parameters, whose error is NaN.
+        is_uncertain = parameter_errors[indices] > 0  # This is False for a fixed parameter, whose error is NaN.
+        uncertain_indices = indices[is_uncertain]
         with jax.enable_x64(True), np.errstate(all="ignore"):
             value = np.asarray(function(self.values))
 
-            # The gradients have a row for each varied parameter, and a column for each real entry of the value.
-            derivatives = [self._differentiate(function, int(i), parameter_errors[int(i)]) for i in varied]
-            gradients = np.array(derivatives).reshape(len(varied), real_vector(value).size)
-            variance = self._propagate_variance(uncertainty, varied, gradients)
+            # Each derivative is a finite difference, whose step is a small part of the parameter's standard error.
+            derivatives = [self._differentiate(function, i, parameter_errors[i]) for i in uncertain_indices.tolist()]
+            gradients = np.array(derivatives).reshape(len(uncertain_indices), real_vector(value).size)
+            variance = self._propagate_variance(uncertainty, uncertain_indices, gradients)
 
         error = np.sqrt(np.maximum(variance, 0))
         if np.iscomplexobj(value):
-            error = error[: value.size] + 1j * error[value.size :]
+            real_part_errors, imaginary_part_errors = np.split(error, 2)
+            error = real_part_errors + 1j * imaginary_part_errors
 
         # Indexing by () turns an array without axes into a scalar.
         return Estimate(value[()], error.reshape(value.shape)[()])
@@ -502,23 +516,30 @@ class Fit(Result):
         return Band(value, lower, upper=value + half_width)
 
     def _estimate_noise(self, curve: Curve, value: np.ndarray, sigma: ArrayLike | None, is_at_data: bool) -> np.ndarray:
-        """Estimate the standard deviation of a new measurement at which the model has this value.
+        """Estimate the standard deviation of new measurements, for a prediction interval.
 
-        Without a `sigma`, the data's own errors are used: point by point if `is_at_data`, and otherwise their median.
+        **Arguments:**
+        - `value`: the model's predictions for the new measurements.
+        - `sigma`: their errors, or None to use the errors of the fitted data.
+        - `is_at_data`: whether they are taken at the same inputs as the fitted data.
         """
-        if curve.residuals.loss == "poisson":  # the variance of a count is its mean
+        problem = curve.residuals
+        if problem.loss == "poisson":  # The variance of a count is its mean.
             return np.sqrt(np.maximum(value, 0))
+        stated_errors = self._get_data_errors(curve, is_at_data) if sigma is None else sigma
 
-        data_sigma = curve.data.sigma
-        if sigma is None and data_sigma is not None:
-            is_covariance_matrix = curve.residuals.whitener is not None
-            sigma = np.sqrt(np.diagonal(data_sigma)) if is_covariance_matrix else np.ma.filled(data_sigma, np.nan)
-            if not is_at_data:
-                sigma = np.nanmedian(sigma)
-
-        # Errors that are not absolute give only ratios, and are scaled to the scatter that the fit has found.
+        # Relative errors are known only up to a common factor, which the scatter of the residuals gives.
         scale = 1 if self._is_absolute else np.sqrt(self.reduced_chi2)
-        return np.asarray(1.0 if sigma is None else sigma) * scale
+        return np.asarray(stated_errors) * scale
+
+    def _get_data_errors(self, curve: Curve, is_per_point: bool) -> ArrayLike:
+        """Return the stated errors of a data set: those of all points, or else their median. The default is 1."""
+        sigma = curve.data.sigma
+        if sigma is None:
+            return 1.0
+        is_covariance_matrix = curve.residuals.whitener is not None  # Only correlated errors need whitening.
+        errors = np.sqrt(np.diagonal(sigma)) if is_covariance_matrix else np.ma.filled(sigma, np.nan)
+        return errors if is_per_point else np.nanmedian(errors)
 
     def interval(
         self, name: str, level: float = 0.95, *, method: Literal["profile", "normal"] = "profile"
@@ -560,16 +581,20 @@ class Fit(Result):
 
     def _describe_fit(self) -> list[str]:
         """Write the lines that describe the fit as a whole. The last one has χ² and the information criteria."""
-        curve = self.curves[0]
+        curve = self.curves[0]  # All data sets have the same model and loss.
+        is_robust = self.loss_scale is not None  # Only a robust loss has a scale.
         omitted = f" ({self.omitted} omitted)" if self.omitted else ""
-        lines = [f"{curve.model.text}: {self.points} points{omitted}, {self.freedom} degrees of freedom"]
-        lines += self._reader.describe_times()
-        if self.loss_scale is not None:
-            lines.append(f"{curve.residuals.loss} loss of scale {self.loss_scale:.3g}")
+        heading = f"{curve.model.text}: {self.points} points{omitted}, {self.freedom} degrees of freedom"
+        time_unit_lines = self._reader.describe_times()  # An example is "t counts days since 2020-01-01".
+
+        lines = [heading, *time_unit_lines]
+        if is_robust:
+            loss_name = curve.residuals.loss
+            lines.append(f"{loss_name} loss of scale {self.loss_scale:.3g}")
         if self.certificate is not None:
             lines.append(f"{self.certificate.verdict}: {self.certificate.reason}")
         if self.proof is not None and self.proof.lower_bound > -np.inf:
-            objective = "χ²" if self.loss_scale is None else "robust χ²"
+            objective = "robust χ²" if is_robust else "χ²"
             lines.append(f"{objective}: {self.proof}")
         lines.append(f"χ² {self.chi2:.6g}, reduced χ² {self.reduced_chi2:.4g}, AIC {self.aic:.5g}, BIC {self.bic:.5g}")
         return lines

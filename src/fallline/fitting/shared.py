@@ -88,19 +88,22 @@ class _GlobalProblem:
         """Run the default solver on all data sets together, from a row of initial values for each data set."""
         task = self.task
 
-        # The result keeps this function, so that it can rebuild its problem after unpickling.
+        # `joined` builds one least-squares problem from all data sets. The result keeps this builder, so that it can
+        # rebuild the problem after unpickling.
         build_problem = functools.partial(joined, task, self.curves, starts, self.copy_counts, self.names)
         problem = build_problem()
-        joint_start = problem.like
+        initial_point = problem.like  # This vector has the parameters of all data sets.
 
-        point_count = len(problem.objective.function.values(joint_start))
+        # There must be at least as many data points as free parameters.
+        initial_residuals = problem.objective.function.values(initial_point)
+        point_count = len(initial_residuals)
         free_count = np.count_nonzero(problem.lower < problem.upper)
         if point_count < free_count:
             expected = f"at least as many as all data sets have parameters, {free_count}"
             raise InputError("y", got=f"{point_count} numbers", expected=expected)
 
         solver = DefaultSolver(problem, task.steps, RunOptions(progress=self.progress))
-        solved = solver.solve(joint_start)
+        solved = solver.solve(initial_point)
         return Fit(solver, solved, curves=self.curves, reader=task.reader, build_problem=build_problem, task=task)
 
     def try_to_improve(self, fit: Fit, starts: np.ndarray) -> Fit:
@@ -112,30 +115,31 @@ class _GlobalProblem:
 def _fit_at_fixed_scale(
     task: Task, data_sets: Grouped | Stack, shared_names: Collection[str], progress: bool | str, previous: Fit | None
 ) -> Fit:
-    """Fit all data sets together, with the `shared_names` parameters in common and a given scale of any robust loss.
+    """Fit all data sets together, with the parameters `shared_names` in common.
 
-    Missing initial values are searched for, and a fit that looks poor is followed by searches for a better minimum.
-    With a `previous` fit, made at another scale, the solver only continues from its parameters.
+    If the loss is robust, `data_sets` already holds its scale. A `previous` fit at another scale only needs to be
+    continued. Otherwise missing initial values are searched for, and a poor fit is followed by further searches.
     """
-    # A fixed parameter, whose bounds are equal, needs no copies either.
-    is_shared = np.isin(task.model.names, list(shared_names)) | (task.lower == task.upper)
+    # A fixed parameter has the same value in all data sets, so it counts as shared.
+    is_fixed = task.lower == task.upper
+    is_shared = np.isin(task.model.names, list(shared_names)) | is_fixed
     problem = _GlobalProblem(task, data_sets, is_shared, progress)
     if previous is not None:
         return problem.fit_from(_parameters_by_data_set(previous))
 
-    residuals = [curve.residuals for curve in problem.curves]
-    fit = problem.fit_from(_find_starts(task, residuals, is_shared))
+    data_set_problems = [curve.residuals for curve in problem.curves]
+    fit = problem.fit_from(_find_starts(task, data_set_problems, is_shared))
 
-    # No further search is made for a local fit, after a time limit or Ctrl-C, or if the steps are used up.
-    if task.is_local or current_stop_reason() or fit.status.ending is Ending.STEP_LIMIT:
+    wants_nearest_minimum = task.is_local
+    if wants_nearest_minimum or current_stop_reason() or fit.status.ending is Ending.STEP_LIMIT:
         return fit
 
-    # The user's initial values may have misled the fit. Then all are searched for.
+    # The user's initial values may have misled the fit. So the search is repeated without them.
     is_free = task.lower < task.upper
     has_initial_values = not np.isnan(task.start[..., is_free]).all()
     if has_initial_values and _is_fit_suspect(fit):
         unguided_task = dataclasses.replace(task, start=np.where(is_free, np.nan, task.lower))
-        fit = problem.try_to_improve(fit, _find_starts(unguided_task, residuals, is_shared))
+        fit = problem.try_to_improve(fit, _find_starts(unguided_task, data_set_problems, is_shared))
 
     # Single data sets may still be at a poor minimum of their own parameters.
     better_starts = _search_suspect_sets(task, fit, is_shared)
@@ -203,27 +207,33 @@ def _search_best_point(
 def _find_starts(task: Task, problems: list[Residuals], is_shared: np.ndarray) -> np.ndarray:
     """Return a row of initial values for each data set, in which the shared parameters have equal values.
 
-    `problems` has the residuals of each data set. The values that the user has not given (NaN) are searched for.
+    `problems` has the least-squares problem of each data set. Values that the user has not given are searched for.
     """
-    given_starts = np.array([task.for_data_set(index).start for index in range(len(problems))])
-    given_starts[:, is_shared] = given_starts[0, is_shared]
-    if not np.isnan(given_starts).any():
-        return given_starts
+    user_starts = np.array([task.for_data_set(index).start for index in range(len(problems))])
+    user_starts[:, is_shared] = user_starts[0, is_shared]
+    is_missing = np.isnan(user_starts)
+    if not is_missing.any():
+        return user_starts
 
-    # The shared parameters start at the median over a few separate fits. If the data sets are too many to search each
-    # one, all parameters do.
-    median = _find_median_minimum(task, problems, given_starts)
-    takes_median = is_shared | (len(problems) > _MAX_SEARCHED_SETS)
-    starts = np.where(np.isnan(given_starts) & takes_median, median, given_starts)
+    # A few data sets are fitted separately. If there are too many to search each, their median fills all gaps.
+    median = _find_median_minimum(task, problems, user_starts)
+    if len(problems) > _MAX_SEARCHED_SETS:
+        starts = np.where(is_missing, median, user_starts)
+    else:
+        starts = np.where(is_missing & is_shared, median, user_starts)
 
-    # The values that are still missing are searched for in each data set, with the shared parameters held.
-    shared_values = starts[0].copy()
+    # Any remaining gaps are searched for in each data set, with the shared parameters held at their common values.
+    first_row = starts[0].copy()
     for index, problem in enumerate(problems):
-        is_missing = np.isnan(starts[index])
-        if is_missing.any():
-            held_task = task.for_data_set(index).with_fixed_parameters(is_shared, shared_values)
-            best_point = _search_best_point(held_task, problem, starts[index])
-            starts[index] = np.where(is_missing, median, starts[index]) if best_point is None else best_point
+        is_gap = np.isnan(starts[index])
+        if not is_gap.any():
+            continue
+        held_task = task.for_data_set(index).with_fixed_parameters(is_shared, first_row)
+        best_point = _search_best_point(held_task, problem, starts[index])
+        if best_point is None:  # The search has failed, so the median must do.
+            starts[index] = np.where(is_gap, median, starts[index])
+        else:
+            starts[index] = best_point
     return starts
 
 
@@ -244,30 +254,31 @@ def joined(
 ) -> HostProblem:
     """Join the data sets of a global fit into one least-squares problem in all parameters, which have these `names`.
 
-    `starts` has a row of initial values for each data set. `copy_counts` has the number of copies of each parameter of
-    the model: 1 if it is shared, and otherwise the number of data sets. Each curve's `places` are the indices of its
-    parameters in the joint vector.
+    The joint vector lists the copies of each model parameter in a row. For a shared a and a separate b in two data
+    sets, the vector is (a, b₁, b₂), and `copy_counts` is (1, 2). `starts` has the initial values of each data set.
     """
-    part_problems = [hosted_fit(task, curve.residuals, start) for curve, start in zip(curves, starts, strict=True)]
-    indices = [curve.places for curve in curves]
+    subproblems = [hosted_fit(task, curve.residuals, start) for curve, start in zip(curves, starts, strict=True)]
+    joint_indices = [curve.places for curve in curves]  # These locate each data set's parameters in the joint vector.
     joint_start = np.empty(len(names))
-    for curve, start in zip(curves, starts, strict=True):
-        joint_start[curve.places] = start
+    for indices, start in zip(joint_indices, starts, strict=True):
+        joint_start[indices] = start
 
-    # Stack the residual functions, each of which reads only its own parameters. `magnitude` is the norm of all weighted
-    # data.
-    objectives: list[Any] = [part.objective for part in part_problems]
-    sizes = [len(objective.function.values(start)) for objective, start in zip(objectives, starts, strict=True)]
-    residuals = Stacked([objective.function for objective in objectives], sizes, indices)
-    magnitude = float(np.linalg.norm([objective.magnitude for objective in objectives]))
+    # Stack the residual functions, each of which reads only its own parameters.
+    objectives: list[Any] = [subproblem.objective for subproblem in subproblems]
+    residual_functions = [objective.function for objective in objectives]
+    residual_counts = [len(function.values(start)) for function, start in zip(residual_functions, starts, strict=True)]
+    stacked_residuals = Stacked(residual_functions, residual_counts, joint_indices)
+
+    # An objective's `magnitude` is the norm of its weighted data.
+    data_norm = float(np.linalg.norm([objective.magnitude for objective in objectives]))
     return HostProblem(
-        Squares(residuals, objectives[0].loss, magnitude),
+        Squares(stacked_residuals, loss=objectives[0].loss, magnitude=data_norm),
         np.repeat(task.lower, copy_counts),
         np.repeat(task.upper, copy_counts),
         joint_start,
-        _join_constraints(part_problems, indices),
+        _join_constraints(subproblems, joint_indices),
         lower_bound=0.0,
-        statistics=part_problems[0].statistics,
+        statistics=subproblems[0].statistics,  # All data sets derive their standard errors in the same way.
         given_names=names,
     )
 

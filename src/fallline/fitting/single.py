@@ -40,6 +40,7 @@ _SAME_LOG_MAGNITUDE = 0.1  # in the logarithm of the product of all parameters; 
 _MAX_BINARY_EXPONENT = 200  # beyond it, products of a few such parameters leave the range of float64
 _ROUGH_RUN_STEPS = 100  # after which a run goes on only if it is the best
 _MAX_INFEASIBILITY = 1e-6  # a rough run that violates the constraints by more is ranked last
+_LARGE_FIT_STEPS = 2 * _ROUGH_RUN_STEPS  # the default step limit after a search, for a fit of many parameters
 
 
 def hosted_fit(task: Task, residuals: Residuals, start: np.ndarray) -> HostProblem:
@@ -144,20 +145,21 @@ def search_minima_in_groups(
 ) -> list[np.ndarray]:
     """Search for minima of a fit, and return the points that were reached in groups of equal value, the best first.
 
-    `initial_values` is NaN for the parameters that are to be searched for. `hint` is a point to improve on.
+    **Arguments:**
+    - `residuals`: the least-squares problem.
+    - `initial_values`: NaN for the parameters that are to be searched for.
+    - `hint`: a point to improve on.
 
-    Each group is an array with a row of parameters for each point. In the first few groups, the first row has the most
-    natural signs and magnitudes. The list is empty if the model was never finite.
+    Each group is an array with a row of parameters for each point. In the first few groups, the first row is the
+    simplest: it has small magnitudes, and the user's signs if possible. The list is empty if the model was never finite.
     """
     try:
         minima = search_initial_values(task.model, residuals, initial_values, task.lower, task.upper, hint)
-    except TimeoutError as error:
-        got = f"{task.model.text!r}, which gives {error} wherever it starts"
+    except TimeoutError as timeout:  # Every trial call of the model has taken too long.
+        got = f"{task.model.text!r}, which gives {timeout} wherever it starts"
         raise InputError("model", got, expected="starts p0 at which it returns sooner") from None
     except Exception:
-        # Building the solver's problem raises a clearer error if the model itself is at fault.
-        any_start = np.clip(np.nan_to_num(initial_values, nan=1.0), task.lower, task.upper)
-        hosted_fit(task, residuals, any_start)
+        _check_model(task, residuals, initial_values)  # This raises a clearer error if the model is at fault.
         raise
     if not len(minima.values):
         return []
@@ -165,12 +167,19 @@ def search_minima_in_groups(
     def predict(parameters: np.ndarray) -> np.ndarray:
         return np.asarray(residuals.predicted(parameters, residuals.inputs))
 
+    user_start = task.for_data_set(0).start  # If the task has several data sets, the first one sets the signs.
     groups = _group_by_value(minima.points, minima.values, residuals)
     for index, group in enumerate(groups[:_MAX_CANDIDATES]):
         sorted_group = _sort_by_simplicity(group)
-        sorted_group[0] = normalize_signs(predict, sorted_group[0], task.for_data_set(0).start, task.lower, task.upper)
+        sorted_group[0] = normalize_signs(predict, sorted_group[0], user_start, task.lower, task.upper)
         groups[index] = sorted_group
     return groups
+
+
+def _check_model(task: Task, problem: Residuals, initial_values: np.ndarray) -> None:
+    """Validate the model by building the solver's problem at some feasible point, which raises if the model fails."""
+    feasible_start = np.clip(np.nan_to_num(initial_values, nan=1.0), task.lower, task.upper)
+    hosted_fit(task, problem, feasible_start)
 
 
 def _group_by_value(points: np.ndarray, values: np.ndarray, residuals: Residuals) -> list[np.ndarray]:
@@ -206,13 +215,16 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
         if previous is None:
             return _fit_at_fixed_scale(task, with_loss_scale(data, scale), progress)
 
-        # A similar scale has the same minima, so no new search is needed.
-        is_similar = abs(np.log(scale / (previous.loss_scale or scale))) < np.log(_SIMILAR_SCALE_RATIO)
+        # A similar scale has the same minima, so the fit may stay local and skip the search for other minima.
+        previous_scale = previous.loss_scale or scale
+        log_ratio = np.log(scale / previous_scale)
+        is_similar = abs(log_ratio) < np.log(_SIMILAR_SCALE_RATIO)
         next_task = dataclasses.replace(task, start=previous.values, is_local=task.is_local or is_similar)
         result = _fit_at_fixed_scale(next_task, with_loss_scale(data, scale), progress)
 
-        # A single start means that no new search was made, so the earlier one still describes the result.
-        if result.search.tried == 1:
+        # A fit that has made no search of its own reports the search of the previous fit.
+        has_skipped_search = result.search.tried == 1  # Only one start was tried.
+        if has_skipped_search:
             result.search = previous.search
         return result
 
@@ -220,34 +232,47 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
 
 
 def _fit_at_fixed_scale(task: Task, data: DataSet, progress: bool | str) -> Fit:
-    """Fit one data set from its initial values, and search for those that are missing (NaN).
+    """Fit one data set, after searching for any initial values that are missing (NaN).
 
-    The scale of a robust loss is taken as given. A fit is "suspect" if it has failed, or if its residuals suggest a
-    better minimum.
+    If the loss is robust, `data` already holds its scale.
     """
     # A fixed parameter has equal bounds, and starts there.
     is_free = task.lower < task.upper
     start = np.where(is_free, task.start, task.lower)
     options = RunOptions(progress=progress)
-    curve = Curve(task.model, data, data.build_residual_problem(task.model), places=np.arange(len(start)))
+    all_parameter_indices = np.arange(len(start))
+    curve = Curve(task.model, data, data.build_residual_problem(task.model), places=all_parameter_indices)
     if not np.isnan(start).any():
         return _fit_from_start(task, curve, start, options)
 
     # The search returns None if the model was not finite at any point that it tried.
     result = _fit_by_search(task, curve, start, options)
 
-    # The initial values that were given may have misled the search. Then it is repeated without them.
+    # The user's initial values may have misled the search. A local task, however, must stay near these values.
     has_initial_values = not np.isnan(start[is_free]).all()
-    may_search_again = has_initial_values and not task.is_local and not current_stop_reason()
-    if may_search_again and (result is None or _is_fit_suspect(result)):
-        hint = None if result is None else result.values
-        second_result = _fit_by_search(task, curve, np.full(len(start), np.nan), options, hint)
-        if second_result is not None and (result is None or should_replace_fit(second_result, result)):
-            result = second_result
+    if has_initial_values and not task.is_local and not current_stop_reason():
+        result = _search_again_if_poor(task, curve, options, first_fit=result)
 
     if result is None:
         raise task.undefined_model_error()
     return result
+
+
+def _search_again_if_poor(task: Task, curve: Curve, options: RunOptions, first_fit: Fit | None) -> Fit | None:
+    """Search for all parameters without any initial values, if `first_fit` is None or looks poor.
+
+    Return the preferred one of the two fits, or None if neither search has found a finite point.
+    """
+    all_unknown = np.full(len(task.lower), np.nan)
+    if first_fit is None:
+        return _fit_by_search(task, curve, all_unknown, options)
+    if not _is_fit_suspect(first_fit):
+        return first_fit
+
+    second_fit = _fit_by_search(task, curve, all_unknown, options, hint=first_fit.values)
+    if second_fit is not None and should_replace_fit(second_fit, first_fit):
+        return second_fit
+    return first_fit
 
 
 def _fit_from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOptions) -> Fit:
@@ -255,36 +280,36 @@ def _fit_from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOpt
 
     The fit from the user's values is preferred unless the search does clearly better.
     """
-    # Make a rough run of a limited number of steps. The solver's variables are the parameters divided by their units.
-    local_fit = _LocalFit(task, curve, start, options)
-    rough_run = local_fit.solver.run_algorithm(start / local_fit.units, min(task.steps, _ROUGH_RUN_STEPS))
-    has_converged = rough_run.status.ending is Ending.CONVERGED
-    run = local_fit.restore_signs(rough_run)
-    if task.is_local or current_stop_reason() or run.steps >= task.steps:
-        return local_fit.finish_and_certify(run)
+    # Make a short run. The solver's variables are the parameters divided by their units.
+    fitter = _LocalFit(task, curve, start, options)
+    short_run = fitter.solver.run_algorithm(start / fitter.units, min(task.steps, _ROUGH_RUN_STEPS))
+    has_converged = short_run.status.ending is Ending.CONVERGED
+    run = fitter.restore_signs(short_run)  # A parameter such as a width may have crossed 0 without changing the curve.
 
-    # Finish the run now if it looks good, or if the problem has only one minimum.
-    local_result = None
-    looks_good = has_converged and not local_fit.has_suspect_residuals(run)
+    wants_nearest_minimum = task.is_local
+    if wants_nearest_minimum or current_stop_reason() or run.steps >= task.steps:
+        return fitter.finish_and_certify(run)
+
+    def search_all_parameters() -> Fit | None:
+        """Search without initial values, with the end of the run as a point to improve on."""
+        hint = run.x * fitter.units if np.isfinite(run.value) else None
+        return _fit_by_search(task, curve, np.full(len(start), np.nan), options, hint)
+
+    looks_good = has_converged and not fitter.has_suspect_residuals(run)
     if looks_good or _is_linear_in_parameters(curve):
-        local_result = local_fit.finish_and_certify(run)
-        if not _is_fit_suspect(local_result):
-            return local_result
+        # The run is probably at the best minimum. So it is finished first, and the search is only a fallback.
+        user_fit = fitter.finish_and_certify(run)
+        searched_fit = search_all_parameters() if _is_fit_suspect(user_fit) else None
+    else:
+        # Finishing a poor run may take longer than the search. So the search comes first, and may win outright.
+        searched_fit = search_all_parameters()
+        if searched_fit is not None and _beats_run(searched_fit, run, has_converged):
+            return searched_fit
+        user_fit = fitter.finish_and_certify(run)
 
-    # Search for all parameters, with the end of the run as a point to improve on.
-    all_unknown = np.full(len(start), np.nan)
-    hint = run.x * local_fit.units if np.isfinite(run.value) else None
-    search_result = _fit_by_search(task, curve, all_unknown, options, hint)
-
-    # A poor run is finished only if it may still win, since certifying a flat point takes longer than the search.
-    if local_result is None:
-        if search_result is not None and _beats_run(search_result, run, has_converged):
-            return search_result
-        local_result = local_fit.finish_and_certify(run)
-
-    if search_result is not None and should_replace_fit(search_result, local_result):
-        return search_result
-    return local_result
+    if searched_fit is not None and should_replace_fit(searched_fit, user_fit):
+        return searched_fit
+    return user_fit
 
 
 def _beats_run(result: Fit, run: Run, has_converged: bool) -> bool:
@@ -321,25 +346,31 @@ def should_replace_fit(searched_fit: Fit, fit_from_start: Fit) -> bool:
     """Return whether the fit that a search has found should replace the fit from the user's initial values.
 
     The user's fit is favored, since the user may know the position of a peak that is too weak to be seen. So the
-    searched fit must usually gain more than a search would gain on pure noise. Any real gain suffices if the user's
-    fit has failed or has a fault.
+    searched fit must usually gain more than a search would gain on pure noise. A smaller gain suffices if the user's
+    fit has failed or has warnings.
     """
     if searched_fit.status.ending is Ending.INFEASIBLE:
         return False
     is_infeasible = fit_from_start.status.ending is Ending.INFEASIBLE
-    value_from_start = np.inf if is_infeasible else np.nan_to_num(fit_from_start.value, nan=np.inf)
+    user_value = np.inf if is_infeasible else np.nan_to_num(fit_from_start.value, nan=np.inf)
 
-    # Against a failed fit, a converged fit also wins a tie.
-    if not fit_from_start.success:
-        factor = 1 + MIN_RELATIVE_DECREASE if searched_fit.success else 1 - MIN_RELATIVE_DECREASE
-        return bool(searched_fit.value < value_from_start * factor)
+    # Objective values within this range count as a tie with the user's fit.
+    lowest_tie = user_value * (1 - MIN_RELATIVE_DECREASE)
+    highest_tie = user_value * (1 + MIN_RELATIVE_DECREASE)
+    if not fit_from_start.success:  # Against a failed fit, a successful fit also wins a tie.
+        return bool(searched_fit.value < (highest_tie if searched_fit.success else lowest_tie))
 
-    # Poor residuals are no fault if both fits have them, since the searched fit may only be an aliased frequency.
-    is_start_poor = any(judgment.warnings for judgment in fit_from_start.judgments)
-    is_search_poor = any(judgment.warnings for judgment in searched_fit.judgments)
-    has_fault = bool(fit_from_start.solution.warnings) or (is_start_poor and not is_search_poor)
-    required_gain = 0 if has_fault else _estimate_chance_gain(searched_fit)
-    return bool(searched_fit.value < value_from_start * (1 - MIN_RELATIVE_DECREASE) - required_gain)
+    # Warnings about the residuals count only if the searched fit has none. Otherwise the searched fit may be no real
+    # improvement, but only the same curve at an aliased frequency.
+    has_solver_warnings = bool(fit_from_start.solution.warnings)
+    has_worse_residuals = _has_residual_warnings(fit_from_start) and not _has_residual_warnings(searched_fit)
+    required_gain = 0 if has_solver_warnings or has_worse_residuals else _estimate_chance_gain(searched_fit)
+    return bool(searched_fit.value < lowest_tie - required_gain)
+
+
+def _has_residual_warnings(fit: Fit) -> bool:
+    """Return whether the tests of the residuals have given a warning for any data set of the fit."""
+    return any(judgment.warnings for judgment in fit.judgments)
 
 
 def _fit_by_search(
@@ -354,32 +385,36 @@ def _fit_by_search(
     if not groups:
         return None
     best_point = groups[0][0]
-    local_fit = _LocalFit(task, curve, best_point, options)
+    fitter = _LocalFit(task, curve, best_point, options)
 
-    # With many parameters, only the best minimum is finished, since further minima take long and tell little.
-    is_large = len(start) > _MAX_COMPILED_PARAMETERS and not task.constraints
-    candidate_count = 1 if is_large else _MAX_CANDIDATES
+    # With many parameters, runs are slow, so the solver starts only from the best minimum. The search ignores
+    # constraints, however, so a constrained fit always tries several minima.
+    has_many_parameters = len(start) > _MAX_COMPILED_PARAMETERS
+    must_save_time = has_many_parameters and not task.constraints
+    run_count = 1 if must_save_time else _MAX_CANDIDATES
 
-    # The search ends near a minimum, so a long run means that a term of the model diverges. A large fit therefore gets
-    # a lower step limit, unless the user has set the limit.
-    solver = local_fit.solver
-    if is_large and task.steps == DEFAULT_STEPS:
-        solver = dataclasses.replace(solver, steps=2 * _ROUGH_RUN_STEPS)
+    # The search ends near a minimum, so a long run means that a term of the model diverges. A lower step limit cuts
+    # such a run short, unless the user has set the limit.
+    solver = fitter.solver
+    if must_save_time and task.steps == DEFAULT_STEPS:
+        solver = dataclasses.replace(solver, steps=_LARGE_FIT_STEPS)
 
-    scaled_groups = [group / local_fit.units for group in groups]
-    solved, summary = _finish_best_start(solver, scaled_groups, candidate_count)
-    return local_fit.make_result(solved, summary)
+    # The solver's variables are the parameters divided by their typical magnitudes, `units`.
+    scaled_groups = [group / fitter.units for group in groups]
+    solved, summary = _finish_best_start(solver, scaled_groups, run_count)
+    return fitter.make_result(solved, summary)
 
 
 def _finish_best_start(solver: DefaultSolver, start_groups: list[np.ndarray], count: int) -> tuple[Solved, Search]:
-    """Run the solver briefly from each of the first `count` groups of starts, and finish the lowest run.
+    """Run the solver briefly from `count` minima of a search, and continue the best run until it converges.
 
-    Each group is an array of points that give the same curve, so only its first point is used.
+    `start_groups` has an array for each minimum, the best first. Its rows are the points of the search that have ended
+    at this minimum. They are equivalent, so only the first row is used.
 
-    Return the finished run, and a summary of the search.
+    Return the converged run, and a summary of the search.
     """
-    rough_solver = dataclasses.replace(solver, steps=min(solver.steps, _ROUGH_RUN_STEPS))
-    runs = [rough_solver.run_algorithm(group[0], rough_solver.steps) for group in start_groups[:count]]
+    brief_solver = dataclasses.replace(solver, steps=min(solver.steps, _ROUGH_RUN_STEPS))
+    runs = [brief_solver.run_algorithm(group[0], brief_solver.steps) for group in start_groups[:count]]
     ranking = _rank_runs(runs)
 
     lowest_value = runs[ranking[0]].value
@@ -389,13 +424,12 @@ def _finish_best_start(solver: DefaultSolver, start_groups: list[np.ndarray], co
         tied_indices = ranking[:1]
     best = _finish_first_converging(solver, [runs[index] for index in tied_indices])
 
+    # The summary counts all points of the search, and those that have led to the best value.
+    total_point_count = sum(map(len, start_groups))
+    best_point_count = sum(len(start_groups[index]) for index in tied_indices)
     other_runs = [runs[index] for index in ranking if index not in tied_indices]
-    summary = Search(
-        tried=sum(map(len, start_groups)),
-        reached=sum(len(start_groups[index]) for index in tied_indices),
-        others=_list_distinct_minima(solver.problem, other_runs),
-    )
-    return best, summary
+    other_minima = _list_distinct_minima(solver.problem, other_runs)
+    return best, Search(tried=total_point_count, reached=best_point_count, others=other_minima)
 
 
 def _rank_runs(runs: list[Run]) -> list[int]:

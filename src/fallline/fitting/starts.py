@@ -58,6 +58,7 @@ _NUM_TRIAL_POINTS = 32  # at which the cost and the structure of the model are p
 # The fraction of draws that may have any magnitude: in the first stage if the units are unknown, and in later ones.
 _FIRST_ANY_MAGNITUDE_FRACTION = 0.05
 _LATER_ANY_MAGNITUDE_FRACTION = 0.3
+_CALL_LIMIT_GROWTH = 4  # the factor by which each further attempt raises the limit on a model's Python calls
 
 
 @dataclasses.dataclass(frozen=True)
@@ -142,25 +143,28 @@ class _InitialValueSearch:
         self.all_indices = range(len(initial_values))
         self.free_indices = np.flatnonzero(lower < upper).tolist()
 
-        # Random values are drawn in the units of the data, which a formula reveals for each parameter.
+        # The sampler draws random parameters of plausible magnitudes. A formula lets it derive their physical units.
         columns = dict(zip(input_names(problem.inputs, model.names), jax.tree.leaves(problem.inputs), strict=True))
         formula = _find_formula(model, problem)
         self.sampler = ParameterSampler(model.names, formula, columns, problem.targets, initial_values, (lower, upper))
         self.random = self.sampler.random
-        trials = self.sampler.draw(self.all_indices, _NUM_TRIAL_POINTS)
-        self.base_point = trials[0]  # This point supplies the parameters that are not being drawn.
 
-        evaluator = ResidualEvaluator(problem, trials if hint is None else np.vstack([hint, trials]))
+        # Calls at some random points measure the model's cost, which sets the budget of the search.
+        trial_points = self.sampler.draw(self.all_indices, _NUM_TRIAL_POINTS)
+        self.base_point = trial_points[0]  # This point supplies the parameters that a later draw does not vary.
+        evaluator = ResidualEvaluator(problem, trial_points if hint is None else np.vstack([hint, trial_points]))
         self._set_budget(evaluator)
-        data, root_weights = _weigh_data(problem, evaluator)
-        self.features = find_features(data, evaluator.x)
 
-        # Variable projection solves for the linear parameters, so only the nonlinear ones need a search.
-        on_all_data = self._build_projection(evaluator, root_weights, lower, upper)
-        on_sample = self._subsample_near_peaks(on_all_data, num_residuals=len(data))
-        linear_indices = self._find_linear_parameters(model, formula, on_sample.evaluator, trials)
-        self.full_projection = on_all_data.with_linear_indices(linear_indices)
-        self.sample_projection = on_sample.with_linear_indices(linear_indices)
+        # Find the peaks and frequencies of the data. Then pose the fit twice: on all data, and on a cheaper sample.
+        weighted_data, robust_root_weights = _weigh_data(problem, evaluator)
+        self.features = find_features(weighted_data, evaluator.x)
+        full_projection = self._build_projection(evaluator, robust_root_weights, lower, upper)
+        sample_projection = self._subsample_near_peaks(full_projection, num_residuals=len(weighted_data))
+
+        # Variable projection solves for the linear parameters. Only nonlinear ones without an initial value are drawn.
+        linear_indices = self._find_linear_parameters(model, formula, sample_projection.evaluator, trial_points)
+        self.full_projection = full_projection.with_linear_indices(linear_indices)
+        self.sample_projection = sample_projection.with_linear_indices(linear_indices)
         self.nonlinear_indices = [i for i in self.free_indices if i not in linear_indices]
         self.unknown_indices = [i for i in self.nonlinear_indices if np.isnan(initial_values[i])]
 
@@ -212,49 +216,57 @@ class _InitialValueSearch:
         return find_linear_parameters(evaluator, probes, self.free_indices, self.random)
 
     def run(self) -> FoundMinima:
-        """Search until the fit is good, the work is spent or the user stops it. Return all finite points reached."""
-        # The watch ends the block early after a time limit or Ctrl-C, and keeps the best point that was evaluated.
-        watch = self.full_projection.evaluator.monitor
-        with watch.until_stopped():
-            if self.hint is not None:
+        """Search until the fit is good, the budget is used up, or the user stops it. Return all finite minima found."""
+        # The monitor sees every evaluation of the model, and ends the block early after a time limit or Ctrl-C.
+        monitor = self.full_projection.evaluator.monitor
+        with monitor.until_stopped():
+            if self.hint is not None:  # The caller has suggested a point to improve on.
                 self._refine(self.hint[None])
 
-            # If all nonlinear parameters have initial values, there is nothing to draw, and one local run suffices.
-            if self.unknown_indices:
+            lacks_nonlinear_initial_values = bool(self.unknown_indices)
+            if lacks_nonlinear_initial_values:
                 self._run_stages()
             else:
+                # `base_point` has the user's values for all nonlinear parameters, so one local run suffices.
                 self._refine(self.base_point[None])
-        if watch.was_stopped:
-            self.candidates.append(Candidate(watch.best_point, watch.best_value))
+        if monitor.was_stopped:
+            self.candidates.append(Candidate(monitor.best_point, monitor.best_value))
 
         finite = [candidate for candidate in self.candidates if np.isfinite(candidate.value)]
         finite.sort(key=lambda candidate: candidate.value)
-        points = np.array([candidate.point for candidate in finite]).reshape(len(finite), len(self.base_point))
+        parameter_count = len(self.base_point)
+        points = np.array([candidate.point for candidate in finite]).reshape(len(finite), parameter_count)
         return FoundMinima(points, values=np.array([candidate.value for candidate in finite]))
 
     def _run_stages(self) -> None:
-        """Run the stages of the search, each of which adds the minima that it finds to `candidates`.
-
-        If the model is a sum, matching pursuit first places its terms one by one. Then all parameters are drawn
-        jointly. Both stages are repeated while the residuals of the best fit look poor.
-        """
+        """Run the stages of the search, each of which adds the minima that it finds to `candidates`."""
+        # Stage 1: if the model is a sum, such as of several peaks, matching pursuit fits its terms one by one.
         pursuit = self._prepare_pursuit()
         if pursuit is not None:
             self._place_terms(pursuit, self.base_point, pursuit.terms)
 
-        # A large sum whose terms all have amplitudes is served better by the pursuit than by joint draws.
-        suits_pursuit = pursuit is not None and all(term.amplitude_indices for term in pursuit.terms)
-        if not suits_pursuit or len(self.nonlinear_indices) <= _MAX_JOINT_PARAMETERS:
+        # Stage 2: draw all parameters at once. The pursuit alone serves a large sum whose terms have linear factors.
+        have_all_terms_linear_factors = pursuit is not None and all(term.amplitude_indices for term in pursuit.terms)
+        is_pursuit_enough = have_all_terms_linear_factors and len(self.nonlinear_indices) > _MAX_JOINT_PARAMETERS
+        if not is_pursuit_enough:
             has_good_fit = pursuit is not None and not self._is_best_suspect()
-            group_count = self.num_groups // 2 if has_good_fit else self.num_groups
+            self._search_all_parameters(has_good_fit)
 
-            # Without a formula the units are guessed, so a few draws may have any magnitude.
-            any_magnitude_fraction = 0.0 if self.sampler.has_units else _FIRST_ANY_MAGNITUDE_FRACTION
-            self._refine_as_needed(self._draw_jointly(group_count, any_magnitude_fraction))
-
+        # Stage 3: repeat both methods while the residuals of the best fit look poor.
         self._retry_while_suspect(pursuit)
         if pursuit is not None:
             self._finish_pursuit(pursuit)
+
+    def _search_all_parameters(self, has_good_fit: bool) -> None:
+        """Draw all parameters at once, in independent groups of draws, and refine the starts that the groups give.
+
+        If a good fit is already known, half of the usual groups suffice.
+        """
+        group_count = self.num_groups // 2 if has_good_fit else self.num_groups
+
+        # If the parameters' physical units are only guessed, a small fraction of the draws gets extreme magnitudes.
+        extreme_fraction = 0.0 if self.sampler.are_units_known else _FIRST_ANY_MAGNITUDE_FRACTION
+        self._refine_as_needed(self._draw_jointly(group_count, extreme_fraction))
 
     def _finish_pursuit(self, pursuit: MatchingPursuit) -> None:
         """Merge the results of the matching pursuit into `candidates`, and refine the best point accurately."""
@@ -273,72 +285,80 @@ class _InitialValueSearch:
         The attempts also end when the budget of work is spent, or after several in a row without a gain. `pursuit` is
         the search over the terms of a sum, or None.
         """
-        # Allow about as many fruitless attempts as there are parameters to draw. With few parameters, a fit that stays
-        # poor is nearly always the fault of the model.
+        # The patience grows with the number of parameters that lack an initial value. With few of them, a fit that
+        # stays poor is nearly always the fault of the model.
         patience = max(len(self.unknown_indices) - 1, 1)
         lowest_value = self._best_candidate().value
-        last_gainful_attempt = -1
+        attempts_without_gain = 0
         for attempt in range(_MAX_ATTEMPTS):
             if self._best_candidate().value < lowest_value * (1 - MIN_RELATIVE_GAIN):
                 lowest_value = self._best_candidate().value
-                last_gainful_attempt = attempt - 1
+                attempts_without_gain = 0
 
-            has_stalled = attempt - last_gainful_attempt > patience and np.isfinite(lowest_value)
+            has_stalled = attempts_without_gain >= patience and np.isfinite(lowest_value)
             if self.work_tally.work > self.max_work or has_stalled or not self._is_best_suspect():
                 break
 
-            # A model with an adaptive solver is limited in its Python calls. Raise that limit, since the minimum may
-            # lie where this solver is slow.
-            if self.work_tally.call_limit is not None:
-                self.work_tally.call_limit.limit *= 4
+            # If the model runs an ODE solver or the like, an evaluation is aborted after too many Python calls. The
+            # minimum may lie where this solver is slow, so each attempt allows more calls.
+            call_limit = self.work_tally.call_limit
+            if call_limit is not None:
+                call_limit.limit *= _CALL_LIMIT_GROWTH
             self._make_attempt(attempt, pursuit)
+            attempts_without_gain += 1
 
     def _make_attempt(self, attempt: int, pursuit: MatchingPursuit | None) -> None:
         """Try one more strategy to find a lower minimum, and add the results to `candidates`.
 
-        The number `attempt` selects the strategy. If the model is a sum, three of every four attempts place some of
-        its terms anew with the `pursuit`. The remaining attempts search over all parameters at once.
+        The number `attempt` selects the strategy. `pursuit` fits the terms of a sum, and is None for any other model.
         """
-        phase = attempt % 4
-        if pursuit is not None and phase < 3:
+        # For a sum, three of every four attempts search again for some of its terms.
+        strategy = ("widest terms", "two terms", "all terms", "all parameters")[attempt % 4]
+        if pursuit is not None and strategy != "all parameters":
             best_point = self._best_candidate().point
             shuffled_terms = [pursuit.terms[i] for i in self.random.permutation(len(pursuit.terms))]
-            if phase == 0:
-                terms_to_place = pursuit.find_widest_terms(best_point)
-            elif phase == 1:
-                terms_to_place = shuffled_terms[:2]
+            if strategy == "widest terms":
+                terms = pursuit.find_widest_terms(best_point)
+            elif strategy == "two terms":
+                terms = shuffled_terms[:2]
             else:
-                terms_to_place = shuffled_terms
-            self._place_terms(pursuit, best_point, terms_to_place)
+                terms = shuffled_terms
+            self._place_terms(pursuit, best_point, terms)
         elif attempt in _BOX_SEARCH_ATTEMPTS:
+            # A few attempts run a global optimizer over the plausible range of each parameter.
             self._refine(self._search_quantile_box())
         else:
-            self._refine_as_needed(self._draw_jointly(self.num_groups, _LATER_ANY_MAGNITUDE_FRACTION))
+            # The other attempts draw random starts, some with extreme magnitudes. An expensive model refines only as
+            # many of these starts as it needs.
+            starts = self._draw_jointly(self.num_groups, extreme_fraction=_LATER_ANY_MAGNITUDE_FRACTION)
+            self._refine_as_needed(starts)
 
     def _place_terms(self, pursuit: MatchingPursuit, point: np.ndarray, terms: list[Term]) -> None:
         """Place these terms anew in a point, improve the result, and keep it as a candidate."""
         self.candidates.append(pursuit.improve(pursuit.place_terms(point, terms), self.max_work))
 
     def _prepare_pursuit(self) -> MatchingPursuit | None:
-        """Find the terms of the model's sum, and return the matching pursuit that places them one at a time.
+        """Find the terms of the model's sum, and return the matching pursuit that fits them one at a time.
 
         Return None if the model has fewer than two terms, or is too expensive. Otherwise this also replaces
-        `base_point`, which supplies the parameters of the terms that are not placed yet.
+        `base_point`, which supplies the parameters of the terms that are not fitted yet.
         """
+        # The costlier the model, the smaller is its share of the usual random draws. The costliest get the minimum.
         is_too_expensive = self.draw_fraction <= _MIN_DRAW_FRACTION
         if len(self.nonlinear_indices) < 2 or is_too_expensive:
             return None
 
-        trials = self._draw_trials_for_terms()
-        thinned_evaluator = self.sample_projection.evaluator.thin_out()
-        on_few_points = dataclasses.replace(self.sample_projection, evaluator=thinned_evaluator)
-        terms = find_terms(on_few_points, trials, self.nonlinear_indices)
+        # The terms are detected from the model's values at random parameters. A few data points suffice for that.
+        random_parameters = self._draw_trials_for_terms()
+        few_point_evaluator = self.sample_projection.evaluator.thin_out()
+        few_point_projection = dataclasses.replace(self.sample_projection, evaluator=few_point_evaluator)
+        terms = find_terms(few_point_projection, random_parameters, self.nonlinear_indices)
         if len(terms) < 2:
             return None
 
-        # A term that is not yet placed has the amplitude 0. The term must still be finite, since 0 · NaN is NaN.
+        # A term that is not yet fitted has the amplitude 0. The term must still be finite, since 0 · NaN is NaN.
         self.base_point = self._draw_finite_point()
-        return MatchingPursuit(self.full_projection, self.sampler, terms)
+        return MatchingPursuit(self.full_projection, self.sampler, terms)  # The pursuit works on all data points.
 
     def _draw_trials_for_terms(self) -> np.ndarray:
         """Draw rows of trial parameters at which each term of the model is likely to be visible.
@@ -427,35 +447,48 @@ class _InitialValueSearch:
         values[2::3], _ = self.sampler.draw_at_features(self.unknown_indices, len(values[2::3]), self.features)
         return values
 
-    def _draw_jointly(self, num_groups: int, any_magnitude_fraction: float) -> np.ndarray:
+    def _draw_jointly(self, num_groups: int, extreme_fraction: float) -> np.ndarray:
         """Draw random values of all unknown parameters in independent groups, and return two starts from each group.
 
         The first start is the group's best draw, improved by redrawing a few parameters at a time. The second start is
-        the group's first finite draw, which is unbiased and may lead to another minimum. `any_magnitude_fraction` is
-        the fraction of the draws that may lie far from the scales of the data.
+        the group's first finite draw, which is unbiased and may lead to another minimum. `extreme_fraction` is the
+        probability that a drawn value is scaled by a random power of ten.
         """
-        groups = np.arange(num_groups)
-        group_size = int(_DRAWS_PER_GROUP * self.draw_fraction)
+        group_size = int(_DRAWS_PER_GROUP * self.draw_fraction)  # An expensive model gets fewer draws.
         draws = np.tile(self.base_point, (num_groups * group_size, 1))
-        draws[:, self.unknown_indices] = self._draw_unknown(len(draws), any_magnitude_fraction)
+        draws[:, self.unknown_indices] = self._draw_unknown(len(draws), extreme_fraction)
 
         # `points` has the shape (groups, draws, parameters), and `values` has the shape (groups, draws).
         points, values = self._evaluate_in_groups(draws, num_groups)
-        first_finite_points = points[groups, np.argmax(values < np.inf, axis=1)]
-        best_points = points[groups, np.argmin(values, axis=1)]
-        best_values = values.min(axis=1)
+        group_indices = np.arange(num_groups)
+        is_finite_draw = values < np.inf
+        first_finite_draws = np.argmax(is_finite_draw, axis=1)  # `argmax` finds the first True.
+        first_finite_points = points[group_indices, first_finite_draws]
 
-        num_rounds = min(_MAX_REDRAW_ROUNDS, 2 * len(self.unknown_indices) - 1)
-        for _ in range(num_rounds):
-            redraws = self._redraw_some_parameters(best_points, any_magnitude_fraction)
-            new_points, new_values = self._evaluate_in_groups(redraws, num_groups)
-            best_new_points = new_points[groups, np.argmin(new_values, axis=1)]
-            best_new_values = new_values.min(axis=1)
-            best_points = np.where((best_new_values < best_values)[:, None], best_new_points, best_points)
-            best_values = np.minimum(best_values, best_new_values)
+        best_drawn_points = points[group_indices, np.argmin(values, axis=1)]
+        best_points, best_values = self._improve_by_redrawing(best_drawn_points, values.min(axis=1), extreme_fraction)
+        has_finite_fit = best_values < np.inf
+        return np.concatenate([best_points[has_finite_fit], first_finite_points[has_finite_fit]])
 
-        is_finite = best_values < np.inf
-        return np.concatenate([best_points[is_finite], first_finite_points[is_finite]])
+    def _improve_by_redrawing(
+        self, points: np.ndarray, values: np.ndarray, extreme_fraction: float
+    ) -> tuple[np.ndarray, np.ndarray]:
+        """Improve each row of `points` by rounds of random search, and return the new points and objective values.
+
+        Each round makes variants of each point with a few parameters redrawn, and keeps the best if it is better.
+        `extreme_fraction` is the probability that a drawn value is scaled by a random power of ten.
+        """
+        rows = np.arange(len(points))
+        rounds_for_dimension = 2 * len(self.unknown_indices) - 1  # One parameter gets one round, each further one two.
+        for _ in range(min(_MAX_REDRAW_ROUNDS, rounds_for_dimension)):
+            redraws = self._redraw_some_parameters(points, extreme_fraction)
+            variants, variant_values = self._evaluate_in_groups(redraws, len(points))
+            best_variants = variants[rows, np.argmin(variant_values, axis=1)]
+            best_variant_values = variant_values.min(axis=1)
+            is_better = best_variant_values < values
+            points = np.where(is_better[:, None], best_variants, points)
+            values = np.minimum(values, best_variant_values)
+        return points, values
 
     def _evaluate_in_groups(self, points: np.ndarray, num_groups: int) -> tuple[np.ndarray, np.ndarray]:
         """Return the points and their objective values on the sample, both with a leading axis for the group."""

@@ -41,6 +41,9 @@ _MIN_RELATIVE_GAIN = (
 )
 _MAX_CONDITION = 1e9  # of JᵀJ with a unit diagonal; a worse fit needs the whitening of the default solver
 _EPS = float(np.finfo(float).eps)
+_ROUNDING_ERROR_FACTOR = 200  # a bound on the rounding errors of residuals, in units of the machine precision
+_MIN_RELATIVE_REMAINDER = 1e-7  # a second-order change below this fraction of the linear change counts as noise
+_TRACING_TOLERANCE = 1e-9  # relative; the traced model must agree with the original this closely
 
 
 class DataBlock(NamedTuple):
@@ -101,21 +104,23 @@ def _compute_curvature_along_step(
     p, step = jnp.split(point_and_step, 2)
     compute_residuals = functools.partial(_compute_residuals, static, constants, data)
     r, jvp = jax.linearize(compute_residuals, p)
-    jacobian_columns = [jvp(axis) for axis in np.eye(len(p))]
+    jacobian_columns = [jvp(unit_vector) for unit_vector in np.eye(len(p))]
     linear_change = jvp(GEODESIC_PROBE_FRACTION * step)
     remainder = compute_residuals(p + GEODESIC_PROBE_FRACTION * step) - r - linear_change
 
-    # The rounding errors of r are proportional to r and to the contribution Jⱼ pⱼ of each parameter.
-    squared_contributions = sum(column**2 * value**2 for column, value in zip(jacobian_columns, p, strict=True))
-    squares = [remainder**2, linear_change**2, squared_contributions + r**2]
-    products = [remainder * column for column in jacobian_columns]
+    # The rounding errors of r are about ε · √(r² + Σⱼ (Jⱼ pⱼ)²).
+    squared_parameter_effects = sum(column**2 * value**2 for column, value in zip(jacobian_columns, p, strict=True))
+    norm_terms = [remainder**2, linear_change**2, squared_parameter_effects + r**2]
+    dot_product_terms = [remainder * column for column in jacobian_columns]
 
-    # One reduction over the data points gives the three squared norms, followed by the entries of Jᵀ · remainder.
-    sums = _sum_each([*squares, *products])
-    remainder_norm, linear_norm, rounding_scale = jnp.sqrt(sums[: len(squares)])
-    is_above_rounding = remainder_norm > 200 * _EPS * rounding_scale + 1e-7 * linear_norm
-    curvature = 2 / GEODESIC_PROBE_FRACTION**2 * sums[len(squares) :]
-    return jnp.where(is_above_rounding, curvature, 0)
+    # All sums over the data points are taken in one reduction, and are then separated again.
+    sums = _sum_each([*norm_terms, *dot_product_terms])
+    squared_norms = sums[: len(norm_terms)]
+    jt_remainder = sums[len(norm_terms) :]  # This is Jᵀ · remainder.
+
+    remainder_norm, linear_norm, rounding_scale = jnp.sqrt(squared_norms)
+    noise_level = _ROUNDING_ERROR_FACTOR * _EPS * rounding_scale + _MIN_RELATIVE_REMAINDER * linear_norm
+    return jnp.where(remainder_norm > noise_level, 2 / GEODESIC_PROBE_FRACTION**2 * jt_remainder, 0)
 
 
 def _compute_hessian(static: StaticPart, constants: list[Array], data: DataBlock, p: Array) -> Array:
@@ -168,26 +173,29 @@ class BatchFitter:
     def map_over_data_sets(self, function: _Kernel, block: DataBlock, indices: np.ndarray, p: np.ndarray) -> np.ndarray:
         """Evaluate `function` for the data sets of a block with the ascending `indices`, each at its row of `p`.
 
-        `function` computes an array for one data set, and is vectorized over many in each compiled call. Return these
-        arrays stacked on a leading axis.
+        `function(static, constants, data, parameters)` computes an array for one data set. It is compiled, and
+        vectorized over many data sets. Return its arrays stacked on a leading axis.
         """
-        # The data come from the block. The rest of the problem is split into its arrays and the part that is compiled
-        # in.
-        constants, static = StaticPart.split(self.problem.replaced(inputs=None, targets=None, sigma=None, kept=None))
-        rows_per_call = self._choose_rows_per_call(block)
+        # For `jit`, the problem is split into its arrays (`constants`) and everything else (`static`).
+        problem_without_data = self.problem.replaced(inputs=None, targets=None, sigma=None, kept=None)
+        constants, static = StaticPart.split(problem_without_data)
+
+        # All calls take the same number of data sets, so that they share one compilation. `resize` pads the last call
+        # with repetitions, which are cut off at the end.
+        call_size = self._choose_rows_per_call(block)
         results = []
-        for start in range(0, len(indices), rows_per_call):
-            end = start + rows_per_call
+        for start in range(0, len(indices), call_size):
+            end = start + call_size
+            call_indices = np.resize(indices[start:end], call_size)
+            parameters = np.resize(p[start:end], (call_size, *p.shape[1:]))
 
-            # All calls take the same number of data sets, so that they share one compilation. `resize` fills up the
-            # last one with repetitions, which are cut off at the end.
-            rows = np.resize(indices[start:end], rows_per_call)
-            points = np.resize(p[start:end], (rows_per_call, *p.shape[1:]))
-
-            are_consecutive = end <= len(indices) and rows[-1] - rows[0] == rows_per_call - 1
-            selection = slice(rows[0], rows[-1] + 1) if are_consecutive else rows  # a slice needs no copy
-            data = self._select_rows(block, selection)
-            results.append(_map_over_data_sets(function, static, constants, data, self._shard(points)))
+            # Consecutive data sets are selected by a slice, which needs no copy.
+            first, last = call_indices[0], call_indices[-1]
+            is_padded = end > len(indices)
+            are_consecutive = not is_padded and last - first + 1 == call_size
+            data = self._select_rows(block, slice(first, last + 1) if are_consecutive else call_indices)
+            parameters_on_devices = self._shard(parameters)
+            results.append(_map_over_data_sets(function, static, constants, data, parameters_on_devices))
         return np.concatenate(results)[: len(indices)]
 
     def _choose_rows_per_call(self, block: DataBlock) -> int:
@@ -237,47 +245,50 @@ class BatchFitter:
 
         In the result, the inverse curvature is NaN for parameters that are fixed or at a bound.
         """
-        n = x.shape[1]
+        # The free variables are scaled so that JᵀJ has a unit diagonal. All other variables get the scale 0.
         is_free = self._find_free_parameters(x, normal_equations.gradient)
-
-        # The variables are scaled so that JᵀJ has a unit diagonal. A held variable gets a row of the identity.
         gram_diagonal = np.einsum("kii->ki", normal_equations.gram)
-        scales = is_free / np.sqrt(np.where(is_free, gram_diagonal, 1))
-        scale_products = scales[:, None] * scales[..., None]
-        identity_where_held = ~is_free[..., None] * np.eye(n)
+        column_norms = np.sqrt(np.where(is_free, gram_diagonal, 1))
+        scales = np.where(is_free, 1 / column_norms, 0.0)
 
-        def compute_scaled_hessian(p: np.ndarray) -> np.ndarray:
-            upper_triangles = self.map_over_data_sets(_compute_hessian, block, np.arange(len(p)), p)
-            return _unpack_symmetric(upper_triangles, n) * scale_products + identity_where_held
-
-        hessian = compute_scaled_hessian(x)
-        scaled_step, inverse_hessian, gain = self._solve_newton_systems(hessian, normal_equations.gradient * scales)
+        hessian = _scale_and_decouple(self._compute_hessians(block, x), scales, is_free)
+        scaled_gradient = normal_equations.gradient * scales
+        scaled_step, inverse_hessian, predicted_decrease = self._solve_newton_systems(hessian, scaled_gradient)
         step = scaled_step * scales
         new_x = np.clip(x + step, self.task.lower, self.task.upper)
 
         # The change of the Hessian along the step is measured as √|tr M²|, with M = H⁻¹ (H_new − H).
-        new_hessian = compute_scaled_hessian(np.where(np.isfinite(new_x), new_x, x))
+        finite_new_x = np.where(np.isfinite(new_x), new_x, x)
+        new_hessian = _scale_and_decouple(self._compute_hessians(block, finite_new_x), scales, is_free)
         relative_change = inverse_hessian @ (new_hessian - hessian)
         change_norm = np.sqrt(np.abs(np.einsum("kij,kji->k", relative_change, relative_change)))
         is_minimum = is_nondegenerate_minimum(
-            x, normal_equations.value, step, gain, change_norm, default_tolerance(_EPS)
+            x, normal_equations.value, step, predicted_decrease, change_norm, default_tolerance(_EPS)
         )
 
         # In the scaled variables, the trace of the inverse estimates the condition number.
         is_minimum &= np.einsum("kii->k", inverse_hessian) <= _MAX_CONDITION
 
-        # Standard errors come from the exact Hessian for counts, and from JᵀJ otherwise.
+        # Standard errors come from the exact Hessian for Poisson data, and from JᵀJ otherwise.
         if self.problem.loss == "poisson":
             inverse = inverse_hessian
         else:
-            scaled_gram = normal_equations.gram * scale_products + identity_where_held
-            inverse = solve_positive_definite(scaled_gram, np.broadcast_to(np.eye(n), scaled_gram.shape))
+            scaled_gram = _scale_and_decouple(normal_equations.gram, scales, is_free)
+            inverse = solve_positive_definite(scaled_gram, np.broadcast_to(np.eye(x.shape[1]), scaled_gram.shape))
+
+        achieved_decrease = predicted_decrease * is_minimum  # The factor is 0 for a fit that does not keep the step.
         return BatchResults(
             parameters=np.where(is_minimum[:, None], new_x, x),
-            chi2=2 * (normal_equations.value - gain * is_minimum),
-            inverse_curvature=np.where(is_free[:, None] & is_free[..., None], inverse * scale_products, np.nan),
+            chi2=2 * (normal_equations.value - achieved_decrease),
+            inverse_curvature=np.where(_outer_by_row(is_free), inverse * _outer_by_row(scales), np.nan),
             is_minimum=is_minimum,
         )
+
+    def _compute_hessians(self, block: DataBlock, p: np.ndarray) -> np.ndarray:
+        """Compute the exact Hessian of the objective for each data set of the block, at its row of parameters `p`."""
+        all_indices = np.arange(len(p))
+        upper_triangles = self.map_over_data_sets(_compute_hessian, block, all_indices, p)
+        return _unpack_symmetric(upper_triangles, p.shape[1])
 
     def _find_free_parameters(self, x: np.ndarray, gradient: np.ndarray) -> np.ndarray:
         """Mark the parameters that are neither fixed by equal bounds nor pushed against a bound by the gradient."""
@@ -324,26 +335,27 @@ def make_batch_fitter(
 ) -> BatchFitter | None:
     """Trace the model for a batch of data sets like `first_data_set`. Return None if they must be fitted one by one.
 
-    A batch needs plain least squares or counts, real vectors as data, and a smooth model that JAX can trace.
-    `has_padding` says that shorter data sets are filled up with dummy points. Then the model's value at a point must
-    also be independent of the other points.
+    A batch needs an unconstrained least-squares or Poisson fit, and a smooth model that JAX can trace. `has_padding`
+    says that shorter data sets are filled up with dummy points. Then the model's value at a point must also be
+    independent of the other points.
     """
     inputs = jax.tree.leaves(first_data_set.x)
-    has_plain_loss = first_data_set.options["loss"] in ("linear", "poisson")
-    has_plain_errors = first_data_set.sigma_x is None and np.ndim(first_data_set.sigma) < 2
-    has_plain_data = not np.iscomplexobj(first_data_set.y) and all(np.ndim(array) <= 1 for array in inputs)
-    if task.constraints or not (has_plain_loss and has_plain_errors and has_plain_data):
+    is_robust = first_data_set.options["loss"] not in ("linear", "poisson")  # "linear" is ordinary least squares.
+    has_errors_in_x = first_data_set.sigma_x is not None
+    has_covariance_matrix = np.ndim(first_data_set.sigma) >= 2
+    are_real_vectors = not np.iscomplexobj(first_data_set.y) and all(np.ndim(array) <= 1 for array in inputs)
+    if task.constraints or is_robust or has_errors_in_x or has_covariance_matrix or not are_real_vectors:
         return None
 
-    traced = _trace_residuals(task, first_data_set, start)
-    if traced is None:
+    traced_problem = _trace_residuals(task, first_data_set, start)
+    if traced_problem is None:
         return None
-    program: Any = traced.model
-    if has_padding and not treats_rows_independently(program.jaxpr, len(first_data_set.y), len(inputs)):
+    traced_model: Any = traced_problem.model
+    if has_padding and not treats_rows_independently(traced_model.jaxpr, len(first_data_set.y), len(inputs)):
         return None
 
-    is_smooth = not traced.kinks(start)
-    return BatchFitter(task, traced, mesh) if is_smooth else None
+    nonsmooth_operations = traced_problem.kinks(start)  # Examples are `abs` and `maximum`.
+    return None if nonsmooth_operations else BatchFitter(task, traced_problem, mesh)
 
 
 def _trace_residuals(task: Task, data_set: DataSet, start: np.ndarray) -> Residuals | None:
@@ -352,16 +364,37 @@ def _trace_residuals(task: Task, data_set: DataSet, start: np.ndarray) -> Residu
     for function in (task.model.function, redirect_numpy_to_jax(task.model.function)):
         try:
             problem = data_set.build_residual_problem(dataclasses.replace(task.model, function=function))
-            traced = problem.replaced(integers=()).of_arrays(start, lambda x: x)
+
+            # A batch passes all inputs as floats, so no input is marked as having been an integer.
+            float_problem = problem.replaced(integers=())
+
+            # `of_arrays` traces the model. The parameters are a plain vector, which needs no rebuilding.
+            traced_problem = float_problem.of_arrays(start, rebuild=lambda parameters: parameters)
         except InputError:
             continue
 
+        # Compare the original and the traced model at the initial values.
         with np.errstate(all="ignore"):
-            plain_values = task.model(start, problem.inputs)
-            traced_values = traced.predicted(start, traced.inputs)
-            is_faithful = np.allclose(traced_values, plain_values, rtol=1e-9, atol=0, equal_nan=True)
-        return traced if is_faithful else None
+            original_values = task.model(start, problem.inputs)
+            traced_values = traced_problem.predicted(start, traced_problem.inputs)
+            is_faithful = np.allclose(traced_values, original_values, rtol=_TRACING_TOLERANCE, atol=0, equal_nan=True)
+        return traced_problem if is_faithful else None
     return None
+
+
+def _outer_by_row(vectors: np.ndarray) -> np.ndarray:
+    """Return the outer product of each row with itself. For a mask, it marks the pairs whose entries are both True."""
+    return vectors[:, None, :] * vectors[:, :, None]
+
+
+def _scale_and_decouple(matrices: np.ndarray, scales: np.ndarray, is_free: np.ndarray) -> np.ndarray:
+    """Compute D M D with D = diag(scales) for each matrix M of a batch, and keep the result invertible.
+
+    A variable that is not free has the scale 0, which clears its row and column. It gets a 1 on the diagonal.
+    """
+    identity = np.eye(scales.shape[1])
+    ones_for_fixed_variables = np.where(is_free[..., None], 0.0, identity)
+    return matrices * _outer_by_row(scales) + ones_for_fixed_variables
 
 
 serve_old_names(__name__)

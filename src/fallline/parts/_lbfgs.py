@@ -49,21 +49,22 @@ class Memory(NamedTuple):
         where s is the newest step and y its change of the gradient.
         """
 
-        def first_loop(vector: Array, pair: Memory) -> tuple[Array, Array]:
-            alpha = pair.weights * jnp.vdot(pair.steps, vector)
-            return vector - alpha * pair.changes, alpha
+        def first_loop(vector: Array, pair: tuple[Array, Array, Array]) -> tuple[Array, Array]:
+            s, y, rho = pair
+            alpha = rho * jnp.vdot(s, vector)
+            return vector - alpha * y, alpha
 
-        def second_loop(vector: Array, pair_and_alpha: tuple[Memory, Array]) -> tuple[Array, None]:
-            pair, alpha = pair_and_alpha
-            beta = pair.weights * jnp.vdot(pair.changes, vector)
-            return vector + (alpha - beta) * pair.steps, None
+        def second_loop(vector: Array, pair_and_alpha: tuple[tuple[Array, Array, Array], Array]) -> tuple[Array, None]:
+            (s, y, rho), alpha = pair_and_alpha
+            beta = rho * jnp.vdot(y, vector)
+            return vector + (alpha - beta) * s, None
 
-        # Scanning over the memory yields one pair at a time, with `steps` = s, `changes` = y and `weights` = 1 / sᵀy.
-        # The first loop runs from the newest pair to the oldest pair, and the second loop runs back.
-        vector, alphas = jax.lax.scan(first_loop, g, self, reverse=True)
-        vector = self._initial_scale(g) * vector if initial_inverse is None else initial_inverse(vector)
-        vector, _ = jax.lax.scan(second_loop, vector, (self, alphas))
-        return vector
+        # Each row holds a step s, its change y of the gradient, and ρ = 1 / sᵀy. The oldest row comes first.
+        pairs = (self.steps, self.changes, self.weights)
+        q, alphas = jax.lax.scan(first_loop, g, pairs, reverse=True)
+        r = self._initial_scale(g) * q if initial_inverse is None else initial_inverse(q)
+        product, _ = jax.lax.scan(second_loop, r, (pairs, alphas))
+        return product
 
     def _initial_scale(self, g: Float[Array, " n"]) -> Float[Array, ""]:
         """Return sᵀy / yᵀy of the newest pair. Without a usable one, the scale limits a step along `g` to length 1."""

@@ -55,21 +55,24 @@ def wolfe_line_search(
     value_rounding_error: float = 0.0,
     is_smooth: bool = False,
 ) -> tuple[PyTree, bool | Array]:
-    """Search along a path from `start` for a point that meets the weak Wolfe conditions. Return it, and the success.
+    """Search along a path from `start` for a point that meets the weak Wolfe conditions.
 
     Below, s is the step to a trial point, g the gradient at the start, and g₊ the gradient at the trial point.
 
     **Arguments:**
-    - `value`: the objective at `start`; `max_trials`: the maximum number of trial points.
+    - `value`: the objective at `start`.
     - `evaluate(length)`: returns a trial point, its value, and gᵀs. If gᵀs is NaN, the search ends.
     - `differentiate(trial)`: returns the point with its gradient, and g₊ᵀs. It is called only after a sufficient
       decrease.
-    - `curvature`: the c₂ of the condition g₊ᵀs ≥ c₂ gᵀs; `value_rounding_error`: a rise of the value that does not
-      count.
+    - `max_trials`: the maximum number of trial points.
+    - `curvature`: the constant c₂ of the curvature condition g₊ᵀs ≥ c₂ gᵀs.
+    - `value_rounding_error`: a rise of the value up to this size is ignored.
     - `is_smooth`: whether to interpolate, and to accept Armijo's condition alone once a step was too long. Otherwise
       the length is doubled and bisected (Lewis and Overton 2013).
+
+    **Returns:** the last accepted point, and whether the search has succeeded.
     """
-    xp, _, _, while_loop = backend_of(value)
+    xp, _select, _cond, while_loop = backend_of(value)  # NumPy's or JAX's, according to the type of `value`
 
     def should_continue(search: Search) -> bool | Array:
         return xp.logical_not(search.is_found) & (search.trials < max_trials)
@@ -85,6 +88,8 @@ def wolfe_line_search(
         is_smooth=is_smooth,
     )
     search = while_loop(should_continue, try_next_length, init_wolfe_search(start, value))
+
+    # On a smooth function, any step that has met Armijo's condition is a success. `low` is its length, or else 0.
     has_succeeded = search.low > 0 if is_smooth else search.is_found
     return search.point, has_succeeded
 
@@ -108,44 +113,54 @@ def try_step_length(
 ) -> Search:
     """Try the step `search.length`, narrow the bracket [low, high] of a Wolfe line search, and choose the next length.
 
-    `value` is the objective at the start. For the step s, `evaluate(length)` returns the trial point, its value, and
-    gᵀs with the gradient g at the start. `differentiate(trial)` returns the point with its gradient g₊, and g₊ᵀs. The
-    search is over if the value falls enough (Armijo) and g₊ᵀs ≥ `curvature` · gᵀs.
+    With the step s, the gradient g at the start and the gradient g₊ at the trial point, the conditions are
 
-    `max_trials` is the limit on trial points, and a rise by `value_rounding_error` does not count. With `is_smooth`,
-    lengths are interpolated instead of bisected, and Armijo's condition suffices once a step was too long.
+        trial value ≤ start value + c₁ gᵀs  (Armijo),    g₊ᵀs ≥ c₂ gᵀs  (curvature).
+
+    **Arguments:**
+    - `value`: the start value.
+    - `evaluate(length)`: returns the trial point, its value, and gᵀs. If gᵀs is NaN, all `max_trials` count as used.
+    - `differentiate(trial)`: returns the point with its gradient, and g₊ᵀs.
+    - `curvature`: the constant c₂.
+    - `value_rounding_error`: a rise of the value up to this size is ignored.
+    - `is_smooth`: whether to interpolate, and to accept Armijo's condition alone once a step was too long.
     """
-    xp, select, cond, _ = backend_of(value)  # NumPy's or JAX's
-    zero = xp.zeros_like(value)
+    xp, select, cond, _while_loop = backend_of(value)  # NumPy's or JAX's
+    start_value = value
+    zero = xp.zeros_like(start_value)
     trial_point, trial_value, start_derivative = evaluate(search.length)
 
-    value_to_beat = search.value if is_smooth else value
-    is_lower = trial_value < value_to_beat + value_rounding_error
-    meets_armijo = is_lower & (trial_value <= value + _ARMIJO_CONSTANT * start_derivative + value_rounding_error)
+    # On a smooth function, a trial must also be lower than the best point of the search so far.
+    is_lower = trial_value < (search.value if is_smooth else start_value) + value_rounding_error
+    armijo_limit = start_value + _ARMIJO_CONSTANT * start_derivative + value_rounding_error
+    meets_armijo = is_lower & (trial_value <= armijo_limit)
 
-    # A step that fails gets the derivative NaN, and so counts as too long like one whose gradient is not finite.
-    point, end_derivative = cond(
-        meets_armijo, lambda: differentiate(trial_point), lambda: (search.point, zero + np.nan)
-    )
+    # The gradient is computed only if Armijo's condition holds. Otherwise g₊ᵀs is NaN, which rejects the step.
+    def skip_gradient() -> tuple[PyTree, Scalar]:
+        return search.point, zero + np.nan
 
-    # An accepted step becomes the bracket's lower end, and any other its upper end.
+    point, end_derivative = cond(meets_armijo, lambda: differentiate(trial_point), skip_gradient)
     is_accepted = xp.isfinite(end_derivative)
-    accepted = search._replace(point=point, value=trial_value, low=search.length)
-    search = select(is_accepted, accepted, search._replace(high=search.length))
     is_found = is_accepted & (end_derivative >= curvature * start_derivative)
 
-    if is_smooth:
-        is_found |= (search.low > 0) & (search.high < np.inf)
-        shorter = search.length * _interpolate_shrink_factor(value, start_derivative, trial_value)
-        longer = 4 * search.low
-    else:
-        shorter = (search.low + search.high) / 2
-        longer = 2 * search.low
+    # An accepted step becomes the bracket's lower end, and a rejected step becomes its upper end.
+    if_accepted = search._replace(point=point, value=trial_value, low=search.length)
+    if_rejected = search._replace(high=search.length)
+    narrowed = select(is_accepted, if_accepted, if_rejected)
+    has_rejected_step = narrowed.high < np.inf
 
-    # Extend the step while the bracket has no upper end, and shorten it afterward.
-    return search._replace(
-        length=select(search.high < np.inf, shorter, longer),
-        trials=select(xp.isfinite(start_derivative), search.trials + 1, max_trials),  # NaN uses up all trials
+    if is_smooth:
+        has_accepted_step = narrowed.low > 0
+        is_found |= has_accepted_step & has_rejected_step
+        shorter = narrowed.length * _interpolate_shrink_factor(start_value, start_derivative, trial_value)
+        longer = 4 * narrowed.low
+    else:
+        shorter = (narrowed.low + narrowed.high) / 2
+        longer = 2 * narrowed.low
+
+    return narrowed._replace(
+        length=select(has_rejected_step, shorter, longer),
+        trials=select(xp.isfinite(start_derivative), narrowed.trials + 1, max_trials),
         is_found=is_found,
     )
 

@@ -70,22 +70,27 @@ def worst_inputs(
 ) -> tuple[Float[Array, "rows ..."], Float[Array, " rows"]]:
     """Search the ball around each row of x for the input with the highest loss. Return these inputs and their losses.
 
-    It can be used inside `jit`, `vmap` and a loss that is differentiated: the result counts as constant there. A step
-    costs one gradient, each restart one more evaluation, and a key another one. In addition to the model it needs a few
-    arrays as large as x, however many the steps and starts. Without `jit` a second call compiles nothing if `loss` is
-    the same function, or the same with other arrays: an Equinox module, or a `jax.tree_util.Partial`.
+    The search can be used inside `jit`, `vmap` and a loss that is differentiated. Its result counts as a constant.
+
+    Each step costs one gradient, and each start costs one more evaluation of the loss. With a `key`, the loss is also
+    evaluated once at x. Besides the model, the search stores a few arrays as large as x. Their number does not grow
+    with `steps` or `starts`.
+
+    Without `jit`, a second call with the same `loss` compiles nothing. If `loss` is an Equinox module or a
+    `jax.tree_util.Partial`, this holds even when the arrays in it have changed.
 
     **Arguments:**
-    - `loss`: from inputs of the shape of x to one number for each row, which depends on that row alone. To prefer
-      points where something is true, add a large constant there: it does not change the gradient.
-    - `radius`: a number or one for each row; `p`: the norm, 2 or infinity. All axes but the first belong to a row.
+    - `loss`: maps inputs of the shape of x to one number for each row, which depends on that row alone. To favor
+      certain inputs, such as misclassified ones, add a large constant to their loss. The gradient stays the same.
+    - `radius`: a number, or one number for each row.
+    - `p`: the norm, 2 or infinity. All axes but the first belong to a row.
     - `step_size`: a constant length of the steps, a number or one for each row. By default the lengths fall.
     - `lower`, `upper`: bounds on the inputs, numbers or arrays that broadcast with x, which lies between them.
-    - `key`: of `jax.random`, or a seed, for random points to start from, in addition to x itself; without it the attack
-      starts at x.
+    - `key`: a key of `jax.random`, or a seed. With a key, the search starts at random points, and x itself is tried
+      too. Without a key, the search starts at x.
     - `starts`: the number of random starts, one after another.
 
-    A row whose loss is NaN wherever it was evaluated stays, with the loss NaN.
+    If every evaluation of a row gives NaN, the row is returned unchanged, with the loss NaN.
 
     **Raises:** `InputError` for numbers out of range, for x outside of the bounds, and for a loss of another shape.
     """
@@ -184,11 +189,17 @@ def _run_pgd_attack(
     starts: Array,
     p: float,
 ) -> tuple[Array, Array]:
-    """Run projected gradient ascent on each row's loss. Return each row's input of the highest loss, and that loss.
+    """Maximize each row's loss by projected gradient ascent, and return the worst inputs and their losses.
 
-    The inputs stay within `radius` of the rows of `x` in the `p`-norm, and within the `box` (lower, upper) if there is
-    one. Each of the `starts` runs takes `steps` steps, of the length `step_size` or by default of falling lengths. A
-    run begins at a random point of the ball if there is a `key`, and else at `x`.
+    The worst input of a row is the one with the highest loss that was seen.
+
+    **Arguments:**
+    - `radius`, `p`: the inputs stay within this distance of the rows of `x`, in the `p`-norm.
+    - `step_size`: the length of each step, or None for falling lengths.
+    - `box`: optional bounds (lower, upper) on the inputs.
+    - `key`: draws a random initial point for each run. Without a key, a run begins at `x`.
+    - `steps`: the number of steps in a run.
+    - `starts`: the number of runs.
     """
     # Stop the gradient at the arrays that the loss captures too, so that the result is a constant for the caller.
     converted_loss, captured = jax.closure_convert(loss, x)
@@ -217,7 +228,7 @@ def _run_pgd_attack(
         z, worst = jax.lax.fori_loop(0, steps, ascend, (z, worst))
         return _update_worst(worst, z, row_losses(z))
 
-    # Without a key, the first step evaluates x itself. Until then its losses are NaN, which any number replaces.
+    # NaN marks a loss as unknown. Without a key, the first step evaluates x anyway, so x needs no evaluation here.
     initial_losses = jnp.full(output.shape, jnp.nan, output.dtype) if key is None else row_losses(x)
     worst = jax.lax.fori_loop(0, starts, run_from_start, _WorstInputs(x, initial_losses))
     return worst.inputs, worst.losses
@@ -252,29 +263,34 @@ def pgd_attack_torch(
     *,
     start: Tensor | None = None,
 ) -> Tensor:
-    """Run projected gradient ascent in PyTorch, and return the input of each row of `x` with the highest loss.
+    """Maximize each row's loss by projected gradient ascent in PyTorch, and return the worst inputs.
 
-    The inputs stay within `radius` of x in the `p`-norm, and within the `box` (lower, upper) if there is one. The
-    `steps` have the length `step_size`, or by default falling lengths. The ascent begins at x + radius · `start`.
-    Without a `start` it is drawn at random, and x itself is tried too.
+    The worst input of a row is the one with the highest loss that was seen. If the loss is a mean over the rows, the
+    worst whole batch is returned. All tensors stay on the device of x.
 
-    If the loss is a mean over the rows, the worst batch is kept. All tensors stay on the device of x.
+    **Arguments:**
+    - `radius`, `p`: the inputs stay within this distance of the rows of `x`, in the `p`-norm.
+    - `step_size`: the length of each of the `steps`, or None for falling lengths.
+    - `box`: optional bounds (lower, upper) on the inputs.
+    - `start`: an offset in the unit ball, so that the ascent begins at x + radius · `start`. By default the offset is
+      random, and x itself is tried too.
     """
     torch = import_torch()
     x = x.detach()
     low = x - radius
     high = x + radius
     if box:
-        low = low.maximum(box[0])
-        high = high.minimum(box[1])
+        box_lower, box_upper = box
+        low = low.maximum(box_lower)
+        high = high.minimum(box_upper)
 
-    def project(z: Tensor) -> Tensor:
-        if p != math.inf:  # otherwise the clamp is the whole projection
-            z = _project(z, x, radius, None, p)
-        return z.clamp(low, high)
+    def make_feasible(z: Tensor) -> Tensor:
+        """Move z into the ball and the box. For p = ∞, the clamp does both."""
+        in_ball = z if p == math.inf else _project(z, x, radius, box=None, p=p)
+        return in_ball.clamp(low, high)
 
     offset = draw_in_ball(x, p) if start is None else start
-    z = project(x + radius * offset)
+    z = make_feasible(x + radius * offset)
     worst = x
     worst_losses = loss(x).detach() if start is None else x.new_tensor(-math.inf)
     for t in range(steps + 1):
@@ -282,18 +298,20 @@ def pgd_attack_torch(
             variable = z.detach().requires_grad_()
             losses = loss(variable)
 
-        # Keep the rows whose loss is the highest so far. `is_worse` is a scalar if the loss is a mean.
+        # Keep the rows whose loss is the highest so far.
         is_worse = losses > worst_losses
-        if is_worse.ndim > 0 or x.device.type != "cpu":
+        is_scalar_on_cpu = is_worse.ndim == 0 and x.device.type == "cpu"
+        if not is_scalar_on_cpu:
             worst = torch.where(_expand_to_rows(is_worse, x), z, worst)
-        elif is_worse:  # on a CPU a branch waits for nothing, and saves a pass over the batch
+        elif is_worse:
+            # A Python branch saves a pass over the batch. On a GPU, it would have to wait for the device.
             worst = z
         worst_losses = losses.detach().fmax(worst_losses)
 
         if not losses.requires_grad:  # in the last pass, or if the loss is constant
             break
         (gradient,) = torch.autograd.grad(losses, variable, torch.ones_like(losses), materialize_grads=True)
-        z = project(z + _ascent_step(gradient, t, radius, step_size, p))
+        z = make_feasible(z + _ascent_step(gradient, t, radius, step_size, p))
     return worst
 
 

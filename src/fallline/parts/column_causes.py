@@ -33,10 +33,14 @@ class Causes(NamedTuple):
 
 
 def causes_in(parts: Sequence[PyTree], convert: Callable[[PyTree], Sequence[PyTree]], dtype: DTypeLike) -> Causes:
-    """Return sentences on why the columns of the data's first numeric table may spoil a training in this `dtype`.
+    """Return warnings about the columns of the data's first numeric table that may spoil a training in this `dtype`.
 
-    The data come in `parts` of one structure, such as batches or clients. `convert` turns the parts, as the user gave
-    them, into pytrees of arrays. The result separates the causes that standardizing cures from those that last.
+    **Arguments:**
+    - `parts`: pieces of the data with one structure, such as batches or clients.
+    - `convert`: turns the parts, as the user gave them, into pytrees of arrays.
+
+    **Returns:** two groups of sentences. `of_units` describes defects that standardizing the columns would remove.
+    `lasting` describes defects that would remain.
     """
     with jax.enable_x64(True):  # so that the data are not rounded yet
         leaves_by_part = [jax.tree.leaves(part) for part in convert(parts)]
@@ -46,13 +50,15 @@ def causes_in(parts: Sequence[PyTree], convert: Callable[[PyTree], Sequence[PyTr
 
     table_index = is_table.index(True)
 
-    # The scales come from a sample of rows, but each column's minimum and maximum from all of them.
+    # `extremes` has a row of minima and a row of maxima for each block of the data, so it covers all rows.
     sample, extremes = _sample_rows([leaves[table_index] for leaves in leaves_by_part])
     if len(sample) < 2:
         return Causes()
 
     scales = column_scales(sample)
-    max_distance = np.maximum(extremes.max(axis=0) - scales.center, scales.center - extremes.min(axis=0))
+    column_maxima = extremes.max(axis=0)
+    column_minima = extremes.min(axis=0)
+    max_distance = np.maximum(column_maxima - scales.center, scales.center - column_minima)
     names = _find_column_names(parts[0], sample.shape[1])
     return Causes(
         lasting=_find_lasting_causes(scales, max_distance, names, dtype),
@@ -61,22 +67,26 @@ def causes_in(parts: Sequence[PyTree], convert: Callable[[PyTree], Sequence[PyTr
 
 
 def _sample_rows(tables: Sequence[np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """Return an evenly spaced sample of the tables' rows, and an array of rows that bound each column's values.
+    """Return an evenly spaced sample of the tables' rows, and the extreme values of their columns.
 
-    Rows with an entry that is not finite are ignored. The sample has about `_SAMPLE_ENTRIES` entries at most. The
-    second array has the columns' minima and maxima for each block of rows, so its extremes are those of all data.
+    The tables are read in blocks, and rows with an entry that is not finite are ignored. Large data are thinned out to
+    roughly `_SAMPLE_ENTRIES` entries. The second array has two rows for each block: the minima and the maxima.
     """
     stride = max(1, sum(table.size for table in tables) // _SAMPLE_ENTRIES)
-    no_rows = tables[0][:0]  # keeps the concatenations valid without any finite row
-    samples = [no_rows]
-    extremes = [no_rows]
+
+    # Both lists begin with an empty table, so that they can be concatenated even if no row is finite.
+    empty_table = tables[0][:0]
+    samples = [empty_table]
+    extremes = [empty_table]
     rows_before = 0
     for block in _split_into_blocks(tables):
         finite_rows = block[np.isfinite(block).all(axis=1)]
         if len(finite_rows) == 0:
             continue
-        offset = -rows_before % stride  # continues the spacing of the blocks before
-        samples.append(finite_rows[offset::stride].copy())
+
+        # Counted across all blocks, the rows 0, stride, 2 · stride, … are sampled.
+        rows_to_next_multiple = -rows_before % stride
+        samples.append(finite_rows[rows_to_next_multiple::stride].copy())
         extremes.append(np.stack([finite_rows.min(axis=0), finite_rows.max(axis=0)]))
         rows_before += len(finite_rows)
     return np.concatenate(samples), np.concatenate(extremes)
@@ -116,28 +126,33 @@ def _find_causes_in_units(
 ) -> tuple[str, ...]:
     """Return sentences that name the columns which need standardizing, and say why.
 
-    A column's values may be far from 0, or far smaller than those of other columns. If neither occurs, all columns
-    together may have a scale far from 1. `scales` has each column's robust center and scale, `max_distance` the largest
-    distance of its values from that center, and `sample` some rows. `_describe` returns a tuple of one sentence, or an
-    empty one without names.
+    **Arguments:**
+    - `scales`: each column's robust center and standard deviation.
+    - `max_distance`: the largest distance of each column's values from its center.
+    - `sample`: some rows of the table.
     """
     varies = ~scales.constant
-    is_far_from_origin = np.abs(scales.center) > _UNEVEN_RATIO * scales.scale
-    causes = _describe("the origin is far from the values of {}", names[is_far_from_origin & varies])
+    robust_deviations = scales.scale
+    max_ratio = _UNEVEN_RATIO  # Two magnitudes count as far apart if their ratio exceeds this.
+    is_far_from_origin = np.abs(scales.center) > max_ratio * robust_deviations
+    sentences = _describe("the origin is far from the values of {}", names[is_far_from_origin & varies])
 
-    # Small units show in both the range and the standard deviation. The range alone would mislead beside a standardized
-    # indicator of a rare event, which has distant values but an ordinary deviation.
+    # A column has small units only if both its range and its standard deviation are small. The range alone would
+    # mislead, because even a standardized column has a huge range if it is nonzero in only a few rows.
     deviations = sample.std(axis=0)
-    has_small_range = _UNEVEN_RATIO * max_distance < max_distance.max()
-    has_small_deviation = _MAX_STANDARDIZED_RATIO * deviations < deviations.max()
+    max_ratio_by_chance = _MAX_STANDARDIZED_RATIO
+    has_small_range = max_ratio * max_distance < max_distance.max()
+    has_small_deviation = max_ratio_by_chance * deviations < deviations.max()
     is_small = has_small_range & has_small_deviation
-    causes += _describe("the units of {} are far smaller than those of others", names[is_small & varies])
+    sentences += _describe("the units of {} are far smaller than those of others", names[is_small & varies])
+    if sentences:
+        return sentences
 
-    largest_scale = scales.scale.max(initial=0, where=varies)
-    is_near_one = 1 / _UNEVEN_RATIO < largest_scale < _UNEVEN_RATIO
-    if not causes and not is_near_one:
-        return _describe("the scale of {} is far from 1", names[varies])
-    return causes
+    # No single column stands out, but all columns together may be too large or too small.
+    largest_deviation = robust_deviations.max(initial=0, where=varies)
+    if 1 / max_ratio < largest_deviation < max_ratio:
+        return ()
+    return _describe("the scale of {} is far from 1", names[varies])
 
 
 def _describe(template: str, names: np.ndarray) -> tuple[str, ...]:

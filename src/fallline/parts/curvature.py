@@ -192,12 +192,16 @@ def lanczos_quadrature(
 ) -> Quadrature:
     """Stochastic Lanczos quadrature of the spectrum of H.
 
-    It runs Lanczos' method from `probes` random vectors, one after the other, and stores `steps` vectors for each. The
-    vectors are orthogonalized again if necessary, so that no Ritz value appears twice.
+    Lanczos' method is run from several random vectors, one after the other. Each run stores `steps` basis vectors. The
+    basis is orthogonalized again if necessary, so that no Ritz value appears twice.
 
     **Arguments:**
-    - `product`: symmetric `v -> H v`; `like`: a real pytree of n variables in all.
-    - `steps`: k, at most n; polynomials of degree 2k − 1 are integrated exactly for each probe's own measure.
+    - `product`: the function `v -> H v`, for a symmetric H.
+    - `like`: a real pytree with the structure of v. Its total number of entries is n.
+    - `steps`: the number k of Lanczos steps, at most n. For each random vector v, the quadrature gives vᵀ p(H) v / vᵀv
+      exactly if p is a polynomial of degree at most 2k − 1.
+    - `probes`: the number of random vectors.
+    - `law`: their distribution: `"rademacher"` (entries ±1), `"normal"` or `"sphere"`.
 
     **Raises:** `InputError` where `steps` or `probes` is below 1, `steps` is above n, or the basis larger than memory.
 
@@ -223,8 +227,9 @@ def lanczos_quadrature(
 
     def run_probe(key: Array) -> tuple[Array, Array, Array]:
         """Run Lanczos' method from one random vector, and return the nodes, weights and residuals of its quadrature."""
-        flat_leaves = [jnp.zeros(leaf.size, dtype) for leaf in jax.tree.leaves(like)]
-        start = trees.flatten(probe(key, flat_leaves, law))
+        shape_template = [jnp.zeros(leaf.size, dtype) for leaf in jax.tree.leaves(like)]
+        random_leaves = probe(key, like=shape_template, law=law)
+        start = trees.flatten(random_leaves)
         _, run = lanczos_basis(flat_product, start / jnp.linalg.norm(start), steps, max_overlap)
 
         # The run ends early if its Krylov space is exhausted, so only its first `run.steps` rows are valid.

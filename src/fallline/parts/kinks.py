@@ -27,6 +27,8 @@ _KINK_TOLERANCE = 1e-11  # a kink at this distance, relative to the point's size
 _MAX_TYPICAL_SIZE = 100.0  # a norm beyond this may be only the distance to the origin, and counts for rounding alone
 _NUM_PROBES = 8  # random directions along which the gradients of the gaps are estimated
 _NORM_SAFETY_FACTOR = 5.0  # so many probes underestimate a gradient's norm by this factor with probability 2e-5
+_ROUNDING_MARGIN = 16  # a kink within so many rounding errors of the point counts as being at the point
+_PROBE_CLEARANCE = 4  # a probe should be this many times shorter than the distance to the nearest other kink
 
 
 class Kinks(NamedTuple):
@@ -58,19 +60,26 @@ def nearest_kinks(
     **Arguments:**
     - `size`: the norm of `x`.
     - `rounding`: the relative rounding error of `x`, by default the machine epsilon of its arrays.
+
+    **Returns:** `Kinks`, with the fields
+    - `radius`: the distance to the nearest other kink.
+    - `on`: the number of kinks at `x`, for each kind of operation.
+    - `places`: the indices of these kinks, or None if some operation cannot be fixed to one side of its kink.
+    - `unknown`: the operations whose kinks cannot be located.
     """
     layout = describe_gaps(problem, x)
 
     # If the kinks of some operation cannot be located, a kink may be anywhere.
     if layout.unlocated_kinks:
         return Kinks(radius=0.0, on={}, unknown=layout.unlocated_kinks)
-    if not layout.sizes:  # The objective has no kinks.
+    has_kinks = bool(layout.sizes)
+    if not has_kinks:
         return Kinks(places=np.zeros(0, int))
 
     dtype = np.dtype(trees.real_dtype(x))
     eps = float(np.finfo(dtype).eps)
     typical_size = float(np.clip(size, 1, _MAX_TYPICAL_SIZE))
-    on_kink_distance = max(_KINK_TOLERANCE * typical_size, 16 * (rounding or eps) * size)
+    on_kink_distance = max(_KINK_TOLERANCE * typical_size, _ROUNDING_MARGIN * (rounding or eps) * size)
 
     # Finite differences use the usual step ε^(1/3), but at least 1000 times the rounding error of x.
     probe_length = max(eps ** (1 / 3) * typical_size, 1e3 * eps * size)
@@ -83,14 +92,15 @@ def nearest_kinks(
 
     distances, is_exact_kink = probe(probe_length)
     nearest_other = float(np.min(distances[distances > on_kink_distance], initial=np.inf))
-    if is_exact_kink.any() and nearest_other < 4 * probe_length:
-        # The zero gap of an inactive unit may change only beyond another kink. A shorter probe rules this out.
-        _, is_exact_kink = probe(nearest_other / 4)
 
-    # The indices of the kinks at x are returned only if a smooth side can be selected for each kink.
+    # A gap may be 0 in a whole region, as behind a ReLU that is switched off. A probe that crosses another kink can
+    # leave this region, and then mistakes the gap for a kink at x. So the test is repeated with a shorter probe.
+    if is_exact_kink.any() and nearest_other < _PROBE_CLEARANCE * probe_length:
+        _, is_exact_kink = probe(nearest_other / _PROBE_CLEARANCE)
+
     is_on_kink = is_exact_kink | (distances <= on_kink_distance)
-    counts, can_select_pieces = _count_by_operation(layout, is_on_kink)
-    if not can_select_pieces:
+    counts, can_fix_sides = _count_by_operation(layout, is_on_kink)
+    if not can_fix_sides:
         return Kinks(radius=0.0 if is_exact_kink.any() else nearest_other, on=counts, places=None)
     radius = float(np.min(distances[~is_on_kink], initial=np.inf))
     return Kinks(radius=radius, on=counts, places=np.flatnonzero(is_on_kink))
@@ -114,23 +124,31 @@ def _count_by_operation(layout: GapLayout, is_on_kink: np.ndarray) -> tuple[dict
 def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array) -> tuple[Array, Array]:
     """Estimate the distance from x to each kink as |g| / ‖∇g‖, where the gap g is a number that is zero exactly there.
 
-    The norms ‖∇g‖ come from differences over `length` in random directions, which `seed` determines. Return the
-    distances, and the mask of the gaps that are exactly zero and change nearby: x is on their kink. All gaps that are
-    zero or constant get an infinite distance.
+    The norms ‖∇g‖ come from differences over `length` in random directions, which `seed` determines.
+
+    **Returns:**
+    - The distances to the kinks that x is not on. All other entries, for gaps that are zero or constant, are infinite.
+    - A mask of the kinks that x is exactly on. Their gaps are zero at x, but not nearby.
     """
     flat_x = trees.flatten(x)
     key = jax.random.key(seed)
 
     def compute_gaps(point: Array) -> Array:
-        gaps = Pieces().gaps(problem, trees.unflatten(point, x))
-        return jnp.concatenate([jnp.zeros(0, point.dtype), *gaps])
+        """Return the gaps of all nonsmooth operations at a flat point, as one vector."""
+        gaps_by_operation = Pieces().gaps(problem, trees.unflatten(point, x))
+        empty = jnp.zeros(0, point.dtype)  # `concatenate` needs at least one array.
+        return jnp.concatenate([empty, *gaps_by_operation])
 
     def add_probe(carry: tuple[Array, Array], index: Array) -> tuple[tuple[Array, Array], None]:
-        # Probe 0 evaluates x itself, so that the objective is compiled only once.
+        """Add the squared changes of the gaps along one random direction."""
         gaps_at_x, squared_changes = carry
+
+        # Iteration 0 takes no step, and only stores the gaps at x. This way the objective is compiled only once.
+        is_probe = index > 0
         direction = unit_vector(jax.random.fold_in(key, index), flat_x.size, flat_x.dtype)
-        gaps = compute_gaps(flat_x + jnp.where(index > 0, length, 0) * direction)
-        gaps_at_x = jnp.where(index > 0, gaps_at_x, gaps)
+        step_length = jnp.where(is_probe, length, 0)
+        gaps = compute_gaps(flat_x + step_length * direction)
+        gaps_at_x = jnp.where(is_probe, gaps_at_x, gaps)
         return (gaps_at_x, squared_changes + (gaps - gaps_at_x) ** 2), None
 
     zeros = jnp.zeros(jax.eval_shape(compute_gaps, flat_x).shape, flat_x.dtype)
@@ -138,5 +156,7 @@ def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array)
 
     # For a random unit vector u in n dimensions, the mean of (∇g · u)² is ‖∇g‖² / n.
     gradient_norms = jnp.sqrt(squared_changes * flat_x.size / _NUM_PROBES) / length
-    distances = jnp.where((gradient_norms > 0) & (gaps != 0), jnp.abs(gaps) / gradient_norms, jnp.inf)
-    return distances, (gaps == 0) & (gradient_norms > 0)
+    varies = gradient_norms > 0
+    distances = jnp.where(varies & (gaps != 0), jnp.abs(gaps) / gradient_norms, jnp.inf)
+    is_exact_kink = (gaps == 0) & varies
+    return distances, is_exact_kink

@@ -52,12 +52,17 @@ class Cut(NamedTuple):
 
 
 def cut(network: Callable[[Array], Array], x: Array, after: Sequence[Array] | None = None) -> Cut:
-    """Evaluate a network at the input `x`, and record the input of each activation function.
+    """Evaluate a network at `x`, and record its pre-activations: the arguments of its activation functions.
 
-    The arrays `after`, if given, replace the outputs of the activations. All recorded values are then affine functions
-    of `x` and `after`. Return these inputs, the network's output, the activations' names, and the sources of each input
-    and of the output. Sources are what a value depends on directly: 0 stands for `x`, and k for the output of the k-th
-    activation.
+    `after` may give one array for each activation, which replaces that activation's output. This cuts the network into
+    its layers: all recorded values are then affine functions of `x` and `after`.
+
+    **Returns:** a `Cut`, with the fields
+    - `before`: the pre-activations.
+    - `result`: the network's output.
+    - `names`: the names of the activations, such as "relu".
+    - `sources`: for each pre-activation and for the result, the set of values on which it depends directly. The number
+      0 stands for `x`, and k for the output of the k-th activation.
 
     **Raises:** `InputError` for a network that is more than affine maps with ReLUs, tanh and sigmoids between them.
     """
@@ -71,7 +76,7 @@ def cut(network: Callable[[Array], Array], x: Array, after: Sequence[Array] | No
         """Return the outputs of an operation (None to have them computed as usual), and their sources."""
         # An operand without sources (None) is a constant, such as a weight.
         depends_on_input = [source is not None for source in operand_sources]
-        merged_sources = frozenset[int]().union(*filter(None, operand_sources))
+        merged_sources = frozenset[int]().union(*(source for source in operand_sources if source is not None))
         activation = _identify_activation(operation.name, operands, depends_on_input)
         if activation is None:
             _check_affine(operation.name, depends_on_input)
@@ -79,11 +84,13 @@ def cut(network: Callable[[Array], Array], x: Array, after: Sequence[Array] | No
 
         # An activation is recorded, and its output becomes a new source.
         preactivation = operands[depends_on_input.index(True)]
-        output = ACTIVATIONS[activation](preactivation) if after is None else after[len(names)]
+        activation_index = len(names)
+        output = ACTIVATIONS[activation](preactivation) if after is None else after[activation_index]
         preactivations.append(preactivation)
         names.append(activation)
         sources.append(merged_sources)
-        return [output], frozenset({len(names)})
+        new_source = activation_index + 1  # Source 0 is `x`.
+        return [output], frozenset({new_source})
 
     # `follow` runs the network's traced program, and calls `intercept` on the operations that depend on `x`.
     result, result_sources = follow(network, x, frozenset({0}), intercept)
@@ -134,25 +141,29 @@ def dense_layers(network: Callable[[Array], Array], x: Array | np.ndarray) -> De
     Between two activations, the network is an affine function. The weights are the Jacobian of this function, and the
     biases are its value at 0. An activation at the end is followed by an identity layer.
 
-    **Raises:** `InputError` as `cut`, for layers that are not one after the other, and for weights with more than 2²⁷
-    entries, which convolutions of large images would have.
+    **Raises:** `InputError` for
+    - a network that is more than affine maps with ReLUs, tanh and sigmoids between them,
+    - layers that are not one after the other,
+    - weights with more than 2²⁷ entries, which convolutions of large images would have.
     """
-    forward_pass = cut(network, cast(Array, x))
+    # Run the network once, split into affine layers at its activations.
+    preactivations, output, activation_names, sources_by_layer = cut(network, cast(Array, x))
 
-    # Layer k may depend only on source k: the output of the k-th activation, or for k = 0 the network's input.
-    is_sequential = all(sources == frozenset({index}) for index, sources in enumerate(forward_pass.sources))
+    # The sources of a layer are the values that it reads: 0 is the network's input, and k is the output of the k-th
+    # activation. In a plain chain of layers, the sources are {0}, {1}, {2}, and so on.
+    is_sequential = all(sources == frozenset({index}) for index, sources in enumerate(sources_by_layer))
     if not is_sequential:
         raise InputError("model", got="a network whose layers are not one after the other", expected=_EXPECTED_NETWORK)
 
-    zero_inputs = [jnp.zeros_like(array) for array in (x, *forward_pass.before)]
-    layer_sizes = [*(array.size for array in zero_inputs), forward_pass.result.size]
+    zero_inputs = [jnp.zeros_like(array) for array in (x, *preactivations)]
+    layer_sizes = [*(array.size for array in zero_inputs), output.size]
     largest_matrix = max(m * n for m, n in itertools.pairwise(layer_sizes))
     if largest_matrix > _MAX_WEIGHTS:
         got = f"a layer that is a matrix with {largest_matrix:,} entries"
         raise InputError("model", got, expected=f"at most {_MAX_WEIGHTS:,}")
 
     weights, biases = _linearize_layers(network, zero_inputs)
-    return DenseNetwork(weights=weights, biases=biases, activations=(*forward_pass.names, "identity"))
+    return DenseNetwork(weights=weights, biases=biases, activations=(*activation_names, "identity"))
 
 
 def _linearize_layers(
@@ -163,16 +174,19 @@ def _linearize_layers(
 
     def apply_all_layers(layer_inputs: list[Array]) -> tuple[Array, ...]:
         """Return each layer's pre-activations, given the input of each layer."""
-        values = cut(network, layer_inputs[0], after=layer_inputs[1:])
-        return (*values.before, values.result)
-
-    def extract_column(index: Array) -> tuple[Array, ...]:
-        # Each layer depends on its own input only, so one pass gives a column of all weight matrices.
-        unit_vectors = [(jnp.arange(a.size) == index).astype(a.dtype).reshape(a.shape) for a in zero_inputs]
-        return apply_weights(unit_vectors)
+        # `cut` runs the network with the outputs of its activations replaced by the given arrays.
+        network_input, *activation_outputs = layer_inputs
+        preactivations, output, _names, _sources = cut(network, network_input, after=activation_outputs)
+        return (*preactivations, output)
 
     with jax.default_matmul_precision("highest"):
         biases, apply_weights = jax.linearize(apply_all_layers, zero_inputs)
+
+        def extract_column(index: Array) -> tuple[Array, ...]:
+            # Each layer depends on its own input only, so one pass gives a column of all weight matrices.
+            unit_vectors = [(jnp.arange(a.size) == index).astype(a.dtype).reshape(a.shape) for a in zero_inputs]
+            return apply_weights(unit_vectors)
+
         columns_by_layer = jax.vmap(extract_column)(jnp.arange(max(input_sizes)))
 
     # A layer with n inputs has only n columns, so the remaining columns are dropped.

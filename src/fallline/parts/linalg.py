@@ -328,12 +328,17 @@ def conjugate_gradient(
 ) -> tuple[Array, Int[Array, ""]]:
     """Solve A x = b for a positive definite A by conjugate gradients from `x`, where the `residual` is b − A x.
 
-    `product` multiplies by A. It ends when the norm of the residual is at most `tolerance` times the first one, after
-    `most` products, or at a direction whose curvature is not positive. `precondition` multiplies by a positive definite
-    matrix B close to A⁻¹; the norm is then √(rᵀBr).
+    The function can be used inside `jit`. The iteration ends early at a direction whose curvature is not positive.
 
-    **Returns:** the solution, of the shape of `x`, and the number of products. It can be used inside `jit`.
+    **Arguments:**
+    - `product`: multiplies a vector by A.
+    - `tolerance`: the iteration ends when the residual's norm is at most this fraction of its initial norm.
+    - `most`: the maximum number of iterations. Each iteration takes one product.
+    - `precondition`: multiplies by a positive definite matrix B close to A⁻¹. The norm of a residual r is then √(rᵀBr).
+
+    **Returns:** the solution, of the shape of `x`, and the number of products.
     """
+    max_iterations = most
     dtype = jnp.result_type(x, residual)
     x = x.astype(dtype)
     residual = residual.astype(dtype)
@@ -341,12 +346,12 @@ def conjugate_gradient(
     initial_squared_norm = jnp.vdot(residual, direction)
 
     def step(state: _CGState) -> _CGState:
-        image = product(state.direction)
-        curvature = jnp.vdot(state.direction, image)
+        a_times_direction = product(state.direction)
+        curvature = jnp.vdot(state.direction, a_times_direction)
         is_indefinite = curvature.real <= 0
         length = jnp.where(is_indefinite, 0, state.squared_norm / curvature)
         x = state.x + length * state.direction
-        residual = state.residual - length * image
+        residual = state.residual - length * a_times_direction
 
         preconditioned = precondition(residual)
         squared_norm = jnp.where(is_indefinite, 0, jnp.vdot(residual, preconditioned))  # 0 ends the loop
@@ -354,7 +359,7 @@ def conjugate_gradient(
         return _CGState(x, residual, direction, squared_norm, state.steps + 1)
 
     def should_continue(state: _CGState) -> Array:
-        return (state.squared_norm > tolerance**2 * initial_squared_norm) & (state.steps < most)
+        return (state.squared_norm > tolerance**2 * initial_squared_norm) & (state.steps < max_iterations)
 
     initial = _CGState(x, residual, direction, initial_squared_norm, jnp.int32(0))
     final = jax.lax.while_loop(should_continue, step, initial)
@@ -381,29 +386,34 @@ class _MinresState(NamedTuple):
 def minres(
     product: _Product, right: Float[Array, " n"], start: Float[Array, " n"], tolerance: Array | float, most: int
 ) -> Float[Array, " n"]:
-    """Solve A x = `right` by MINRES from `start`, for a symmetric A that may be indefinite (Paige and Saunders 1975).
+    """Solve A x = b by MINRES from `start`, for a symmetric A that may be indefinite (Paige and Saunders 1975).
 
-    `product` multiplies by A, and each step takes one product. The iteration ends when the norm of the residual is at
-    most `tolerance`, or after `most` steps.
+    **Arguments:**
+    - `product`: multiplies a vector by A. Each step takes one product.
+    - `right`: the right-hand side b.
+    - `tolerance`: the iteration ends when the norm of the residual is at most this number.
+    - `most`: the maximum number of steps.
     """
+    max_steps = most
     residual = right - product(start)
     residual_norm = jnp.linalg.norm(residual)
     zero_vector = jnp.zeros_like(right)
+    zero = jnp.zeros((), right.dtype)
     one = jnp.ones((), right.dtype)
     tiny = jnp.finfo(right.dtype).tiny
 
     def should_continue(state: _MinresState) -> Array:
-        return (jnp.abs(state.signed_residual_norm) > tolerance) & (state.steps < most)
+        return (jnp.abs(state.signed_residual_norm) > tolerance) & (state.steps < max_steps)
 
     # The Lanczos vectors, search directions and Givens rotations are stored as pairs (previous, current). Both
     # rotations start as the identity.
     initial = _MinresState(
         x=start,
         vectors=(zero_vector, residual / jnp.maximum(residual_norm, tiny)),
-        beta=0 * one,
+        beta=zero,  # the last off-diagonal entry of the tridiagonal Lanczos matrix
         directions=(zero_vector, zero_vector),
         cosines=(one, one),
-        sines=(0 * one, 0 * one),
+        sines=(zero, zero),
         signed_residual_norm=residual_norm,
         steps=jnp.int32(0),
     )

@@ -30,17 +30,22 @@ def armijo(
     shrink: ArrayLike = 0.5,
     most: Array | int = 50,
 ) -> Searched:
-    """Backtrack to the first step γ in `first`, `first` · `shrink`, … with along(γ) ≤ value − share · γ · decrease.
+    """Shorten a step γ until it decreases the objective φ enough (Armijo's backtracking line search).
+
+    A step is accepted if φ(γ) is finite and
+
+        φ(γ) ≤ φ(0) − c · γ · decrease.
 
     **Arguments:**
-    - `along`: the objective as a function of the step; `value`: its value at 0.
-    - `decrease`: the decrease that a model predicts for γ = 1, at least 0. With the negative derivative at 0, this is
-      the usual rule of Armijo.
-    - `share`: the fraction of the predicted decrease that a step must achieve. It and `shrink` are in (0, 1), and
-      `first` is in (0, 1].
+    - `along`: the function φ, the objective along the search direction.
+    - `value`: φ(0).
+    - `decrease`: the decrease that a model predicts for γ = 1, at least 0. The usual rule of Armijo has −φ'(0).
+    - `share`: the constant c in (0, 1), the fraction of the predicted decrease that a step must achieve.
+    - `first`: the first step to try, in (0, 1].
+    - `shrink`: the factor in (0, 1) by which a rejected step is multiplied.
     - `most`: the maximum number of steps to try.
 
-    A value that is not finite counts as too high.
+    **Returns:** the accepted `step`, the `value` there, and the number of evaluations of φ in the field `asked`.
     """
 
     def is_acceptable(trial: Searched) -> Array:
@@ -48,16 +53,16 @@ def armijo(
         return (trial.value <= value - share * trial.step * decrease) & jnp.isfinite(trial.value)
 
     def should_continue(trial: Searched) -> Array:
-        return ~is_acceptable(trial) & (trial.asked < most)
+        num_evaluations = trial.asked
+        return ~is_acceptable(trial) & (num_evaluations < most)
 
     def shorten(trial: Searched) -> Searched:
         step = (trial.step * shrink).astype(trial.step.dtype)
-        return Searched(step, along(step).astype(value.dtype), asked=trial.asked + 1)
+        return Searched(step=step, value=along(step).astype(value.dtype), asked=trial.asked + 1)
 
-    # A trial holds its step, the value there, and in `asked` the number of evaluations so far.
     first_step = jnp.asarray(first, value.dtype)
-    trial = Searched(first_step, along(first_step).astype(value.dtype), asked=jnp.int32(1))
-    trial = jax.lax.while_loop(should_continue, shorten, trial)
+    first_trial = Searched(step=first_step, value=along(first_step).astype(value.dtype), asked=jnp.int32(1))
+    trial = jax.lax.while_loop(should_continue, shorten, first_trial)
 
     # If no step has succeeded, return the step 0 with the initial value.
     has_succeeded = is_acceptable(trial)

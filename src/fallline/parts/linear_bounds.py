@@ -61,28 +61,33 @@ def linear_bounds(
     is_array = isinstance(radius, np.ndarray | jax.Array)
     check_nonnegative("radius", radius.min() if is_array and radius.ndim > 0 else radius)
 
-    forward_pass = cut(network, x)
-    other_activations = set(forward_pass.names) - {"relu"}
+    # Run the network once, split into affine layers at its activations.
+    preactivations, output, activation_names, _sources = cut(network, x)
+    other_activations = set(activation_names) - {"relu"}
     if other_activations:
         got = f"a network with {', '.join(sorted(other_activations))}"
         raise InputError("model", got, expected="ReLUs between its layers")
 
-    # Each layer is an affine function of the network's input and of the ReLUs' outputs, and is linearized at zero.
-    preactivations = forward_pass.before
+    # Each layer is an affine function of the network's input and of the ReLUs' outputs. So `jax.vjp` at zero gives its
+    # constant term and the transpose of its linear part.
     zeros = [jnp.zeros_like(array) for array in (x, *preactivations)]
     layers: list[_AffineLayer] = []
     relaxations: list[_Relaxation] = []
-    lower = upper = forward_pass.result  # The loop always overwrites these placeholders.
+    bounds_by_layer: list[tuple[Array, Array]] = []
+
+    def bound_below(multipliers: Array) -> Array:
+        """Bound ⟨multipliers, z⟩ from below, where z is the output of the layer that was appended last."""
+        return _bound_from_below(layers, relaxations, x, radius, p, multipliers)
 
     # The bounds of each layer give the linear relaxation of its ReLUs, which the bounds of later layers need.
     with jax.default_matmul_precision("highest"):
-        for index, layer_output in enumerate((*preactivations, forward_pass.result)):
+        for index, layer_output in enumerate((*preactivations, output)):
             offset, transpose = jax.vjp(functools.partial(_evaluate_layer, network, index), zeros)
             layers.append(_AffineLayer(offset=offset, transpose=transpose))
-            bound_below = functools.partial(_bound_from_below, layers, relaxations, x, radius, p)
-            lower, upper = _bound_each_entry(bound_below, like=layer_output)
+            lower, upper = _bound_each_entry(bound_below, layer_output)
+            bounds_by_layer.append((lower, upper))
             relaxations.append(_relax_relus(lower, upper))
-    return lower, upper
+    return bounds_by_layer[-1]
 
 
 def _bound_each_entry(bound_below: Callable[[Array], Array], like: Array) -> tuple[Array, Array]:
@@ -111,29 +116,33 @@ def _bound_from_below(
     x: Array,
     radius: ArrayLike,
     p: float,
-    weights: Array,
+    multipliers: Array,
 ) -> Array:
-    """Bound ⟨weights, z⟩ from below for all inputs within `radius` of x in the `p`-norm (the method CROWN).
+    """Bound ⟨multipliers, z⟩ from below for all inputs within `radius` of x in the `p`-norm (the method CROWN).
 
-    z is the output of the last of `layers`. Each layer is affine, with an `offset`, and a `transpose` that maps weights
-    of its outputs to a list of coefficients: of the network's input, and then of each ReLU layer's outputs.
-    `relaxations` has a line below and a line above each ReLU.
+    z is the output of the last of `layers`. Each layer is affine in the values h = [input, output of ReLU layer 0,
+    output of ReLU layer 1, …]. So for the output z of any layer, and any multipliers m,
+
+        ⟨m, z⟩ = ⟨m, offset⟩ + Σₖ ⟨coefficients[k], h[k]⟩,
+
+    and the layer's `transpose(m)` gives these coefficients. `relaxations` has a line below and a line above each ReLU.
 
     Going backward, each ReLU is replaced by its lower line if its coefficient is positive, and else by its upper line,
     until only the input is left.
     """
-    (coefficients,) = layers[-1].transpose(weights)
-    constant = jnp.vdot(weights, layers[-1].offset)
+    (coefficients,) = layers[-1].transpose(multipliers)  # A pullback of `jax.vjp` wraps its result in a tuple.
+    constant = jnp.vdot(multipliers, layers[-1].offset)
 
     for index in reversed(range(len(layers) - 1)):
         layer = layers[index]
         lines = relaxations[index]
-        positive = jnp.maximum(coefficients[index + 1], 0)  # entry 0 belongs to the input
-        negative = jnp.minimum(coefficients[index + 1], 0)
-        layer_weights = positive * lines.lower_slope + negative * lines.upper_slope
+        _input_coefficients, *relu_coefficients = coefficients
+        positive = jnp.maximum(relu_coefficients[index], 0)
+        negative = jnp.minimum(relu_coefficients[index], 0)
+        layer_multipliers = positive * lines.lower_slope + negative * lines.upper_slope
 
-        constant += jnp.vdot(negative, lines.upper_intercept) + jnp.vdot(layer_weights, layer.offset)
-        (increments,) = layer.transpose(layer_weights)
+        constant += jnp.vdot(negative, lines.upper_intercept) + jnp.vdot(layer_multipliers, layer.offset)
+        (increments,) = layer.transpose(layer_multipliers)
         coefficients = [old + increment for old, increment in zip(coefficients, increments, strict=True)]
 
     # The minimum of a linear function over the ball is its value at x minus the radius times its dual norm.

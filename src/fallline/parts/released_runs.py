@@ -47,11 +47,12 @@ def resumed_solver_name() -> str | None:
 
 
 def first_format(checkpoint: Checkpoint | str | Path | None) -> int | None:
-    """Return the file format of a run's first checkpoint if that was 1 or 2, and None otherwise.
+    """Record and return the file format in which a run began, if that is 1 or 2. Return None for any other run.
 
-    A continued run writes the current format, so its first one would be forgotten. It is therefore recorded by an empty
-    marker file in the checkpoint's folder, which this function creates. In a folder without a checkpoint, it deletes
-    such markers.
+    A resumed run writes its checkpoints in the current format, so they do not show how the run began. This function
+    therefore maintains an empty marker file in the checkpoint's folder, such as "began-in-format-1":
+    - It creates the marker when it finds a checkpoint in an early format.
+    - It deletes all markers when the folder has no checkpoint.
     """
     if checkpoint is None:
         return None

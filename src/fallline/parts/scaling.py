@@ -97,20 +97,25 @@ def unscaled(table: ArrayLike, *, origin_matters: bool = False) -> tuple[str, ..
     scales = column_scales(rows)
     names = column_names(table, scales.scale.size)
     varies = ~scales.constant
+    deviations = scales.scale  # robust standard deviations
+    max_deviation_ratio = _UNEVEN_SCALES
+    max_range_ratio = UNEVEN_RANGES
     clauses = []
 
-    is_small = varies & (_UNEVEN_SCALES * scales.scale < scales.scale.max(initial=0, where=varies))
+    is_small = varies & (max_deviation_ratio * deviations < deviations.max(initial=0, where=varies))
     if is_small.any():
-        # A sparse column has a small standard deviation even in the common unit, so its range must be small too.
+        # A sparse column, which is mostly constant, has a small deviation even if its unit is fine. So it is excused
+        # unless its range is small too.
         ranges = np.ptp(rows, axis=0)
         is_sparse = np.mean(rows != np.median(rows, axis=0), axis=0) < 0.5
-        has_small_range = UNEVEN_RANGES * ranges < ranges.max()
-        is_small &= ~is_sparse | has_small_range
+        has_small_range = max_range_ratio * ranges < ranges.max()
+        is_excused = is_sparse & ~has_small_range
+        is_small &= ~is_excused
     if is_small.any():
-        widest = names[int(np.argmax(np.where(varies, scales.scale, 0)))]
+        widest = names[int(np.argmax(np.where(varies, deviations, 0)))]
         clauses.append(f"in these units {widest} varies far more than {_list_names(names, is_small)}")
 
-    is_far_from_origin = varies & (np.abs(scales.center) > _UNEVEN_SCALES * scales.scale)
+    is_far_from_origin = varies & (np.abs(scales.center) > max_deviation_ratio * deviations)
     if origin_matters and is_far_from_origin.any():
         clauses.append(f"in these units the origin is far from the values of {_list_names(names, is_far_from_origin)}")
     return tuple(clauses)

@@ -40,7 +40,7 @@ def largest_of_all(arrays: Sequence[Float[Array, ...]], k: Array | int) -> list[
     The arrays have one dtype. Among equal entries the first ones are taken, so that exactly k are marked. `k` may be
     traced, and may be 0. The masks are the only large arrays that are allocated.
 
-    Magnitudes are compared by their bit patterns, which as integers have the same order.
+    Magnitudes are compared by their bits, read as integers. These integers have the same order as the magnitudes.
     """
     dtype = arrays[0].dtype
     count_dtype = jnp.int64 if jax.config.read("jax_enable_x64") else jnp.int32
@@ -51,13 +51,16 @@ def largest_of_all(arrays: Sequence[Float[Array, ...]], k: Array | int) -> list[
     def update_maximum(maximum: Array, bits: Array, _: Array | int) -> Array:
         return jnp.maximum(maximum, jnp.max(bits))
 
-    # The threshold lies between 0 and a pattern above all entries. For k = 0, no entry may reach the threshold.
+    # Find the largest magnitude, block by block. The next integer is a threshold that no entry reaches.
     zero_bits = _magnitude_bits(jnp.zeros((), dtype))
     total_size = jnp.asarray(sum(array.size for array in arrays), count_dtype)
-    above_all = _fold_blocks(update_maximum, zero_bits, arrays) + 1
-    magnitude = _search_threshold(count_at_least, above_all, total_size, jnp.maximum(k, 1), dtype)
-    found_bits = _magnitude_bits(magnitude)
-    threshold = jnp.where(jnp.asarray(k) > 0, found_bits, above_all)
+    unreached_bits = _fold_blocks(update_maximum, carry=zero_bits, arrays=arrays) + 1
+
+    # The search needs k ≥ 1, and returns a float. For k = 0 its result is replaced, so that nothing is marked.
+    float_threshold = _search_threshold(
+        count_at_least, unreached_bits=unreached_bits, size=total_size, k=jnp.maximum(k, 1), dtype=dtype
+    )
+    threshold = jnp.where(jnp.asarray(k) > 0, _magnitude_bits(float_threshold), unreached_bits)
 
     # All entries strictly above the threshold are taken. Entries equal to the threshold fill the remaining places.
     ties_to_take = k - count_at_least(threshold + 1)
@@ -149,13 +152,18 @@ class _Bracket(NamedTuple):
 
 
 def _search_threshold(
-    count_at_least: Callable[[Array], Array], above_all: Array, size: Array, k: Array | int, dtype: DTypeLike
+    count_at_least: Callable[[Array], Array], unreached_bits: Array, size: Array, k: Array | int, dtype: DTypeLike
 ) -> Array:
-    """Find a float of `dtype` such that the k largest of `size` magnitudes, and only their ties, are at or above it.
+    """Find a threshold of `dtype` that separates the k largest of `size` magnitudes from the smaller ones.
 
-    The search narrows a bracket of bit patterns, which as integers have the order of the magnitudes. At least k entries
-    are at or above its `low`, and fewer at or above its `high`. `count_at_least` counts the entries at or above a
-    pattern, and `above_all` is a pattern that none reaches. Each entry of these arrays is a search of its own.
+    The k largest magnitudes are at or above the threshold. Any other magnitude is below it, unless it ties with them.
+
+    The search works on the bits of floats, read as integers, which have the same order as the magnitudes. It narrows a
+    bracket [low, high] such that count_at_least(low) ≥ k > count_at_least(high).
+
+    **Arguments:**
+    - `count_at_least(bits)`: counts the magnitudes at or above a threshold.
+    - `unreached_bits`: a threshold above all magnitudes. With an array of them, several searches run in parallel.
     """
 
     def narrow(bracket: _Bracket) -> _Bracket:
@@ -172,42 +180,46 @@ def _search_threshold(
             high=high,
             count_at_low=jnp.where(raises_low, count, bracket.count_at_low),
             count_at_high=jnp.where(lowers_high, count, bracket.count_at_high),
-            is_done=bracket.is_done | (count == k) | (high - low <= 1),  # exact, or no pattern is left between
+            is_done=bracket.is_done | (count == k) | (high - low <= 1),  # exact, or no integer is left between
         )
 
     start = _Bracket(
         iteration=jnp.zeros((), jnp.int32),
-        low=jnp.zeros_like(above_all),
-        high=above_all,
+        low=jnp.zeros_like(unreached_bits),
+        high=unreached_bits,
         count_at_low=size,
         count_at_high=jnp.zeros_like(size),
-        is_done=above_all <= 1,  # all entries are 0
+        is_done=unreached_bits <= 1,  # all entries are 0
     )
     final = jax.lax.while_loop(lambda bracket: ~jnp.all(bracket.is_done), narrow, start)
     return jax.lax.bitcast_convert_type(final.low, dtype)
 
 
 def _guess_threshold(bracket: _Bracket, k: Array | int) -> Array:
-    """Choose the next bit pattern to try in the search for the threshold of the k largest magnitudes.
+    """Choose the next threshold to try in the search for the k largest magnitudes.
 
-    The bracket has the patterns `low` and `high`, with the number of entries at or above each. Three rules take turns.
-    Rule 0 interpolates these counts linearly to k. Rule 1 goes twice as far from the nearer end, so that the other end
-    moves too. Rule 2 bisects, which bounds the number of iterations.
+    Thresholds are the bits of floats, read as integers. The bracket has a `low` and a `high` threshold, with the number
+    of entries at or above each. The iterations cycle through three kinds of guesses:
+    - Interpolate: find where the count would be k if it were linear between the ends.
+    - Overshoot: go twice as far from the nearer end, so that the guess passes the answer and replaces the far end.
+    - Bisect, which bounds the number of iterations.
     """
     low = bracket.low
     high = bracket.high
-    rule = bracket.iteration % 3
+    phase = bracket.iteration % 3
+    should_overshoot = phase == 1
+    should_bisect = phase == 2
 
     entries_inside = jnp.maximum(bracket.count_at_low - bracket.count_at_high, 1)
     width_per_entry = (high - low).astype(jnp.float32) / entries_inside.astype(jnp.float32)
     distance_from_low = jnp.abs(bracket.count_at_low - k).astype(jnp.float32) * width_per_entry
     distance_from_high = jnp.abs(bracket.count_at_high - k).astype(jnp.float32) * width_per_entry
 
-    overshoot = jnp.where(rule == 0, 1.0, 2.0)
-    extra_step = rule.astype(low.dtype)  # lets rule 1 overshoot even a distance of 0
-    guess_from_low = low + (overshoot * distance_from_low).astype(low.dtype) + extra_step
-    guess_from_high = high - (overshoot * distance_from_high).astype(low.dtype) - extra_step
+    stretch = jnp.where(should_overshoot, 2.0, 1.0)
+    extra_step = should_overshoot.astype(low.dtype)  # 1 or 0, to overshoot even a distance of 0
+    guess_from_low = low + (stretch * distance_from_low).astype(low.dtype) + extra_step
+    guess_from_high = high - (stretch * distance_from_high).astype(low.dtype) - extra_step
     interpolated = jnp.where(distance_from_low < distance_from_high, guess_from_low, guess_from_high)
 
     midpoint = low + (high - low) // 2
-    return jnp.where(rule == 2, midpoint, jnp.clip(interpolated, low + 1, high - 1))
+    return jnp.where(should_bisect, midpoint, jnp.clip(interpolated, low + 1, high - 1))

@@ -75,13 +75,17 @@ def boundary_step(
 def _find_shift(eigenvalues: Array, gradient: Array, radius: Array, min_shift: Array) -> tuple[Array, Array]:
     """Find the shift μ ≥ `min_shift` at which the step s(μ) = −gradient / (eigenvalues + μ) is as long as the radius.
 
-    `gradient` is in the basis of the Hessian's eigenvectors, and the `eigenvalues` ascend. Return μ, and whether the
-    step fits inside the radius already at `min_shift`, which is then the result.
+    `gradient` is in the basis of the Hessian's eigenvectors, and the `eigenvalues` λ ascend. `min_shift` is about
+    max(0, −λ_min), so that all λ + `min_shift` are positive.
+
+    Return μ, and whether the step fits inside the radius already at `min_shift`, which is then the result.
     """
     xp, select, _, while_loop = backend_of(eigenvalues, gradient, radius, min_shift)  # NumPy's or JAX's
 
     def step_length(shift: Array) -> Array:
         return xp.linalg.norm(gradient / (eigenvalues + shift))
+
+    fits_inside = step_length(min_shift) <= radius
 
     def should_continue(search: _ShiftSearch) -> Array:
         is_inaccurate = xp.abs(step_length(search.shift) - radius) > _RADIUS_TOLERANCE * radius
@@ -100,12 +104,13 @@ def _find_shift(eigenvalues: Array, gradient: Array, radius: Array, min_shift: A
         shift = select(is_bracketed, newton_shift, (lower + upper) / 2)
         return _ShiftSearch(lower, upper, shift, search.iterations + 1)
 
-    fits_inside = step_length(min_shift) <= radius
-
-    # The bounds on μ follow from ‖g‖ / (λ_max + μ) ≤ ‖s(μ)‖ ≤ ‖g‖ / (λ_min + μ). Start from the lower one.
+    # Since ‖s(μ)‖ ≤ ‖g‖ / (λ_min + μ) ≤ ‖g‖ / (μ − min_shift), the step fits inside at `max_shift`.
     max_shift = min_shift + xp.linalg.norm(gradient) / radius
+
+    # The first guess lies λ_max below that, as the opposite bound ‖s(μ)‖ ≥ ‖g‖ / (λ_max + μ) suggests.
     first_shift = select(fits_inside, min_shift, xp.maximum(min_shift, max_shift - eigenvalues[-1]))
-    search = while_loop(should_continue, refine, _ShiftSearch(min_shift, max_shift, first_shift, xp.int32(0)))
+    initial = _ShiftSearch(lower=min_shift, upper=max_shift, shift=first_shift, iterations=xp.int32(0))
+    search = while_loop(should_continue, refine, initial)
     return search.shift, fits_inside
 
 

@@ -252,21 +252,26 @@ def read_pairs(
 
     names = list(ratings.header[:2])
     if not set(names) <= set(table.names):
-        # A column that numbers the lines is passed over, unless there are only two.
-        names = [name for name in table.names if name != table.index_column or len(table.names) == 2][:2]
+        # A column that only numbers the lines is skipped, provided that two other columns remain.
+        candidates = list(table.names)
+        if len(candidates) != 2:
+            candidates = [name for name in candidates if name != table.index_column]
+        names = candidates[:2]
     if len(names) < 2:
         raise InputError("pairs", got=f"{table.file} with one column", expected="a user and an item on each line")
 
-    columns, _, reading = table.select(texts=names)
+    columns, _, read_summary = table.select(texts=names)
 
     # A column without a single known id is probably the wrong one, or spelled differently.
     for name, ids, kind in zip(names, known_ids, ("user", "item"), strict=True):
         if ids.isdisjoint(columns[name]):
-            got = f"{table.file}, where no {kind} in {name} has a rating, such as {columns[name][0]!r}"
-            raise InputError(
-                "pairs", got, expected=f"the ids of {ratings.reading.file}, spelled alike, with the user first"
-            )
-    return UserItemIds(columns[names[0]], columns[names[1]]), reading
+            example_id = columns[name][0]
+            ratings_file = ratings.reading.file
+            got = f"{table.file}, where no {kind} in {name} has a rating, such as {example_id!r}"
+            raise InputError("pairs", got, expected=f"the ids of {ratings_file}, spelled alike, with the user first")
+
+    user_column, item_column = names
+    return UserItemIds(columns[user_column], columns[item_column]), read_summary
 
 
 def _read_table_of_pairs(

@@ -48,8 +48,8 @@ def clients(
 
     **Arguments:**
     - `data`: a table whose header names its columns. By default ten people's watches during seven exercises.
-    - `client`, `label`: the columns with the client of a row and with its class, as names or numbers. A fifth of each
-      client's rows is held out for testing.
+    - `client`, `label`: the columns that give each row's client and each row's class. Their entries may be names or
+      numbers. A fifth of each client's rows is held out for testing.
     - `features`: the columns to predict from, separated by commas. By default all other columns of numbers, except
       those that count the rows.
     - `read`: options of the table reader (`fallline.data.options.TableOptions`), such as `{"decimal": "comma"}`.
@@ -57,16 +57,18 @@ def clients(
     **Raises:** `InputError` for a file that cannot be used, an unknown column, or a single class.
     """
     if data is None:
-        table, row_classes, row_clients = watches()
+        feature_matrix, row_classes, row_clients = watches()  # the built-in data set of smartwatch recordings
         lines = np.arange(1, len(row_classes) + 1)
-        readings = ()
+        read_summaries = ()
     else:
-        table, row_classes, row_clients, lines, reading = _read_examples(data, str(client), str(label), features, read)
-        readings = (reading,)
+        examples = _read_examples(data, str(client), str(label), features, read)
+        feature_matrix, row_classes, row_clients, lines, read_summary = examples
+        read_summaries = (read_summary,)
 
     class_names, class_ids = np.unique(row_classes, return_inverse=True)
     client_names, client_ids = np.unique(row_clients, return_inverse=True)
-    if not 1 < len(class_names) <= len(class_ids) / 2:
+    max_classes = len(row_classes) / 2  # On average, a class needs at least two rows.
+    if not 1 < len(class_names) <= max_classes:
         got = f"{label}, with {len(class_names)} classes"
         raise InputError("label", got=got, expected="two or more, with several rows each")
 
@@ -75,11 +77,11 @@ def clients(
         got = f"{client}, which differs in every row"
         raise InputError("client", got=got, expected="a column with several rows of each client")
 
-    inputs = as_default_float(table)
+    inputs = as_default_float(feature_matrix)
     center, scale = _measure_standardization(inputs[np.concatenate(train_rows_by_client)])
 
     def check_predictions(x: PyTree) -> np.ndarray:
-        """Return for each test row whether the network `x` predicts its class."""
+        """Return a mask of the test rows whose class the network `x` predicts correctly."""
         scores = np.asarray(_compute_scores(x, inputs[test_rows]))
         return np.argmax(scores, axis=1) == class_ids[test_rows]
 
@@ -110,10 +112,10 @@ def clients(
         description=f"A classifier for {source}: {sizes}.",
         answer=f"a network with a score for each class: {', '.join(map(str, class_names))}",
         measure=measure,
-        solver=fed_speed(),
-        stop=decrease(1e-3, 10),
+        solver=fed_speed(),  # the federated method FedSpeed
+        stop=decrease(tolerance=1e-3, window=10),
         judge=judge,
-        readings=readings,
+        readings=read_summaries,
         outputs=outputs,
     )
 

@@ -59,8 +59,10 @@ def coded_diffraction(
       default china.
     - `loss`: intensity, truncated-poisson, amplitude, truncated-amplitude or reweighted-amplitude.
     - `patterns`: the number of masks L, with values in {±1, ±i}; `seed` draws them. Not for measured data.
-    - `noise`: the largest relative misfit of the magnitudes with which a run counts as converged.
-    - `megapixels`: a larger image file is reduced to this size; by default to 15 divided by `patterns`.
+    - `noise`: the noise level to tolerate. A run counts as converged only if the relative misfit of the magnitudes is
+      at most this number.
+    - `megapixels`: a larger image file is reduced to this size. The default is 15 / `patterns` megapixels, which limits
+      the total number of measurements.
 
     The image is real; with measured data it is complex if the masks are.
 
@@ -74,20 +76,24 @@ def coded_diffraction(
     if megapixels is not None:
         check_positive("megapixels", megapixels)
 
-    # The true image is known only if the patterns are simulated.
     source = "china" if data is None else str(data)
     max_pixels = _MAX_MEASUREMENTS / patterns if megapixels is None else 1e6 * megapixels
-    image, readings = _load_true_image(source, max_pixels)
+    image, read_summaries = _load_true_image(source, max_pixels)
     if image is None:
+        # The file has measured patterns, so the true image is unknown.
         masks, intensities = read_diffraction_patterns(source)
-        readings.append(ReadSummary(Path(source).name, "NumPy", f"masks and patterns of shape {masks.shape}"))
-        complex_dtype = np.result_type(as_default_float(0).dtype, np.complex64)
+        read_summaries.append(ReadSummary(Path(source).name, "NumPy", f"masks and patterns of shape {masks.shape}"))
+        default_float_dtype = as_default_float(0).dtype
+        complex_dtype = np.result_type(default_float_dtype, np.complex64)
         operator = CodedDiffraction(masks.astype(complex_dtype))
     else:
+        # Simulate the patterns of the true image.
         operator = random_masks(jax.random.key(seed), image.shape, patterns)
         transforms = operator.mv(jnp.asarray(as_default_float(image)))
         intensities = np.asarray(jnp.abs(transforms) ** 2)
     problem = Recovery(operator, as_default_float(intensities), loss=_LOSSES[loss]())
+
+    # `start` builds the truncated spectral initialization, a function (problem, key) -> initial point.
     initialize = start("truncated", real=image is not None)
 
     def measure(x: Array) -> dict[str, float]:
@@ -130,7 +136,7 @@ def coded_diffraction(
         solver=optimizer(optax.sgd, learning_rate=_STEP_SIZES.get(loss, 1.0)),
         stop=default_stopping_rule(problem, 1e-9),
         judge=lambda solution: judge_recovery(problem, solution, noise),
-        readings=readings,
+        readings=read_summaries,
         outputs=outputs,
     )
 

@@ -128,8 +128,12 @@ def color_transfer(
 ) -> Instance:
     """Give a photograph the colors of another one.
 
+    An optimal transport plan moves the photograph's histogram of colors to the histogram of the reference. The
+    variables v are the dual potentials of this plan, one for each color of the reference.
+
     **Arguments:**
-    - `data`, `like`: image files. By default scikit-learn's `china.jpg` gets the colors of `flower.jpg`.
+    - `data`: the image file to recolor. By default scikit-learn's `china.jpg`.
+    - `like`: the image file of the reference. By default scikit-learn's `flower.jpg`.
     - `levels`: the number of levels of red, green and blue in the grid on which colors are collected.
     - `eta`: the inverse of the entropic regularization, in units of the largest distance of two colors.
     - `megapixels`: a larger image is reduced to this size.
@@ -156,24 +160,29 @@ def color_transfer(
     problem = _build_transport_problem(source, target, eta)
 
     def measure(v: Array) -> dict[str, float]:
-        """Return the marginal error and the root mean square displacement of the plan of the potentials `v`."""
+        """Return how far the plan is from the reference's histogram, and how far it moves the colors."""
         plan = problem.plan(jnp.asarray(v))
+
+        # A misplaced pixel counts twice in the marginal error: one color has too many pixels, and another too few.
+        misplaced_fraction = float(plan.marginal_error) / 2
+        mean_squared_distance = max(float(plan.cost), 0)
         return {
-            "share of the pixels with a color too many": float(plan.marginal_error) / 2,
-            "mean distance that a color moves": float(np.sqrt(max(float(plan.cost), 0))),
+            "share of the pixels with a color too many": misplaced_fraction,
+            "mean distance that a color moves": float(np.sqrt(mean_squared_distance)),  # the quadratic mean
         }
 
     def recolor(v: Array) -> np.ndarray:
         """Move the colors of the picture by the plan of the potentials `v`."""
-        return source.recolor(picture, problem.plan(jnp.asarray(v)).move())
+        new_colors = problem.plan(jnp.asarray(v)).move()
+        return source.recolor(picture, new_colors)
 
     def view(v0: Array, v: Array) -> Images:
-        """Show both photographs and the result."""
+        """Show both photographs and the result. The initial potentials `v0` are not shown."""
         result = recolor(v)
         return {"the photograph": picture, "the colors to take": reference, "the photograph in these colors": result}
 
     def judge(solution: Solution) -> Solution:
-        """Withdraw the convergence of a run whose plan misses the target's fractions of the colors."""
+        """Mark a converged run as uncertified if its plan does not reproduce the reference's histogram."""
         # The gradient is the error of the column sums, in which each misplaced pixel counts twice.
         gradient = problem.gradient(jnp.asarray(solution.x))
         misplaced = float(jnp.sum(jnp.abs(gradient))) / 2

@@ -33,7 +33,7 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     **Arguments:**
     - `data`: a `.mat` or `.npz` file with an image (height, width, bands) and labels (height, width): the classes 1, 2,
       …, and 0 where it is not known; perhaps with their `class_names`. By default a small synthetic scene.
-    - `labels`: another file, with the labels.
+    - `labels`: the path of a separate file with the labels, if `data` does not contain them.
     - `updates`: the number of training steps.
     - `seed`: draws the initial weights, and the labels that are left out to test the map.
 
@@ -44,23 +44,33 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     check_count("updates", updates, 1)
     survey = _generate_default_scene() if data is None else read_labeled_image(data, labels)
 
-    # `FreeNetSetup` sets up the segmentation network's training, with a fifth of the labels held out for testing.
-    # `task.make_land_cover(x)` turns the class scores x, of shape (height, width, classes), into a map with its
-    # accuracy.
-    task = FreeNetSetup.from_arguments(*survey, size=10, steps=updates, width=16, held_out=0.2, key=seed)
+    # Set up the training of a segmentation network, with a fifth of the labels held out for testing. The variables x
+    # are class scores of shape (height, width, classes), which `task.make_land_cover` turns into a map.
+    image, pixel_labels, class_names = survey
+    task = FreeNetSetup.from_arguments(
+        image,
+        pixel_labels,
+        class_names,
+        size=10,  # labeled pixels of each class in one training step
+        steps=updates,
+        width=16,  # channels of the network
+        held_out=0.2,
+        key=seed,
+    )
 
     def measure(x: Array) -> dict[str, float]:
         """Return the accuracy on the labels that were left out, and each class's fraction of the map."""
         cover = task.make_land_cover(x)
         measures = {}
-        if cover.tested:
-            measures[f"share right of {cover.tested} labels left out"] = cover.accuracy
+        num_test_labels = cover.tested
+        if num_test_labels > 0:
+            measures[f"share right of {num_test_labels} labels left out"] = cover.accuracy
         for name, fraction in cover.shares.items():
             measures[f"share of {name}"] = fraction
         return measures
 
     def view(x0: Array, x: Array) -> Images:
-        """Show the scene, the labels, the map, and the probability of each pixel's class."""
+        """Show the scene, the labels, the map, and each pixel's confidence. The initial scores `x0` are not shown."""
         cover = task.make_land_cover(x)
         return {
             "the scene": _to_false_colors(np.asarray(survey.image, np.float64)),
@@ -72,7 +82,10 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
     def judge(solution: Solution) -> Solution:
         """Call a converged run a poor fit if its map is no better than guessing."""
         cover = task.make_land_cover(solution.x)
-        if not solution.status.converged or cover.useful:
+        if not solution.status.converged:
+            return solution
+        beats_guessing = cover.useful
+        if beats_guessing:
             return solution
         cause = f"{cover.accuracy:.0%} of the labels left out are right, which guessing can do too"
         return override_termination(solution, Ending.POOR_FIT, cause)
@@ -91,7 +104,7 @@ def land_cover(data: str | None = None, labels: str | None = None, updates: int 
         content += f" from {Path(labels).name}"
     source = "a synthetic scene" if data is None else Path(data).name
     return Instance(
-        problem=task.scene,
+        problem=task.scene,  # the optimization problem of this scene
         start=lambda key: jnp.zeros((*task.labels.shape, len(task.class_names)), jnp.float32),
         description=(
             f"The land cover of {source}: {len(task.class_names)} classes, {np.count_nonzero(task.labels)} labels."

@@ -80,11 +80,13 @@ def linear_autoencoder(rank: int = 10, scale: float = 0.1) -> Instance:
         raise InputError("rank", got=rank, expected=f"at most {IMAGE_SIDE**2}, the number of pixels")
     check_positive("scale", scale)
 
-    # By Eckart and Young, the minimum is the sum of the squared singular values beyond the first `rank`.
+    # Let X hold the n centered digits as rows. By Eckart and Young, the minimum of ‖X − X E D‖²_F / n is the sum of the
+    # squared singular values of X/√n beyond the first `rank`.
     singular_values, components = principal_components()
     optimum = float(np.sum(singular_values[rank:] ** 2))
 
-    # The objective depends on the data X only through XᵀX. So R of X = QR gives the same function with fewer rows.
+    # The objective depends on X only through XᵀX / n. So the triangular factor R of X/√n = QR can replace the data, and
+    # has far fewer rows.
     triangle = as_default_float(np.linalg.qr(_load_centered_digits(), mode="r"))
 
     def start(key: Array) -> Weights:
@@ -97,20 +99,25 @@ def linear_autoencoder(rank: int = 10, scale: float = 0.1) -> Instance:
         }
 
     def measure(x: Weights) -> dict[str, float]:
-        """Return how far the error is above its minimum, relatively unless that is zero."""
+        """Return the relative excess of the error over its minimum, or the error itself if the minimum is zero."""
         error = float(reconstruction_error(x, jnp.asarray(triangle)))
         if optimum == 0:
             return {"distance to the optimum": error}
         return {"relative distance to the optimum": error / optimum - 1}
 
     def draw(direction: Weights) -> Images:
-        """Show the leading pattern of a direction's encoder beside the principal component nearest to it."""
+        """Draw a direction in the space of weights, such as an eigenvector of the Hessian, as two images.
+
+        The first image is the leading left singular vector of the direction's encoder matrix. The second is the
+        principal component that is most similar to it.
+        """
         pattern = leading_pattern(np.asarray(direction["encode"]))
         overlaps = np.abs(components @ pattern)
         nearest = int(np.argmax(overlaps))
         title = f"principal component {nearest + 1} (|cosine| {overlaps[nearest]:.6f})"
         return {"direction": as_image(pattern), title: as_image(components[nearest])}
 
+    # The error does not change under E → E A, D → A⁻¹ D. `_tangents` gives the directions of this symmetry.
     return Instance(
         problem=Objective(reconstruction_error, (triangle,), lower_bound=optimum, symmetry=_tangents),
         start=start,

@@ -46,7 +46,8 @@ def phase_retrieval(
     - `data`: a `.npz` file with the matrix `A`, of shape (m, n), and `magnitudes` |A x| (or `intensities`, their
       squares), of shape (m,). By default a handwritten digit of 64 pixels and 384 random measurements.
     - `method`: one of the methods of `fallline.recovery.phase_retrieval`.
-    - `noise`: the largest relative misfit of the magnitudes with which a run counts as converged.
+    - `noise`: the noise level to tolerate. A run counts as converged only if the relative misfit of the magnitudes is
+      at most this number.
     - `seed`: draws the digit and the measurements of the default problem.
 
     The signal is real if the matrix is.
@@ -69,15 +70,15 @@ def phase_retrieval(
     else:
         matrix, intensities = read_magnitudes(data)
 
-    # Cast the matrix to JAX's default precision, which `as_default_float(0)` has.
     is_real = not np.iscomplexobj(matrix)
-    real_dtype = as_default_float(0).dtype
-    rows = matrix.astype(real_dtype if is_real else np.result_type(real_dtype, np.complex64))
+    default_float_dtype = as_default_float(0).dtype
+    default_complex_dtype = np.result_type(default_float_dtype, np.complex64)
+    rows = matrix.astype(default_float_dtype if is_real else default_complex_dtype)
 
     # A method's recipe names its loss, its kind of initial point, and its solver with a default step size.
     recipe = METHODS[method]
     problem = Recovery(rows, as_default_float(intensities), loss=recipe.loss(is_real))
-    initialize = start(recipe.start, real=is_real)
+    initialize = start(recipe.start, real=is_real)  # a function (problem, key) -> initial point
 
     def measure(x: Array) -> dict[str, float]:
         """Return the misfit, and the error if the true signal is known."""
@@ -86,22 +87,25 @@ def phase_retrieval(
             measures["relative error of the digit"] = float(problem.distance(x, jnp.asarray(signal)))
         return measures
 
-    def judge(solution: Solution) -> Solution:
-        """Judge a run by its misfit, unless it comes from the driver, which has done so."""
-        return solution if isinstance(solution, Recovered) else judge_recovery(problem, solution, noise)
-
-    # A driver replaces the plain run of the solver. If the rows of the matrix differ much in scale (uneven detector
-    # gains), use `recovery.phase_retrieval`, which can make a second attempt for that case.
+    # If the rows of the matrix differ much in norm, as with uneven detector gains, one run of the solver may fail. Then
+    # a driver takes its place: the complete routine `retrieve`, which can make a second attempt.
+    has_uneven_rows = find_uneven_row_norms(np.abs(rows)) is not None
     driver = None
-    if find_uneven_row_norms(np.abs(rows)) is not None:
+    if has_uneven_rows:
         driver = functools.partial(retrieve, rows, problem.y, method, noise=noise)
 
+    def judge(solution: Solution) -> Solution:
+        """Withdraw the convergence of a run whose misfit is above `noise`."""
+        is_checked_by_driver = isinstance(solution, Recovered)
+        return solution if is_checked_by_driver else judge_recovery(problem, solution, noise)
+
+    signal_size = problem.op.size
     source = "a digit" if data is None else Path(data).name
     content = f"A of shape {matrix.shape} and its measurements"
     return Instance(
         problem=problem,
         start=lambda key: initialize(problem, key),
-        description=f"Phase retrieval: {source}, {len(rows)} magnitudes of {problem.op.size} coordinates, by {method}.",
+        description=f"Phase retrieval: {source}, {len(rows)} magnitudes of {signal_size} coordinates, by {method}.",
         answer="the signal itself, up to its sign or phase, if there are enough measurements",
         measure=measure,
         solver=recipe.solver(recipe.default_step_size(is_real)),

@@ -123,35 +123,39 @@ class BlockByBlock(Solver):
         return _Blocks(x, calls, jnp.int32(0), done=jnp.bool_(False), **problem.measure(x))
 
     def step(self, problem: Any, state: _Blocks, *, key: Array | None) -> _Blocks:
-        """Solve the unmixing problem exactly for the next block of signals, and store their abundances in `x`.
+        """Solve the unmixing problem exactly for the next block of signals, and store their shares in `x`.
 
-        `state.first` is the index of the first signal not yet solved. `problem.shares` returns the optimal abundances
-        of some signals, and `problem.measure` the state's fields `value` and `gap`.
+        The shares of a signal are the weights with which the endmembers are mixed in it.
         """
         signal_count = len(problem.signals)
         block_size = min(_SIGNALS_PER_STEP, signal_count)
+        block_start = state.first  # All earlier signals are solved.
 
         # JAX shifts a slice that would pass the end, so the last block overlaps the one before it.
-        signals = jax.lax.dynamic_slice_in_dim(problem.signals, state.first, block_size)
-        abundances = state.x.reshape(signal_count, -1)
-        block_abundances = problem.shares(signals).astype(abundances.dtype)
-        abundances = jax.lax.dynamic_update_slice_in_dim(abundances, block_abundances, state.first, axis=0)
+        signals = jax.lax.dynamic_slice_in_dim(problem.signals, block_start, block_size)
+        old_shares = state.x.reshape(signal_count, -1)
+        block_shares = problem.shares(signals).astype(old_shares.dtype)
+        new_shares = jax.lax.dynamic_update_slice_in_dim(old_shares, block_shares, block_start, axis=0)
 
-        x = abundances.reshape(state.x.shape)
-        next_first = state.first + block_size
-        calls = state.calls + Calls(value=1, shares=1)
-        return _Blocks(x, calls, next_first, done=next_first >= signal_count, **problem.measure(x))
+        x = new_shares.reshape(state.x.shape)
+        block_end = block_start + block_size
+        value_and_gap = problem.measure(x)  # the objective, and a bound on its distance from the minimum
+        calls = state.calls + Calls(value=1, shares=1)  # one evaluation of the objective, and one solve of a block
+        return _Blocks(x, calls, first=block_end, done=block_end >= signal_count, **value_and_gap)
 
 
 def shares(data: str | None = None, noise: float = 0.1) -> Instance:
-    """Linear unmixing: find the abundances of known endmembers (`parts`) in each signal.
+    """Linear unmixing: write each signal as a mixture of known parts, and find the share of each part.
+
+    In remote sensing, the parts are called endmembers, and their shares are called abundances.
 
     **Arguments:**
     - `data`: a `.npz` file with `signals`, of shape (…, n), and `parts`, of shape (k, n), perhaps with their `names`.
       By default the 21,025 pixels of the hyperspectral scene Indian Pines, and the mean spectra of its 16 classes.
-    - `noise`: the largest relative misfit of the signals with which a run counts as converged.
+    - `noise`: the noise level to tolerate. A run counts as converged only if the relative misfit of the signals is at
+      most this number.
 
-    Abundances are at least 0, and those of a signal add up to 1.
+    Shares are at least 0, and the shares of a signal add up to 1.
 
     **Raises:** `InputError` for a file that cannot be used, or a number out of range.
     """
@@ -160,25 +164,25 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
     part_count = len(parts)
     rows = signals.reshape(-1, signals.shape[-1])
 
-    # The abundances are unique only if the endmembers are affinely independent.
+    # The shares are unique only if the parts are affinely independent.
     if np.linalg.matrix_rank(parts[1:] - parts[0]) < part_count - 1:
         warn_user("some parts are mixtures of others: other abundances fit the signals as well as these")
     problem = _build_unmixing_problem(rows, parts)
 
     def measure(x: Array) -> dict[str, float]:
-        """Return the worst misfit of a signal, and the mean abundances of the most abundant parts."""
-        abundances = np.asarray(x, np.float64).reshape(-1, part_count)
+        """Return the worst misfit of a signal, and the mean shares of the most common parts."""
+        share_matrix = np.asarray(x, np.float64).reshape(-1, part_count)
         norms = np.linalg.norm(rows, axis=1)
-        misfits = np.linalg.norm(abundances @ parts - rows, axis=1) / np.where(norms > 0, norms, 1)
+        misfits = np.linalg.norm(share_matrix @ parts - rows, axis=1) / np.where(norms > 0, norms, 1)
         measures = {"largest relative misfit of a signal": float(misfits.max())}
 
-        means = abundances.mean(axis=0)
+        means = share_matrix.mean(axis=0)
         for part in np.argsort(-means)[:_MAX_SHOWN_PARTS]:
             measures[f"mean share of {names[part]}"] = float(means[part])
         return measures
 
     def view(x0: Array, x: Array) -> Images:
-        """Show a map of each of the most abundant parts."""
+        """Show a map of the share of each of the most common parts. The initial shares `x0` are not shown."""
         maps = np.asarray(x)
         shown_parts = np.argsort(-maps.mean(axis=(0, 1)))[:_MAX_SHOWN_PARTS]
         return {f"share of {names[part]}": maps[..., part] for part in shown_parts}
@@ -187,8 +191,8 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
         """Withdraw the convergence of a run whose gap is above rounding, or whose misfit is above `noise`."""
         gap = float(solution.measures["gap"])
 
-        # The Frank–Wolfe gap bounds the distance from the minimum. It is of first order in the error of the abundances,
-        # which is about the square root of the machine epsilon.
+        # The Frank–Wolfe gap bounds how far the objective is above its minimum. Rounding leaves an error of about √ε in
+        # the shares, for the machine epsilon ε, and the gap is proportional to that error.
         max_gap = 10 * np.finfo(as_default_float(0).dtype).eps ** 0.5
         if solution.status.converged and not gap <= max_gap:
             solution = override_termination(
@@ -197,12 +201,12 @@ def shares(data: str | None = None, noise: float = 0.1) -> Instance:
         return judge_recovery(problem, solution, noise)
 
     def outputs(x: Array) -> dict[str, OutputFile]:
-        """Tabulate the indices and the abundances of each signal."""
+        """Return a table with a line for each signal: its position in `signals`, counted from 0, and its shares."""
         # One row of indices for each leading axis of `signals`, such as the row and the column of a pixel.
         indices = np.indices(signals.shape[:-1]).reshape(-1, len(rows))
         axes = ["row", "column"] if len(indices) == 2 else [f"index {axis}" for axis in range(len(indices))]
-        abundances = np.asarray(x).reshape(-1, part_count)
-        sheet = OutputTable([*axes, *names], [*indices, *abundances.T])
+        share_matrix = np.asarray(x).reshape(-1, part_count)
+        sheet = OutputTable([*axes, *names], [*indices, *share_matrix.T])
         return {"shares.csv": OutputFile("the shares of each signal, after its place (from 0)", sheet)}
 
     content = f"signals of shape {signals.shape} and parts of shape {parts.shape}"

@@ -72,7 +72,9 @@ def widen_classifier(x: Weights, hidden: int) -> Weights:
 def tanh_classifier(hidden: int = 8, weight_decay: float = 1e-3) -> Instance:
     """Classify the digits by one hidden layer of tanh units and a softmax.
 
-    **Arguments:** `hidden`, the number of units; `weight_decay` λ.
+    **Arguments:**
+    - `hidden`: the number of hidden units.
+    - `weight_decay`: the factor λ of the penalty λ/2 · ‖weights‖², which is added to the cross-entropy.
 
     **Raises:** `InputError` for numbers out of range.
     """
@@ -82,7 +84,7 @@ def tanh_classifier(hidden: int = 8, weight_decay: float = 1e-3) -> Instance:
     pixels = as_default_float(pixels)
 
     def loss(x: Weights, rows: Float[Array, "rows 64"], answers: Int[Array, " rows"]) -> Float[Array, ""]:
-        """Return the mean cross-entropy on rows of pixels with the labels `answers`, plus the weight decay."""
+        """Return the mean cross-entropy plus the penalty. `answers` has the true digit of each row of pixels."""
         log_probabilities = jax.nn.log_softmax(logits(x, rows))
         cross_entropy = -jnp.mean(jnp.take_along_axis(log_probabilities, answers[:, None], axis=1))
         squared_norm = sum(jnp.sum(leaf**2) for leaf in jax.tree.leaves(x))
@@ -97,8 +99,12 @@ def tanh_classifier(hidden: int = 8, weight_decay: float = 1e-3) -> Instance:
         }
 
     def draw(direction: Weights) -> Images:
-        """Show the pattern of pixels to which a direction's incoming weights respond most."""
-        return {"direction, incoming weights": as_image(leading_pattern(np.asarray(direction["hidden"])))}
+        """Draw a direction in the space of weights, such as an eigenvector of the Hessian, as an image.
+
+        The image is the leading left singular vector of the direction's matrix from the pixels to the hidden units.
+        """
+        first_layer = np.asarray(direction["hidden"])
+        return {"direction, incoming weights": as_image(leading_pattern(first_layer))}
 
     # The first digits are the training set, and the remaining digits are the test set.
     data = (pixels[:NUM_TRAINING_ROWS], labels[:NUM_TRAINING_ROWS].astype(np.int32))

@@ -22,6 +22,7 @@ __all__ = ["FitPanel", "write_fits"]
 _PANELS_PER_ROW = 4
 _MAX_PANELS = 96  # the wells of a microplate; each panel takes about 50 ms
 _MAX_TITLE_LENGTH = 24  # characters that fit above a panel
+_MAX_VECTOR_DOTS = 4 * MAX_DRAWN_POINTS  # plain dots take less room in an SVG than points with error bars
 
 
 class FitPanel(NamedTuple):
@@ -86,13 +87,13 @@ def _draw_panels(panels: Sequence[FitPanel], axis_labels: tuple[str, str]) -> st
     for number, panel in enumerate(panels, start=1):
         axes = figure.add_subplot(rows, columns, number)
 
-        # Many dots are embedded as a bitmap, to keep the SVG small. The limit is higher for dots without error bars.
-        has_many_points = len(panel.x) * len(panels) > 4 * MAX_DRAWN_POINTS
+        # Many dots are embedded as a bitmap, to keep the SVG small.
+        has_many_points = len(panel.x) * len(panels) > _MAX_VECTOR_DOTS
         axes.plot(panel.x, panel.targets, "o", color=LINE_COLORS[0], markersize=2, rasterized=has_many_points)
         axes.plot(panel.curve_x, panel.curve_y, color=LINE_COLORS[1], linewidth=1.2)
 
-        # `find_log_axis_range` is not None if the values span several orders of magnitude.
-        if np.all(panel.x > 0) and find_log_axis_range(panel.x) is not None:
+        spans_orders_of_magnitude = np.all(panel.x > 0) and find_log_axis_range(panel.x) is not None
+        if spans_orders_of_magnitude:
             axes.set_xscale("log")
 
         title = panel.label[:_MAX_TITLE_LENGTH]

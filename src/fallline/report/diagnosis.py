@@ -82,15 +82,17 @@ def _describe_losses(watch: Watch) -> list[Section]:
 def _describe_measurements(diagnosis: Diagnosis) -> list[Section]:
     """Build the page's sections on unconfirmed suspicions, on trial runs, and on the curvature of each layer.
 
-    A section without data is left out. A trial is a short training run with one change: `remedies` has the trials of
-    the fixes for the findings, and `trials` those of general changes.
+    A trial is a short training run with one change. A section without data is left out.
     """
     sections: list[Section] = []
     if diagnosis.suspicions:
         rows = [(suspicion.name, suspicion.sentence) for suspicion in diagnosis.suspicions]
         sections.append(Section("Unconfirmed", table=rows))
 
-    for heading, trials in (("What the fix gains", diagnosis.remedies), ("What would help", diagnosis.trials)):
+    trials_of_fixes = diagnosis.remedies
+    trials_of_general_changes = diagnosis.trials
+    for heading, trials in (("What the fix gains", trials_of_fixes), ("What would help", trials_of_general_changes)):
+        # Trials that have diverged cannot be drawn. The caption tells the user why they are missing.
         finite_trials = {name: trial for name, trial in trials.items() if np.isfinite(trial.loss.value)}
         if finite_trials:
             caption = (
@@ -98,12 +100,13 @@ def _describe_measurements(diagnosis: Diagnosis) -> list[Section]:
             )
             sections.append(Section(heading, figures=[(_draw_trials(finite_trials), caption)]))
 
-    # `smallest` and `largest` are the extreme eigenvalues of a layer's block of the Hessian, where they were measured.
-    if any(layer.trace for layer in diagnosis.layers):
+    has_hessian_traces = any(layer.trace for layer in diagnosis.layers)
+    if has_hessian_traces:
         caption = "The trace of each layer's block of the Hessian: where the curvature is."
-        rows = [
-            (layer.name, f"from {layer.smallest} to {layer.largest}") for layer in diagnosis.layers if layer.largest
-        ]
+
+        # The table gives the range of each block's eigenvalues. It omits layers whose eigenvalues were not measured.
+        measured_layers = [layer for layer in diagnosis.layers if layer.largest]
+        rows = [(layer.name, f"from {layer.smallest} to {layer.largest}") for layer in measured_layers]
         sections.append(Section("Curvature by layer", table=rows, figures=[(_draw_hessian_traces(diagnosis), caption)]))
     return sections
 

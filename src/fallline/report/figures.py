@@ -274,26 +274,26 @@ def draw_views(pictures: Mapping[str, FanChart | ClassMap | ArrayLike]) -> str:
 
 
 def _draw_fan_chart(axes: Axes, title: str, fan: FanChart) -> None:
-    """Draw a fan chart: the end of an observed time series, followed by its forecast.
-
-    `fan.record` is the observed series, and `fan.medians` is the forecast. `fan.times` covers both past and future.
-    """
+    """Draw a fan chart: the end of an observed time series, followed by its forecast."""
     from matplotlib.dates import ConciseDateFormatter
 
-    observed_count = len(fan.record)
-    horizon = len(fan.medians)
-    times = np.arange(1, observed_count + horizon + 1) if fan.times is None else fan.times
+    observed = fan.record
+    horizon = len(fan.medians)  # the number of values in the forecast
+    times = np.arange(1, len(observed) + horizon + 1) if fan.times is None else fan.times  # past and future
 
     # The past that is shown is five times as long as the forecast, and has at least 40 values.
-    shown_count = max(40, 5 * horizon)
-    past = slice(max(observed_count - shown_count, 0), observed_count)
-    has_many_points = 5 * horizon > MAX_DRAWN_POINTS
-    axes.plot(
-        times[past], fan.record[past], ".-", color="#444", linewidth=1, label="record", rasterized=has_many_points
-    )
-    _draw_forecast(axes, fan, times[observed_count - 1 :], rasterized=has_many_points)
+    past_length = 5 * horizon
+    shown_count = max(40, past_length)
+    past = slice(max(len(observed) - shown_count, 0), len(observed))
+    has_many_points = past_length > MAX_DRAWN_POINTS
+    axes.plot(times[past], observed[past], ".-", color="#444", linewidth=1, label="record", rasterized=has_many_points)
 
-    axes.set(title=escape_math_text(title), xlabel=escape_math_text(fan.time))
+    # The forecast is drawn from the last observation on, so that the two curves join.
+    last_observed = len(observed) - 1
+    _draw_forecast(axes, fan, times[last_observed:], rasterized=has_many_points)
+
+    time_axis_label = fan.time
+    axes.set(title=escape_math_text(title), xlabel=escape_math_text(time_axis_label))
     has_dates = times.dtype.kind == "M"
     if has_dates:
         axes.xaxis.set_major_formatter(ConciseDateFormatter(axes.xaxis.get_major_locator()))

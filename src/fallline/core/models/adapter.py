@@ -7,7 +7,6 @@ from collections.abc import Callable
 
 from jaxtyping import PRNGKeyArray, PyTree
 
-from ..._deprecated import serve_old_names
 from ..arrays import inputs
 from ..errors import InputError
 from .model import Model
@@ -40,6 +39,3 @@ def split(model: PyTree, name: str = "model") -> tuple[PyTree, Callable[[PyTree]
     point = {path: as_array(p) for path, p in trainable_parameters(model, name, includes_frozen=True).items()}
     inputs.check_finite(name, point)
     return point, functools.partial(copy_with_parameters, model)
-
-
-serve_old_names(__name__)

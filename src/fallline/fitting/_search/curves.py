@@ -30,6 +30,7 @@ _MAX_PLAIN_CALLS = 100  # a model that makes fewer has no solver of its own
 # The time of a call of the model, and of a Python call inside it, in evaluations at one data point.
 _CALL_COST = 300
 _INNER_CALL_COST = 60
+_MAX_UNSAMPLED_POINTS = 1.5 * SAMPLE_SIZE  # a sample of so few points would save little
 
 
 @dataclasses.dataclass
@@ -51,42 +52,46 @@ class ResidualEvaluator:
     """
 
     def __init__(self, problem: Residuals, trial_points: np.ndarray):
-        """Call the model at `trial_points`, rows of parameters, to find its cost and the quickest way to evaluate it.
+        """Call the model at `trial_points`, rows of parameters, to find its cost and the quickest way to call it."""
+        self.work_tally = _WorkTally()  # This records the model's cost and the work that has been spent.
+        self.weights = np.ones(1)  # The residuals are unweighted, except in a sample of the data.
+        self.monitor = SearchMonitor()  # This lets a time limit or Ctrl-C stop the search.
 
-        `work_tally` tallies the work that the search spends, and `monitor` lets a time limit or Ctrl-C stop it.
-        """
-        self.work_tally = _WorkTally()
-        self.weights = np.ones(1)  # a single 1 stands for no weights; only a sample of the data has real ones
-        self.monitor = SearchMonitor()
+        # Probing drops the trials at which the model fails. It also sets `work_tally.call_limit` if the model runs an
+        # adaptive solver, such as an ODE integrator.
+        self.problem, usable_trials = self._probe_model(_to_least_squares(problem), trial_points)
+        has_adaptive_solver = self.work_tally.call_limit is not None
+        self._inspect_residuals(usable_trials[0])
 
-        # The search uses plain least squares. Keep the form of the inputs and the trials at which the model works.
-        self.problem, trial_points = self._probe_model(_to_least_squares(problem), trial_points)
+        # If the model has a single input variable, `x` holds its values. If a covariance matrix mixes the data points,
+        # a residual no longer belongs to one value of x.
+        has_independent_errors = problem.whitener is None
+        input_variables = (
+            extract_abscissas(problem.inputs, np.size(problem.targets), problem.kept) if has_independent_errors else []
+        )
+        self.x = input_variables[0] if len(input_variables) == 1 else None
+
+        # Test whether the model can take many rows of parameters at once, and a subset of the data points.
+        self.is_vectorized = False
+        self._is_pointwise = False
+        if np.ndim(problem.targets) == 1 and has_independent_errors and not has_adaptive_solver:
+            self._detect_fast_evaluation(usable_trials[:_SHORTCUT_TRIALS])
+
+    def _inspect_residuals(self, parameters: np.ndarray) -> None:
+        """Evaluate the residuals once, and record their number, whether they are complex, and whether JAX made them."""
         self._residuals = self.problem.in_numpy()
-        first_residuals = self._residuals(trial_points[0])
-        self.num_points = first_residuals.size
-        self.num_parts = 2 if np.iscomplexobj(first_residuals) else 1
+        residuals = self._residuals(parameters)
+        self.num_points = residuals.size
+        self.num_parts = 2 if np.iscomplexobj(residuals) else 1  # A complex residual has a real and an imaginary part.
 
-        # JAX compiles each operation for each shape, so the inputs of a JAX model are padded to a few fixed shapes.
-        self._needs_padding = isinstance(first_residuals, jax.Array)
-        if self._needs_padding:
+        # JAX compiles each operation for each shape, so the inputs of a JAX model will be padded to a few fixed shapes.
+        is_jax_model = isinstance(residuals, jax.Array)
+        self._needs_padding = is_jax_model
+        if is_jax_model:
+            # Convert the model's values, so that all further arithmetic is done by NumPy.
             model = self.problem.model
             self.problem = self.problem.replaced(model=lambda p, inputs: np.asarray(model(p, inputs)))
             self._residuals = self.problem.in_numpy()
-
-        # `x` is the input of each data point, if there is exactly one. A covariance matrix mixes the points, so that
-        # residuals no longer belong to inputs.
-        has_independent_errors = problem.whitener is None
-        inputs = (
-            extract_abscissas(problem.inputs, np.size(problem.targets), problem.kept) if has_independent_errors else []
-        )
-        self.x = inputs[0] if len(inputs) == 1 else None
-
-        # Test whether the model can take many rows of parameters at once, and a subset of the data points. A model with
-        # a limit on its calls has an adaptive solver inside, and is not tested.
-        self.is_vectorized = False
-        self._is_pointwise = False
-        if np.ndim(problem.targets) == 1 and has_independent_errors and self.work_tally.call_limit is None:
-            self._detect_fast_evaluation(trial_points[:_SHORTCUT_TRIALS])
 
     def _probe_model(self, problem: Residuals, trial_points: np.ndarray) -> tuple[Residuals, np.ndarray]:
         """Find the form of the inputs that the model accepts, and record the model's cost.
@@ -116,40 +121,41 @@ class ResidualEvaluator:
         self.work_tally.call_limit = limit if is_adaptive or has_timed_out else None
         self.work_tally.overhead += _INNER_CALL_COST * min(call_counts)
 
-    def _detect_fast_evaluation(self, trial_points: np.ndarray) -> None:
-        """Test at the `trial_points` which quicker ways to evaluate the model give the same residuals.
+    def _detect_fast_evaluation(self, trial_parameters: np.ndarray) -> None:
+        """Test at some rows of parameters which quicker ways to evaluate the model give the same residuals.
 
         This sets three flags:
         - `_is_pointwise`: the model can be evaluated on a subset of the data points.
         - `is_vectorized`: the model also takes many rows of parameters in one call.
         - `work_tally.can_broadcast`: the model takes parameters of different shapes.
         """
-        reference = self(trial_points)
+        reference = self(trial_parameters)
         if not np.isfinite(reference).any():
             return
         subset = self._choose_test_subset(reference)
-        expected = reference[:, self._index_residuals(subset)]
+        expected = reference[:, self._get_residual_indices(subset)]
 
         def agrees(residuals: np.ndarray) -> bool:
             return np.allclose(residuals, expected, rtol=1e-9, atol=0, equal_nan=True)
 
         # Try the subset with all trials in one call, and then with one call for each trial.
         for is_vectorized in (True, False):
-            on_subset = self._restrict_to_points(subset)
-            on_subset.is_vectorized = is_vectorized
-            if not agrees(on_subset(trial_points)):
+            subset_evaluator = self._restrict_to_points(subset)
+            subset_evaluator.is_vectorized = is_vectorized
+            if not agrees(subset_evaluator(trial_parameters)):
                 continue
             self._is_pointwise = True
             self.is_vectorized = is_vectorized
 
-            # From now on, use the form of the data that the test has covered: padded, and without missing points.
-            on_all_points = self._restrict_to_points(np.arange(self.num_points))
-            self._residuals = on_all_points._residuals
+            # The test ran on restricted data, which have no missing points. So all data are restricted in the same way.
+            full_evaluator = self._restrict_to_points(np.arange(self.num_points))
+            self._residuals = full_evaluator._residuals
 
-            # Test broadcasting on a grid whose first column has the trials.
-            grid = np.stack([trial_points, trial_points[::-1]], axis=1)
-            grid_residuals = on_subset.evaluate_grid(grid)
-            self.work_tally.can_broadcast &= agrees(grid_residuals[:, 0])
+            # The grid's second column has the trials in reverse, so that the parameters vary along both axes.
+            grid = np.stack([trial_parameters, trial_parameters[::-1]], axis=1)
+            first_column_residuals = subset_evaluator.evaluate_grid(grid)[:, 0]
+            if not agrees(first_column_residuals):
+                self.work_tally.can_broadcast = False
             return
 
     def _choose_test_subset(self, trial_residuals: np.ndarray) -> np.ndarray:
@@ -167,33 +173,40 @@ class ResidualEvaluator:
         """The work for one row of parameters, in evaluations at one data point."""
         return self.num_points * self.num_parts + (0 if self.is_vectorized else self.work_tally.overhead)
 
-    def _index_residuals(self, data_indices: np.ndarray) -> np.ndarray:
+    def _get_residual_indices(self, data_indices: np.ndarray) -> np.ndarray:
         """Return the indices of the residuals, real and imaginary, of these data points."""
         return np.concatenate([data_indices + part * self.num_points for part in range(self.num_parts)])
 
     def __call__(self, points: np.ndarray) -> np.ndarray:
-        """Compute a row of weighted residuals for each row of parameters, and add the cost to `work_tally.work`.
+        """Compute a row of weighted residuals for each row of parameters in `points`, and record the cost.
 
-        For complex data, a row has the real parts and then the imaginary parts. It is NaN where the model fails, and
-        for the rows that are skipped after a time limit or Ctrl-C.
+        For complex data, a row has the real parts and then the imaginary parts. A row is NaN if the model fails, or if
+        the row is skipped after a time limit or Ctrl-C.
         """
-        self.work_tally.work += len(points) * self.cost_per_row
-        residuals = np.full((len(points), self.num_parts, self.num_points), np.nan)
+        row_count = len(points)
+        self.work_tally.work += row_count * self.cost_per_row
+
+        # The axes are the row of parameters, the real or imaginary part, and the data point.
+        residuals = np.full((row_count, self.num_parts, self.num_points), np.nan)
 
         # A vectorized model takes as many rows in one call as fit in the processor's cache.
-        block_rows = max(1, _NUMBERS_PER_CALL // self._padded_length(self.num_points)) if self.is_vectorized else 1
-        for start in range(0, len(points), block_rows):
-            # Even after a stop, solving for the linear parameters needs one more finite row than there are parameters.
-            must_stop = self.monitor.count_call()
-            if must_stop and np.isfinite(residuals[:start]).all(axis=(1, 2)).sum() > points.shape[1]:
-                break
+        values_per_row = self._padded_length(self.num_points)
+        rows_per_call = max(1, _NUMBERS_PER_CALL // values_per_row) if self.is_vectorized else 1
+        for start in range(0, row_count, rows_per_call):
+            is_stop_requested = self.monitor.count_call()
+            if is_stop_requested:
+                # Solving for n linear parameters takes n + 1 finite rows, so that many are computed in any case.
+                parameter_count = points.shape[1]
+                finite_row_count = np.isfinite(residuals[:start]).all(axis=(1, 2)).sum()
+                if finite_row_count > parameter_count:
+                    break
 
-            rows = slice(start, start + block_rows)
+            rows = slice(start, start + rows_per_call)
             try:
-                self._store_real_and_imaginary(self._evaluate_block(points[rows], block_rows), out=residuals[rows])
-            except Exception:  # far from the answer, a model may fail in any way
+                self._store_real_and_imaginary(self._evaluate_block(points[rows], rows_per_call), out=residuals[rows])
+            except Exception:  # Far from the answer, a model may fail in any way.
                 continue
-        return self._apply_weights(residuals.reshape(len(points), self.num_parts * self.num_points))
+        return self._apply_weights(residuals.reshape(row_count, self.num_parts * self.num_points))
 
     def _evaluate_block(self, points: np.ndarray, padded_rows: int) -> np.ndarray:
         """Call the model once: for all these rows of parameters if it is vectorized, and otherwise for the only one."""
@@ -225,23 +238,26 @@ class ResidualEvaluator:
     def evaluate_grid(self, points: np.ndarray) -> np.ndarray:
         """Compute the residuals for a grid of parameter vectors, `points`, of shape (rows, columns, parameters).
 
-        The result has the shape (rows, columns, residuals). If the model allows it, the grid is evaluated by
-        broadcasting, which computes each term of the model only as often as the term's parameters change.
+        The result has the shape (rows, columns, residuals). Broadcasting is used if the model allows it. A term whose
+        parameters are constant along a row is then computed only once for that row.
         """
         rows, columns, parameter_count = points.shape
-        may_broadcast = self.is_vectorized and self.work_tally.can_broadcast and not self._needs_padding
+        shared_record = self.work_tally  # This holds the work spent, and what is known about the model.
+        is_jax_model = self._needs_padding
+        may_broadcast = self.is_vectorized and shared_record.can_broadcast and not is_jax_model
         if rows and may_broadcast:
             try:
                 residuals = self._broadcast_over_grid(points)
             except Exception:  # For example, the model adds in place to an array that is too small.
-                self.work_tally.can_broadcast = False
+                shared_record.can_broadcast = False
             else:
                 # Broadcasting saves about half of the work.
-                self.work_tally.work += rows * columns * self.cost_per_row / 2
+                shared_record.work += rows * columns * self.cost_per_row / 2
                 return self._apply_weights(residuals.reshape(rows, columns, -1))
 
         residuals = self(points.reshape(rows * columns, parameter_count))
-        return residuals.reshape(rows, columns, self.num_parts * self.num_points)
+        residual_count = self.num_parts * self.num_points  # A complex data point has two parts, and a real one has one.
+        return residuals.reshape(rows, columns, residual_count)
 
     def _broadcast_over_grid(self, points: np.ndarray) -> np.ndarray:
         """Evaluate a grid of points, passing each parameter only along the axes of the grid on which it varies.
@@ -276,14 +292,15 @@ class ResidualEvaluator:
         """Draw a weighted sample of about `SAMPLE_SIZE` data points, on which the model is cheaper to evaluate.
 
         Half of the points are spread evenly, and half in proportion to `importance`, which has an entry for each
-        residual. Return the curves on the sample, and the indices of its residuals among all. Short data, and a model
-        that needs all of its points, are not sampled.
-        """
-        if self.num_points <= 1.5 * SAMPLE_SIZE or not self._is_pointwise:
-            return self, np.arange(self.num_parts * self.num_points)
+        residual. All points are kept if there are few, or if the model cannot be evaluated on a subset.
 
-        # For complex data, add the importances of the real and the imaginary part of each point.
-        point_importance = np.nan_to_num(importance, posinf=0).reshape(self.num_parts, -1).sum(axis=0)
+        Return an evaluator for the sample, and the indices of the sampled residuals in the full residual vector.
+        """
+        residuals_per_point = self.num_parts  # This is 2 for complex data, and 1 for real data.
+        if self.num_points <= _MAX_UNSAMPLED_POINTS or not self._is_pointwise:
+            return self, np.arange(residuals_per_point * self.num_points)
+
+        point_importance = np.nan_to_num(importance, posinf=0).reshape(residuals_per_point, -1).sum(axis=0)
         fractions = point_importance / (point_importance.sum() or 1)
         probabilities = np.minimum(SAMPLE_SIZE / 2 * (1 / self.num_points + fractions), 1)
 
@@ -292,11 +309,10 @@ class ResidualEvaluator:
         integers_passed = np.floor(np.cumsum(probabilities[order]) + random.random())
         indices = order[np.diff(integers_passed, prepend=0) > 0]
 
-        # With the residuals weighted by 1/√probability, the sample's sum of squares is an unbiased estimate of the
-        # whole.
+        # The weights 1/√probability make the sample's sum of squares an unbiased estimate of the full sum.
         sample = self._restrict_to_points(indices)
-        sample.weights = np.tile(probabilities[indices] ** -0.5, self.num_parts)
-        return sample, self._index_residuals(indices)
+        sample.weights = np.tile(probabilities[indices] ** -0.5, residuals_per_point)
+        return sample, self._get_residual_indices(indices)
 
     def thin_out(self) -> ResidualEvaluator:
         """Restrict the data to a few evenly spread points, which are enough to tell what depends on what."""
@@ -313,27 +329,31 @@ class ResidualEvaluator:
         return _SHORT_PADDED_LENGTH if count <= _SHORT_PADDED_LENGTH else max(count, SAMPLE_SIZE + 1)
 
     def _restrict_to_points(self, indices: np.ndarray) -> ResidualEvaluator:
-        """Return a copy of these curves that evaluates the model only at the data points with these indices.
+        """Return a copy of this evaluator that calls the model only at the data points with these indices.
 
-        The copy shares `work_tally`, the tally of work, with the original.
+        The indices count only the points that are not missing. The copy shares its `work_tally` with the original.
         """
         problem = self.problem
+        nonmissing_rows = problem.kept  # This is None if no point is missing.
+        rows = indices if nonmissing_rows is None else nonmissing_rows[indices]
 
-        # The indices count only the points that are not missing; `kept` maps them to rows of the data. For a JAX model,
-        # the rows are then repeated up to a fixed length, so that it is not compiled again.
-        rows = indices if problem.kept is None else problem.kept[indices]
-        rows = np.resize(rows, self._padded_length(len(rows)))
+        # For a JAX model, the rows are repeated up to a fixed length, so that the model is not compiled again.
+        padded_rows = np.resize(rows, self._padded_length(len(rows)))
 
         def take_rows(array: np.ndarray) -> np.ndarray:
             """Select the rows of an array that has one for each data point. Any other array is common to all points."""
-            return array[rows] if np.shape(array)[:1] == (len(problem.targets),) else array
+            return array[padded_rows] if np.shape(array)[:1] == (len(problem.targets),) else array
 
+        # No selected point is missing, so the new problem gets `kept=None`.
         inputs, targets, sigma = jax.tree.map(take_rows, (problem.inputs, problem.targets, problem.sigma))
+        restricted_problem = problem.replaced(inputs=inputs, targets=targets, sigma=sigma, kept=None)
+        compute_residuals = restricted_problem.in_numpy()
+
         restricted = copy.copy(self)
-        restricted.problem = problem.replaced(inputs=inputs, targets=targets, sigma=sigma, kept=None)
-        restricted._residuals = restricted.problem.in_numpy()
+        restricted.problem = restricted_problem
+        restricted._residuals = compute_residuals
         restricted.num_points = len(indices)
-        restricted.x = None if self.x is None else self.x[indices]
+        restricted.x = None if self.x is None else self.x[indices]  # These are the values of a single input variable.
         return restricted
 
 
@@ -345,35 +365,39 @@ def _to_least_squares(problem: Residuals) -> Residuals:
 
 
 def _run_trials(
-    problem: Residuals, trial_points: np.ndarray, limit: CallLimit, errors: list[Exception]
+    problem: Residuals, trial_points: np.ndarray, limited_call: CallLimit, errors: list[Exception]
 ) -> tuple[list[int], list[int]]:
     """Evaluate the residuals at each row of trial parameters, and append what the model raises to `errors`.
 
-    Return the indices of the trials that worked, those with finite residuals first, and their numbers of Python calls.
+    `limited_call` runs a function, counts its Python calls, and raises `TimeoutError` if there are too many.
 
-    `limit` runs each evaluation, counts its Python calls, and raises `TimeoutError` if there are too many. The counts
-    are returned in the order in which the trials ran.
+    Return two lists for the trials that raised no error:
+    - their indices, beginning with the trials whose residuals are finite,
+    - their numbers of Python calls, in the order in which the trials ran.
     """
     compute_residuals = problem.in_numpy()
     usable_trials = list[int]()
     call_counts = list[int]()
     for index, trial in enumerate(trial_points):
         try:
-            residuals = limit(compute_residuals, trial)
-        except Exception as error:  # the model may refuse these parameters, or need integers
+            residuals = limited_call(compute_residuals, trial)
+        except Exception as error:  # The model may refuse these parameters, or need integers.
             errors.append(error)
             continue
-        call_counts.append(limit.calls)
+        call_counts.append(limited_call.calls)
         if np.isfinite(residuals).all():
             usable_trials.insert(0, index)
         else:
             usable_trials.append(index)
 
-        # On long data, stop after a few trials unless the model makes many Python calls, as an adaptive solver does.
-        # The first call is not counted, since it may set things up.
-        has_enough = len(usable_trials) >= _SHORTCUT_TRIALS
-        if has_enough and np.size(residuals) > SAMPLE_SIZE and max(call_counts[1:]) < _MAX_PLAIN_CALLS:
-            break
+        # Trials on long data are expensive, so a few must suffice. Only a model with an adaptive solver gets all
+        # trials, since its cost depends on the parameters.
+        has_enough_trials = len(usable_trials) >= _SHORTCUT_TRIALS
+        if has_enough_trials and np.size(residuals) > SAMPLE_SIZE:
+            counts_after_warmup = call_counts[1:]
+            has_adaptive_solver = max(counts_after_warmup) >= _MAX_PLAIN_CALLS
+            if not has_adaptive_solver:
+                break
     return usable_trials, call_counts
 
 

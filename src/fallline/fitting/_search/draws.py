@@ -25,6 +25,9 @@ _MAX_SAMPLED_VALUES = 10_000  # of a long column, which suffice to show its rang
 _POSITIVE_PROBABILITY = 0.7  # most parameters are meant to be positive
 _FRACTION_PROBABILITY = 0.4  # that a parameter without a unit is a number a little below 1, as many exponents are
 _PERIOD_PROBABILITY = 0.3  # that a parameter of unknown unit is a period rather than a frequency
+_BASE_FEATURE_WEIGHT = 0.1  # gives even the weakest feature a chance; the strongest has 1 more
+_POSITION_JITTER = 0.15  # the standard deviation of a peak's drawn position, in widths of the peak
+_PHASE_JITTER = 0.3  # the standard deviation of a wave's drawn frequency, in radians over the range of x
 
 
 class ParameterSampler:
@@ -43,24 +46,26 @@ class ParameterSampler:
         initial_values: np.ndarray,
         bounds: tuple[np.ndarray, np.ndarray],
     ):
-        """Find the typical magnitudes of the data, and the possible units of each parameter.
+        """Find the typical magnitudes of the data, and the possible physical units of each parameter.
 
-        A unit is a row of its powers of each input and of the targets, followed by a constant factor. The units follow
-        from the `formula` by dimensional analysis. Without one, every parameter gets the same list of usual units.
-        `columns` has the inputs by name, and `initial_values` is NaN for the parameters that are to be drawn.
+        **Arguments:**
+        - `formula`: the model's formula for dimensional analysis, or None if the units must be guessed.
+        - `columns`: the input variables by name.
+        - `initial_values`: NaN for the parameters that are to be drawn.
         """
         self.initial_values = initial_values
         self.lower, self.upper = bounds
         self.random = np.random.default_rng(0)
-        self.has_units = formula is not None
+        self.are_units_known = formula is not None
 
-        # The distinct values of each input and of the targets, and the range of magnitudes that their units suggest.
+        # Record the distinct values and the range of plausible magnitudes, for each input and for the targets.
         self._data_values = [_sample_distinct_values(array) for array in (*columns.values(), targets)]
         self._log_magnitude_ranges = np.log([_estimate_magnitude_range(values) for values in self._data_values])
 
-        # For each parameter, its possible units as rows.
+        # Each parameter gets a matrix with a row for each possible unit. The row (a, b, c) means c · xᵃ · yᵇ.
         if formula is None:
-            self._units = [_guess_units(len(columns))] * len(names)
+            common_units = _guess_units(len(columns))
+            self._units = [common_units] * len(names)
         else:
             self._units = _derive_units(formula, names, list(columns))
 
@@ -82,11 +87,12 @@ class ParameterSampler:
         return possible_units[self.random.integers(len(possible_units), size=count)]
 
     def _draw_in_units(self, units: np.ndarray, any_magnitude_fraction: float) -> np.ndarray:
-        """Draw one random value for each row of `units`, with a magnitude that suits that unit and the data.
+        """Draw one random value for each physical unit, with a magnitude that suits that unit and the data.
 
-        A unit is a row of powers of the data's columns (the inputs, and then the targets), followed by a constant
-        factor. `any_magnitude_fraction` is the fraction of the values that are also scaled by a random power of ten,
-        since a constant in the model may hide a unit.
+        **Arguments:**
+        - `units`: a row for each value. For the data columns x and y, the row (a, b, c) means the unit c · xᵃ · yᵇ.
+        - `any_magnitude_fraction`: the probability that a value is also scaled by a random power of ten. This helps if
+          the model contains a physical constant, whose unit is unknown.
         """
         random = self.random
         count = len(units)
@@ -100,10 +106,15 @@ class ParameterSampler:
         is_data_value = has_unit_of_column & (random.random(count) < 0.5)
         for column, data_values in enumerate(self._data_values):
             values = np.where(is_data_value & (powers[:, column] == 1), random.choice(data_values, count), values)
+        return values * factors * self._draw_powers_of_ten(count, probability=any_magnitude_fraction)
 
-        decades = random.uniform(-1, 1, count) * random.choice(_ANY_MAGNITUDE_DECADES, count)
-        is_rescaled = random.random(count) < any_magnitude_fraction
-        return values * factors * 10 ** (decades * is_rescaled)
+    def _draw_powers_of_ten(self, count: int, probability: float) -> np.ndarray:
+        """Draw `count` factors, each of which is a random power of ten with this probability, and otherwise 1."""
+        relative_exponents = self.random.uniform(-1, 1, count)
+        max_exponents = self.random.choice(_ANY_MAGNITUDE_DECADES, count)
+        is_rescaled = self.random.random(count) < probability
+        exponents = np.where(is_rescaled, relative_exponents * max_exponents, 0.0)
+        return 10**exponents
 
     def _draw_signed_magnitudes(self, powers: np.ndarray) -> np.ndarray:
         """Draw ±∏ⱼ mⱼ^powers[i, j] for each row i, where mⱼ is log-uniform over the magnitudes of data column j.
@@ -123,18 +134,20 @@ class ParameterSampler:
     def draw_at_features(
         self, parameter_indices: Sequence[int], count: int, features: ResidualFeatures
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Draw `count` rows of values for the parameters of one term, which put it at a feature of the residuals.
+        """Draw `count` rows of parameters for one term of a model, so that the term matches a feature of the residuals.
 
-        The features are peaks, with positions and widths, followed by waves, with angular frequencies; `strengths` has
-        an entry for each. In each row, one parameter takes the position or the frequency of a random feature, and the
-        others become widths, decay times or phases. Return the rows, and the index of each row's feature.
+        The features are peaks, followed by waves. The "location" of a peak is its position, and that of a wave is its
+        angular frequency. In each row, one parameter takes the location of a random feature. The other parameters
+        become widths, decay times or phases.
+
+        Return the rows, and the index of each row's feature.
         """
         if not len(features.strengths):
             return self.draw(parameter_indices, count), np.zeros(count, int)
         random = self.random
 
         # Strong features are preferred, but each has a chance.
-        weights = np.sqrt(features.strengths / features.strengths.max()) + 0.1
+        weights = np.sqrt(features.strengths / features.strengths.max()) + _BASE_FEATURE_WEIGHT
         feature_indices = random.choice(len(weights), count, p=weights / weights.sum())
         is_peak = feature_indices < len(features.peak_positions)
 
@@ -142,72 +155,90 @@ class ParameterSampler:
         extent = self.input_range[1] - self.input_range[0]
         widths = np.append(features.peak_widths, np.full(len(features.frequencies), extent))[feature_indices]
 
-        # The position or frequency is jittered by a fraction of its resolution.
-        centers = np.append(features.peak_positions, features.frequencies)[feature_indices]
-        centers += random.normal(size=count) * np.where(is_peak, 0.15 * widths, 0.3 / extent)
+        # The location is jittered by a fraction of its resolution.
+        locations = np.append(features.peak_positions, features.frequencies)[feature_indices]
+        locations += random.normal(size=count) * np.where(is_peak, _POSITION_JITTER * widths, _PHASE_JITTER / extent)
 
-        # Draw a unit for each value, then the values from the widths, and overwrite one in each row with the center.
+        # A parameter's physical unit decides its role, such as a width or a phase. An uncertain unit is drawn too.
         units = np.stack([self._draw_units(parameter, count) for parameter in parameter_indices], axis=1)
-        values = self._draw_shape_parameters(units, widths, is_peak)
-        self._assign_centers(values, units, centers, is_peak)
+        shape_values = self._draw_shape_parameters(units, widths, is_peak)
+        values = self._insert_locations(shape_values, units, locations, is_peak)
         return self._enforce_bounds(parameter_indices, values), feature_indices
 
     def _draw_shape_parameters(self, units: np.ndarray, widths: np.ndarray, is_peak: np.ndarray) -> np.ndarray:
-        """Draw a row of values for a term's parameters from the width of each draw's feature, a peak or else a wave.
+        """Draw parameters such as widths and phases that suit given peaks or waves. Return a matrix (draws, parameters).
 
-        `units` has the shape (draws, parameters, entries). A unit's entries are its power of the input x, its powers of
-        the other columns, and a constant factor. A parameter whose unit is a power of x becomes that power of a length
-        near the width. One without a unit becomes a fraction for a peak, and a phase for a wave.
+        **Arguments:**
+        - `units`: an array (draws, parameters, entries). The entries (a, b, c) mean the physical unit c · xᵃ · yᵇ.
+        - `widths`: the width in x of each draw's peak or wave.
+        - `is_peak`: whether each draw is for a peak, and not for a wave.
         """
         random = self.random
         x_powers = units[..., 0]
+        factors = units[..., -1]
 
-        # The lengths scatter log-normally around the width, more widely for a wave, whose decay time is less certain.
+        # A parameter of the unit xᵃ becomes lengthᵃ. The lengths scatter log-normally around the width, and more widely
+        # for a wave, whose decay time is less certain.
         log_deviations = np.where(is_peak, 0.4, 1.0)[:, None]
         lengths = widths[:, None] * np.exp(random.normal(size=x_powers.shape) * log_deviations)
+
+        # A dimensionless parameter becomes a fraction for a peak, and a phase for a wave.
         fractions = random.random(x_powers.shape)
         phases = random.uniform(-np.pi, np.pi, x_powers.shape)
         pure_numbers = np.where(is_peak[:, None], fractions, phases)
-        factors = units[..., -1]
-        from_feature = np.where(x_powers == 0, pure_numbers, lengths**x_powers) * factors
+        from_width = np.where(x_powers == 0, pure_numbers, lengths**x_powers) * factors
 
-        # The feature says nothing about a parameter whose unit involves another column, so that is drawn as usual.
-        unguided = np.array(
-            [self._draw_in_units(units[:, k], any_magnitude_fraction=0.0) for k in range(units.shape[1])]
-        ).T
-        return np.where(_is_power_of_x(units), from_feature, unguided)
+        # A parameter whose unit involves more than x is drawn at the scales of the data, with no extreme magnitudes.
+        parameter_count = units.shape[1]
+        columns = [self._draw_in_units(units[:, k], any_magnitude_fraction=0.0) for k in range(parameter_count)]
+        from_data_scales = np.array(columns).T
+        return np.where(_is_power_of_x(units), from_width, from_data_scales)
 
-    def _assign_centers(self, values: np.ndarray, units: np.ndarray, centers: np.ndarray, is_peak: np.ndarray) -> None:
-        """Overwrite one random parameter in each row of `values`, in place, with the center of that row's feature.
+    def _insert_locations(
+        self, values: np.ndarray, units: np.ndarray, locations: np.ndarray, is_peak: np.ndarray
+    ) -> np.ndarray:
+        """Return a copy of `values` in which one random parameter of each row is a peak position or a wave frequency.
 
-        `centers` has the position of a peak where `is_peak`, and otherwise the angular frequency of a wave. `units` has
-        the shape (draws, parameters, entries); a unit's first entry is its power of the input x, and its last a
-        constant factor. A row without a parameter of a suitable unit stays as it is.
+        A row without a parameter of a suitable physical unit stays as it is.
+
+        **Arguments:**
+        - `units`: an array (rows, parameters, entries). The entries (a, b, c) mean the unit c · xᵃ · yᵇ.
+        - `locations`: for each row, the position of a peak where `is_peak`, and otherwise an angular frequency.
         """
         random = self.random
         count = len(values)
-        x_powers = units[..., 0]
+        is_suitable = self._mark_location_parameters(units, is_peak)
 
-        # A position and a period have the unit of x, and a frequency its inverse. Without a formula, the units are only
-        # guesses, and any parameter will do.
-        if self.has_units:
-            is_suitable = _is_power_of_x(units) & np.where(is_peak[:, None], x_powers == 1, np.abs(x_powers) == 1)
-        else:
-            is_suitable = np.ones(x_powers.shape, bool)
+        # Each suitable parameter gets a random score, and the highest score of each row wins.
+        scores = np.where(is_suitable, random.random(is_suitable.shape), 0.0)
+        chosen = np.argmax(scores, axis=1)
+        chosen_units = units[np.arange(count), chosen]
+        x_powers = chosen_units[:, 0]
+        factors = chosen_units[:, -1]
 
-        # The largest of random numbers picks one suitable parameter in each row.
-        chosen = np.argmax(random.random(x_powers.shape) * is_suitable, axis=1)
-
-        # The model may count the frequency in radians or in cycles, or take a period.
-        if self.has_units:
-            is_period = x_powers[np.arange(count), chosen] == 1
-        else:
-            is_period = random.random(count) < _PERIOD_PROBABILITY
-        frequencies = centers / random.choice([1, 2 * np.pi], count)
-        center_values = np.where(is_peak, centers, np.where(is_period, 1 / frequencies, frequencies))
+        # The model may count a frequency in radians or in cycles, or take a period, which has the unit of x.
+        is_period = x_powers == 1 if self.are_units_known else random.random(count) < _PERIOD_PROBABILITY
+        frequencies = locations / random.choice([1, 2 * np.pi], count)
+        wave_values = np.where(is_period, 1 / frequencies, frequencies)
+        location_values = np.where(is_peak, locations, wave_values)
 
         rows = np.flatnonzero(is_suitable.any(axis=1))
-        values[rows, chosen[rows]] = center_values[rows] * units[rows, chosen[rows], -1]
+        new_values = values.copy()
+        new_values[rows, chosen[rows]] = location_values[rows] * factors[rows]
+        return new_values
+
+    def _mark_location_parameters(self, units: np.ndarray, is_peak: np.ndarray) -> np.ndarray:
+        """Mark the parameters whose unit suits the position of a peak, or the period or frequency of a wave.
+
+        `units` is an array (rows, parameters, entries), whose first entry is the power of the input x in the unit.
+        `is_peak` says which rows are for a peak.
+        """
+        x_powers = units[..., 0]
+        if not self.are_units_known:  # The units are only guesses, so any parameter will do.
+            return np.ones(x_powers.shape, bool)
+        suits_position = x_powers == 1
+        suits_period_or_frequency = np.abs(x_powers) == 1
+        return _is_power_of_x(units) & np.where(is_peak[:, None], suits_position, suits_period_or_frequency)
 
     def _enforce_bounds(self, parameter_indices: Sequence[int], values: np.ndarray) -> np.ndarray:
         """Mirror values that pass a single bound, and redraw them between two. Initial values override all."""
@@ -267,23 +298,26 @@ def _derive_units(formula: Formula, names: Sequence[str], columns: list[str]) ->
 
 
 def _analyze_dimensions(tree: Tree, columns: list[str]) -> dict[str, np.ndarray]:
-    """Find the unit of each parameter in a formula's tree by dimensional analysis.
+    """Find the physical unit of each parameter in a formula's tree by dimensional analysis.
 
-    A unit is an array of the powers of the input `columns`, the power of the targets, and a constant factor. A very
-    large or small number in the formula, such as Boltzmann's constant, is taken to have a unit of its own. The powers
-    of such numbers make up the constant factor.
+    For one input column x and the targets y, the array (a, b, c) means the unit c · xᵃ · yᵇ. The factor c comes from
+    very large or small numbers in the formula. For example, k in `exp(-1e-23 * k * x)` has the unit 1e23 · x⁻¹.
     """
-    constants: dict[str, float] = {}
-    named_tree = _name_extreme_constants(tree, constants)
-    powers_by_name = Formula("", named_tree, names_in(named_tree)).derive_units([*columns, *constants])
-    magnitudes = np.array(list(constants.values()))
+    # Each very large or small number is replaced by a name, and treated like a column with a unit of its own.
+    magnitude_by_constant: dict[str, float] = {}  # The next call fills this.
+    named_tree = _name_extreme_constants(tree, magnitude_by_constant)
+    magnitudes = np.array(list(magnitude_by_constant.values()))
+    formula = Formula(text="", tree=named_tree, names=names_in(named_tree))
+    powers_by_parameter = formula.derive_units([*columns, *magnitude_by_constant])
 
     units = {}
-    for name, powers in powers_by_name.items():
+    for name, powers in powers_by_parameter.items():
+        # `powers` refers to the columns, then to the constants, and last to the targets.
         column_powers = powers[: len(columns)]
         constant_powers = powers[len(columns) : -1]
         target_power = powers[-1]
-        units[name] = np.r_[column_powers, target_power, np.prod(magnitudes**constant_powers)]
+        factor = np.prod(magnitudes**constant_powers)
+        units[name] = np.r_[column_powers, target_power, factor]
     return units
 
 

@@ -18,6 +18,7 @@ _WIDTH_RATIO = 1.6  # between the windows of the peak filter, whose response is 
 _WINDOW_PER_SIGMA = 2.5  # the width of the window that responds best to a Gaussian
 _SAME_PEAK_RATIO = 2.5  # responses at one place whose widths differ by less come from the same peak
 _MAX_OVERSAMPLED_POINTS = 100_000  # for longer data, a finer grid of frequencies would take too long
+_MIN_SQUARED_NORM = 1e-9  # of the peak filter, to prevent a division by zero
 
 
 class ResidualFeatures(NamedTuple):
@@ -124,26 +125,10 @@ def _scan_for_peaks(residual_parts: np.ndarray) -> list[_PeakResponse]:
     """Apply a peak filter of many widths to the residuals, and return the strongest responses at each width.
 
     `residual_parts` has the residuals in the order of the input, as one row, or as two for real and imaginary parts.
-    The filter is a window between two flanks of the opposite sign, so that it ignores a constant background. A
-    response's strength is the sum of squares that the filter explains at its center.
     """
-    count = residual_parts.shape[1]
-
-    # The widths grow geometrically up to half of the data. `| 1` makes them odd, so that each window has a center.
-    exponents = np.arange(np.log(count / 2) / np.log(_WIDTH_RATIO))
-    odd_widths = np.unique(np.round(_WIDTH_RATIO**exponents).astype(int) | 1)
-
     responses = list[_PeakResponse]()
-    for width in odd_widths.tolist():
-        # The sum over the window is compared with the mean over three times its width. Both are cut off at the ends.
-        inner_counts = sum_over_windows(np.ones(count), width)
-        outer_counts = sum_over_windows(np.ones(count), 3 * width)
-        contrast = (
-            sum_over_windows(residual_parts, width)
-            - sum_over_windows(residual_parts, 3 * width) * inner_counts / outer_counts
-        )
-        squared_filter_norm = np.maximum(inner_counts * (1 - inner_counts / outer_counts), 1e-9)
-        strengths = np.sum(contrast**2, axis=0) / squared_filter_norm
+    for width in _list_filter_widths(point_count=residual_parts.shape[1]):
+        strengths = _apply_peak_filter(residual_parts, width)
 
         # Take the strongest response, clear its neighborhood, and repeat.
         for _ in range(_MAX_PEAKS):
@@ -151,3 +136,32 @@ def _scan_for_peaks(residual_parts: np.ndarray) -> list[_PeakResponse]:
             responses.append(_PeakResponse(float(strengths[center]), center, width))
             strengths[max(center - width, 0) : center + width + 1] = 0
     return responses
+
+
+def _list_filter_widths(point_count: int) -> list[int]:
+    """List window widths that grow geometrically up to half of the data. They are odd, so each window has a center."""
+    max_exponent = np.log(point_count / 2) / np.log(_WIDTH_RATIO)
+    widths = np.round(_WIDTH_RATIO ** np.arange(max_exponent)).astype(int)
+    odd_widths = np.where(widths % 2 == 0, widths + 1, widths)
+    return np.unique(odd_widths).tolist()
+
+
+def _apply_peak_filter(residual_parts: np.ndarray, width: int) -> np.ndarray:
+    """Compute for each point the sum of squares that a peak of this width at that point explains.
+
+    The filter ignores a constant background. With an inner window of m points, centered in an outer window of n points,
+
+        f = (1 on the inner window) − m/n · (1 on the outer window),   ‖f‖² = m (1 − m/n).
+
+    The explained sum of squares is (f · r)² / ‖f‖², summed over the rows r of `residual_parts`.
+    """
+    # m and n are `width` and 3 · `width`, except near the ends of the data.
+    ones = np.ones(residual_parts.shape[1])
+    inner_counts = sum_over_windows(ones, width)
+    outer_counts = sum_over_windows(ones, 3 * width)
+
+    inner_sums = sum_over_windows(residual_parts, width)
+    outer_sums = sum_over_windows(residual_parts, 3 * width)
+    filtered = inner_sums - outer_sums * inner_counts / outer_counts
+    squared_norm = np.maximum(inner_counts * (1 - inner_counts / outer_counts), _MIN_SQUARED_NORM)
+    return np.sum(filtered**2, axis=0) / squared_norm

@@ -68,33 +68,35 @@ class VariableProjection:
         return residuals[:, 0], (residuals[:, 1:] - residuals[:, :1]) / _LINEAR_STEP
 
     def __call__(self, points: np.ndarray) -> ProjectedFits:
-        """Solve for the best linear parameters in each row of `points`, given its nonlinear ones, and evaluate the fit.
+        """Solve for the best linear parameters of each parameter vector in `points`, and evaluate these fits.
 
-        The result has the completed rows, their residuals and objective values, the design matrices, and the square
-        roots of the weights of a robust loss. The best row is also reported to the search's `monitor`, which may end
+        The nonlinear parameters stay as they are. The best fit is reported to the search's `monitor`, which may end
         the search after a time limit or Ctrl-C.
         """
-        # For each row, the residuals are offset + c · design in the linear parameters c.
+        # For each point, the residuals are offset + c · design in the linear parameters c.
         offset, design = self.linearize(points)
-        if self.loss == "linear":
+        is_robust_loss = self.loss != "linear"
+        if is_robust_loss:
+            solution, values, root_weights = self._solve_robustly(offset, design)
+        else:
             solution = solve_bounded_least_squares(
                 design, offset, self.lower[self.linear_indices], self.upper[self.linear_indices]
             )
             values = np.einsum("ij,ij->i", solution.residuals, solution.residuals) / 2
-            root_weights = self.root_weights[None]
-        else:
-            solution, values, root_weights = self._solve_robustly(offset, design)
+            root_weights = self.root_weights[None]  # Without reweighting, all points keep the initial weights.
 
-        points = points.copy()
-        points[:, self.linear_indices] = solution.coefficients
+        solved_points = points.copy()
+        solved_points[:, self.linear_indices] = solution.coefficients
 
-        # The sum is finite only if the value and all parameters are.
-        values[~np.isfinite(values + points.sum(axis=1))] = np.inf
-        self.evaluator.monitor.record(points, values)
+        # A fit with any NaN or infinity, in its value or its parameters, gets an infinite value.
+        parameter_sums = solved_points.sum(axis=1)
+        is_finite = np.isfinite(values + parameter_sums)
+        values[~is_finite] = np.inf
+        self.evaluator.monitor.record(solved_points, values)
 
-        # A linear parameter at a bound cannot adjust, so its row of the design is set to zero.
+        # A linear parameter at a bound cannot adjust, so its derivatives are set to zero.
         free_design = design * solution.is_free[..., None]
-        return ProjectedFits(points, solution.residuals, values, free_design, root_weights)
+        return ProjectedFits(solved_points, solution.residuals, values, free_design, root_weights)
 
     def _solve_robustly(self, offset: np.ndarray, design: np.ndarray) -> tuple[LinearSolution, np.ndarray, np.ndarray]:
         """Minimize the robust loss of offset + c · design over c, by iteratively reweighted least squares.

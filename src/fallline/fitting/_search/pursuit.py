@@ -127,31 +127,38 @@ class MatchingPursuit:
     def _resolve_cancellation(self, candidate: Candidate) -> Candidate:
         """Try to replace two overlapping terms of opposite signs by two that stand side by side. Return the better fit.
 
-        A wide peak with a negative one inside imitates a doublet, and neither of the two can be improved alone. Only
-        terms with exactly one amplitude (`amplitude_indices`) are considered.
+        A wide peak with a negative peak inside imitates a double peak, and neither of the two can be improved alone.
+        Only terms with exactly one amplitude are considered.
         """
         terms = [term for term in self.terms if len(term.amplitude_indices) == 1]
         if len(terms) < 2 or not np.isfinite(candidate.value):
             return candidate
 
-        # A term's values at the data points are its amplitude times its row of the design matrix.
-        amplitudes = [term.amplitude_indices[0] for term in terms]
-        _, design = self.projection.with_linear_indices(amplitudes).linearize(candidate.point[None])
-        term_values = design[0] * candidate.point[amplitudes, None]
-
-        # Find the two terms that cancel each other most: those with the most negative cosine.
+        # Find the two terms that cancel each other most, which have the most negative cosine.
+        term_values = self._evaluate_terms(candidate.point, terms)
         norms = np.linalg.norm(term_values, axis=1)
         cosines = np.nan_to_num(term_values @ term_values.T / np.outer(norms, norms))
-
         most_opposed = np.unravel_index(np.argmin(cosines), cosines.shape)
         smaller, larger = sorted(map(int, most_opposed), key=lambda i: norms[i])
+
+        cancellation = -cosines[most_opposed]
         have_same_form = len(terms[smaller].nonlinear_indices) == len(terms[larger].nonlinear_indices)
-        if cosines[most_opposed] > -_MIN_OVERLAP or not have_same_form:
+        if cancellation < _MIN_OVERLAP or not have_same_form:
             return candidate
 
-        # Split the larger term into a doublet, for whose second half the smaller term gives up its parameters.
+        # Split the larger term into two halves. The smaller term is overwritten with the second half.
         split_point = self._split_term(candidate.point, terms[larger], terms[smaller], norms[larger])
         return self._refine_and_choose(candidate, split_point[None])
+
+    def _evaluate_terms(self, point: np.ndarray, terms: list[Term]) -> np.ndarray:
+        """Return a row for each term with its weighted values at the data points. Each term has one amplitude."""
+        amplitude_indices = [term.amplitude_indices[0] for term in terms]
+        projection = self.projection.with_linear_indices(amplitude_indices)
+
+        # The design matrix has a row for each term, with the term's values at the amplitude 1.
+        _, (design,) = projection.linearize(point[None])  # This is a batch of one point.
+        amplitudes = point[amplitude_indices]
+        return design * amplitudes[:, None]
 
     def _split_term(self, point: np.ndarray, term: Term, spare_term: Term, norm: float) -> np.ndarray:
         """Split one peak into two neighboring peaks, and return the best point after refining the two.
@@ -219,36 +226,53 @@ class MatchingPursuit:
     def _place_term(self, point: np.ndarray, term: Term, absent_terms: list[Term]) -> Candidate:
         """Find the best nonlinear parameters for one term of the sum, such as the position and the width of a peak.
 
-        The `absent_terms` are switched off if they have an amplitude. All other terms are present, and may adjust. Many
-        placements are drawn where the present terms fit badly, and the best few placements are refined.
+        The `absent_terms` are left out of the sum by setting their amplitudes to 0. A term without an amplitude cannot
+        be left out.
 
         Return the best result, or `point` with an infinite value if no result is finite.
         """
-        switched_off = [other for other in absent_terms if other.amplitude_indices]
-        present_terms = [other for other in self.terms if other is not term and other not in switched_off]
-        present_indices = _list_nonlinear_indices(present_terms)
+        omitted_terms = [other for other in absent_terms if other.amplitude_indices]
+        results = self._search_placements(point, term, omitted_terms)
 
-        # Parameters that the term shares with a present term, such as a common width, are kept unless it has no others.
-        own_indices = [i for i in term.nonlinear_indices if i not in present_indices]
-        drawn_indices = own_indices or term.nonlinear_indices
-        adjustable_indices = [i for i in present_indices if i not in drawn_indices]
-
-        base_point, residuals, tangents = self._fit_without_terms(point, [term, *switched_off], adjustable_indices)
-        features = self._find_residual_features(residuals)
-        draws, feature_indices = self._draw_placements(base_point, drawn_indices, features)
-
-        # Score the draws on a sample of the data, and refine the most promising draws.
-        _, full_projection = self._switch_off_terms(point, switched_off)
-        sample, tangent_basis = self._subsample(full_projection, tangents, features)
-        scores = _score_draws(sample.with_linear_indices(term.amplitude_indices), draws, tangent_basis)
-        starts = draws[self._select_best_per_feature(scores, feature_indices)]
-        results = _refine_placements(starts, _list_nonlinear_indices([*present_terms, term]), sample, full_projection)
-
-        # With no term switched off, the results are fits of the whole model.
-        if not switched_off:
+        # Only fits of the whole model are candidates for the final result.
+        if not omitted_terms:
             self.candidates += results
         best = min(results, key=lambda candidate: candidate.value)
         return best if np.isfinite(best.value) else Candidate(point, np.inf)
+
+    def _search_placements(self, point: np.ndarray, term: Term, omitted_terms: list[Term]) -> list[Candidate]:
+        """Draw many values for the nonlinear parameters of `term`, and return fits that start from the best draws.
+
+        The `omitted_terms` get the amplitude 0. All other terms stay in the sum, and their parameters may adjust.
+        """
+        other_terms = [other for other in self.terms if other is not term and other not in omitted_terms]
+        drawn_indices, adjustable_indices = self._divide_parameters(term, other_terms)
+
+        # Fit the other terms alone, and draw the term at the peaks and frequencies of their residuals.
+        base_point, residuals, jacobian = self._fit_without_terms(point, [term, *omitted_terms], adjustable_indices)
+        features = self._find_residual_features(residuals)
+        draws, feature_of_draw = self._draw_placements(base_point, drawn_indices, features)
+
+        # Score the draws on a sample of the data. Residuals in the span of the other terms' Jacobian do not count,
+        # since these terms could absorb them.
+        _, on_all_data = self._switch_off_terms(point, omitted_terms)  # This projection holds the amplitudes at 0.
+        on_sample, jacobian_basis = self._subsample(on_all_data, jacobian, features)
+        scores = _score_draws(on_sample.with_linear_indices(term.amplitude_indices), draws, jacobian_basis)
+
+        starts = draws[self._select_best_per_feature(scores, feature_of_draw)]
+        return _refine_placements(starts, _list_nonlinear_indices([*other_terms, term]), on_sample, on_all_data)
+
+    def _divide_parameters(self, term: Term, other_terms: list[Term]) -> tuple[list[int], list[int]]:
+        """Return the indices of the nonlinear parameters to draw for `term`, and the remaining ones of `other_terms`.
+
+        A parameter that `term` shares with another term, such as a common width, is normally not drawn. If all
+        parameters of `term` are shared, all are drawn.
+        """
+        other_indices = _list_nonlinear_indices(other_terms)
+        unshared_indices = [i for i in term.nonlinear_indices if i not in other_indices]
+        drawn_indices = unshared_indices or term.nonlinear_indices
+        remaining_indices = [i for i in other_indices if i not in drawn_indices]
+        return drawn_indices, remaining_indices
 
     def _fit_without_terms(
         self, point: np.ndarray, terms: list[Term], adjustable_indices: list[int]
@@ -337,19 +361,25 @@ def _refine_placements(
     sample_projection: VariableProjection,
     full_projection: VariableProjection,
 ) -> list[Candidate]:
-    """Refine the starts on the sample, the promising ones for longer, and polish the best on all data."""
+    """Run a local optimization of the parameters with these indices from each row of `starts`, and return the results.
+
+    `sample_projection` is the fit to a sample of the data points, and `full_projection` is the fit to all of them.
+    """
+    # All starts get a few steps on the sample. Those that come close to the best value get more.
     points, values = sample_projection.refine(starts, parameter_indices, _FIRST_STEPS, _REFINEMENT_TOLERANCE)
     is_promising = values <= _PROMISING_RATIO * values.min()
     points[is_promising], values[is_promising] = sample_projection.refine(
         points[is_promising], parameter_indices, _REFINEMENT_STEPS, _REFINEMENT_TOLERANCE
     )
 
-    is_sampled = len(sample_projection.root_weights) < len(full_projection.root_weights)
-    if is_sampled:
+    # If the sample has left out any data, evaluate all results on the full data, and polish the best result there.
+    sample_size = len(sample_projection.root_weights)  # There is one weight for each residual.
+    full_size = len(full_projection.root_weights)
+    if sample_size < full_size:
         points, values = full_projection.solve_linear_parameters(points)
-        best = np.argmin(values, keepdims=True)
-        points[best], values[best] = full_projection.refine(
-            points[best], parameter_indices, POLISH_STEPS, _REFINEMENT_TOLERANCE
+        best_rows = [int(np.argmin(values))]  # `refine` takes a batch, here of one row.
+        points[best_rows], values[best_rows] = full_projection.refine(
+            points[best_rows], parameter_indices, POLISH_STEPS, _REFINEMENT_TOLERANCE
         )
     return [Candidate(point, float(value)) for point, value in zip(points, values, strict=True)]
 

@@ -114,24 +114,30 @@ def _group_amplitudes(amplitude_indices: list[int], depends_on: np.ndarray) -> l
 def _group_by_interaction(
     projection: VariableProjection, trial_points: np.ndarray, offset: np.ndarray, changed_offsets: dict[int, np.ndarray]
 ) -> list[list[int]]:
-    """Split the parameters of a model's offset into groups that enter it additively, and return their indices.
+    """Split nonlinear parameters into groups that enter the residuals additively, and return each group's indices.
 
-    `offset` has the residuals at the `trial_points` with all linear parameters set to 0. `changed_offsets` has the same
-    after a change of one parameter, for each parameter on which it depends. Two parameters belong to one group if a
-    chain of nonzero mixed second differences links them.
+    Let r be the residuals with all linear parameters set to 0. Two parameters i and j interact if
+
+        r(both changed) + r − r(i changed) − r(j changed) ≠ 0.
+
+    A group consists of the parameters that a chain of interactions links.
+
+    **Arguments:**
+    - `offset`: r at the `trial_points`.
+    - `changed_offsets`: maps the index i of each parameter that affects r to r(i changed).
     """
-    without_amplitudes = trial_points.copy()
-    without_amplitudes[:, projection.linear_indices] = 0
+    base_points = trial_points.copy()
+    base_points[:, projection.linear_indices] = 0
 
     def interact(i: int, j: int) -> bool:
-        """Tell whether changing both parameters differs from the sum of the two single changes, beyond rounding."""
-        both_changed = projection.evaluator(_change_parameters(without_amplitudes, [i, j]))
+        """Tell whether the mixed difference exceeds the rounding errors of its four terms."""
+        both_changed = projection.evaluator(_change_parameters(base_points, [i, j]))
         mixed_difference = both_changed + offset - changed_offsets[i] - changed_offsets[j]
         magnitudes = np.abs(both_changed) + np.abs(offset) + np.abs(changed_offsets[i]) + np.abs(changed_offsets[j])
 
-        # `_differ_beyond_rounding` is a relative test, so this compares the mixed difference with the size of its four
-        # terms.
-        return bool(_differ_beyond_rounding(mixed_difference + magnitudes, magnitudes).any())
+        # A mere rounding error would vanish when it is added to the magnitudes of the terms.
+        shifted_magnitudes = mixed_difference + magnitudes
+        return bool(_differ_beyond_rounding(shifted_magnitudes, magnitudes).any())
 
     # Each parameter joins all earlier groups with which it interacts into one.
     groups: list[list[int]] = []

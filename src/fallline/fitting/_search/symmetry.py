@@ -27,8 +27,8 @@ def normalize_signs(
 ) -> np.ndarray:
     """Flip signs of the parameters `point` toward those of `start`, wherever that leaves `curve(point)` unchanged.
 
-    Many models have such symmetries. For example, a·sin(w·x) stays the same if both a and w change their signs. Only
-    nonlinear parameters are corrected, the earlier ones first. A parameter whose `start` is NaN should be positive.
+    Each nonlinear parameter with the wrong sign is flipped in turn, alone or together with partners. For example, w in
+    a·sin(w·x) can flip together with the partner a. Where `start` is NaN, the desired sign is positive.
 
     The result stays within the bounds. If nothing changes, `point` itself is returned.
     """
@@ -39,34 +39,54 @@ def normalize_signs(
     if curve_values is None:  # The model has failed, or has taken too long.
         return point
 
-    def evaluate_within_bounds(trial: np.ndarray) -> np.ndarray | None:
-        is_feasible = np.all((lower <= trial) & (trial <= upper))
-        return try_limited_call(curve, trial) if is_feasible else None
-
-    @functools.cache
+    @functools.cache  # Linearity belongs to the model, so each parameter is tested once, at the current point.
     def is_linear(i: int) -> bool:
-        """Test whether the curve changes half as much when parameter i shrinks by 1/4 as when it shrinks by 1/2."""
-        at_half = try_limited_call(curve, _scale_entries(point, [i], 0.5))
-        if at_half is None:
-            return False
-        change = at_half - curve_values
-        at_three_quarters = evaluate_within_bounds(_scale_entries(point, [i], 0.75))
-        return _is_close(at_three_quarters, curve_values + change / 2, _LINEARITY_TOLERANCE * np.max(np.abs(change)))
+        return _is_linear_in(curve, point, i, curve_values, lower, upper)
+
+    def must_keep_sign(j: int, flipped_index: int) -> bool:
+        """Tell whether parameter j is an earlier nonlinear parameter whose sign is already right."""
+        return j < flipped_index and not point[j] * desired_signs[j] <= 0 and not is_linear(j)
 
     for i in range(len(point)):
         if point[i] * desired_signs[i] >= 0 or is_linear(i):
             continue
-
-        # An earlier nonlinear parameter whose sign is already right must not flip along with parameter i.
         others = [j for j in range(len(point)) if j != i and point[j] != 0]
-        partners = [j for j in others if j > i or point[j] * desired_signs[j] <= 0 or is_linear(j)]
+        partners = [j for j in others if not must_keep_sign(j, flipped_index=i)]
         for indices in _list_joint_flips(i, partners):
             flipped = _scale_entries(point, indices, -1)
             tolerance = _SAME_CURVE_TOLERANCE * np.max(np.abs(curve_values))
-            if _is_close(evaluate_within_bounds(flipped), curve_values, tolerance):
+            if _is_close(_evaluate_within_bounds(curve, flipped, lower, upper), curve_values, tolerance):
                 point = flipped
                 break
     return point
+
+
+def _evaluate_within_bounds(
+    curve: Callable[[np.ndarray], np.ndarray], point: np.ndarray, lower: np.ndarray, upper: np.ndarray
+) -> np.ndarray | None:
+    """Return `curve(point)`, or None if the point is out of bounds, or if the call fails or takes too long."""
+    is_feasible = np.all((lower <= point) & (point <= upper))
+    return try_limited_call(curve, point) if is_feasible else None
+
+
+def _is_linear_in(
+    curve: Callable[[np.ndarray], np.ndarray],
+    point: np.ndarray,
+    index: int,
+    curve_values: np.ndarray,
+    lower: np.ndarray,
+    upper: np.ndarray,
+) -> bool:
+    """Test whether the curve is linear in the parameter with this index. `curve_values` is `curve(point)`.
+
+    A linear curve changes half as much when the parameter shrinks by 1/4 as when it shrinks by 1/2.
+    """
+    at_half = try_limited_call(curve, _scale_entries(point, [index], 0.5))
+    if at_half is None:  # The model has failed, or has taken too long.
+        return False
+    change = at_half - curve_values
+    at_three_quarters = _evaluate_within_bounds(curve, _scale_entries(point, [index], 0.75), lower, upper)
+    return _is_close(at_three_quarters, curve_values + change / 2, _LINEARITY_TOLERANCE * np.max(np.abs(change)))
 
 
 def _scale_entries(point: np.ndarray, indices: list[int], factor: float) -> np.ndarray:

@@ -34,6 +34,7 @@ _MAX_ANISOTROPY = 3.0  # a Hessian whose eigenvalues are within this factor of 1
 _MIN_CURVATURE = 1e-4  # so that a step grows at most a hundredfold from one basis to the next
 _QUADRATIC_TOLERANCE = 0.05  # Newton's step achieves the predicted decrease within this fraction on a quadratic
 _ROUNDING_EPSILONS = 16  # a second difference below so many rounding errors of its terms counts as 0
+_MAX_LENGTH_EXPONENT = -0.6  # along a step longer than ε to this power, rounding alone would look like curvature
 
 Oracle = Callable[[np.ndarray], tuple[float, np.ndarray | None]]
 
@@ -69,25 +70,30 @@ class _MeasurementFailed(Exception):
 
 
 def measured_bowl(oracle: Oracle, x: np.ndarray, eps: float, *, is_global: bool = False) -> Bowl | None:
-    """Measure the convex basin that `x` lies in. Return None where the function is flat, not finite or not convex.
+    """Measure the shape of the convex basin ("bowl") that `x` lies in, and the distance to its minimum.
+
+    Quadratic models are fitted at `x` and at a few Newton iterates. The result has a matrix M such that the curvature
+    of z ↦ f(x + M z) is about 1, and the distance in z. It is None if f is flat, not finite or not convex.
 
     **Arguments:**
     - `oracle`: returns the function's value, and its gradient or None.
     - `eps`: the machine epsilon of the function.
-    - `is_global`: whether the function must also look convex at `x`, and along the axes far beyond the minimum.
+    - `is_global`: whether to also test convexity far away, along lines through each point at which a model is fitted.
     """
     prober = _CurvatureProber(oracle, len(x), eps, is_global)
     models, minimizer = _follow_newton_steps(prober, x)
     if not models or not models[-1].is_convex or prober.has_found_nonconvexity:
         return None
 
-    # A model's matrix maps coordinates of unit curvature to the user's coordinates. Shrink the last matrix, so that the
-    # curvature is at most 1 at all points on the way.
+    # Each model has its own matrix Mᵢ. In the variables of the last matrix M, model i has the largest curvature
+    # ‖Mᵢ⁻¹ M‖². Dividing M by the largest of these norms makes the curvature of every model at most 1.
     last = models[-1]
     shrinkage = max(np.linalg.norm(np.linalg.solve(model.matrix, last.matrix), 2) for model in models)
 
-    # The distance to the minimum is taken to be at least the step length of the finite differences.
-    difference_step = last.level**0.5
+    # The distance is taken to be at least the step h of the finite differences. At curvature 1, that step has the
+    # second difference h².
+    second_difference = last.level
+    difference_step = second_difference**0.5
     distance = max(np.linalg.norm(np.linalg.solve(last.matrix, minimizer - x)), difference_step)
     return Bowl(matrix=last.matrix / shrinkage, distance=float(distance * shrinkage))
 
@@ -153,16 +159,17 @@ class _CurvatureProber:
         return value, gradient
 
     def _fit_model(self, max_bases: int) -> _LocalModel | None:
-        """Fit a quadratic model at the current point, by adapting a basis of steps until it whitens the Hessian.
+        """Fit a quadratic model at the current point by finite differences, or return None if that fails.
 
-        An axis is a step whose second difference is about the level, a fixed fraction of the function's value. Each
-        round estimates the Hessian in the axes, relative to the level, and takes its scaled eigenvectors as the next
-        basis. Return None if that is not near the identity after `max_bases` rounds.
+        The differences are taken along *axes*: steps s that are sized so that
 
-        Bases are expressed in `units`, the first axis along each coordinate. Directions without curvature are set aside
-        as the orthonormal rows of `flat`.
+            f(x + s) − 2 f(x) + f(x − s) ≈ `self._target_difference`.
+
+        Each round estimates the Hessian in the basis of the axes, divided by this target. The fit is done if the result
+        is near the identity. Otherwise its eigenvectors give the next axes, for at most `max_bases` rounds.
         """
-        axes, units, flat = self._find_coordinate_axes()
+        # `units` has a length scale for each coordinate. Directions without curvature get no axis.
+        axes, units, flat_directions = self._find_coordinate_axes()
         for _ in range(max_bases):
             if not axes:
                 return None
@@ -172,18 +179,21 @@ class _CurvatureProber:
 
             eigenvalues, eigenvectors = np.linalg.eigh(hessian)
             curvatures = np.maximum(np.abs(eigenvalues), _MIN_CURVATURE)
-            basis = eigenvectors.T @ [axis.step / units for axis in axes] / np.sqrt(curvatures)[:, None]
+
+            # Combine the steps along the eigenvectors, and rescale each combination to the curvature 1.
+            steps_in_units = np.array([axis.step / units for axis in axes])
+            basis = (eigenvectors.T @ steps_in_units) / np.sqrt(curvatures)[:, None]
 
             is_near_identity = curvatures.min() > 1 / _MAX_ANISOTROPY and curvatures.max() < _MAX_ANISOTROPY
             if is_near_identity:
-                if self._is_global:
+                if self._is_global:  # The caller wants a basin that is convex far from this point too.
                     self._require_convexity(axes)
 
                 # Transform the central first differences along the axes to the gradient in the new basis.
                 central_differences = [(axis.forward_rise - axis.backward_rise) / 2 for axis in axes]
                 gradient = eigenvectors.T @ central_differences / np.sqrt(curvatures) / self._target_difference
-                return self._build_model(basis, flat, gradient, units, is_convex=bool(eigenvalues[0] > 0))
-            axes, flat = self._find_axes_along(basis, flat, units)
+                return self._build_model(basis, flat_directions, gradient, units, is_convex=bool(eigenvalues[0] > 0))
+            axes, flat_directions = self._find_axes_along(basis, flat_directions, units)
         return None
 
     def _find_coordinate_axes(self) -> tuple[list[_Axis], np.ndarray, np.ndarray]:
@@ -197,52 +207,73 @@ class _CurvatureProber:
         return [axis for axis in axes if axis is not None], np.array(units), flat
 
     def _find_axes_along(
-        self, basis: np.ndarray, flat: np.ndarray, units: np.ndarray
+        self, basis: np.ndarray, flat_directions: np.ndarray, units: np.ndarray
     ) -> tuple[list[_Axis], np.ndarray]:
-        """Find an axis along each row of `basis`: a step whose second difference is about the target size (the level).
+        """Resize each row of `basis` to an axis: a step whose second difference is about `self._target_difference`.
 
-        A row along which there is none has no curvature, and joins the orthonormal rows of `flat`. Both matrices are
-        expressed in `units`, which has a length for each coordinate. Return the axes and the new `flat`. An empty list
-        of axes means failure.
+        **Arguments:**
+        - `flat_directions`: orthonormal rows that span the directions already known to have no curvature.
+        - `units`: a length scale for each coordinate. A row r of either matrix stands for the step r · units.
+
+        **Returns:** the axes, and the flat directions extended by the rows that have no curvature. On failure, the list
+        of axes is empty.
         """
-        max_length = self._eps**-0.6  # along a longer step, rounding alone would look like curvature
+        max_norm = self._eps**_MAX_LENGTH_EXPONENT
+        shrink_factors = np.maximum(np.linalg.norm(basis, axis=1, keepdims=True) / max_norm, 1)
+        rows = basis / shrink_factors
+        axes = [self._find_axis(row * units, max_multiple=max_norm / np.linalg.norm(row)) for row in rows]
 
-        # Shorten the rows that are longer than that.
-        basis = basis / np.maximum(np.linalg.norm(basis, axis=1, keepdims=True) / max_length, 1)
-        axes = [self._find_axis(row * units, max_length / np.linalg.norm(row)) for row in basis]
-
-        # Collinear columns make a direction flat. Steps along it only lose digits, so it is projected out of the rest.
         is_flat = np.array([axis is None for axis in axes])
-        if is_flat.any():
-            flat = np.linalg.qr(np.vstack([flat, basis[is_flat]]).T)[0].T
-            axes = [self._find_axis((row - flat @ row @ flat) * units, max_length) for row in basis[~is_flat]]
-            if any(axis is None for axis in axes):
-                return [], flat
-        return [axis for axis in axes if axis is not None], flat
+        if not is_flat.any():
+            return [axis for axis in axes if axis is not None], flat_directions
+
+        orthonormal_columns, _ = np.linalg.qr(np.vstack([flat_directions, rows[is_flat]]).T)
+        all_flat_directions = orthonormal_columns.T
+        return self._find_orthogonal_axes(rows[~is_flat], all_flat_directions, units, max_norm), all_flat_directions
+
+    def _find_orthogonal_axes(
+        self, rows: np.ndarray, flat_directions: np.ndarray, units: np.ndarray, max_multiple: float
+    ) -> list[_Axis]:
+        """Project the orthonormal `flat_directions` out of each row, and resize the rest to a finite-difference step.
+
+        The function has no curvature in those directions, so moving along them would only lose digits. A row r stands
+        for the step r · units. Return an empty list if some row shows no curvature up to `max_multiple` times its step.
+        """
+        axes: list[_Axis | None] = []
+        for row in rows:
+            flat_component = (flat_directions @ row) @ flat_directions
+            axes.append(self._find_axis((row - flat_component) * units, max_multiple))
+        found_axes = [axis for axis in axes if axis is not None]
+        return found_axes if len(found_axes) == len(rows) else []
 
     def _build_model(
-        self, basis: np.ndarray, flat: np.ndarray, gradient: np.ndarray, units: np.ndarray, is_convex: bool
+        self, basis: np.ndarray, flat_directions: np.ndarray, gradient: np.ndarray, units: np.ndarray, is_convex: bool
     ) -> _LocalModel:
         """Search along Newton's step from the current point, and return the local quadratic model.
 
-        The level is the size of the second differences. The rows of `basis` are steps, in `units`, in whose coordinates
-        the Hessian is the level times the identity. `gradient` is in the same coordinates, divided by the level. The
-        rows of `flat` are the directions without curvature, which complete the basis.
+        With t = `self._target_difference`, the function near the current point x is modeled as
 
-        The model counts as quadratic if the point is near the minimum already, or if the full step gains what it
-        predicts.
+            f(x + (c @ basis) · units) ≈ f(x) + t · (gradient @ c + ‖c‖² / 2).
+
+        `units` has a length scale for each coordinate. The rows of `flat_directions` have no curvature, and complete
+        the rows of `basis` to a square matrix.
         """
-        newton_step = -gradient @ basis * units
+        # The model has its minimum at c = −gradient.
+        newton_step = (-gradient @ basis) * units
         predicted_decrease = float(gradient @ gradient) / 2 * self._target_difference
         length, decrease = self._search_line(newton_step)
+
+        # The function counts as quadratic if little is left to gain, or if the full step gains what the model predicts.
         is_near_minimum = decrease < self._target_difference / 2
         is_as_predicted = length == 1 and abs(decrease - predicted_decrease) < _QUADRATIC_TOLERANCE * predicted_decrease
 
-        # Of all matrices that make the Hessian the identity, take the symmetric one: it mixes coordinates the least.
-        _, singular_values, rotation = np.linalg.svd(np.vstack([basis, flat]))
-        matrix = units[:, None] * (rotation.T * singular_values @ rotation) / np.sqrt(self._target_difference)
+        # Find a matrix M for which z ↦ f(x + M z) has the identity as its Hessian. M is unique only up to a rotation.
+        # The symmetric factor V Σ Vᵀ of the basis U Σ Vᵀ is chosen, because it mixes the coordinates the least.
+        _, singular_values, v_transposed = np.linalg.svd(np.vstack([basis, flat_directions]))
+        symmetric_factor = (v_transposed.T * singular_values) @ v_transposed
+        whitening_matrix = units[:, None] * symmetric_factor / np.sqrt(self._target_difference)
         return _LocalModel(
-            matrix=matrix,
+            matrix=whitening_matrix,
             step=length * newton_step,
             level=self._target_difference,
             is_convex=is_convex,
@@ -254,36 +285,37 @@ class _CurvatureProber:
         rise = self._evaluate(self._x + step)[0] - self._value
         return rise if np.isfinite(rise) else np.inf
 
-    def _find_axis(self, direction: np.ndarray, max_length: float) -> _Axis | None:
-        """Find a multiple of `direction` whose second difference is within a factor of 2 of its target, the level.
+    def _find_axis(self, direction: np.ndarray, max_multiple: float) -> _Axis | None:
+        """Find a step s along `direction` whose second difference is within a factor of 2 of `self._target_difference`.
 
-        Return that step with the changes of the value on both sides. Return None if the second difference is still too
-        small at the multiple `max_length`: the direction is flat. Raise `_MeasurementFailed` if the search does not
-        end.
+        The second difference is f(x + s) − 2 f(x) + f(x − s). Return s with the changes of f on both sides. Return None
+        if the difference is still too small at s = `max_multiple` · direction, which means that the direction is flat.
+
+        **Raises:** `_MeasurementFailed` if the search does not end.
         """
-        length = 1.0
-        too_short = 0.0
-        too_long = np.inf
+        multiple = 1.0
+        lower_bound = 0.0
+        upper_bound = np.inf
         for _ in range(_MAX_RESIZINGS):
-            axis = self._probe_both_sides(length * direction)
-            ratio = self._second_difference_in_levels(axis)  # the second difference over the level
+            probed_step = self._probe_both_sides(multiple * direction)
+            ratio = self._second_difference_over_target(probed_step)
             if 0.5 <= ratio <= 2:
-                return axis
+                return probed_step
 
-            if ratio >= 1:
-                too_long = length
-            elif length >= max_length:
+            if ratio > 2:
+                upper_bound = multiple
+            elif multiple >= max_multiple:
                 return None
             else:
-                too_short = length
+                lower_bound = multiple
 
             # Once the multiple is bracketed, bisect its logarithm.
-            if too_short > 0 and too_long < np.inf:
-                length = (too_short * too_long) ** 0.5
+            if lower_bound > 0 and upper_bound < np.inf:
+                multiple = (lower_bound * upper_bound) ** 0.5
             else:
-                # On a quadratic the ratio grows as length². Trust that for a factor of at most 100.
+                # On a quadratic the ratio grows as multiple². Trust that for a factor of at most 100.
                 factor = float(np.clip(max(ratio, 1e-12) ** -0.5, 1e-2, 1e2))
-                length = min(length * factor, max_length)
+                multiple = min(multiple * factor, max_multiple)
         raise _MeasurementFailed
 
     def _probe_both_sides(self, step: np.ndarray) -> _Axis:
@@ -295,7 +327,7 @@ class _CurvatureProber:
             hessian_product = (forward_gradient - backward_gradient) / 2
         return _Axis(step, forward_value - self._value, backward_value - self._value, hessian_product)
 
-    def _second_difference_in_levels(self, axis: _Axis) -> float:
+    def _second_difference_over_target(self, axis: _Axis) -> float:
         """Return the magnitude of the second difference along an axis over the level; 0 if it is only rounding."""
         second_difference = axis.forward_rise + axis.backward_rise
         ratio = abs(second_difference) / self._target_difference if np.isfinite(second_difference) else np.inf
@@ -303,24 +335,29 @@ class _CurvatureProber:
         return 0.0 if ratio * self._target_difference < rounding else ratio
 
     def _estimate_hessian(self, axes: list[_Axis]) -> np.ndarray:
-        """Estimate the Hessian in the basis of the axes' steps, relative to the second differences' target size.
+        """Estimate the matrix of all sᵢᵀ H sⱼ / t, for the Hessian H and the steps sᵢ of the axes.
 
-        An axis has a step s, the rises of the value at +s and −s, and, if the function has gradients, the product H s
-        from their difference.
+        t is `self._target_difference`. The steps were sized so that sᵢᵀ H sᵢ ≈ t, so the diagonal is about 1.
+
+        An axis holds its step s, and the rises f(x + s) − f(x) and f(x − s) − f(x). If the function has gradients, the
+        axis also holds an estimate of H s.
         """
         has_gradients = axes[0].hessian_product is not None
         if has_gradients:
-            hessian = np.array([axis.step for axis in axes]) @ np.array([axis.hessian_product for axis in axes]).T
+            steps = np.array([axis.step for axis in axes])
+            products = np.array([axis.hessian_product for axis in axes])
+            hessian = steps @ products.T
             return (hessian + hessian.T) / 2 / self._target_difference
 
-        # Without gradients, each mixed derivative takes the values at the four corners (±u ± v) / 2.
         hessian = np.diag([axis.forward_rise + axis.backward_rise for axis in axes])
         for i, j in itertools.combinations(range(len(axes)), 2):
-            u = axes[i].step
-            v = axes[j].step
-            signs = itertools.product((1, -1), repeat=2)
-            hessian[i, j] = hessian[j, i] = sum(a * b * self._value_change_along((a * u + b * v) / 2) for a, b in signs)
+            hessian[i, j] = hessian[j, i] = self._mixed_difference(axes[i].step, axes[j].step)
         return hessian / self._target_difference
+
+    def _mixed_difference(self, u: np.ndarray, v: np.ndarray) -> float:
+        """Estimate uᵀ H v for the Hessian H, from the function's values at the four corners x + (±u ± v) / 2."""
+        signs = itertools.product((1, -1), repeat=2)
+        return sum(a * b * self._value_change_along((a * u + b * v) / 2) for a, b in signs)
 
     def _search_line(self, step: np.ndarray) -> tuple[float, float]:
         """Search the multiples 2^k · `step` from the current point for the largest decrease of the value.

@@ -180,7 +180,9 @@ def in_suitable_variables(
     constrained problem, or without such a basin, the solver runs in the user's variables.
 
     **Arguments:**
-    - `suits`: the curvature and the distance to the minimum for which the solver's defaults were chosen.
+    - `suits`: describes the ideal problem for the solver's defaults, by its curvature and its distance to the minimum.
+      `suits.is_global` marks a solver that looks beyond the nearest minimum. `suits.is_local` marks a solver that takes
+      its step size from the Hessian at the start.
     - `kind`: the class that represents the change of variables.
     """
     has_gradient = "gradient" in solver.needs or "per_example" in solver.needs
@@ -197,9 +199,9 @@ def in_suitable_variables(
     bowl = measured_bowl(oracle, origin.astype(np.float64), eps, is_global=suits.is_global)
     calls = oracle.calls
     if bowl is None:
-        return Tuned(solver, Tuning(calls))  # This wrapper only counts the calls.
+        return Tuned(solver, Tuning(calls))  # The variables stay, and the wrapper only reports the calls spent here.
 
-    # A local method takes its step size from the Hessian at the start, so this curvature must be limited too.
+    # The basin was measured over long steps, so the exact Hessian at x may be larger. A local solver depends on it.
     if suits.is_local:
         bowl = _limit_local_curvature(bowl, problem, x)
         calls += Calls(hvp=size)
@@ -209,7 +211,8 @@ def in_suitable_variables(
         return Tuned(solver, Tuning(calls))
     matrix, inverse, scale = scaling
     gradient_tolerance = np.asarray(_choose_tolerance(bowl, suits, eps), dtype)
-    return Tuned(solver, kind(calls, origin, matrix, inverse, scale, gradient_tolerance))
+    change_of_variables = kind(calls, origin, matrix, inverse, scale, tolerance=gradient_tolerance)
+    return Tuned(solver, change_of_variables)
 
 
 def _choose_scaling(
