@@ -701,5 +701,17 @@ NAMES: dict[str, str] = {
 
 # What to use in place of a name that only `removed.py` still defines.
 REPLACEMENTS: dict[str, str] = {
+    "_deprecated.removed:BEAT_SECONDS": "fallline launch --heartbeat",
     "_deprecated.removed:COUNTED": 'the names "calls.<oracle>" for the oracles in Calls.counts',
+    "_deprecated.removed:MEASURED": "Problem.measures",
+    "_deprecated.removed:Point": "the dictionary that Problem.measure returns",
+    "_deprecated.removed:digest": "fallline.core.tracing.fingerprint.fingerprint",
+    "_deprecated.removed:warn_if_uninterruptible": "no call",
+    "_deprecated.removed:evaluate": "jax.extend.core.Primitive.bind",
+    "_deprecated.removed:in_chunks": "a Solver in fallline.minimize",
+    "_deprecated.removed:watched": "a Solver in fallline.minimize",
+    "_deprecated.removed:is_watched": "no test: callbacks and checkpoints do not change a run",
+    "_deprecated.removed:levenberg_marquardt": "fallline.fit",
+    "_deprecated.removed:train": "fallline.minimize",
+    "_deprecated.removed:dense": "jax.jacfwd(product)(jnp.zeros(n, dtype))",
 }

@@ -21,9 +21,8 @@ from .trust_region.compiled import TrustRegion
 
 __all__ = ["attach_implicit_derivatives"]
 
-_WEAKLY_ACTIVE_FACTOR = (
-    10.0  # within this factor of the distance at which a bound counts as active, it is only weakly active
-)
+# within this factor of the distance at which a bound counts as active, it is only weakly active
+_WEAKLY_ACTIVE_FACTOR = 10.0
 
 
 class _OptimalityConditions(NamedTuple):

@@ -19,14 +19,12 @@ from .problem.problem import HostProblem
 __all__ = ["nonsmooth_search"]
 
 _WOLFE_CURVATURE = 0.5  # c₂ of Lewis and Overton
-_DIFFERENCE_STEP = (
-    1e-11  # of forward differences, relative; the search ends about so far from the kinks, and slopes keep 5 digits
-)
+# of forward differences, relative; the search ends about so far from the kinks, and slopes keep 5 digits
+_DIFFERENCE_STEP = 1e-11
 _MAX_LINE_SEARCH_TRIALS = 40  # halvings or doublings of one line search
 _START_OFFSET = 1e-2  # relative distance of a start from the best point, which is on kinks
-_PROBE_DISTANCE = (
-    1e-4  # relative distance over which the effect of a variable is measured, across the kinks at the point
-)
+# relative distance over which the effect of a variable is measured, across the kinks at the point
+_PROBE_DISTANCE = 1e-4
 _MAX_UNIT = 10.0  # of a variable with little effect, relative to its size
 _MAX_ROUNDS = 6  # each from the best point, with a new matrix or a higher penalty
 _MIN_ROUND_DECREASE = 1e-9  # relative decrease of a round after which no other follows

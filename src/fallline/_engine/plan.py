@@ -31,9 +31,8 @@ __all__ = [
     "choose_plan",
 ]
 
-MAX_SMALL_PROBLEM_SIZE = (
-    500  # variables and constraints up to which dense compiled derivatives of the constraints take seconds
-)
+# variables and constraints up to which dense compiled derivatives of the constraints take seconds
+MAX_SMALL_PROBLEM_SIZE = 500
 MAX_DENSE_SPECTRUM_SIZE = 2000  # variables up to which all eigenvalues take seconds
 
 

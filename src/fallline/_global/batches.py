@@ -19,9 +19,8 @@ __all__ = ["BatchedFunction", "Workers", "call_with_args", "compile_in_blocks", 
 Workers: TypeAlias = int | Callable[..., Iterable[object]]
 """A number of processes, −1 for one on each core, or a function like `map`."""
 
-_POINTS_PER_BLOCK = (
-    16  # points in a call of compiled code; most batches of a search are smaller, and one size compiles once
-)
+# points in a call of compiled code; most batches of a search are smaller, and one size compiles once
+_POINTS_PER_BLOCK = 16
 
 
 def compile_in_blocks(function: Callable[[Array], Array]) -> Callable[[Points], np.ndarray]:

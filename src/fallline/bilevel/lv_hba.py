@@ -68,9 +68,8 @@ _DEFAULT_MULTIPLIER_STEP_SIZE = Default(0.1)
 _DEFAULT_PROXIMITY = Default(10.0)
 _DEFAULT_MULTIPLIER_PROXIMITY = Default(1.0)
 _DEFAULT_PENALTY = Default(5.0)
-_WARM_UP_STEPS = (
-    1000  # steps in which the first weights grow by e; x then drifts as far as in 100,000 steps of the paper's
-)
+# steps in which the first weights grow by e; x then drifts as far as in 100,000 steps of the paper's
+_WARM_UP_STEPS = 1000
 
 
 class LvHbaState(State):

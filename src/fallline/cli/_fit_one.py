@@ -70,7 +70,7 @@ def fit_formula(
     start_time = time.perf_counter()
     compile_seconds_before = compile_clock.seconds
     parameter_options = options | start_and_bound_options(starts, bounds)
-    fit_options = parameter_options | {
+    fit_options: dict[str, Any] = parameter_options | {
         "p0": dict(sorted(parameter_options["p0"].items())),  # the parameters are printed in this order
         "sigma": data.sigma,
         "absolute_sigma": data.sigma is not None,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Literal
 
 import numpy as np
 from pyarrow import ChunkedArray
@@ -93,7 +94,7 @@ class _RowFilter:
             self.drop_totals_and_footer(labeled_totals, is_empty)
 
     def _drop_empty_rows(self, is_empty: np.ndarray) -> None:
-        """Drop the rows that `is_empty` marks, except for rows such as `,,` within the table, which are missing data."""
+        """Drop the rows that `is_empty` marks. A row such as `,,` within the table stays, as missing data."""
         has_too_few_cells = self.grid.widths < self.layout.width
         self.drop(np.flatnonzero(is_empty & has_too_few_cells))
 

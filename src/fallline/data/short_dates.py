@@ -79,7 +79,7 @@ def _guess_first_year(years: np.ndarray) -> int:
 
 
 def unwrap_midnight(times: np.ndarray, midnight: bool | None) -> tuple[np.ndarray, str]:
-    """Add a day to clock times wherever they pass midnight, as from 23:50 to 0:10. Return them with a note for the user.
+    """Add a day to clock times wherever they pass midnight, as from 23:50 to 0:10. Return them with a note.
 
     **Arguments:**
     - `times`: clock times, stored as times on January 1, 1970.

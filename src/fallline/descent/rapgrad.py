@@ -152,9 +152,10 @@ def estimate_moduli(
     if smoothness is None:
         estimated_smoothness = _CURVATURE_MARGIN * largest
         # Linear components have no curvature. Any positive L is a valid bound for them, so take 1.
-        L = jnp.where(estimated_smoothness > 0, estimated_smoothness, 1)
+        smoothness_bound = jnp.where(estimated_smoothness > 0, estimated_smoothness, 1)
     else:
-        L = jnp.asarray(smoothness, largest.dtype)
+        smoothness_bound = jnp.asarray(smoothness, largest.dtype)
+    L = smoothness_bound
 
     if mu is not None:
         return Moduli(jnp.asarray(mu, L.dtype), jnp.maximum(L, mu))

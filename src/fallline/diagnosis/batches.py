@@ -32,9 +32,8 @@ __all__ = [
     "standardize_uneven_inputs",
 ]
 
-MAX_INPUT_SCALE_RATIO = (
-    30.0  # ratio of the sizes of inputs (LeCun et al., Efficient BackProp, 1998, 4.3: they should be equal)
-)
+# ratio of the sizes of inputs (LeCun et al., Efficient BackProp, 1998, 4.3: they should be equal)
+MAX_INPUT_SCALE_RATIO = 30.0
 
 # At least so many batches and so many examples are read: the loss of fewer is too noisy to compare trials by.
 _MIN_BATCHES = 64

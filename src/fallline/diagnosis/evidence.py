@@ -41,9 +41,8 @@ MIN_SADDLE_DECREASE = 0.02  # at a saddle the loss falls by more along the most 
 
 # Fractions of what a training has gained so far (measured).
 MAX_HEALTHY_EXTRA_GAIN = 1 / 3  # ten times the rate adds up to a quarter to sound trainings
-COSTLY_DECAY_FRACTION = (
-    0.08  # weight decay is costly for a training that has leveled off if it acts as a larger penalty
-)
+# weight decay is costly for a training that has leveled off if it acts as a larger penalty
+COSTLY_DECAY_FRACTION = 0.08
 
 # How many times as far the loss falls with ten times the rate. That is 10 where the loss is linear in the step.
 MIN_SPEEDUP = 3.0  # from here on the rate could be higher
@@ -56,12 +55,10 @@ GROWN_WEIGHT_SIZE = 2.8  # twice the size of He's: a dead layer with larger weig
 MAX_RELATIVE_WEIGHT_DRIFT = 0.15  # of its size: an array that moves further within a trial owes its size to the steps
 
 HIGH_NOISE_RATIO = 20.0  # noise over squared gradient, from which on the batch is to blame, and not the rate (measured)
-USUAL_BATCH_SIZE = (
-    32  # smaller ones are to blame with a quarter of that noise (Bengio, arXiv 1206.5533, 3.1.1: the default)
-)
-UNSTABLE_RATE_RATIO = (
-    2.0  # rate over the largest stable one: sound trainings hover at 1 (Cohen et al., arXiv 2103.00065)
-)
+# smaller ones are to blame with a quarter of that noise (Bengio, arXiv 1206.5533, 3.1.1: the default)
+USUAL_BATCH_SIZE = 32
+# rate over the largest stable one: sound trainings hover at 1 (Cohen et al., arXiv 2103.00065)
+UNSTABLE_RATE_RATIO = 2.0
 
 EMPIRICAL_THRESHOLD_SOURCE = "measured on planted faults"
 

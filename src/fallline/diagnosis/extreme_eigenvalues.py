@@ -28,9 +28,8 @@ __all__ = ["Extremes", "extreme_eigenvalues"]
 
 _MAX_BASIS_BYTES = 2**28  # up to which all Lanczos vectors are stored
 _CHECK_INTERVAL = 3  # steps between two tests of convergence
-_MIN_COSTLY_PRODUCT_SIZE = (
-    10**5
-)  # from so many entries on, a product costs far more than such a test, so each step has one
+# from so many entries on, a product costs far more than such a test, so each step has one
+_MIN_COSTLY_PRODUCT_SIZE = 10**5
 _MIN_STEPS_FOR_SMALLEST = 12  # before it is trusted: at first the many zeros of a network's spectrum pose as it
 
 # A spurious copy of an eigenvalue is told by its distance, or by its small component in the first vector.

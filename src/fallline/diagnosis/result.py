@@ -18,9 +18,8 @@ __all__ = ["Diagnosis", "Finding", "LayerReport", "Trial", "format_name_list", "
 
 _NOT_CHECKED_TEXT = "your loop itself{hint}, the batches that were not read, your evaluation, and overfitting"
 
-_UNCHANGED_TRIAL = (
-    "as it is"  # the trial with the user's own settings; `evidence`, which imports this module, has it too
-)
+# the trial with the user's own settings; `evidence`, which imports this module, has it too
+_UNCHANGED_TRIAL = "as it is"
 
 
 def format_name_list(names: Sequence[str]) -> str:

@@ -30,9 +30,8 @@ if TYPE_CHECKING:
 
 __all__ = ["DiagnosisInterrupted", "MeasurementBudget", "Run", "Training", "average_vectors_in_place"]
 
-_MAX_SMALL_MODEL_PARAMETERS = (
-    200_000  # parameters: larger models are measured less thoroughly, to keep a diagnosis short
-)
+# parameters: larger models are measured less thoroughly, to keep a diagnosis short
+_MAX_SMALL_MODEL_PARAMETERS = 200_000
 
 
 class DiagnosisInterrupted(Exception):

@@ -389,7 +389,7 @@ class Diff2(Federation):
         rounded = float(f"{step_size:.2g}")  # With two digits, a checkpoint stores the step size without loss.
         return max(rounded, float(_DEFAULT_STEP_SIZE))
 
-    def _compute_restart_noise_std(self, problem: Sharded) -> float:
+    def _compute_restart_noise_std(self, problem: Sharded) -> float | np.floating:
         """Compute the standard deviation of the noise in the weighted mean of all examples' clipped gradients."""
         example_weights = np.asarray(problem.weights) / np.asarray(problem.sizes)  # of one example of each client
 

@@ -333,7 +333,7 @@ class NetworkLasso(OnGraph):
         """
 
         def total_penalty(ends: Array) -> Array:
-            return strengths @ self.edge_distances(ends[0] - ends[1])
+            return cast(Array, strengths @ self.edge_distances(ends[0] - ends[1]))
 
         copy_penalty = total_penalty(admm.z)
         mismatch_penalty = total_penalty(mismatch)

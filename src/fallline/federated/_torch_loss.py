@@ -31,9 +31,8 @@ __all__ = ["TorchLoss", "TorchWeights"]
 _EXPECTED_LOSS = "a function of the module and a batch of tensors that returns one loss for each row"
 _STATISTIC_NAMES = ("running_mean", "running_var")
 _PROBED_ROWS = 8  # of the batch that shows which buffers change
-TORCH_CALL_LOCK = (
-    threading.RLock()
-)  # a call changes the module and PyTorch's generator, and XLA may make several at once
+# a call changes the module and PyTorch's generator, and XLA may make several at once
+TORCH_CALL_LOCK = threading.RLock()
 
 _MODE_WITHOUT_DROPOUT = "records"  # the mode that has no dropout, but uses the batch's statistics
 

@@ -63,11 +63,9 @@ class Curve:
 
         argument_names = (*input_names(self.data.x, model.names), *model.names)
 
-        # A formula that was parsed from text stores its terms as (text, tree). A traced formula has only its tree.
-        if formula.terms:
-            terms = formula.terms
-        else:
-            terms = [(format_tree(tree), tree) for tree in split_sum(formula.tree)]
+        # A formula that was parsed from text stores its terms as (text, tree). For a traced formula, they are derived.
+        stored_terms = formula.terms
+        terms = stored_terms or [(format_tree(tree), tree) for tree in split_sum(formula.tree)]
 
         curves = dict[str, Curve]()
         for text, tree in terms:

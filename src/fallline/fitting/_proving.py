@@ -20,9 +20,8 @@ from .single import Task, build_host_problem
 __all__ = ["proof_time_limit", "prove_global_minimum"]
 
 _DEFAULT_SECONDS = 60.0  # as for `global_minimize`
-_EXACT_FIT_FRACTION = (
-    1e-14  # of the data's sum of squares: residuals of 1e-7, the precision of measurements kept in float32
-)
+# of the data's sum of squares: residuals of 1e-7, the precision of measurements kept in float32
+_EXACT_FIT_FRACTION = 1e-14
 
 
 def proof_time_limit(prove: bool | float, task: Task) -> float | None:

@@ -34,9 +34,8 @@ __all__ = [
 
 MIN_EXPECTED_COUNT = 1e-3  # keeps Pearson's residuals finite where the model predicts no counts
 
-_EXACT_FIT_FRACTION = (
-    1e-13  # fraction of the data's sum of squares below which residuals are rounding errors, also of float32
-)
+# fraction of the data's sum of squares below which residuals are rounding errors, also of float32
+_EXACT_FIT_FRACTION = 1e-13
 _FLOAT64_NOISE = 1e-28  # the same for the rounding errors of float64 alone
 _MIN_POINTS = 8  # fewer residuals show no pattern
 _NOISE_WINDOW = 21  # points over which the local noise is averaged: its variance is then known to about 40%

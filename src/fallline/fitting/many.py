@@ -33,9 +33,8 @@ __all__ = ["Fits", "Grouped", "Stack", "fit_many"]
 _MIN_BATCH_SIZE = 50  # data sets from which compiling a batch pays; it takes the same steps
 _MAX_POINTS_PER_BLOCK = 4_000_000  # of the data sets that are in memory as one block
 _NUM_SEARCHED_SETS = 12  # data sets that are searched for the starts of all
-_MAX_SEARCHES_WITHOUT_GAIN = (
-    12  # searches in a row without a gain, after which the suspect fits are put down to the model
-)
+# searches in a row without a gain, after which the suspect fits are put down to the model
+_MAX_SEARCHES_WITHOUT_GAIN = 12
 _MAX_IMPROVED_CHI2_RATIO = 0.999  # χ² must fall below this fraction for a search to count as a gain
 _SUSPECT_CHI2_RATIO = 5  # a fit whose reduced χ² is so many times the median may be at a side minimum
 _POINTS_PER_CHECK = 100_000  # whose residuals are tested at once, in the processor's cache

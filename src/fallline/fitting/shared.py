@@ -27,9 +27,8 @@ __all__ = ["fit_shared", "joined"]
 
 _NUM_SAMPLED_SETS = 7  # data sets that are searched alone for the starts of the shared parameters
 _MAX_SEARCHED_SETS = 50  # up to so many, each data set is searched for the starts of its own parameters
-_MAX_SEARCHES_WITHOUT_GAIN = (
-    7  # searches in a row without a gain, after which the suspect data sets are put down to the model
-)
+# searches in a row without a gain, after which the suspect data sets are put down to the model
+_MAX_SEARCHES_WITHOUT_GAIN = 7
 _MAX_IMPROVED_CHI2_RATIO = 0.99  # the sum of squares must fall below this fraction for a search to count as a gain
 _MAX_SUSPECT_FRACTION = 0.05  # of the data sets, which chance may explain
 

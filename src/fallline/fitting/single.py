@@ -151,7 +151,7 @@ def search_minima_in_groups(
     - `hint`: a point to improve on.
 
     Each group is an array with a row of parameters for each point. In the first few groups, the first row is the
-    simplest: it has small magnitudes, and the user's signs if possible. The list is empty if the model was never finite.
+    simplest, with small magnitudes and the user's signs if possible. The list is empty if the model was never finite.
     """
     try:
         minima = search_initial_values(task.model, residuals, initial_values, task.lower, task.upper, hint)
@@ -354,11 +354,13 @@ def should_replace_fit(searched_fit: Fit, fit_from_start: Fit) -> bool:
     is_infeasible = fit_from_start.status.ending is Ending.INFEASIBLE
     user_value = np.inf if is_infeasible else np.nan_to_num(fit_from_start.value, nan=np.inf)
 
-    # Objective values within this range count as a tie with the user's fit.
+    # Values that differ by less than the fraction `MIN_RELATIVE_DECREASE` are a tie. Success against failure breaks it.
+    if searched_fit.success and not fit_from_start.success:
+        highest_tie = user_value * (1 + MIN_RELATIVE_DECREASE)
+        return bool(searched_fit.value < highest_tie)
     lowest_tie = user_value * (1 - MIN_RELATIVE_DECREASE)
-    highest_tie = user_value * (1 + MIN_RELATIVE_DECREASE)
-    if not fit_from_start.success:  # Against a failed fit, a successful fit also wins a tie.
-        return bool(searched_fit.value < (highest_tie if searched_fit.success else lowest_tie))
+    if not fit_from_start.success:
+        return bool(searched_fit.value < lowest_tie)
 
     # Warnings about the residuals count only if the searched fit has none. Otherwise the searched fit may be no real
     # improvement, but only the same curve at an aliased frequency.

@@ -46,9 +46,8 @@ _EXTRA_WORK_PER_POINT = 3000  # since long data also need passes over all points
 _MAX_CHEAP_COST = 2000  # of one evaluation of a model for which all draws are made
 _MIN_DRAW_FRACTION = 0.125  # of the draws, which even the most expensive model gets
 
-_MAX_JOINT_PARAMETERS = (
-    5  # nonlinear parameters of a sum for which joint draws are worth their time even if the fit is good
-)
+# nonlinear parameters of a sum for which joint draws are worth their time even if the fit is good
+_MAX_JOINT_PARAMETERS = 5
 _MAX_ATTEMPTS = 12  # of the last stage
 _BOX_SEARCH_ATTEMPTS = (1, 7)  # those that use the global search in a box: an early one and a late one
 _BOX_CALLS_PER_PARAMETER = 300

@@ -36,9 +36,8 @@ __all__ = ["BatchFitter", "BatchResults", "DataBlock", "make_batch_fitter"]
 _POINTS_PER_CALL = 100_000  # of all data sets in one compiled call, which then stay in the processor's cache
 _MIN_ROWS_PER_CALL = 8  # data sets on each device, however long they are, so that the overhead of a call is shared
 _MAX_STEPS = 60  # a fit that takes more is run alone, so that it does not hold up the batch
-_MIN_RELATIVE_GAIN = (
-    1e-9  # relative gain at which Gauss–Newton ends; one step with the exact Hessian then gives all digits
-)
+# relative gain at which Gauss–Newton ends; one step with the exact Hessian then gives all digits
+_MIN_RELATIVE_GAIN = 1e-9
 _MAX_CONDITION = 1e9  # of JᵀJ with a unit diagonal; a worse fit needs the whitening of the default solver
 _EPS = float(np.finfo(float).eps)
 _ROUNDING_ERROR_FACTOR = 200  # a bound on the rounding errors of residuals, in units of the machine precision

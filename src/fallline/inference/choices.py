@@ -38,9 +38,8 @@ Site = dict[str, Any]
 Baseline = float | Array | Callable[[dict[str, Array]], float | Array]
 
 _MIN_LARGE_PLATE_ROWS = 1000  # rows from which NumPyro's draw, which lists all indices, takes as long as a small step
-_MIN_SUBSAMPLING_RATIO = (
-    10  # with at most a tenth of the rows in a minibatch, each redraw leaves a tenth of the repetitions
-)
+# with at most a tenth of the rows in a minibatch, each redraw leaves a tenth of the repetitions
+_MIN_SUBSAMPLING_RATIO = 10
 
 
 def load_numpyro() -> ModuleType:

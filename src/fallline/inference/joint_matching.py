@@ -25,9 +25,8 @@ from .density_ratio import adversarial_loss
 
 __all__ = ["AdversarialModel", "Gaussian", "Implicit", "JointMatching"]
 _FAILING_FRACTION = 0.9  # A training has failed if this fraction of its samples can be told from the data.
-_CRITIC_PLAYER_INDEX = (
-    0  # the index of the critics among the two players; the other player is the decoder with the encoder
-)
+# the index of the critics among the two players; the other player is the decoder with the encoder
+_CRITIC_PLAYER_INDEX = 0
 
 
 class Implicit(eqx.Module):

@@ -29,9 +29,8 @@ __all__ = [
 _BLOCK_SIZE = 4096  # samples; their products are summed in the data's precision, and the blocks in float64
 _NUM_PILOT_SAMPLES = 256  # enough to see whether a mean is far from 0
 _MAX_UNSHIFTED_MEAN = 4  # standard deviations; with a larger mean too many digits of the variance would cancel
-_CONSTANT_UNIT_TOLERANCE_IN_EPS = (
-    8  # a unit is constant if its standard deviation is within so many rounding errors of its mean
-)
+# a unit is constant if its standard deviation is within so many rounding errors of its mean
+_CONSTANT_UNIT_TOLERANCE_IN_EPS = 8
 
 
 class Activations(NamedTuple):

@@ -53,9 +53,8 @@ _NEGLIGIBLE_GAP = 1e-4
 _DEFAULT_DECAY_FRACTION = 0.01  # of the least decay at which all weights vanish
 _RANK_TOLERANCE = 1e-3  # relative singular value; the decay drives the unused ones far below it
 _DOMINANCE_RATIO = 4.0  # a direction or a mean that is so many times larger than the rest sets the default decay alone
-_MAX_UNEXPLAINED_FRACTION = (
-    0.03  # of the loss of a constant prediction; with more left, a dominant direction gets a warning
-)
+# of the loss of a constant prediction; with more left, a dominant direction gets a warning
+_MAX_UNEXPLAINED_FRACTION = 0.03
 
 Loss = Callable[[Array, Array], Array]
 

@@ -42,9 +42,8 @@ from .linearized import Linearization, Predict, as_targets, linearize
 
 __all__ = ["TrainingPath", "linear_constants", "shortest_path"]
 
-_INEQUALITY_TOLERANCE = (
-    1e-9  # relative to the first misfit or the path's length; an inequality may be violated by so much
-)
+# relative to the first misfit or the path's length; an inequality may be violated by so much
+_INEQUALITY_TOLERANCE = 1e-9
 _CONSTANT_TOLERANCE = 1e-5  # relative; the user's constants may have been computed in float32
 _SINGULAR_VALUE_ROUNDING = 1e-14  # relative to the largest singular value
 

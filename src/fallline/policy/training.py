@@ -23,9 +23,8 @@ from .units import measure_reward_offset
 
 __all__ = ["Training", "train_policy"]
 
-_MIN_GAIN_IN_STANDARD_ERRORS = (
-    2  # standard errors by which the total reward must rise; chance does that in about 1 run of 40
-)
+# standard errors by which the total reward must rise; chance does that in about 1 run of 40
+_MIN_GAIN_IN_STANDARD_ERRORS = 2
 
 PolicyAndSolverFactory = Callable[[bool], tuple[PyTree, Solver]]
 """A function that returns an initial policy and a solver: with today's defaults for True, earlier ones for False."""

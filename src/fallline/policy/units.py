@@ -30,9 +30,8 @@ _MIN_RANGE = 0.1
 _MAX_RANGE = 10.0
 _MAX_CENTER = 3.0
 
-_MAX_STANDARDIZED_VALUE = (
-    5.0  # a feature that reaches further, such as a rare entry of a one-hot code, gets a larger scale
-)
+# a feature that reaches further, such as a rare entry of a one-hot code, gets a larger scale
+_MAX_STANDARDIZED_VALUE = 5.0
 _MAX_SCALE_WIDENING = 5.0  # the largest factor by which such a scale may exceed the usual one
 _MAX_REWARD_OFFSET = 10.0  # standard deviations; a larger mean hides how the rewards vary
 

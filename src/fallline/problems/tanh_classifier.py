@@ -24,9 +24,8 @@ from .instance import Images, Instance, as_default_float
 __all__ = ["tanh_classifier", "widen_classifier"]
 
 NUM_CLASSES = 10
-NUM_TRAINING_ROWS = (
-    1200  # So many first rows are for training. The other 597, partly by other writers, are for testing.
-)
+# So many first rows are for training. The other 597, partly by other writers, are for testing.
+NUM_TRAINING_ROWS = 1200
 
 Weights = dict[str, Array]
 

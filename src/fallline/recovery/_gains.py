@@ -25,9 +25,8 @@ from .result import Recovered
 
 __all__ = ["find_uneven_row_norms", "solve_with_row_scaling"]
 
-_MAX_GAIN_RATIO = (
-    2.0  # the largest norm of a row over the median one; Gaussian rows of ten entries or more stay below it
-)
+# the largest norm of a row over the median one; Gaussian rows of ten entries or more stay below it
+_MAX_GAIN_RATIO = 2.0
 _EXACT_RESIDUAL = 1e-4  # a misfit that leaves no room for a wrong answer, even where the strong rows hide the weak ones
 _MIN_IMPROVEMENT = 3.0  # ratio of two misfits that another weighting of the same noise does not explain
 

@@ -42,9 +42,8 @@ _MIN_DATA_ROUNDINGS = 1e3
 _MIN_ROUNDING_FRACTION = 0.03
 _EXACT_FIT_FRACTION = 1e-9
 
-_NUM_AVERAGED_PAIRS = (
-    16  # averaging residuals over so many pairs of points leaves 1/30 of the rounding errors' variance
-)
+# averaging residuals over so many pairs of points leaves 1/30 of the rounding errors' variance
+_NUM_AVERAGED_PAIRS = 16
 _MAX_PERTURBATION = 1000  # in units of the last place; so many change every rounding
 
 # The shifts of the diagonal let a singular sparse system be factorized. Its inverse then has entries above the limit.

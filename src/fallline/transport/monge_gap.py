@@ -217,9 +217,8 @@ def monge_gap(
     for name, count in {"width": width, "hidden": hidden, "batch_size": batch_size, "steps": steps}.items():
         check_count(name, count, 1)
 
-    power = (
-        0.0 if callable(cost) or isinstance(cost, str) else read_cost_power(cost)
-    )  # 0 unless the cost is a distance's power
+    # 0 unless the cost is a distance's power
+    power = 0.0 if callable(cost) or isinstance(cost, str) else read_cost_power(cost)
     has_defaults = fit == "auto" and form is None and power == 2 and strength == 1 and epsilon == _DEFAULT_EPSILON
     fits_pairs = has_defaults and has_dense_clouds(sources, targets)
     fit = "sinkhorn" if fit == "auto" else fit

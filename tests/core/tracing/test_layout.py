@@ -69,7 +69,9 @@ def test_a_scan_of_an_unknown_layout_gets_no_verdict(monkeypatch):
     assert found.verdict is fl.Verdict.INCONCLUSIVE and "max in scan" in found.reason
 
 
-@pytest.mark.parametrize(("place", "name"), [(program, "_prepend_inputs"), (program.JaxprKeyBuilder, "equation_parameters_key")])
+@pytest.mark.parametrize(
+    ("place", "name"), [(program, "_prepend_inputs"), (program.JaxprKeyBuilder, "equation_parameters_key")]
+)
 def test_a_call_of_an_unknown_layout_shares_no_program(monkeypatch, place, name):
     monkeypatch.setattr(place, name, lambda *_: {}["a parameter that is gone"])
     x = jnp.ones(2)

@@ -29,14 +29,12 @@ __all__ = ["AdjacentPieces", "KinkSelection", "PieceOutcome", "PieceShape", "can
 
 _MAX_KINKS = 12  # 4,096 pieces take seconds
 _MAX_WORK = 1e11  # pieces times the cube of the number of variables: about a minute of eigenvalues
-_MAX_FULLY_SAMPLED_GAPS = (
-    8  # up to so many zero gaps, all their pieces are searched for hidden kinks; else as many at random
-)
+# up to so many zero gaps, all their pieces are searched for hidden kinks; else as many at random
+_MAX_FULLY_SAMPLED_GAPS = 8
 _ERROR_MARGIN = 10.0  # between an estimated error and what counts
 _ROUNDING_ERROR_IN_EPSILONS = 100  # machine epsilons, as the error of a long sum
-_NEGLIGIBLE_VARIABLE_SIZE = (
-    1e-10  # a smaller variable may be 0, since a kink within a tenth of this counts as being at the point
-)
+# a smaller variable may be 0, since a kink within a tenth of this counts as being at the point
+_NEGLIGIBLE_VARIABLE_SIZE = 1e-10
 _MIN_CURVATURE = 1e-11  # relative; it allows for a thousandfold cancellation in the sums of a Hessian
 _PROBE_DISTANCES = (1e-5, 1e-2, 1.0)  # relative distances at which a piece shows whether it is quadratic
 

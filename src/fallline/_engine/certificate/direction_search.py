@@ -25,9 +25,8 @@ _LOG_DEVIATION = 2.0  # of the logarithms of a random direction's entries; it re
 _CANDIDATE_DISTANCES = (1e-8, 1e-6, 1e-4, 1e-2)  # the search takes the first one at which changes can be measured
 _MIN_CHANGE_TO_ERROR = 1e4  # times the error of the value, so that differences between directions keep a few digits
 _FAR_DISTANCE = 1.0  # a further distance, for a function whose changes at all of those are blurred by its errors
-_BLURRED_CHANGE_TO_ERROR = (
-    100  # times the error of the value; a smaller change does not show a descent of a percent of the slopes
-)
+# times the error of the value; a smaller change does not show a descent of a percent of the slopes
+_BLURRED_CHANGE_TO_ERROR = 100
 _MAX_LENGTH_RATIO = 1e12  # between the lengths of two variables after balancing
 _MAX_LINE_SEARCHES = 3  # directions of descent that are followed outward
 _KINK_OFFSET = 1e-11  # relative distance by which a point may miss its kinks and still count as being on them

@@ -39,9 +39,8 @@ _RISE_FACTORS = (1.0, 1e3, 1e6, 1e9, 1e12)  # of the least rise that can be meas
 _MAX_HESSIAN_ERROR = 0.1  # beside a curvature of 1; second differences with larger errors say nothing
 _MAX_SHIFT = 1e6  # no eigenvalue of an equilibrated Hessian comes near it
 _SADDLE_ITERATIONS = 20  # the shift is below twice |λ_min|, so each halves the part of the positive eigenvalues
-_MAX_HESSIAN_CHANGE_NEAR_ZERO = (
-    0.02  # change of the Hessian along a step within which the step measures the distance to the minimum
-)
+# change of the Hessian along a step within which the step measures the distance to the minimum
+_MAX_HESSIAN_CHANGE_NEAR_ZERO = 0.02
 _MAX_CHORD_STEPS = 8  # back to the constraints; each gains as many digits as the step is short
 
 # Margins for estimated errors.

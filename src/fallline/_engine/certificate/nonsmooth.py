@@ -46,9 +46,8 @@ _MAX_NORMAL_ENTRIES = 2**25  # entries of the gradients of all kinks at a point
 _SYMMETRY_CURVATURE = 1e-7  # curvature below this, relative to the largest, may be that of a symmetry
 _MIN_KINK_ARGUMENT_ERROR = 1e-11  # of a gap that counts as 0, relative to its terms
 _MAX_CHEAP_KINKS = 6  # all pieces of so many take less time than compiling the test that would spare some of them
-_WEAK_DERIVATIVE_FRACTION = (
-    1e-3  # of the slope that counts as 0; a smaller slope across a kink may come from the error of the point
-)
+# of the slope that counts as 0; a smaller slope across a kink may come from the error of the point
+_WEAK_DERIVATIVE_FRACTION = 1e-3
 _PROBE_LENGTH = 1e-2  # relative step at which a term of high order still changes the gradient
 _SAME_VALUE_TOLERANCE = 1e-12  # relative difference of values that count as equal
 _POINT_ERROR_IN_EPSILONS = 30  # the relative error of each variable

@@ -31,12 +31,10 @@ _EDGE_SEARCH_DISTANCES = (
 _NUM_RANDOM_DIRECTIONS = 8  # random ones, each searched both ways
 # From this size on, a variable may have run off along an asymptote, as the width of a peak beside the data does.
 _RUNAWAY_SIZE = 1e3
-_CLEAR_RELATIVE_CHANGE = (
-    1e-3  # relative decrease that shows the asymptote; it is far above the tolerance of a certificate
-)
-_MIN_ASYMPTOTE_DECADES = (
-    6  # over which the value hardly depends on variables that have run off; a real scale shows sooner
-)
+# relative decrease that shows the asymptote; it is far above the tolerance of a certificate
+_CLEAR_RELATIVE_CHANGE = 1e-3
+# over which the value hardly depends on variables that have run off; a real scale shows sooner
+_MIN_ASYMPTOTE_DECADES = 6
 _MAX_PROBES = 20  # one call for each decade; variables beyond 1e20 get wider steps
 _NOISE_EPSILONS = 1e3  # rounding errors of the value that a long sum may collect; a smaller rise counts as none
 _MAX_JUMP_VARIATION = 0.1  # relative; changes at different distances that differ by less count as the same

@@ -86,8 +86,9 @@ def certify_by_spectrum(
     surface = ConstraintSurface(problem, parameters, lower, upper) if isinstance(problem, Constrained) else None
     if surface is not None and surface.max_relative_violation > tolerance:
         return SpectralCertificate(_certify_infeasible_point(surface, user_point, tolerance))
-    has_only_bounds = surface is None and lower is not None
-    reduced = FreeVariables(problem, parameters, lower, upper) if has_only_bounds else surface
+    reduced = surface
+    if surface is None and lower is not None:  # There are bounds, but no constraints.
+        reduced = FreeVariables(problem, parameters, lower, upper)
     dimension = trees.flat_size(parameters if reduced is None else reduced.start)
     has_all_variables = surface is None and dimension == trees.flat_size(parameters)
 

@@ -118,9 +118,8 @@ class Spectrum:
     spread: float = np.nan
     method: str = ""
     steps: int = 0
-    eigendecomposition: tuple[np.ndarray, np.ndarray] | None = (
-        None  # dense: ascending eigenvalues, and eigenvectors as columns
-    )
+    # dense: ascending eigenvalues, and eigenvectors as columns
+    eigendecomposition: tuple[np.ndarray, np.ndarray] | None = None
 
     @property
     def is_finite(self) -> bool:

@@ -29,12 +29,10 @@ __all__ = ["check_by_values", "check_module_by_values", "with_lower_point"]
 
 _PROBED_DISTANCES = PROBE_DISTANCES[:2]  # the test of differentiability needs these values too
 _NUM_RAYS_ON_KINKS = 8  # where an exact test has covered the kinks, values only guard against a fault of that test
-_MAX_RELATIVE_REMAINDER = (
-    0.1  # fraction of the predicted change by which the true one differs where the slopes nearly vanish
-)
-_MAX_SHORTENING_RATIO = (
-    1e6  # by which a step is shortened for a steep variable; beyond it the other slopes may be mere errors
-)
+# fraction of the predicted change by which the true one differs where the slopes nearly vanish
+_MAX_RELATIVE_REMAINDER = 0.1
+# by which a step is shortened for a steep variable; beyond it the other slopes may be mere errors
+_MAX_SHORTENING_RATIO = 1e6
 
 
 def check_by_values(

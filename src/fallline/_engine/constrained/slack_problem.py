@@ -13,9 +13,8 @@ from ..problem.problem import HostProblem, relative_violations_of
 
 __all__ = ["Scaling", "SlackPoint", "SlackProblem", "choose_scaling"]
 
-_PROBE_DISTANCE = (
-    1e-2  # relative distance; the rise over it exceeds the slope only within about this distance of a minimum
-)
+# relative distance; the rise over it exceeds the slope only within about this distance of a minimum
+_PROBE_DISTANCE = 1e-2
 _BOUND_PUSH = 1e-2  # κ₁ and κ₂ of Wächter and Biegler: the relative distance of a start from its bounds
 _BARRIER_DAMPING = 1e-5  # their κ_d: a pull toward a bound that is alone, which the barrier would flee without end
 

@@ -25,9 +25,8 @@ from ..problem.problem import HostProblem
 
 __all__ = ["BatchEvaluator", "is_compiled", "make_interval_bounder"]
 
-_PENALTY_FACTOR = (
-    10.0  # a typical violation costs ten typical differences of the objective; the local solver does the rest
-)
+# a typical violation costs ten typical differences of the objective; the local solver does the rest
+_PENALTY_FACTOR = 10.0
 
 
 def is_compiled(problem: HostProblem) -> bool:

@@ -17,13 +17,11 @@ from ..solver import DefaultSolver, Solved
 __all__ = ["Incumbent"]
 
 _SHORT_RUN_STEPS = 200  # enough to follow the curved valley of an exponential fit
-_SAME_POINT_TOLERANCE = (
-    1e-4  # of the box, or of a variable's size if that is less: two minima that are this close count as one
-)
+# of the box, or of a variable's size if that is less: two minima that are this close count as one
+_SAME_POINT_TOLERANCE = 1e-4
 _MIN_LENGTH = 1e-3  # of the box, as the size of a variable near 0
-_FEASIBILITY_FRACTION = (
-    0.01  # of a certificate's tolerance; at the tolerance itself the value could be off by the whole gap
-)
+# of a certificate's tolerance; at the tolerance itself the value could be off by the whole gap
+_FEASIBILITY_FRACTION = 0.01
 
 
 class Incumbent:

@@ -23,9 +23,8 @@ _VALUE_ERROR_IN_EPSILONS = 100  # machine epsilons, as the rounding error of a l
 _ROUNDING_SAFETY_FACTOR = 8  # the enclosure of a small box is wider than that of a point
 _MAX_ERROR_RATIO = 1000  # relative gaps; rounding errors up to this size always widen the gap
 _NUM_PROBES = 16  # directions around the best point: one block of the sampler
-_LOCAL_SOLVER_ACCURACY = (
-    1e-9  # relative distance within which a local solver finds a zero, up to a condition number of 1e7
-)
+# relative distance within which a local solver finds a zero, up to a condition number of 1e7
+_LOCAL_SOLVER_ACCURACY = 1e-9
 _VIOLATION_TOLERANCE = 1e-7  # ten times the relative violation that the best point may have
 _UNDERFLOW_ALLOWANCE = 1e-280  # above what the enclosures allow for it
 _POINT_ERROR_IN_EPSILONS = 4  # the relative rounding error of each variable

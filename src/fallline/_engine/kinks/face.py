@@ -28,9 +28,8 @@ from .relaxation import Relaxation, RelaxationState, draw_nearby_points, roundin
 
 __all__ = ["Face", "KinkLocation", "locate_kinks", "solve_kink_conditions"]
 
-_MAX_NEWTON_ROUNDS = (
-    8  # of Newton's method for slopes on which other weights depend; one more for each level of nesting
-)
+# of Newton's method for slopes on which other weights depend; one more for each level of nesting
+_MAX_NEWTON_ROUNDS = 8
 _MAX_SPLITTING_ITERATIONS = 3000  # Douglas–Rachford iterations, each two products with the normals
 _FAR_PROBE_DISTANCE = 1e-3  # relative distance at which an effect that is 0 is not merely lost in rounding errors
 # the sets are shrunk by this fraction, which halves after so many iterations

@@ -35,20 +35,16 @@ from .stage import SmoothingStage
 
 __all__ = ["solve_with_kinks"]
 
-_KINK_CHECK_INTERVAL = (
-    20  # iterations of the smooth method between two looks for kinks; Newton's method rarely needs more
-)
-_APPROACHED_KINK_FRACTION = (
-    1e-2  # fraction of its change since the start within which a gap counts as having met its kink
-)
-_REACHED_KINK_FRACTION = (
-    1e-4  # the same where the smooth method has ended by itself, which on a kink it does much closer
-)
+# iterations of the smooth method between two looks for kinks; Newton's method rarely needs more
+_KINK_CHECK_INTERVAL = 20
+# fraction of its change since the start within which a gap counts as having met its kink
+_APPROACHED_KINK_FRACTION = 1e-2
+# the same where the smooth method has ended by itself, which on a kink it does much closer
+_REACHED_KINK_FRACTION = 1e-4
 _WIDTH_NARROWING_FACTOR = 0.1  # of the widths after each stage; the usual factor (Bertsekas 1982, section 2.2.5)
 _MAX_STAGE_STEPS = 60  # iterations of one stage, after which new slopes are worth more than its last digits
-_MIN_STAGE_DECREASE = (
-    1e-4  # decrease of a step, relative to the error of the relaxation, at which a stage may end early
-)
+# decrease of a step, relative to the error of the relaxation, at which a stage may end early
+_MIN_STAGE_DECREASE = 1e-4
 _PROXIMAL_WEIGHT = 10.0  # times that error: it lets a network rescale its units by about a tenth in one stage
 _MAX_STAGES = 200  # a convex problem takes about ten
 _MAX_RETRIES = 2  # from the best point, each with widths a thousand times narrower, after an end above it

@@ -30,9 +30,8 @@ class Function:
     is_approximate: bool = False
     is_smooth: bool = True
     is_piecewise: bool = False
-    has_large_fill_in: bool = (
-        False  # whether the factor of its sparse curvature would cost more than conjugate gradients
-    )
+    # whether the factor of its sparse curvature would cost more than conjugate gradients
+    has_large_fill_in: bool = False
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
 
     @property

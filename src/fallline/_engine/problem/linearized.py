@@ -18,9 +18,8 @@ from .programs import NO_DERIVATIVE_ERRORS, ProgramSignature
 
 __all__ = ["MIN_WORK_TO_LINEARIZE", "linearize_gradient"]
 
-MIN_WORK_TO_LINEARIZE = (
-    500_000  # numbers in data and variables; below, a hundred products save less than compiling this takes
-)
+# numbers in data and variables; below, a hundred products save less than compiling this takes
+MIN_WORK_TO_LINEARIZE = 500_000
 
 _MAX_STORED_BYTES = 256_000_000  # of intermediate arrays; larger ones are computed again in each product
 _MAX_PROGRAMS = 8  # large problems whose code is kept

@@ -25,15 +25,12 @@ Loss = Callable[[np.ndarray], tuple[np.ndarray, np.ndarray, np.ndarray]]
 
 _UNIT_WEIGHT = np.ones(1)
 _EPS = float(np.finfo(np.float64).eps)
-MIN_ENTRIES_FOR_GRAM = (
-    20_000  # entries of a Jacobian from which its Gram matrix replaces its QR factorization, where that is safe
-)
-_MIN_GRAM_EIGENVALUE = (
-    1e-7  # least eigenvalue of that matrix with a unit diagonal, with which half of the digits are left
-)
-GEODESIC_PROBE_FRACTION = (
-    0.1  # fraction of a step for the second difference of the residuals along it (Transtrum and Sethna 2012)
-)
+# entries of a Jacobian from which its Gram matrix replaces its QR factorization, where that is safe
+MIN_ENTRIES_FOR_GRAM = 20_000
+# least eigenvalue of that matrix with a unit diagonal, with which half of the digits are left
+_MIN_GRAM_EIGENVALUE = 1e-7
+# fraction of a step for the second difference of the residuals along it (Transtrum and Sethna 2012)
+GEODESIC_PROBE_FRACTION = 0.1
 
 
 class Scalar:

@@ -19,9 +19,8 @@ __all__ = ["MAX_SPARSE_DENSITY", "Coloring", "Products", "VerifiedColoring", "de
 
 MAX_SPARSE_DENSITY = 0.2  # fraction of nonzero entries above which dense linear algebra is faster
 
-_PRODUCT_ERROR_IN_EPSILONS = (
-    1e3  # units of rounding by which two products may differ: sums of derivatives run in different orders
-)
+# units of rounding by which two products may differ: sums of derivatives run in different orders
+_PRODUCT_ERROR_IN_EPSILONS = 1e3
 _BYTES_PER_SPARSE_ENTRY = 48.0  # for a few copies of an entry with its index
 _BLOCK_ENTRIES = 20_000_000  # of the exact rows that are in memory at once: 160 MB
 

@@ -36,15 +36,13 @@ __all__ = ["TrustRegion"]
 
 _LANCZOS_STEPS = 48  # of Lanczos' method: they find an eigenvalue that is 1% of the spectrum's width below the rest
 _ESCAPE_HALVINGS = 24  # halvings of the step along negative curvature, down to the precision of float32
-_CLEARLY_NEGATIVE_FRACTION = (
-    1e-2  # of the largest curvature: far beyond what float32 leaves in a minimum's flat directions
-)
+# of the largest curvature: far beyond what float32 leaves in a minimum's flat directions
+_CLEARLY_NEGATIVE_FRACTION = 1e-2
 _NEAR_PROBE_IN_STEPS = 32.0  # Newton steps; beside a minimum as flat as x¹⁶ the value is higher again after so many
 _FAR_PROBE_DISTANCE = 1e-2  # of a variable's size; far enough for a rise that rounding errors cannot hide
 _PRODUCTS_PER_BLOCK = 64  # products that are computed at once; more gain no speed
-_EQUILIBRATION_SWEEPS = (
-    2  # of equilibration at each step, since the state holds no scale; one is exact for a diagonal Hessian
-)
+# of equilibration at each step, since the state holds no scale; one is exact for a diagonal Hessian
+_EQUILIBRATION_SWEEPS = 2
 
 _MIN_FAR_PROBE_IN_STEPS = 4 * _NEAR_PROBE_IN_STEPS  # the far probe lies well beyond the near one
 _VALUE_ROUNDINGS = 10  # the rounding error of a value, in machine epsilons

@@ -40,9 +40,8 @@ _SLOW_GAUSS_NEWTON_STEPS = 25  # iterations after which Gauss–Newton counts as
 _MAX_STEPS_AT_ZERO = 200  # iterations toward a degenerate zero after nothing is left of the first value
 _SETTLED_SCALE_RATIO = 2.0  # factor by which no scale changes in the last of the first sweeps
 _MIN_RESOLVED_STEP = 1e-9  # relative length of Newton's step below which differences give no more digits
-_FIRST_EQUILIBRATION_SWEEPS = (
-    6  # of equilibration at the first point, enough for 20 decades; later points take one more each
-)
+# of equilibration at the first point, enough for 20 decades; later points take one more each
+_FIRST_EQUILIBRATION_SWEEPS = 6
 
 _MAX_CHEAP_HESSIAN_VARIABLES = 2  # up to here a Hessian by differences costs no more than a line search
 _MAX_FIRST_RADIUS_GROWTH = 1e3  # the first radius grows by at most this factor in order to admit Newton's step

@@ -41,16 +41,13 @@ PROJECTED_SEARCH_HALVINGS = 12  # of a step that meets a bound; the radius takes
 # The radius after a Gauss–Newton step inside it, in lengths of that step (Moré 1978). No longer step has tested the
 # model, and a variable that has just lost its effect would be thrown far.
 INTERIOR_RADIUS_GROWTH = 2.0
-NARROW_VALLEY_RATIO = (
-    1e-3  # ratio of the least curvature to the largest below which an interior step is accelerated too
-)
+# ratio of the least curvature to the largest below which an interior step is accelerated too
+NARROW_VALLEY_RATIO = 1e-3
 MAX_ACCELERATION = 0.75  # α of Transtrum and Sethna (2012): the largest ratio of twice the acceleration to the step
-_SAME_UNITS_RATIO = (
-    30.0  # ratio of scales that the curvature of variables in one unit reaches, as in a cluster of atoms
-)
-_MAX_RELATIVE_MOVE = (
-    0.5  # of a variable in a step with negative curvature, relative to its size: it cannot leave its scale
-)
+# ratio of scales that the curvature of variables in one unit reaches, as in a cluster of atoms
+_SAME_UNITS_RATIO = 30.0
+# of a variable in a step with negative curvature, relative to its size: it cannot leave its scale
+_MAX_RELATIVE_MOVE = 0.5
 _MIN_FLOW_GAIN = 1e-4  # relative gain of a step along the flow, below which ten thousand of them would be needed
 _MIN_UNSTABLE_PART = 0.01  # share of the unstable direction in that step, below which it takes seven steps to matter
 _MAX_CG_STEPS = 500  # of conjugate gradients for one step; beyond, a new model is worth more

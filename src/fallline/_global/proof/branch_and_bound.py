@@ -12,9 +12,8 @@ __all__ = ["BranchAndBound"]
 
 _MAX_NUMBERS_PER_BATCH = 3_000_000  # in the models of a batch: 24 MB, and about a tenth of a second
 _MAX_BOXES_PER_BATCH = 4096  # beyond it, NumPy's overhead is already negligible
-_LARGEST_FIRST_PERIOD = (
-    4  # every fourth batch takes the largest boxes, or those at a pole would keep all others waiting
-)
+# every fourth batch takes the largest boxes, or those at a pole would keep all others waiting
+_LARGEST_FIRST_PERIOD = 4
 _NUM_CANDIDATES = 8  # boxes of each batch with the lowest bound, and as many with the lowest estimate
 _MIN_WIDTH = 1e-250  # of a box at 0; smaller ones vanish in the allowance for underflow
 _MIN_SCORE_SHARE = 1e-3  # is added to each variable's fraction, so that none is left unsplit for ever

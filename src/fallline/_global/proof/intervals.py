@@ -25,12 +25,10 @@ __all__ = [
 ]
 
 EPS = 2.0**-52  # twice the largest relative error of one operation
-UNDERFLOW_ALLOWANCE = (
-    1e-290  # above the sum of all errors of underflow in one rule, and far from the slow subnormal numbers
-)
-_MAX_FINITE_BOUND = (
-    1e290  # no lower bound is above this, nor an upper one below its negative, so that sums of them do not overflow
-)
+# above the sum of all errors of underflow in one rule, and far from the slow subnormal numbers
+UNDERFLOW_ALLOWANCE = 1e-290
+# no lower bound is above this, nor an upper one below its negative, so that sums of them do not overflow
+_MAX_FINITE_BOUND = 1e290
 
 
 class Interval(NamedTuple):

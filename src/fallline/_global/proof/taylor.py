@@ -55,15 +55,13 @@ NOWHERE, SOMEWHERE, EVERYWHERE = (np.full((1, 1), level, np.int8) for level in r
 
 _Key = TypeVar("_Key")
 
-_MAX_TERM_PRODUCTS = (
-    150  # products of linear terms that a rule keeps; beyond 12 variables they cost more than they gain
-)
+# products of linear terms that a rule keeps; beyond 12 variables they cost more than they gain
+_MAX_TERM_PRODUCTS = 150
 _MAX_ATTRIBUTED_AMOUNT = 1e150  # that is attributed to a variable; sums of these do not overflow
 _LOG_WIDTH_AT_ZERO = 1.5  # a bisection halves a factor that contains 0, as it does one whose ends differ by e^1.5
 _LOG_WIDTH_AT_POLE = 20.0  # the other factor matters only once the pole is excluded
-_INTERPOLATION_ERROR_FACTOR = (
-    0.07  # above max|s³ − s| / 3! = 0.0642, with room for rounding and for nodes off by `_MAX_NODE_ERROR`
-)
+# above max|s³ − s| / 3! = 0.0642, with room for rounding and for nodes off by `_MAX_NODE_ERROR`
+_INTERPOLATION_ERROR_FACTOR = 0.07
 _MAX_NODE_ERROR = 1e-3  # of an interval's rounded midpoint, relative to its radius, up to which it is interpolated
 
 # Rigorous bounds on the number of roundings in a rule, apart from those that grow with the number of terms.

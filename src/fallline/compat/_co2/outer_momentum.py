@@ -90,9 +90,8 @@ class OuterMomentumRounds:
         The outer step uses the mean change of the previous round. The new mean will arrive in `self._mean_change`.
         """
         worker_count = self._peers.world_size
-        step_size = (
-            self._local_step_size or 1.0
-        )  # with the step size 0 the model has not moved, and any divisor will do
+        # with the step size 0 the model has not moved, and any divisor will do
+        step_size = self._local_step_size or 1.0
         displacement = self._round_start - self._parameter_shard.read_vector()
 
         # The sum of the workers' contributions is their mean change.

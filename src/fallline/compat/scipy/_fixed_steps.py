@@ -35,9 +35,8 @@ class FixedStepDifferences(Function):
     def __init__(self, inner: Numerical):
         self.inner = inner
         self.has_unresolved_step = False
-        self._last_doubled_stencil: tuple[np.ndarray, np.ndarray] | None = (
-            None  # the last point with doubled steps, and these
-        )
+        # the last point with doubled steps, and these
+        self._last_doubled_stencil: tuple[np.ndarray, np.ndarray] | None = None
         self._cache: dict[tuple[bytes, int], _Derivatives] = {}
 
     def values(self, x: np.ndarray) -> np.ndarray:

@@ -21,9 +21,8 @@ from .arguments import CallsExhausted
 __all__ = ["run_stages"]
 
 _MAX_REFINED_VARIABLES = 100  # variables; Newton's steps and a certificate take about 4n gradients
-_MIN_CALL_ALLOWANCE = (
-    1000  # calls that they may take without a gradient, however few SciPy has needed: enough for 20 variables
-)
+# calls that they may take without a gradient, however few SciPy has needed: enough for 20 variables
+_MIN_CALL_ALLOWANCE = 1000
 
 # The search for negative curvature takes a third as many Hessian products as SciPy took steps, within these limits.
 _MIN_PRODUCTS = 3

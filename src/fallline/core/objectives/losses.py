@@ -21,9 +21,8 @@ LOSSES: Mapping[str, Callable[..., Any]] = {
 
 _NUM_PROJECTION_STEPS = 4  # Gauss-Newton steps toward the nearest point of the curve
 _DIFFERENCE_STEP = 1e-2  # of the central difference for the curve's derivative, relative to the error of x
-_SERIES_RADIUS = (
-    1e-2  # below this relative residual of a count, its deviance comes from a series, to avoid cancellation
-)
+# below this relative residual of a count, its deviance comes from a series, to avoid cancellation
+_SERIES_RADIUS = 1e-2
 
 
 def loss_derivatives(loss: str, z: Any, xp: ModuleType) -> tuple[Any, Any]:

@@ -12,9 +12,8 @@ from ...core.models.tensors import is_tensor
 from ..batches import batch_array_to_numpy
 
 MIN_EXAMPLES_FOR_PATTERN = 32  # a pattern that holds in so many examples is no accident
-_MAX_SHOWN_CHARACTERS = (
-    120  # characters of each part of a decoded example, so that a long prompt leaves room for the answer
-)
+# characters of each part of a decoded example, so that a long prompt leaves room for the answer
+_MAX_SHOWN_CHARACTERS = 120
 _MAX_SHOWN_PARTS = 6  # of a decoded example: three turns of a dialog
 _MAX_WRAPPER_DEPTH = 3  # around a collator or a tokenizer: a loader, the `Trainer`'s filter of columns, and a processor
 

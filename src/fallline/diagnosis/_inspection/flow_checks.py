@@ -32,9 +32,8 @@ _DETACHING_OPS = ("detach", "data", "stop_gradient")
 
 _MIXING_THRESHOLD = 1.5  # examples are mixed if a change of one reaches the entries of more than so many
 _MIN_EXAMPLES = 6  # of a batch in which that can be seen
-_MAX_NONCAUSAL_FRACTION = (
-    0.75  # of a causal model's rows may follow later tokens: those of padding attend to everything
-)
+# of a causal model's rows may follow later tokens: those of padding attend to everything
+_MAX_NONCAUSAL_FRACTION = 0.75
 
 # The relative change of a result that rounding can cause.
 _TOLERANCE_BY_DTYPE = {"float16": 2e-2, "bfloat16": 5e-2}

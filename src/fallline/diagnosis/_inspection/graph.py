@@ -91,9 +91,8 @@ class Node:
     operands: tuple[np.ndarray | None, ...] = ()  # their first rows, for loss functions, embeddings and first layers
     outline: np.ndarray | None = None  # a few classes of all predictions that enter a loss function
     sample: np.ndarray | None = None  # some entries of the result, on request
-    summand_values: tuple[float, float] | None = (
-        None  # of a sum of two numbers: the one without a gradient, and the other
-    )
+    # of a sum of two numbers: the one without a gradient, and the other
+    summand_values: tuple[float, float] | None = None
 
     @property
     def size(self) -> int:

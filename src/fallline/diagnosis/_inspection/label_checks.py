@@ -11,9 +11,8 @@ from .signs import FaultSign, make_fault_sign
 
 STANDARDIZE_TARGETS_ADVICE = "subtract their mean and divide them by their standard deviation"
 
-_MIN_LABEL_TOKEN_AGREEMENT = (
-    0.95  # of the labels equal the tokens at one offset; masked language models leave up to 88% unchanged
-)
+# of the labels equal the tokens at one offset; masked language models leave up to 88% unchanged
+_MIN_LABEL_TOKEN_AGREEMENT = 0.95
 _MIN_COMPARED_LABELS = 16  # from which an agreement is no chance
 _MIN_PADDING_FRACTION = 0.5  # of the counted labels: with more padding the loss mostly rewards predicting it
 _MIN_PADDED_INPUT_FRACTION = 0.8  # of the tokens under trailing labels are equal if the inputs are padded there too

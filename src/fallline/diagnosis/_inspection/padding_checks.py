@@ -13,9 +13,8 @@ from ...core.models.tensors import arrays_by_path, map_arrays
 from ..batches import batch_array_to_numpy, convert_to_match
 from .signs import FaultSign, make_fault_sign
 
-_MAX_HARMLESS_CHANGE = (
-    0.25  # of the deviation between predictions; convolutions that reach into the padding change far less
-)
+# of the deviation between predictions; convolutions that reach into the padding change far less
+_MAX_HARMLESS_CHANGE = 0.25
 _NUM_EXAMPLE_COPIES = 2  # of the example: a batch of one loses its axis in `squeeze`
 _MIN_PADDING_LENGTH = 3  # equal tokens at the end of a row, from which they count as padding where no mask says so
 

@@ -33,9 +33,8 @@ _LOGIT_FACTOR = 4.0  # it takes logits that are cosines to where a probability c
 _LARGE_LOSS_RISE = 0.25  # of the loss of a network of zeros; statistics that lag by a few steps cost a few percent
 _MODERATE_LOSS_RISE = 0.1  # of the same
 _RISE_FACTOR = 3.0  # times the loss in training mode; statistics that lag behind large steps can double a small loss
-_STEPS_TO_SETTLE_STATISTICS = (
-    100  # after which a running average with the usual momentum of 0.1 has long forgotten its start
-)
+# after which a running average with the usual momentum of 0.1 has long forgotten its start
+_STEPS_TO_SETTLE_STATISTICS = 100
 
 _MIN_LOGIT_SCALING_GAIN = _FITTED_LOSS_FRACTION  # as a fraction of the loss of guessing
 

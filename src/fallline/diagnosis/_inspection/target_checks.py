@@ -18,9 +18,8 @@ if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
 MIN_STEPS_TO_LEARN_LABELS = 100  # after which a frequent label has had its chance, even behind a warm-up
-_MAX_SEARCHED_AUTOGRAD_NODES = (
-    12  # nodes of autograd's graph behind the loss, among which its cross entropy is looked for
-)
+# nodes of autograd's graph behind the loss, among which its cross entropy is looked for
+_MAX_SEARCHED_AUTOGRAD_NODES = 12
 _MIN_TARGETS = 24  # of one label or position: a model that is right on a fifth of them misses all in 1 of 200 cases
 _LEARNED_LOSS_FRACTION = 0.5  # of the loss of guessing by frequency: below this, the other targets count as learned
 _MIN_EXCESS_LOSS = 0.5  # nats above the loss of guessing by frequency, which a trainable bias alone would remove

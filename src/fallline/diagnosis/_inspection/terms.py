@@ -20,9 +20,8 @@ _SCALING_OPS = DATA_MOVEMENT_OPS | {"mul", "div"}
 _LINEAR_OPS = _SCALING_OPS | {"neg", "mean", "sum"}
 
 _MAX_TERMS = 6  # that are measured: JAX compiles each, and more are usually a penalty for each layer
-_TRIAL_LENGTH_FACTOR = (
-    3  # times the steps of other trials: the weights must first grow back from where other terms hold them
-)
+# times the steps of other trials: the weights must first grow back from where other terms hold them
+_TRIAL_LENGTH_FACTOR = 3
 _MIN_HARMFUL_FRACTION = 0.1  # of the loss: a smaller term that nothing lowers costs no more than a small regularizer
 _RELATIVE_ROUNDING_ERROR = 1e-5  # of the loss: a summand that is known as a difference in float32 varies by less
 _NUM_BATCHES = 6  # enough for a standard error

@@ -20,9 +20,8 @@ _MIN_PROMPT_LENGTH = 4  # tokens: a shorter prompt may be a start token and a ke
 _TEMPLATE_FRACTION = 0.9  # of the examples: a token that stands at one place in so many belongs to their template
 _MIN_UNKNOWN_FRACTION = 0.3  # of the tokens: with the right vocabulary, even a foreign text has far fewer unknown ones
 _SKETCH_COLUMNS = 16  # random directions, in which distinct rows stay apart
-_EQUAL_ROW_TOLERANCE = (
-    0.01  # of the typical distance between rows; those of rare trained tokens lie ten times as far apart
-)
+# of the typical distance between rows; those of rare trained tokens lie ten times as far apart
+_EQUAL_ROW_TOLERANCE = 0.01
 _MAX_COMPARED_TOKENS = 256  # tokens whose rows are compared with all others
 
 _MIN_ENDED_FRACTION = 0.25  # of the examples, which should have the end-of-sequence token as a label

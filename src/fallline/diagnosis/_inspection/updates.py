@@ -16,9 +16,8 @@ from ..training import Run, Training
 from .signs import FaultSign, make_fault_sign
 
 MIN_ASCENT_COSINE = 0.5  # mean, of update and gradient; momentum that overshoots stays near 0, a wrong sign has about 1
-OVERSIZED_RELATIVE_UPDATE = (
-    0.3  # of a weight's size in each step: after ten such steps nothing is left of what it had learned
-)
+# of a weight's size in each step: after ten such steps nothing is left of what it had learned
+OVERSIZED_RELATIVE_UPDATE = 0.3
 ASCENT_ADVICE = "subtract the gradient, and do not add it: check the sign of the step and of the learning rate"
 _OPTAX_ASCENT_ADVICE = (
     "check the sign of the step; optax.masked passes other gradients on as they are: use optax.partition"

@@ -16,12 +16,10 @@ if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
 CHECKPOINT_NOT_LOADED = "checkpoint not loaded"
-_MAX_FRACTION_WITHOUT_GRADIENT = (
-    0.6  # of the trainable matrices; before LoRA's first step, half of its matrices have no gradient
-)
-_INITIAL_STD_TOLERANCE = (
-    0.2  # relative difference from the configured standard deviation, in a head of a few dozen entries
-)
+# of the trainable matrices; before LoRA's first step, half of its matrices have no gradient
+_MAX_FRACTION_WITHOUT_GRADIENT = 0.6
+# relative difference from the configured standard deviation, in a head of a few dozen entries
+_INITIAL_STD_TOLERANCE = 0.2
 
 
 def check_state_dict_keys(module: nn.Module, given_keys: Collection[str], location: str) -> FaultSign | None:

@@ -29,12 +29,10 @@ if TYPE_CHECKING:
     from torch import Tensor, nn  # pyright: ignore[reportMissingImports]
 
 _MAX_STORED_BATCHES = 64  # whose targets are kept: with 8 examples in each, a class with 5% of them can be judged
-_NUM_FULLY_READ_PASSES = (
-    128  # in which all targets are read; later ever fewer are, so that the kept ones span half of the run
-)
-_MIN_STEPS_WITHOUT_GRADIENT = (
-    8  # in which a matrix has had no gradient: by then LoRA's second factor has left 0, also in a warm-up
-)
+# in which all targets are read; later ever fewer are, so that the kept ones span half of the run
+_NUM_FULLY_READ_PASSES = 128
+# in which a matrix has had no gradient: by then LoRA's second factor has left 0, also in a warm-up
+_MIN_STEPS_WITHOUT_GRADIENT = 8
 
 _MAX_PASSES_FOR_EXAMPLES = MIN_EXAMPLES_FOR_PATTERN  # enough to collect those examples even with batches of one
 

@@ -19,13 +19,11 @@ if TYPE_CHECKING:
     from torch import Tensor  # pyright: ignore[reportMissingImports]
 
 _FIRST_PROBED_PASS = 8  # then each power of 2, so that the cost grows with the logarithm of the run
-_MIN_PASSES_FOR_CERTAINTY = (
-    128  # after which running statistics have forgotten their start, and a first plateau is over
-)
+# after which running statistics have forgotten their start, and a first plateau is over
+_MIN_PASSES_FOR_CERTAINTY = 128
 _MAX_RETRIES = 2  # after a pass that could not be recorded, as when an evaluation with gradients came before it
-_MAX_MODEL_CALLS_PER_PASS = (
-    8  # of models in one pass: each is run again three times, and a loop over time may make thousands
-)
+# of models in one pass: each is run again three times, and a loop over time may make thousands
+_MAX_MODEL_CALLS_PER_PASS = 8
 _MIN_EXAMPLES = 8  # so that a permutation mismatches most of them
 
 # Relative changes of a loss. With mismatched inputs, that of a model that uses its inputs rises by far more.

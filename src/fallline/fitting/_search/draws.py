@@ -166,7 +166,7 @@ class ParameterSampler:
         return self._enforce_bounds(parameter_indices, values), feature_indices
 
     def _draw_shape_parameters(self, units: np.ndarray, widths: np.ndarray, is_peak: np.ndarray) -> np.ndarray:
-        """Draw parameters such as widths and phases that suit given peaks or waves. Return a matrix (draws, parameters).
+        """Draw parameters such as widths and phases for given peaks or waves, as a matrix (draws, parameters).
 
         **Arguments:**
         - `units`: an array (draws, parameters, entries). The entries (a, b, c) mean the physical unit c · xᵃ · yᵇ.

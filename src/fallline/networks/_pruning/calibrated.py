@@ -25,9 +25,8 @@ from .steps import Pruner, State, UnitTask, WeightTask
 from .torch_network import TorchNetwork
 from .unit_groups import UnitGroup, find_unit_groups, remove_units
 
-_MIN_FRACTION_FOR_WARNING = (
-    0.1  # of the parameters; the small hidden layer of a classifier's head is not worth a warning
-)
+# of the parameters; the small hidden layer of a classifier's head is not worth a warning
+_MIN_FRACTION_FOR_WARNING = 0.1
 _TWO_OF_FOUR_BLOCK_SIZE = 4  # consecutive inputs, two of which the pattern "2:4" keeps
 
 

@@ -28,9 +28,8 @@ from .unit_groups import WIDTH_MULTIPLE, UnitGroup, find_unit_groups
 
 _MIN_KEPT_UNIT_FRACTION = 1 / 16  # of a layer's units; a narrower one saves hardly more time
 _MAX_CANDIDATE_COUNTS = 192  # that are considered for one width; finer steps are lost in the noise of a timing
-_MIN_MULTIPLICATION_FRACTION = (
-    0.01  # fraction of the model's multiplications below which a width is not worth its measurements
-)
+# fraction of the model's multiplications below which a width is not worth its measurements
+_MIN_MULTIPLICATION_FRACTION = 0.01
 
 
 @dataclasses.dataclass(frozen=True, eq=False)

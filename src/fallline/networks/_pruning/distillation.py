@@ -25,9 +25,8 @@ from .torch_runner import find_token_mask
 # By default the training makes one pass over the batches. Few batches get a second one, which is cheap.
 _MAX_TWO_PASS_STEPS = 64
 _MAX_DEFAULT_STEPS = 1000
-_MAX_TEACHER_CACHE_BYTES = (
-    2**30
-)  # of the dense model's outputs; those of further batches are computed again in each pass
+# of the dense model's outputs; those of further batches are computed again in each pass
+_MAX_TEACHER_CACHE_BYTES = 2**30
 
 # Adam's step size is this fraction of the root mean square of each matrix, so that it suits any scale of the weights.
 # The gradient of logits is noisy: four times this step size left DistilBERT worse than its refit alone.

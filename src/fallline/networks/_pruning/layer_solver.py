@@ -29,9 +29,8 @@ _OVER_RELAXATION = 1.6  # over-relaxation of ADMM, in the usual range of 1.5 to 
 _MIN_DAMPING = 0.003  # bounds the condition number, so that float32 suffices
 _DAMPING = 0.3  # times inputs per row of data: few rows would be overfitted
 _VARIANCE_FLOOR = 0.01  # times the median variance: an input that is almost always 0 must not get a huge weight
-_NUM_ELIMINATION_ROUNDS = (
-    24  # in which units are removed; duplicates that go in the same round cannot replace each other
-)
+# in which units are removed; duplicates that go in the same round cannot replace each other
+_NUM_ELIMINATION_ROUNDS = 24
 _QUANTILE_SAMPLE_SIZE = 2**16  # scores that estimate a quantile to about 0.2%
 _PANEL_WIDTH = 384  # columns of the Gram matrix at a time: wide enough for BLAS, and only one triangle is computed
 
@@ -308,7 +307,7 @@ class LayerProblem:
             update += W0  # W
             update -= Z  # W − Z
             update *= _OVER_RELAXATION  # α (W − Z)
-            V += update
+            self.xp.add(V, update, out=V)
             del Z, right_side, update
         del resolvent, offset
 

@@ -13,9 +13,8 @@ from typing import NamedTuple
 from ...core.models.tensors import arrays_by_path, import_torch, is_tensor, map_arrays
 from .network import Model, Tensor
 
-_MAX_IN_MEMORY_BYTES = (
-    2**25
-)  # bytes; further activations wait in temporary files, so that memory does not grow with the data
+# bytes; further activations wait in temporary files, so that memory does not grow with the data
+_MAX_IN_MEMORY_BYTES = 2**25
 
 
 class _StoredResult(NamedTuple):

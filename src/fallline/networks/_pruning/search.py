@@ -29,9 +29,8 @@ _MeasurementGenerator: TypeAlias = Generator[Callable[[], float], float, _Result
 # which predicts tokens, recovered much less.
 _BLOCK_DISCOUNT = 0.4
 _BLOCK_DISCOUNT_FOR_TOKENS = 0.8
-_NUM_REMEASURED_BLOCKS = (
-    2  # blocks that are measured again before each deletion; the others keep their last measurement
-)
+# blocks that are measured again before each deletion; the others keep their last measurement
+_NUM_REMEASURED_BLOCKS = 2
 
 # Timings scatter by a few percent, so the search aims above the target, and accepts a speed within these factors of it.
 _MIN_SPEED_MARGIN = 1.04

@@ -43,9 +43,8 @@ class ArchitectureTrials:
         self.stacks = stacks
         self._dense_model = network.copy_sharing_weights({}).eval()
         self._batch_entry_counts = [_count_batch_entries(batch) for batch in network.runner.batches]
-        self._shuffled_batch_indices = (
-            np.random.default_rng(0).permutation(calibration).tolist()
-        )  # the data may be sorted
+        # the data may be sorted
+        self._shuffled_batch_indices = np.random.default_rng(0).permutation(calibration).tolist()
         self._sample_runner = copy.copy(network.runner)
 
     @functools.cached_property

@@ -25,9 +25,8 @@ from .tuned import Tuning
 
 __all__ = ["MIN_WIDE_NETWORK_PARAMETERS", "StepSizeTrial", "StepTuning", "step_size_by_trial"]
 
-MIN_WIDE_NETWORK_PARAMETERS = (
-    10_000  # parameters, from which a network tolerates steps beyond the stability limit of its start
-)
+# parameters, from which a network tolerates steps beyond the stability limit of its start
+MIN_WIDE_NETWORK_PARAMETERS = 10_000
 
 _TRIAL_STEPS = 60  # of a trial; enough for a deep network to leave the plateau of its start
 _TRIAL_BATCH_SIZE = 32  # rows; larger batches tolerate the step size of this one

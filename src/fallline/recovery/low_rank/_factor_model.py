@@ -40,15 +40,13 @@ __all__ = [
     "try_exact_fit",
 ]
 
-_SETTLED_CHANGE = (
-    2e-3  # a change of the fit in a sweep, relative to the residual, that is far below the statistical error
-)
+# a change of the fit in a sweep, relative to the residual, that is far below the statistical error
+_SETTLED_CHANGE = 2e-3
 _DRIFTING_CHANGE = 3e-2  # such a change is as good where the residual stays the same: weak components only trade places
 _FLOAT64_LEVEL = 1e-12  # relative residual at which only rounding errors of float64 are left
 _FLOAT32_LEVEL = 1e-7  # and that of data which were rounded to float32
-_INITIAL_NOISE_FRACTION = (
-    0.1  # of the columns' variance; from more, weak components would be taken for noise and stay so
-)
+# of the columns' variance; from more, weak components would be taken for noise and stay so
+_INITIAL_NOISE_FRACTION = 0.1
 _PSEUDO_COUNT = 10.0  # entries' worth of the pooled estimate in the mean or the noise of a single row or column
 _BLOCK_SIZE = 2**18  # numbers in a temporary array
 _REVIVAL_PROGRESS = 0.9  # the residual must fall to this fraction between two attempts to revive components

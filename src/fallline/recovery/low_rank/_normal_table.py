@@ -19,9 +19,8 @@ from ...parts._threads import map_in_threads, one_blas_thread
 
 __all__ = ["NormalModel", "count_affordable_rows", "fill_conditional_means", "fit_normal_model", "is_em_affordable"]
 
-_SETTLED_CHANGE = (
-    3e-3  # change of the filled entries in a step, in standard deviations; far below their statistical error
-)
+# change of the filled entries in a step, in standard deviations; far below their statistical error
+_SETTLED_CHANGE = 3e-3
 _MAX_STEPS = 50
 _MAX_OPERATIONS = 1e9  # operations of a step, under a second
 _MAX_ROWS = 100_000  # these give a covariance to 0.3%, and to a few percent also for heavy tails

@@ -79,9 +79,8 @@ from .singular_value_projection import singular_value_projection
 
 __all__ = ["METHODS", "matrix_sensing"]
 
-_MIN_OVERSAMPLING = (
-    2.0  # measurements for each degree of freedom: with 2.05, nine of ten Gaussian instances are recovered
-)
+# measurements for each degree of freedom: with 2.05, nine of ten Gaussian instances are recovered
+_MIN_OVERSAMPLING = 2.0
 _FALLBACK_STEP_SIZES = (
     0.375,
     0.19,

@@ -102,9 +102,8 @@ __all__ = [
 
 _BALANCE_WEIGHT = 1.0  # ⅛ ‖UᵀU − VᵀV‖²
 _SAMPLE_ROWS = 256  # rows that tell the size of a column
-_MAX_TIE_FACTOR = (
-    2  # if ties make T keep more than so many times its share of a row or column, they do not count as errors
-)
+# if ties make T keep more than so many times its share of a row or column, they do not count as errors
+_MAX_TIE_FACTOR = 2
 _ROUNDING_SLACK = 1e-6  # so that ⌈0.1 · 300⌉ is 30 in spite of rounding errors
 _DEFAULT_GAMMA = 1.5  # the default of `robust_pca`
 _VALID_ALPHA = 0.1  # stands in for a missing `alpha` while `gamma` is checked

@@ -34,9 +34,8 @@ __all__ = ["Estimate", "bandwidth", "synchronize"]
 
 Blocks = Inexact[np.ndarray, "n d p"]
 
-_RELATIVE_SHIFT = (
-    1e-13  # shift of the diagonal, relative to the largest degree, that outweighs a factorization's errors
-)
+# shift of the diagonal, relative to the largest degree, that outweighs a factorization's errors
+_RELATIVE_SHIFT = 1e-13
 _OPTIMALITY_TOLERANCE = 1e-6  # a point is optimal if no other can lower the misfit by a larger fraction
 _INVERSE_ITERATIONS = 20  # the start need not be exact: the loop continues them
 _EXTRA_COLUMNS = 2  # further columns of the blocks; with one, real blocks can still be twisted

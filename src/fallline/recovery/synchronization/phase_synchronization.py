@@ -75,9 +75,8 @@ __all__ = ["Synchronized", "phase_synchronization"]
 _MAX_NOISE = 0.45  # more noise than this is what random pairs show: 0.48 and more from 10 items on, measured
 _SHIFT_MARGIN = 1.1  # times −λ_min(C), which Lanczos' method underestimates
 _OPTIMALITY_TOLERANCE = 1e-6  # the relative distance from the upper bound that counts as none
-_MAX_RELATIVE_BANDWIDTH = (
-    0.25  # bandwidth over size, below which a graph has long paths; a random one has more from the degree 4 on
-)
+# bandwidth over size, below which a graph has long paths; a random one has more from the degree 4 on
+_MAX_RELATIVE_BANDWIDTH = 0.25
 _MAX_BANDWIDTH = 4000  # bandwidth up to which a factorization takes seconds
 
 
