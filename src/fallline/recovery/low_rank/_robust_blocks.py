@@ -154,7 +154,7 @@ def recover_in_blocks(
             measure=lambda state: state.measures,
             point=lambda state: (state.left, state.right),
         )
-    x = restore_units((last_sweep.left, last_sweep.right))
+    x = restore_units(last_sweep)
     solution = sweeps.solution(x, last_sweep.has_settled, dtype)
     return make_recovered_result(
         solution, last_sweep.misfit, _compare_with_means(y, is_observed, x, floor * data.unit), noise
