@@ -61,7 +61,7 @@ def test_a_process_that_waits_for_a_stopped_one_is_not_blamed(tmp_path):
     times = SimpleNamespace(update=lambda _: None, idle_seconds=[3.0, 2.5], stopped_seconds=[0.0, 2.5])
     state = {"idle_times": times, "folder": tmp_path, "script_exits": {}, "answering_ranks": {0}}
     processes = SimpleNamespace(
-        living_ranks=lambda: {0, 1}, request_locations=lambda: None, script_location=lambda *_: "", **state
+        living_ranks=lambda: {0, 1}, request_locations=lambda: None, script_location=lambda *_, **__: "", **state
     )
     watch = _LaunchSupervisor(processes, 2, tmp_path / "script.py", True, 3.0, None)
     assert watch._find_blocking_process() is None

@@ -148,7 +148,7 @@ def show_data_set_fits(
         axis_labels = (_choose_x_label(data_sets), left_side.text)
         outputs = _make_outputs(data_set_fits, left_side, data_sets, fitted)
         write_fits(
-            folder=report_folder,
+            report_folder,
             record=record,
             summary=summary,
             parameter_table=table,

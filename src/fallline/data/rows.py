@@ -300,7 +300,7 @@ def _find_totals_and_footer(grid: CellGrid, rows: np.ndarray, is_empty: np.ndarr
     totals: list[int] = []
     footer: list[int] = []
     for row in reversed(rows[1:].tolist()):  # The first row is never dropped, so that some data remain.
-        role = _classify_final_row(grid, row, is_last=row == rows[-1], follows_blank=is_empty[row - 1])
+        role = _classify_final_row(grid, row, is_last=row == rows[-1], follows_blank=bool(is_empty[row - 1]))
         if role == "data":
             break
         if role == "total":

@@ -423,7 +423,9 @@ class Fit(Result):
             variance[changes_along_flat.any(axis=0)] = np.inf
         return variance
 
-    def _differentiate(self, function: Callable[[np.ndarray], ArrayLike], index: int, error: float) -> np.ndarray:
+    def _differentiate(
+        self, function: Callable[[np.ndarray], ArrayLike], index: int, error: float | np.ndarray
+    ) -> np.ndarray:
         """Take the central difference of a function by one of the solver's variables, without leaving the bounds.
 
         The step is a small part of that variable's standard `error`, but is not lost in its rounding.
