@@ -66,19 +66,29 @@ class CompiledSolver:
         """
         prepared = self.prepared
         method = self.method
-        detached_problem, start = jax.tree.map(_stop_gradient_if_traced, (prepared.problem, prepared.x))
-        loop_input = PreparedProblem(problem=detached_problem, x=start, rebuild=lambda x: x, declared=detached_problem)
 
-        # Under `vmap`, full histories would fill the memory. So nothing is recorded unless the user asks for it.
-        has_history = self.options.record is not None
-        options = self.options if has_history else dataclasses.replace(self.options, record=())
+        # The loop works on the bare parameters, so `rebuild`, which would restore the user's structure, is the
+        # identity.
+        detached_problem, start = jax.tree.map(_stop_gradient_if_traced, (prepared.problem, prepared.x))
+        prepared_for_loop = PreparedProblem(
+            problem=detached_problem, x=start, rebuild=lambda x: x, declared=detached_problem
+        )
+
+        # `record` names the quantities for the history. None selects a default set, and () selects nothing. Under
+        # `vmap`, histories would fill the memory, so nothing is recorded unless the user asks for it.
+        is_history_requested = self.options.record is not None
+        options = self.options if is_history_requested else dataclasses.replace(self.options, record=())
         option_keywords = vars(options)
-        raw_solution = loop.run(loop_input, start, method, steps=self.steps, checkpoint=checkpoint, **option_keywords)
+        raw_solution = loop.run(
+            prepared_for_loop, start, method, steps=self.steps, checkpoint=checkpoint, **option_keywords
+        )
         checked_solution = self._correct_status(raw_solution, detached_problem)
 
         solution = attach_implicit_derivatives(prepared.problem, checked_solution, method)
         x_in_user_structure = prepared.rebuild(solution.x)
-        return dataclasses.replace(solution, x=x_in_user_structure, history=solution.history if has_history else {})
+        return dataclasses.replace(
+            solution, x=x_in_user_structure, history=solution.history if is_history_requested else {}
+        )
 
     def _correct_status(self, solution: Solution, problem: Problem) -> Solution:
         """Correct the status of a solution by cheap tests, since no full certificate can run in traced code."""

@@ -60,16 +60,18 @@ def _conditions_with_constraints(
     - The Lagrangian's gradient vanishes in all other coordinates.
     - The constraints hold.
 
-    The result holds the equations, their solution z, and a mask of the bounds that are only weakly active.
+    Return F, the vector z at the solver's result, and a mask of the bounds that are only weakly active.
     """
     flat_x = trees.flatten(solution.x)
     tolerance = jnp.finfo(flat_x.dtype).eps ** 0.5
+
+    # Take the solver's last iterate as a constant, without derivatives.
     final_v, final_multipliers, final_bound_multipliers = solution.state.at_end
     v = jax.lax.stop_gradient(final_v)
     multipliers = jax.lax.stop_gradient(final_multipliers)
     bound_multipliers = jax.lax.stop_gradient(final_bound_multipliers)
 
-    # The objective's initial value sets the scale on which the multiplier of a bound counts as zero.
+    # Find the active bounds. A multiplier counts as 0 if it is tiny relative to the objective's initial value.
     lower, upper = solver.bounds(solved_problem, flat_x)
     is_active, is_weakly_active = _classify_bounds(
         v, lower, upper, bound_multipliers, initial_objective=solution.state.first_value, tolerance=tolerance
@@ -77,6 +79,8 @@ def _conditions_with_constraints(
 
     def equations(z: Array, problem: Constrained) -> Array:
         trial_v, trial_multipliers = z[: v.size], z[v.size :]
+
+        # `template` supplies the pytree structure of x.
         gradient, violation = solver.lagrangian_gradient_and_violation(
             problem, trial_v, trial_multipliers, template=solution.x
         )
@@ -106,17 +110,20 @@ def _classify_bounds(
     """
     sizes = jnp.maximum(jnp.abs(v), 1)
     multipliers = jnp.max(bound_multipliers, axis=0)
-    distances = jnp.minimum(v - lower, upper - v) / sizes
-    is_active = distances <= tolerance
+    relative_distances = jnp.minimum(v - lower, upper - v) / sizes
+    is_active = relative_distances <= tolerance
 
-    # A multiplier is negligible if it is tiny beside the largest multiplier. It is also negligible if its effect on the
-    # objective, multiplier · size, is only a small multiple of the rounding error ε · |initial objective|.
+    # A multiplier is negligible if it is tiny beside the largest multiplier. It is also negligible if multiplier · size
+    # is a small multiple of the rounding error ε · |initial objective|. Here ε = tolerance².
     tiny_multiplier = tolerance * jnp.max(multipliers)
     negligible_effect = (_WEAKLY_ACTIVE_FACTOR * tolerance) ** 2 * jnp.abs(initial_objective)
     has_negligible_multiplier = multipliers <= jnp.maximum(tiny_multiplier, negligible_effect / sizes)
 
-    # The run ends with distance · multiplier ≈ ε. If both factors tend to 0, each ends near √ε, which is the tolerance.
-    is_borderline = (tolerance / _WEAKLY_ACTIVE_FACTOR < distances) & (distances < _WEAKLY_ACTIVE_FACTOR * tolerance)
+    # An interior-point run ends with distance · multiplier ≈ ε. At a weakly active bound, both the distance and the
+    # multiplier tend to 0, so each ends near √ε. A distance near the tolerance is thus a sign of such a bound.
+    is_borderline = (tolerance / _WEAKLY_ACTIVE_FACTOR < relative_distances) & (
+        relative_distances < _WEAKLY_ACTIVE_FACTOR * tolerance
+    )
 
     can_move = lower < upper
     is_weakly_active = ((is_active & has_negligible_multiplier) | is_borderline) & can_move
@@ -126,15 +133,19 @@ def _classify_bounds(
 def _conditions_with_bounds(solution: Solution, solver: TrustRegion | InteriorPoint) -> _OptimalityConditions:
     """Return the optimality conditions under bounds as equations F(z, problem) = 0, for the implicit function theorem.
 
-    The unknown z is the flat point. A variable at a bound must stay there, and the gradient must vanish in the others.
-    The result also has z at the solution, and the mask of the weakly active bounds, where the derivative is one-sided.
+    The unknown z is the flat point. There is one equation for each variable: zᵢ = xᵢ if the variable is at a bound, and
+    ∂f/∂zᵢ = 0 otherwise.
+
+    Return F, the vector z at the solver's result, and a mask of the weakly active bounds. At such a bound, the
+    derivative of the solution is one-sided.
     """
     flat_x = trees.flatten(solution.x)
     lower = jnp.asarray(-jnp.inf if solver.lower is None else solver.lower)
     upper = jnp.asarray(jnp.inf if solver.upper is None else solver.upper)
     is_active = (flat_x <= lower) | (flat_x >= upper)
 
-    # A bound's multiplier is the gradient's entry. The bound is weakly active if that is negligible.
+    # A bound's multiplier is the gradient's entry. The bound is weakly active if that is negligible. A variable with
+    # lower = upper can never leave its bound, and does not count.
     tolerance = jnp.finfo(flat_x.dtype).eps ** 0.5
     gradient = jax.lax.stop_gradient(solution.state.gradient)
     initial_gradient_norm = jax.lax.stop_gradient(solution.state.first_gradient)

@@ -112,7 +112,7 @@ class Journal:
             self._load_checkpoint(saved)
 
     def _load_checkpoint(self, saved: SavedRun) -> None:
-        """Load the restart points of a `saved` checkpoint, with its number of steps and its elapsed time.
+        """Load a checkpoint: the restart point of each solver run, the number of steps, and the elapsed time.
 
         Raise an `InputError` if the checkpoint belongs to a call with other arguments.
         """
@@ -120,13 +120,17 @@ class Journal:
             arrays = stored_arrays(saved)
             differing_argument = self._find_difference(saved, extract_section(arrays, "identity"))
 
-            # The runs are stored in the sections "0", "1", and so on.
-            while run := extract_section(arrays, str(len(self._entries))):
-                history_rows = run.get("rows")
-                restart = None
+            # The solver runs are stored in the sections "0", "1", and so on. Each pass appends one entry, so the number
+            # of entries is the index of the next section.
+            while run_arrays := extract_section(arrays, str(len(self._entries))):
+                # A run has history rows only if it has reached a restart point. "start" is its initial point.
+                history_rows = run_arrays.get("rows")
+                restart_point = None
                 if history_rows is not None:
-                    restart = Restart(extract_section(run, "restart"), list(history_rows), num_rows=len(history_rows))
-                self._entries.append(_JournalEntry(run["start"], restart))
+                    restart_point = Restart(
+                        extract_section(run_arrays, "restart"), list(history_rows), num_rows=len(history_rows)
+                    )
+                self._entries.append(_JournalEntry(run_arrays["start"], restart_point))
             self._file_number = int(saved.path.stem)
 
         if differing_argument is not None:
@@ -151,30 +155,34 @@ class Journal:
     def _reproduces_stored_values(self, identity: NamedArrays) -> bool:
         """Return whether the problem's functions still give the values that a checkpoint has stored to identify them.
 
-        `identity` holds the "points" at which the functions were evaluated, and a table of sums of their outputs.
+        `identity` is the part of the checkpoint that identifies the problem. It holds test points, and a table with a
+        row for each function and point. The columns are checksums of the function's outputs.
         """
         problem = self._problem
 
         # Release 0.4.0 and earlier stored no points, so their points are computed again.
         points = identity["points"] if "points" in identity else _legacy_identifying_points(problem, self._start)
         stored_sums, tolerances = _read_stored_sums(identity, eps=problem.rounding)
-        num_columns = stored_sums.shape[1]
+        num_columns = stored_sums.shape[1]  # An old checkpoint has fewer checksums.
 
-        def evaluate(factor: float) -> np.ndarray:
-            """Recompute the table at the points times `factor`, clipped to the bounds."""
+        def recompute_table(factor: float) -> np.ndarray:
+            """Recompute the table at the test points, multiplied by `factor` and clipped to the bounds."""
             clipped_points = [problem.inside(factor * point) for point in points]
             return _summarize_values(problem, clipped_points)[:, :num_columns]
 
-        # The comparison uses the factor 1 first. If that fails, it moves the points slightly to measure the noise.
-        return reproduces_values(stored_sums, evaluate, rounding=problem.rounding, error=tolerances)
+        # `reproduces_values` tries the factor 1 first. On a mismatch, it measures the noise with factors near 1.
+        return reproduces_values(stored_sums, recompute_table, rounding=problem.rounding, error=tolerances)
 
     def open_next_entry(self, start: np.ndarray, previous_run: Run | None, *, is_tentative: bool) -> _JournalEntry:
-        """Return the entry for the solver's next run, which begins at `start` and continues `previous_run`.
+        """Return the journal's entry for the solver's next run, and attach a callback that writes checkpoints.
 
-        If a loaded checkpoint contains the run, the entry holds its restart point. The entry gets the callback
-        `on_tick`, which the run calls at each restart point, and which writes a checkpoint if one is due.
+        An entry stores a run's initial point and its latest snapshot (restart point). If a loaded checkpoint has the
+        same run, its entry is reused, and the run resumes from the snapshot.
 
-        `is_tentative` says that the run is only a trial, whose result may be discarded.
+        **Arguments:**
+        - `start`: the initial point of the next run.
+        - `previous_run`: the run that the next run continues, or None.
+        - `is_tentative`: whether the next run is only a trial, whose result may be discarded.
         """
         index = self._next_index
         self._next_index += 1
@@ -185,15 +193,16 @@ class Journal:
             del self._entries[index:]
             self._entries.append(_JournalEntry(start))
 
-        def save_if_due(run_so_far: Callable[[], Run]) -> None:
+        def save_if_due(build_current_run: Callable[[], Run]) -> None:
             if not self._writer.is_due():
                 return
             if is_tentative and previous_run:
-                # A tentative run may be discarded, so the checkpoint shows the previous run instead.
+                # Report the point and the history of the previous run, since the trial may be discarded.
                 self.save(previous_run)
             else:
-                self.save(run_so_far().appended_to(previous_run))
+                self.save(build_current_run().appended_to(previous_run))
 
+        # The run calls `on_tick` at each restart point.
         self._entries[index].on_tick = save_if_due
         return self._entries[index]
 
@@ -204,17 +213,19 @@ class Journal:
         """
         if run.status.ending is Ending.DIVERGED:
             return
+
+        # Collect a section of arrays for each run, and a section "identity" by which the problem is recognized.
         calls = self._problem.calls()
         identity = self._build_identity(run.x)
         sections = {str(index): _entry_arrays(entry) for index, entry in enumerate(self._entries)}
-        journal = join_sections({**sections, "identity": identity})
+        journal_arrays = join_sections({**sections, "identity": identity})
 
         # The history keeps the columns that the user records, and every `interval`-th row.
         interval = self._record_interval
         recorded_names = self._writer.run_header["record"]
         history = {name: run.history[name][::interval] for name in recorded_names}
 
-        # In a checkpoint, the column "step" numbers the kept rows: 0, 1, 2, and so on.
+        # A checkpoint counts steps in units of the interval: with the interval 10, steps 0, 10, 20 become 0, 1, 2.
         history["step"] = run.history["step"][::interval] // interval
 
         stopping_test_index = int(run.status.test)
@@ -225,13 +236,14 @@ class Journal:
             step=run.steps,
             point=x_as_pytree,
             status_code=status_code,
-            arrays=journal,
+            arrays=journal_arrays,
             history=history,
             seconds=seconds,
             calls=calls,
         )
 
-        # Files are named by their step count. The number must never fall, since the last file by name is resumed.
+        # Files are named by their step count, and the highest number is resumed. So never use a lower number than
+        # before, even if `run` has fewer steps than the run that was saved last.
         self._file_number = max(self._file_number, run.steps)
         self._writer.save(self._file_number, contents)
 
@@ -301,6 +313,8 @@ def _checkpoint_header(problem: HostProblem, start: np.ndarray, options: RunOpti
     data = _collect_data_arrays(problem)
 
     constraints = problem.constraints
+
+    # `least` and `most` are the lower and upper limits of the constraints.
     constraint_limits = () if constraints is None else (constraints.least, constraints.most)
 
     # A robust loss ρ is a function, which has no fingerprint. The number ρ(1) represents it.
@@ -310,9 +324,11 @@ def _checkpoint_header(problem: HostProblem, start: np.ndarray, options: RunOpti
         rho, *_derivatives = loss(np.ones(1))
         loss_at_one = rho.astype(np.float32)
 
-    solver_test_description = ""  # The solver's own stopping test follows the user's rules, and has no text.
+    # The header lists the user's stopping rules, and then the solver's own test, which is stored as an empty string.
+    solver_test_description = ""
     return build_run_header(
         solver=_SOLVER_NAME,
+        # `record` names the columns of the history, and `every` is the interval between its rows.
         record=metric_names if options.record is None else options.record,
         problem=fingerprint(problem.lower, problem.upper, *constraint_limits, loss_at_one),
         start=fingerprint(start.astype(problem.dtype)),
@@ -331,17 +347,19 @@ def _read_stored_sums(identity: NamedArrays, eps: float) -> tuple[np.ndarray, np
 
         Σ |yᵢ|,    Σ i · |yᵢ|,    Σ yᵢ.
 
-    `identity` has the first two columns under "values". The third is under "signed", except in old checkpoints. `eps`
-    is the machine epsilon of the functions.
+    `identity` is the section of the checkpoint that holds this table. The first two columns are under "values". The
+    third is under "signed", except in old checkpoints. `eps` is the machine epsilon of the functions.
     """
     magnitude_sums = identity["values"].reshape(-1, 2)
-    noise = identity.get("noise", 0.0)  # Only old checkpoints have it.
+
+    # Old checkpoints store the noise of the functions, as a scalar or as a flat array. New ones get the tolerance 0.
+    noise = identity.get("noise", 0.0)
     flat_tolerances = np.broadcast_to(_NOISE_MARGIN * noise, magnitude_sums.size).astype(np.float64)
     magnitude_tolerances = flat_tolerances.reshape(magnitude_sums.shape)
     if "signed" not in identity:
         return magnitude_sums, magnitude_tolerances
 
-    # The terms of Σ yᵢ may cancel, so its tolerance is relative to Σ |yᵢ|.
+    # The terms of Σ yᵢ may cancel, so its tolerance is relative to Σ |yᵢ|. If that is not finite, the tolerance is 0.
     sums = np.column_stack([magnitude_sums, identity["signed"]])
     relative_tolerance = eps ** (2 / 3)  # the same as in `reproduces_values`
     signed_tolerances = relative_tolerance * np.nan_to_num(sums[:, 0], posinf=0)

@@ -178,7 +178,8 @@ class IterationMonitor:
         A restart point is a snapshot of the run after some iteration.
 
         **Arguments:**
-        - `step_callback`: called with (x, value) after each iteration. It ends the run by returning True.
+        - `step_callback`: the solver's own hook, separate from the user's `options.callback`. It is called with (x,
+          value) after each iteration, and ends the run by returning True.
         - `restart_store`: keeps the run's latest restart point. If the store has one already, the run resumes there.
         """
         check_count("steps", max_steps, 0)
@@ -191,8 +192,9 @@ class IterationMonitor:
         self.step_callback = step_callback
         self.restart_store = restart_store
 
-        # A row of the history has the metrics, such as the value and the gradient's norm. They are followed by the
-        # extras: any other scalars that the user wants recorded, such as the trust radius.
+        # A row of the history has the metrics, such as the value and the gradient's norm, followed by the extras.
+        # `recorded_names` lists all that the user wants to see. The extras are those of them that are no metrics, such
+        # as the trust radius.
         self.metric_names = metric_names_of(problem)
         self.recorded_names = _recorded_names(problem, options.record)
         self.extra_names = tuple(name for name in self.recorded_names if name not in self.metric_names)
@@ -207,12 +209,15 @@ class IterationMonitor:
             label="the problem",
         )
         self.rule_states = [rule.init() for rule in self.stopping_rules]
+
         self.stops_on_stall = True  # whether a run with finite differences ends when its value stagnates
-        self.should_hand_over: Callable[[], bool] = lambda: False  # whether another method takes over now
+
+        # A caller may replace this function. If it returns True, the run ends so that another method can continue.
+        self.should_hand_over: Callable[[], bool] = lambda: False
 
         self.step = -1  # the initial point will be step 0
         self.termination = Ending.RUNNING
-        self.stopping_test_index = SOLVER_TEST_INDEX  # or the index of the stopping rule that ends the run
+        self.stopping_test_index = SOLVER_TEST_INDEX  # what ended the run: the solver's test, or one of the rules
         self.x = np.zeros(0)
         self.method_scalars = dict[str, Scalar]()  # the extras that the method has reported last
         self.start_time = time.perf_counter()
@@ -225,6 +230,7 @@ class IterationMonitor:
             display_options={"callback": options.callback, "progress": options.progress},
         )
 
+        # If the store has a restart point within the limit of steps, restore it. That also sets `restart_state`.
         self.restart_state: NamedArrays | None = None  # the method's own arrays, if the run is resumed
         restart_point = None if restart_store is None else restart_store.restart
         if restart_point is not None:
@@ -320,26 +326,29 @@ class IterationMonitor:
 
         `multipliers` are those of the constraints, if the method knows them.
         """
-        table = np.array(self.history_rows, self.problem.dtype)  # a row for each iteration
-        columns = (*self.metric_names, *self.extra_names)
-        history = {name: table[:, columns.index(name)] for name in self.recorded_names}
+        # The table has a row for each iteration. Its columns are the standard metrics, such as the value, and then any
+        # extra scalars. The history gets only the columns that the user has asked for.
+        table = np.array(self.history_rows, self.problem.dtype)
+        column_names = (*self.metric_names, *self.extra_names)
+        history = {name: table[:, column_names.index(name)] for name in self.recorded_names}
         history["step"] = np.arange(self.step + 1)
 
-        rules = tuple(rule.describe() for rule in self.stopping_rules)
+        # The status says how the run has ended. If a stopping rule has ended it, `test` is its index in `tests`.
+        rule_descriptions = tuple(rule.describe() for rule in self.stopping_rules)
         status = Status(
             code=np.int32(self.termination),
             step=np.int32(self.step),
             test=np.int32(self.stopping_test_index),
-            tests=rules,
+            tests=rule_descriptions,
             solver=self.name,
         )
         return Run(
             x=self.x,
-            measures=self.metrics,
+            measures=self.metrics,  # the metrics of the last iteration
             status=status,
             history=history,
             multipliers=multipliers,
-            scalars=self.method_scalars,
+            scalars=self.method_scalars,  # what the method has reported last, such as the trust radius
             first_value=self.first_value,
         )
 
@@ -348,11 +357,15 @@ class IterationMonitor:
     def mark_restart_point(self, get_state: Callable[[], Mapping[str, np.ndarray | np.generic | float]]) -> None:
         """Make the last iteration the point from which a run resumes, and write a checkpoint if one is due.
 
-        `get_state()` returns the arrays that the method needs in order to continue. The problem's state is saved too,
-        so the problem's most recent first derivatives must be those at the point of this iteration.
+        `get_state()` returns the arrays that the method needs in order to continue.
+
+        The problem's own state is saved too, and depends on its latest first derivatives. So call this method before
+        computing first derivatives at any other point.
         """
         if self.restart_store is None:
             return
+
+        # Collect the states of the stopping rules, of this monitor, of the method, and of the problem.
         rule_arrays = {str(i): leaf for i, leaf in enumerate(jax.tree.leaves(self.rule_states))}
         monitor_arrays = {"x": self.x, "seconds": time.perf_counter() - self.start_time}
         sections = {
@@ -370,6 +383,7 @@ class IterationMonitor:
         # There is now progress to resume from, so the time limit may end the run.
         self.loop.job.has_advanced = True
 
+        # Pass `build_run` uncalled, so that the history is assembled only if a checkpoint is due.
         write_checkpoint_if_due = self.restart_store.tick
         write_checkpoint_if_due(self.build_run)
 
@@ -423,20 +437,24 @@ class IterationMonitor:
         if self.problem.constraints is None or not (is_end_of_window and has_two_windows):
             return False
 
+        # The first two columns of the history are the value and the stationarity error.
         values, errors, *_ = np.array(self.history_rows).T
         window_start = len(values) - _STALL_WINDOW
         recent_values = values[window_start:]
         previous_values = values[window_start - _STALL_WINDOW : window_start]
-        oscillates = np.ptp(recent_values) <= _HOVERING_RANGE * abs(recent_values[-1])
 
-        # If the smallest error lies far back, wide oscillations count too, as long as their median stays in place.
+        # The values hover about one level if their range in the last window is tiny.
+        hovers = np.ptp(recent_values) <= _HOVERING_RANGE * abs(recent_values[-1])
+
+        # If the smallest error lies far back, a wide range counts as hovering too, as long as the median stays in
+        # place.
         steps_since_smallest_error = len(errors) - np.argmin(errors)
         if steps_since_smallest_error > _WINDOWS_WITHOUT_PROGRESS * _STALL_WINDOW:
             median_change = abs(np.median(recent_values) - np.median(previous_values))
-            oscillates |= median_change <= np.std(recent_values)
+            hovers |= median_change <= np.std(recent_values)
 
         fails_to_halve_error = errors[window_start:].min() >= 0.5 * errors[:window_start].min()
-        return bool(oscillates and fails_to_halve_error)
+        return bool(hovers and fails_to_halve_error)
 
     def _meets_stopping_rule(self) -> bool:
         """Update the user's stopping rules. If one is met, set the ending and return True."""

@@ -129,13 +129,15 @@ def draw_starts(problem: HostProblem, count: int, seed: int) -> np.ndarray:
     value, and reflected at a bound that it crosses.
     """
     check_count("starts", count, 1)
+
+    # `problem.like` is the user's initial point, and `problem.form` converts between pytrees and flat vectors.
     initial_pytree = problem.like
     x0 = problem.form.flatten(initial_pytree).astype(np.float64)
     random = np.random.default_rng(seed)
     lower = problem.lower
     upper = problem.upper
 
-    # Each start has its own standard deviation, from a third of each variable's size to ten times that size.
+    # Each start has its own standard deviation, from 10^−0.5 ≈ 0.3 to 10^1 times the size of each variable.
     sizes = np.where(x0 == 0, 1, np.abs(x0))
     spread_factors = 10 ** random.uniform(-0.5, 1, (count, 1))
     normal_draws = x0 + spread_factors * sizes * random.standard_normal((count, len(x0)))
@@ -145,6 +147,8 @@ def draw_starts(problem: HostProblem, count: int, seed: int) -> np.ndarray:
         reflected_at_upper = np.where(normal_draws > upper, 2 * upper - normal_draws, normal_draws)
         reflected_draws = np.where(normal_draws < lower, 2 * lower - normal_draws, reflected_at_upper)
         box_draws = (1 - fractions) * lower + fractions * upper
+
+    # An infinite bound makes the draw between the bounds infinite or NaN.
     has_two_bounds = np.isfinite(box_draws)
     return np.vstack([x0, np.where(has_two_bounds, box_draws, reflected_draws)])
 
@@ -179,15 +183,19 @@ def _explore_one_by_one(solver: DefaultSolver, starts: np.ndarray) -> _Endpoints
     runs = []
 
     def run_next() -> None:
+        """Run from the first start that has no run yet."""
         runs.append(quiet_solver.run_algorithm(starts[len(runs)], min(solver.steps, SHORT_RUN_STEPS)))
 
+    # `HostLoop` shows a progress bar with the number of finished runs, and stops on an interruption.
     with HostLoop(
         "starts", len(starts), lambda: ProgressView(len(runs)), display_options={"progress": solver.options.progress}
     ) as loop:
+        # The first run is outside of `loop.run`, so that there is at least one result.
         run_next()
         loop.run(run_next, lambda: len(runs) < len(starts))
 
-    # Short runs may all end slightly infeasible, so a violation counts only if it is well above the smallest.
+    # Short runs may all end slightly infeasible. So a run counts as infeasible only if its violation exceeds both a
+    # fixed floor and 10 times the smallest violation. The negated comparison also counts NaN as infeasible.
     violations = np.array([run.measures.get("infeasibility", 0.0) for run in runs])
     max_violation = max(_MIN_VIOLATION, 10 * np.nanmin(violations, initial=np.inf))
     return _Endpoints(
@@ -203,24 +211,26 @@ def _explore_in_one_sweep(solver: DefaultSolver, starts: np.ndarray) -> _Endpoin
     Return None if JAX cannot trace the problem. The calls of all runs are added to the problem's count.
     """
     problem = solver.problem
-    compiled = solver.to_compiled_solver(solver.steps)
-    if compiled is None:
+    compiled_solver = solver.to_compiled_solver(solver.steps)
+    if compiled_solver is None:
         return None
 
+    # `sweep` makes one run for each seed, and asks a function of a random key for each initial point. Here the points
+    # are given, so the keys are ignored and the seeds only count the runs.
     remaining_starts = iter(starts)
 
     def next_start(_key: object) -> object:
-        """Return the next start as a pytree within the bounds. `sweep` calls this once for each run, in order."""
+        """Return the next start, clipped to the bounds and converted to a pytree."""
         clipped_start = problem.inside(next(remaining_starts))
         return problem.tree(clipped_start)
 
-    traceable_problem = compiled.prepared.problem
-    seeds = range(len(starts))
+    traceable_problem = compiled_solver.prepared.problem
+    dummy_seeds = range(len(starts))
     runs = sweep(
         traceable_problem,
         next_start,
-        compiled.method,
-        seeds,
+        compiled_solver.method,
+        dummy_seeds,
         steps=min(solver.steps, SHORT_RUN_STEPS),
         record=(),
         progress=solver.options.progress,
@@ -228,7 +238,7 @@ def _explore_in_one_sweep(solver: DefaultSolver, starts: np.ndarray) -> _Endpoin
 
     calls_per_run = runs.calls.counts
     total_calls = {name: int(np.sum(np.asarray(counts))) for name, counts in calls_per_run.items()}
-    problem.objective.calls.update(total_calls)  # This counter adds them.
+    problem.objective.calls.update(total_calls)  # `Counter.update` adds to the counts.
 
     return _Endpoints(
         points=np.asarray(jax.vmap(trees.flatten)(runs.x), np.float64),

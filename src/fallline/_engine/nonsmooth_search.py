@@ -97,21 +97,22 @@ class _PenaltyBFGS:
             sensitivityᵢ = |∂merit/∂xᵢ| · sizeᵢ,    unitᵢ = sizeᵢ · |merit| / sensitivityᵢ.
         """
         x = self.best_point
-        sizes = variable_sizes_of(x)
-        is_free = self.variable_sizes > 0  # False for a variable that its bounds fix
-        sensitivities = self._measure_sensitivities(sizes, is_free)
+        current_sizes = variable_sizes_of(x)
+        is_free = self.variable_sizes > 0  # The stored size of a fixed variable is 0.
+        sensitivities = self._measure_sensitivities(current_sizes, is_free)
 
-        # A merit near 0 gives no scale, so a fraction of the median sensitivity replaces it.
+        # A merit near 0 gives no scale. So use at least a small fraction of the median sensitivity, or 1 if both are 0.
         min_merit_scale = _MIN_MERIT_SCALE * float(np.median(sensitivities))
         merit_scale = max(abs(self.best_merit), min_merit_scale) or 1.0
 
         # The floor keeps each unit below `_MAX_UNIT` times its variable's size.
         floored_sensitivities = np.maximum(sensitivities, merit_scale / _MAX_UNIT)
-        self.units = sizes * merit_scale / floored_sensitivities * is_free
+        self.units = current_sizes * merit_scale / floored_sensitivities * is_free
 
-        # The steps of finite differences follow the new units, and are stored relative to the sizes.
+        # Choose the steps of finite differences: a small fraction of the unit or of |x|, whichever is larger. Store
+        # them relative to the sizes.
         absolute_steps = _DIFFERENCE_STEP * np.maximum(self.units, np.abs(x))
-        self.difference_steps = absolute_steps / sizes
+        self.difference_steps = absolute_steps / current_sizes
 
     def _measure_sensitivities(self, sizes: np.ndarray, is_free: np.ndarray) -> np.ndarray:
         """Estimate |∂merit/∂xᵢ| · sizes[i] at the best point for each free variable, and return 0 for the others.
@@ -170,11 +171,13 @@ class _PenaltyBFGS:
         gradient = self._objective_gradient(clipped_x)
         violations = self._violations(clipped_x)
         if problem.constraints is not None and violations.any():
+            # Add the gradient of Σ penaltyᵢ · |violationᵢ|. A low-accuracy Jacobian is enough for that.
             jacobian = problem.constraints.function.rough_jacobian(clipped_x, self.difference_steps)
             gradient = gradient + (self.penalties * np.sign(violations)) @ jacobian
 
-        # Beyond a bound, a variable affects the merit only through the penalty of that bound, which is
+        # Beyond a bound, a variable affects the merit only through the penalty of that bound:
         #     objective_change · (distance to the bound) / (the variable's size).
+        # The weight `objective_change` is the typical change of the objective when the variables move by their sizes.
         violated_side = np.sign(x - np.clip(x, problem.lower, problem.upper))  # +1 above, −1 below, 0 within
         nonzero_sizes = np.where(self.variable_sizes != 0, self.variable_sizes, 1)
         bound_gradient = violated_side * self.objective_change / nonzero_sizes

@@ -97,16 +97,23 @@ class _DescentObjective:
         return np.where(np.isfinite(gradient), gradient, 0)
 
     def stop_if_stalled(self, _: Point) -> None:
-        """End the descent if its last iterations gained only rounding errors, or too little to beat the best value."""
+        """End the descent if its last iterations gained only rounding errors, or too little to be competitive.
+
+        `best_value` is the lowest value of this descent. `_value_to_beat` is the lowest value that the search had
+        before.
+        """
         self._history.append(self.best_value)
         if len(self._history) <= _PROGRESS_WINDOW:
             return
         recent_decrease = self._history[-1 - _PROGRESS_WINDOW] - self.best_value
         total_decrease = self._history[0] - self.best_value
 
-        # A large constant in the objective inflates the rounding error, so a fraction of the total decrease caps it.
+        # A decrease counts as noise if it is below 1000 rounding errors of the value. But with a large constant in the
+        # objective, that would include real progress. So noise must also be below a millionth of the total decrease.
         rounding_error = 1000 * self._objective.machine_epsilon * abs(self.best_value)
         noise = min(rounding_error, 1e-6 * total_decrease)
+
+        # The recent iterations must have covered a small fraction of the way down to the value to beat.
         required_decrease = _MIN_PROGRESS * (self.best_value - self._value_to_beat)
         if recent_decrease <= max(required_decrease, noise):
             raise _StopDescent

@@ -181,15 +181,16 @@ def _run_cma_es(
     """Run CMA-ES from `start` with this initial standard deviation, and return the best point of its last generation.
 
     The population is `population_factor` times the default one. The run ends when its values stall, or when the
-    population has collapsed or drifted far from the unit cube. With `is_final` it goes on to full accuracy.
+    population has collapsed or drifted far from the unit cube. With `is_final` it goes on to full accuracy. If the step
+    size explodes, `start` is returned.
     """
     from cmaes import CMA
 
     n = objective.dimension
     population = population_factor * max(6, 4 + int(3 * np.log(n)))  # Hansen's default
 
-    # The library samples offsets from `start` in units of `deviation`, without bounds. They are reflected into the
-    # cube.
+    # `CMA` samples unbounded offsets, beginning with the mean 0 and the deviation 1. An offset stands for the point
+    # start + deviation · offset, reflected into the unit cube.
     strategy = CMA(np.zeros(n), 1.0, seed=int(random.integers(2**31)), population_size=population)
     window = 10 + 30 * n // population  # generations; Hansen's window for a stagnating value
     progress = _CMAProgress(window, objective.best_value, is_final)
@@ -201,10 +202,11 @@ def _run_cma_es(
             return start
         strategy.tell(list(zip(offsets, values, strict=True)))
 
+        # This call records the generation's values, and also tests whether the run has stopped making progress.
         has_stalled = progress.record_generation(values)
-        has_width = np.ptp(points, axis=0).max() > _MIN_POPULATION_WIDTH
+        is_population_spread_out = np.ptp(points, axis=0).max() > _MIN_POPULATION_WIDTH
         is_near_cube = np.abs(offsets).max() * deviation < _MAX_DISTANCE_FROM_CUBE
-        if has_stalled or not has_width or not is_near_cube:
+        if has_stalled or not is_population_spread_out or not is_near_cube:
             return points[np.argmin(values)]
 
 
@@ -223,28 +225,35 @@ class _CMAProgress:
         minima = self._generation_minima
         minima.append(float(values.min()))
 
-        # The recent range spans this generation's median, and the minima of the last half window of generations.
+        # Measure how much the values still vary. Take the range of the recent generations' minima, together with the
+        # median of this generation. "Recent" is half the window, rounded up.
         num_recent = (self._window + 1) // 2
         recent_range = np.ptp([*minima[-num_recent:], np.median(values)])
+
+        # The first range that is positive and finite is kept as the scale for later ranges.
         has_initial_range = 0 < self._initial_range < np.inf
         if not has_initial_range:
             self._initial_range = recent_range
+
+        # Do not judge a run before it has had half a window of generations.
         if len(minima) < self._window // 2:
             return False
 
         # A run is hopeless if its values vary far less than their distance from the best value of earlier runs.
-        distance_to_best = minima[-1] - self._value_to_beat
-        is_hopeless = recent_range < _HOPELESS_RANGE_FRACTION * distance_to_best
+        excess_over_earlier_best = minima[-1] - self._value_to_beat
+        is_hopeless = recent_range < _HOPELESS_RANGE_FRACTION * excess_over_earlier_best
         do_values_vary = recent_range > 0
         if is_hopeless or not do_values_vary or self._is_stagnant():
             return True
 
-        # The search's final run goes on to full accuracy. Other runs need fewer digits unless they set a new record.
+        # The search's final run goes on to full accuracy.
         if self._is_final:
             return False
+
+        # A run that has beaten all earlier runs must become very accurate. For any other run, a rough result is enough.
         is_very_accurate = recent_range <= _RECORD_RUN_ACCURACY * self._initial_range
         is_roughly_accurate = recent_range < _OTHER_RUN_ACCURACY * self._initial_range
-        return bool(is_very_accurate or (is_roughly_accurate and distance_to_best >= 0))
+        return bool(is_very_accurate or (is_roughly_accurate and excess_over_earlier_best >= 0))
 
     def _is_stagnant(self) -> bool:
         """Return whether the last few windows of generations have found nothing lower than the generations before."""

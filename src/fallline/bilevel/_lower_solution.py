@@ -81,19 +81,24 @@ class LowerLevel:
     def solve_system(
         self, y: Vector, right_side: Vector, preconditioner_factor: PreconditionerFactor
     ) -> tuple[Vector, Array]:
-        """Solve a system with the Hessian at y by conjugate gradients. Also return the number of products."""
+        """Solve H s = `right_side` by conjugate gradients, for the Hessian H at y. Return s and the number of products.
+
+        `preconditioner_factor` is the factor P of the preconditioner P Pᵀ, or None.
+        """
 
         def precondition(v: Vector) -> Vector:
             if preconditioner_factor is None:
                 return v
+
+            # Compute P (Pᵀ v). For a vector, v @ P is Pᵀ v.
             return jnp.matmul(
                 preconditioner_factor, jnp.matmul(v, preconditioner_factor, precision="highest"), precision="highest"
             )
 
-        zero = jnp.zeros_like(right_side)
+        initial_guess = jnp.zeros_like(right_side)
         tolerance = self.eps**0.5
         return conjugate_gradient(
-            lambda v: self.multiply_hessian(y, v), zero, right_side, tolerance, _MAX_CG_STEPS, precondition
+            lambda v: self.multiply_hessian(y, v), initial_guess, right_side, tolerance, _MAX_CG_STEPS, precondition
         )
 
     def minimize(self, preconditioner_factor: PreconditionerFactor) -> _Newton:
@@ -116,19 +121,21 @@ class LowerLevel:
             right_side = jnp.where(is_lower, -gradient, 0)
             next_step, products = self.solve_system(y, right_side, preconditioner_factor)
 
-            # The iteration has converged when the Newton decrement or the step is lost in rounding. If the minimum of
-            # g is 0, |g| gives no scale for the decrement, so a tiny fraction of the largest decrement is added.
+            # The iteration has converged when the Newton decrement or the step is lost in rounding. The decrement is
+            # compared with |g|. That fails if the minimum of g is 0, so add a tiny fraction of the largest decrement to
+            # |g|.
             decrement = -jnp.vdot(gradient, next_step)
             largest_decrement = jnp.maximum(state.largest_decrement, decrement)
             value_scale = jnp.abs(value) + rounding * largest_decrement
             is_decrement_small = decrement <= rounding * value_scale
             is_step_small = jnp.all(jnp.abs(next_step) <= rounding * jnp.abs(y))
-            is_small = is_decrement_small | is_step_small
+            is_progress_negligible = is_decrement_small | is_step_small
 
-            # At a minimum the Newton step points downhill, or the gradient vanishes, so that no product was needed.
+            # A small step counts only if it points downhill, or if the gradient is 0. Conjugate gradients take no
+            # products for a gradient of 0. (They take none for a rejected y either, but then `is_solved` is discarded.)
             is_downhill = decrement > 0
             has_zero_gradient = products == 0
-            is_solved = is_small & (is_downhill | has_zero_gradient)
+            is_solved = is_progress_negligible & (is_downhill | has_zero_gradient)
 
             counted = state._replace(trials=state.trials + 1, products=state.products + products)
             accepted = counted._replace(

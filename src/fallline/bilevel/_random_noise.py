@@ -122,42 +122,48 @@ def fit_label_noise_model(
 ) -> RandomNoise | None:
     """Weigh each example by the posterior probability that its label is right, if errors are random.
 
-    The probabilities come from softmax regressions that did not see the example. The trusted rows have correct labels,
-    and `trusted_folds` splits them for cross-validation. Return the weights, a final model of all rows, and three
-    accuracies on the trusted rows: of the noise-aware model, of a plain one, and of models of the trusted rows alone.
+    `rows` and `labels` are the examples, whose labels may be wrong. The probabilities come from softmax regressions
+    that did not see the example. `trusted_rows` have correct labels, and `trusted_folds` splits them for
+    cross-validation.
+
+    The result has the weights, a final model of all data, and three accuracies on the trusted rows:
+
+    - `accuracy`: of the model that allows for wrong labels.
+    - `plain_accuracy`: of a model that takes all labels to be right.
+    - `trusted_accuracy`: of models of the other trusted rows alone.
 
     Return None if there are too few examples, or if the trusted rows show that some labels are wrong systematically.
     """
     rows = _append_ones(rows)
     trusted_rows = _append_ones(trusted_rows)
-    classes = int(labels.max()) + 1
-    zero_model = np.zeros((rows.shape[1], classes))
+    class_count = int(labels.max()) + 1
+    zero_model = np.zeros((rows.shape[1], class_count))
     folds = rng.permutation(len(labels)) % _NUM_FOLDS
 
     if len(rows) < 2 * _NUM_FOLDS:
         return None
 
     # The plain model takes all labels to be right.
-    plain_model = _fit_softmax(rows, np.eye(classes)[labels], _FIXED_PENALTY, zero_model)
+    plain_model = _fit_softmax(rows, np.eye(class_count)[labels], _FIXED_PENALTY, zero_model)
 
     # A model is trained on a matrix of likelihoods P(given label | true class), with a row for each example and a
     # column for each class. Trusted labels are certain, so their likelihoods are one-hot.
-    trusted_likelihoods = np.eye(classes)[trusted_labels]
+    trusted_likelihoods = np.eye(class_count)[trusted_labels]
 
     # Choose the penalty and the error rate by cross-validation.
-    best = _cross_validate(rows, labels, folds, trusted_rows, trusted_likelihoods)
-    penalty_index = best.steps - 1  # Each step of the cross-validation tries the next penalty.
+    validation = _cross_validate(rows, labels, folds, trusted_rows, trusted_likelihoods)
+    penalty_index = validation.steps - 1  # Each step of the cross-validation tries the next penalty.
     penalty = _PENALTIES[penalty_index]
-    held_out_probabilities = best.chances
-    error_rate = best.rate
-    likelihoods = _compute_likelihoods(labels, classes, error_rate)
+    held_out_probabilities = validation.chances
+    error_rate = validation.rate
+    likelihoods = _compute_likelihoods(labels, class_count, error_rate)
 
     # Fit a model without the trusted rows, so that they can test it. Skip the test if the user has stopped the run.
-    examples_only_model = _fit_softmax(rows, likelihoods, penalty, plain_model)
-    trusted_predictions = _predict_classes(trusted_rows, examples_only_model)
+    model_without_trusted_rows = _fit_softmax(rows, likelihoods, penalty, plain_model)
+    trusted_predictions = _predict_classes(trusted_rows, model_without_trusted_rows)
     example_predictions = np.argmax(held_out_probabilities, axis=1)
     if not current_stop_reason() and _has_systematic_errors(
-        example_predictions, labels, trusted_predictions, trusted_labels, classes
+        example_predictions, labels, trusted_predictions, trusted_labels, class_count
     ):
         return None
 
@@ -169,7 +175,7 @@ def fit_label_noise_model(
     all_likelihoods = np.vstack([likelihoods, trusted_likelihoods])
     return RandomNoise(
         weights=joint[np.arange(len(labels)), labels] / joint.sum(axis=1),
-        model=_fit_softmax(np.vstack([rows, trusted_rows]), all_likelihoods, penalty, examples_only_model),
+        model=_fit_softmax(np.vstack([rows, trusted_rows]), all_likelihoods, penalty, model_without_trusted_rows),
         accuracy=measure_accuracy(trusted_predictions),
         plain_accuracy=measure_accuracy(_predict_classes(trusted_rows, plain_model)),
         trusted_accuracy=measure_accuracy(_predict_by_other_folds(trusted_rows, trusted_likelihoods, trusted_folds)),
@@ -187,12 +193,12 @@ def _cross_validate(
 ) -> _Validated:
     """Choose the ridge penalty of a softmax regression by cross-validation, and estimate the labels' error rate.
 
-    The penalty is lowered for as long as the held-out log-likelihood of the labels rises.
+    Each step tries the next lower penalty. The search ends as soon as the mean log-probability of the held-out labels
+    stops rising.
 
     **Arguments:**
     - `folds`: the fold of each row.
-    - `trusted_likelihoods`: the one-hot labels of the trusted rows. Models are trained on likelihoods
-      P(given label | true class), which are one-hot for labels that are certain.
+    - `trusted_likelihoods`: the one-hot labels of the trusted rows.
 
     **Returns:** the result for the best penalty, which is `_PENALTIES[result.steps - 1]`.
     """
@@ -210,6 +216,7 @@ def _cross_validate(
         models = []
         held_out_probabilities = np.empty((len(rows), classes))
         for fold, start in enumerate(best.models):
+            # A model is trained on the matrix P(given label | true class), which is one-hot for trusted labels.
             training_likelihoods = _compute_likelihoods(labels[folds != fold], classes, old_error_rate)
             likelihoods = np.vstack([training_likelihoods, trusted_likelihoods])
             model = _fit_softmax(training_rows[fold], likelihoods, penalty, start)
@@ -220,6 +227,7 @@ def _cross_validate(
         label_probabilities = np.sum(held_out_probabilities * _compute_likelihoods(labels, classes, error_rate), axis=1)
         log_likelihood = np.mean(np.log(label_probabilities))
         if log_likelihood <= best_log_likelihood:
+            # Returning the old result leaves `steps` unchanged, which ends the loop.
             return best
         return _Validated(
             models, rate=error_rate, chances=held_out_probabilities, likelihood=float(log_likelihood), steps=step
@@ -234,7 +242,7 @@ def _cross_validate(
         steps=0,
     )
 
-    # `run_host_loop` stops after the last penalty, or when a step leaves `count` unchanged by returning the old result.
+    # The loop ends after the last penalty, or when `count` has not changed.
     loop = run_host_loop(
         "example_weights",
         initial_state,
@@ -263,29 +271,30 @@ def _has_systematic_errors(
 ) -> bool:
     """Test whether some class of the training examples is mislabeled systematically.
 
-    The test compares a model's confusion matrix on the examples with its confusion matrix on the trusted rows, whose
-    labels are correct. Entry (c, k) counts the rows that have the label c and are predicted as class k.
+    `labels` belong to the training examples, and may be wrong. `trusted_labels` are correct. The test compares a
+    model's confusion matrices on the two sets. Entry (c, k) counts the rows with the label c and the prediction k.
     """
 
     def count_confusions(given: Labels, predicted: Labels) -> np.ndarray:
         return np.bincount(given * classes + predicted, minlength=classes**2).reshape(classes, classes)
 
-    confusion = count_confusions(labels, predictions)
+    example_confusion = count_confusions(labels, predictions)
     trusted_confusion = count_confusions(trusted_labels, trusted_predictions)
     trusted_totals = trusted_confusion.sum(axis=1, keepdims=True)
 
     # The model's confusion rates on the examples are smoothed by one pseudo-count, so that no rate is 0.
-    expected_rates = (confusion + 1 / classes) / (confusion.sum(axis=1, keepdims=True) + 1)
+    expected_rates = (example_confusion + 1 / classes) / (example_confusion.sum(axis=1, keepdims=True) + 1)
 
-    # First test: if class c is often labeled k, the model learns to predict k for it. These predictions agree with the
-    # examples' wrong labels, so the confusion (c, k) is more frequent in the trusted rows than expected.
+    # First test: suppose that many cats are labeled as dogs. The model learns to call them dogs, which looks right on
+    # the examples but wrong on the trusted rows. So look for a confusion that is too frequent in the trusted rows.
     # This is a one-sided binomial test. `bdtrc(n - 1, trials, rate)` is the probability of a count of at least n.
     p_values = scipy.special.bdtrc(trusted_confusion - 1, trusted_totals, expected_rates)
     is_off_diagonal = ~np.eye(classes, dtype=bool)
     has_excess_confusion = (p_values[is_off_diagonal] < _SYSTEMATIC_P_VALUE).any()
 
-    # Second test: the model replaces class c by another class k in both sets of rows.
+    # Second test: for the label c, some other class k is predicted for most trusted rows, and is predicted more often
+    # than c for the examples too.
     is_majority_in_trusted_rows = 2 * trusted_confusion > trusted_totals
-    beats_own_class_in_examples = confusion > np.diag(confusion)[:, None]
-    has_replaced_class = (is_majority_in_trusted_rows & beats_own_class_in_examples).any()
+    is_predicted_more_than_own_class = example_confusion > np.diag(example_confusion)[:, None]
+    has_replaced_class = (is_majority_in_trusted_rows & is_predicted_more_than_own_class).any()
     return bool(has_replaced_class or has_excess_confusion)

@@ -85,8 +85,8 @@ class ReducedDescent(Solver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> ReducedState:
         """Build the initial state from the pair `x` of the upper and the lower variable.
 
-        f is the upper objective, and g is the lower objective. The first step has the length 0, and so only solves the
-        lower level at the start.
+        The lower level is not solved yet. The first trial step, `move`, is 0, so the first call of `step` solves it at
+        the initial point. Below, f is the upper objective and g is the lower objective.
         """
         upper_variable, y = x
         flat_upper_variable = trees.flatten(upper_variable)
@@ -95,7 +95,9 @@ class ReducedDescent(Solver):
         max_step_length = jnp.maximum(1, jnp.max(jnp.abs(flat_upper_variable)) / _INITIAL_RADIUS_DIVISOR)
         return ReducedState(
             x=x,
-            calls=counts_as_int32(calls_before_run + Calls(upper_gradient=0)),
+            calls=counts_as_int32(
+                calls_before_run + Calls(upper_gradient=0)
+            ),  # adding 0 makes sure that this counter exists
             z=jax.tree.map(jnp.zeros_like, y),  # the solution of ∇²_yy g · z = ∇_y f
             m=jax.tree.map(jnp.zeros_like, upper_variable),  # the hypergradient
             least=infinity,  # the lowest value so far, which the first step will improve
@@ -120,14 +122,16 @@ class ReducedDescent(Solver):
         lowest_value = state.least
         preconditioner_factor, calls = _refine_preconditioner(problem, state)
 
-        trial_x = _project(problem, trees.flatten(x) + trial_step, x)
-        trial = LowerLevel(problem, trees.unflatten(trial_x, x), y).solve(preconditioner_factor)
+        # Project the trial point onto the feasible set (`x` gives the pytree structure), and solve the lower level
+        # there.
+        flat_trial_x = _project(problem, trees.flatten(x) + trial_step, x)
+        trial = LowerLevel(problem, trees.unflatten(flat_trial_x, x), y).solve(preconditioner_factor)
         is_better = trial.is_solved & (trial.value < lowest_value)
 
         # The radius bounds the entries of a step. After a success the radius is at least twice the step's length.
         # After a failure the step is quartered, and the radius becomes half of the failed step's length.
         step_length = jnp.max(jnp.abs(trial_step))
-        accepted = _accept_trial(problem, state, trial_x, trial, radius=jnp.maximum(state.radius, 2 * step_length))
+        accepted = _accept_trial(problem, state, flat_trial_x, trial, radius=jnp.maximum(state.radius, 2 * step_length))
         rejected = dataclasses.replace(state, move=trial_step / 4, radius=step_length / 2)
         new_state = jax.tree.map(lambda a, b: jnp.where(is_better, a, b), accepted, rejected)
 
@@ -135,8 +139,8 @@ class ReducedDescent(Solver):
         was_solve_slow = trial.cg_steps > _MAX_CG_STEPS
         refinements_due = (is_better & was_solve_slow).astype(jnp.int32)
 
-        # A step is idle if it promises only a negligible gain. The descent is blocked if the lower level has failed to
-        # solve since the last gain.
+        # The run ends after several consecutive idle steps, which promise only a negligible gain. `is_blocked` records
+        # whether the lower level has failed to solve since the last gain.
         idle_steps, is_blocked = _track_progress(state, new_state, trial.is_solved)
         return dataclasses.replace(
             new_state,
@@ -165,14 +169,14 @@ def _refine_preconditioner(problem: Bilevel, state: ReducedState) -> tuple[Array
     if factor is None:
         return None, state.calls
 
-    x, y = state.x
+    x, y = state.x  # the upper and the lower variable
     lower_level = LowerLevel(problem, x, y)
 
     def refine(_: Array, old_factor: Array) -> Array:
         new_factor, _eigenvalues = lower_level.improve_preconditioner(old_factor)
         return new_factor
 
-    # Each refinement takes one Hessian–vector product for each row of the factor.
+    # Each refinement takes one product with the lower level's Hessian for each row of the factor.
     refined_factor = jax.lax.fori_loop(0, num_refinements, refine, factor)
     return refined_factor, state.calls + Calls(lower_product=num_refinements * len(factor))
 
@@ -184,21 +188,21 @@ def _accept_trial(
 
     `trial` holds the solution of the lower level at `trial_x`, the upper objective's value, and the hypergradient.
     """
-    x, y = state.x
+    x, y = state.x  # the upper and the lower variable, which also serve as pytree templates
 
-    # An entry is fixed if it lies on a bound of the box and the descent direction points outward. To find the free
-    # entries, move each entry downhill and project it back: only a fixed entry returns to where it was.
+    # Find the entries that a bound of the box blocks. Move every entry downhill, and project the point onto the box. A
+    # blocked entry returns to where it was, and a free entry does not.
     probe_length = radius + jnp.abs(trial_x)  # long enough not to be lost in rounding
     downhill_point = trial_x - jnp.sign(trial.hypergradient) * probe_length
-    is_free = _project(problem, downhill_point, x) != trial_x
+    is_free_entry = _project(problem, downhill_point, x) != trial_x
 
     # L-BFGS works on the free entries only.
-    gradient = is_free * trial.hypergradient
+    gradient = is_free_entry * trial.hypergradient
     x_change = trial_x - trees.flatten(x)
     old_hypergradient = trees.flatten(state.m)
-    gradient_change = gradient - is_free * old_hypergradient
+    gradient_change = gradient - is_free_entry * old_hypergradient
     memory = state.memory.add_pair(x_change, gradient_change)
-    next_step = is_free * _choose_move(memory, gradient, radius)
+    next_step = is_free_entry * _choose_move(memory, gradient, radius)
 
     adjoint_solution = trees.unflatten(trial.z, y)
     hypergradient = trees.unflatten(trial.hypergradient, x)
@@ -308,24 +312,27 @@ def _test_lower_level(problem: Bilevel, point: PyTree, probe: Array) -> tuple[Ar
     if problem.x_set is not None:
         feasible_x = problem.x_set(x, 1.0)  # The proximal map of a set is its projection, for any step size.
     lower_level = LowerLevel(problem, feasible_x, y)
-    factor = _make_initial_preconditioner(y)
-    if factor is None:
-        # y has too many entries for a dense preconditioner. Solve H s = probe by conjugate gradients instead. If the
-        # Hessian H is singular, the probe's components in the null space remain in the residual.
-        flat_y = lower_level.start
-        solution, products = lower_level.solve_system(flat_y, probe, None)
+    preconditioner_factor = _make_initial_preconditioner(y)
+    if preconditioner_factor is None:
+        # y has too many entries for a dense preconditioner. Solve H s = probe by conjugate gradients without one. They
+        # reach a small residual if the Hessian H is positive definite. If H is singular, the probe's components in the
+        # null space remain in the residual.
+        flat_y = lower_level.start  # y as a flat vector
+        solution, product_count = lower_level.solve_system(flat_y, probe, None)
         residual = lower_level.multiply_hessian(flat_y, solution) - probe
         is_definite = trees.norm(residual) < _MAX_PROBE_RESIDUAL * trees.norm(probe)
     else:
         # y has few entries, so build the dense preconditioner by refining it several times.
         # Unless the Hessian is singular, the preconditioned Hessian ends with eigenvalues near 1.
-        factor, eigenvalues_by_stage = jax.lax.scan(
-            lambda factor, _: lower_level.improve_preconditioner(factor), factor, length=NUM_INITIAL_HESSIANS
+        preconditioner_factor, eigenvalues_by_stage = jax.lax.scan(
+            lambda preconditioner_factor, _: lower_level.improve_preconditioner(preconditioner_factor),
+            preconditioner_factor,
+            length=NUM_INITIAL_HESSIANS,
         )
-        products = NUM_INITIAL_HESSIANS * len(factor)
+        product_count = NUM_INITIAL_HESSIANS * len(preconditioner_factor)
         is_definite = jnp.all(jnp.abs(eigenvalues_by_stage[-1] - 1) < _MAX_EIGENVALUE_ERROR)
 
-    newton = lower_level.minimize(factor)
+    newton = lower_level.minimize(preconditioner_factor)
     gradient_calls = newton.trials  # Each trial point of Newton's method costs one gradient.
-    calls = Calls(lower_gradient=gradient_calls, lower_product=products + newton.products)
+    calls = Calls(lower_gradient=gradient_calls, lower_product=product_count + newton.products)
     return is_definite & newton.is_solved, calls

@@ -122,7 +122,8 @@ class _Penalty(Solver):
     def _make_common_fields(self, problem: Bilevel, point: PyTree, proximal_weight: Number = 0.0) -> dict[str, Any]:
         """Return the fields of the initial state that both penalty solvers share.
 
-        `point` is the pair (x, y) of the upper and the lower variable. The auxiliary variable z starts at y.
+        `point` is the pair (x, y) of the upper and the lower variable. The state also has z, a second copy of y that
+        will minimize the lower objective alone.
 
         Unless the user gave a step size for y, measure the largest curvature in y of both objectives, from which the
         default step size follows. An unconstrained y with few entries then also gets a preconditioner.
@@ -142,17 +143,18 @@ class _Penalty(Solver):
             curvatures = (upper_curvature, lower_curvature)
             calls = _count_on_both_levels(NUM_POWER_ITERATIONS)
 
+        # The preconditioner is for the penalized objective σ · upper + lower. It is not used with constraints on y.
         preconditioner = None
         if self.lower_step_size is None and problem.y_set is None:
             preconditioner = compute_preconditioner(
                 _make_penalized_gradient(problem, x, self.sigma, proximal_weight), y
             )
 
-            # Building the preconditioner took several Hessians, each at one Hessian–vector product per entry of y.
+            # Building it took several Hessians, each at one Hessian–vector product per entry of y, on both objectives.
             products = 0 if preconditioner is None else NUM_INITIAL_HESSIANS * trees.flat_size(y)
             calls += _count_on_both_levels(products)
         return {
-            "metric": preconditioner,
+            "metric": preconditioner,  # "metric" is the state's name for the preconditioner
             "x": point,
             "calls": counts_as_int32(calls),
             "z": trees.copy_tree(y),
@@ -170,12 +172,11 @@ class _Penalty(Solver):
     ) -> tuple[Number, Metric | None, Calls]:
         """Choose the step size and the preconditioner of the lower variables.
 
-        For the upper objective f and the lower objective g, the default step size is 1/(2L), where
+        For the upper objective f and the lower objective g, the default step size is 1/(2L), so that
 
-            L = curvature of g + σ · curvature of f + proximal_weight / 2.
+            1 / step size = 2 · (curvature of g + σ · curvature of f) + proximal_weight.
 
-        The factor ½ gives the proximal term alone the step size 1/proximal_weight. If a preconditioner is in use, L is
-        instead the largest curvature after preconditioning.
+        If a preconditioner is in use, L is instead the largest curvature after preconditioning.
 
         Return the step size, the preconditioner or None, and the oracle calls that refreshed the preconditioner.
         """
@@ -184,7 +185,7 @@ class _Penalty(Solver):
             assert self.lower_step_size is not None
             return self.lower_step_size, None, Calls()
 
-        x, y = state.x
+        x, y = state.x  # the upper and the lower variable
         is_refresh_due = state.count % REFRESH_INTERVAL == REFRESH_INTERVAL - 1
         penalized_gradient = _make_penalized_gradient(problem, x, sigma, proximal_weight)
         old_preconditioner = state.metric
@@ -239,18 +240,23 @@ class DoubleLoop(_Penalty):
     def step(self, problem: Problem, state: PenaltyState, *, key: Array | None) -> PenaltyState:
         """Take inner steps on two copies of the lower variable, and then one hypergradient step in x.
 
-        Let f be the upper objective, g the lower objective, and σ the penalty parameter. The copy w starts at y and
-        descends on σ f + g. The copy u starts at z and descends on g. The hypergradient is estimated as
+        Let f be the upper objective, g the lower objective, and σ the penalty parameter. The state has two estimates of
+        the lower variable: y for the minimizer of σ f + g, and z for the minimizer of g. The inner steps improve y to
+        w, and z to u. The hypergradient is estimated as
 
             ∇_x f(x, w) + (∇_x g(x, w) − ∇_x g(x, u)) / σ.
 
         Finally y moves toward w and z moves toward u, by the fraction `averaging` of the distance.
         """
         problem = cast(Bilevel, problem)
-        x, y = state.x
+        x, y = state.x  # the upper and the lower variable
         sigma = self._compute_sigma(state)
-        rate, metric, metric_calls = self._choose_lower_rate(problem, state, sigma, proximal_weight=1 / self.proximity)
-        w, u = self._run_inner_loop(problem, state, sigma, rate, metric, key)
+
+        # In the inner loop, a proximal term of weight 1 / proximity holds w near y and u near z.
+        lower_rate, preconditioner, preconditioner_calls = self._choose_lower_rate(
+            problem, state, sigma, proximal_weight=1 / self.proximity
+        )
+        w, u = self._run_inner_loop(problem, state, sigma, lower_rate, preconditioner, key)
 
         upper_sample, lower_sample = _draw_samples(problem, key)
         f_x, _ = problem.upper_gradient(x, w, upper_sample)
@@ -261,17 +267,17 @@ class DoubleLoop(_Penalty):
 
         # The norm of the gradient mapping measures the stationarity of x.
         hypergradient_norm = trees.norm(subtract(x, new_x)) / self.step_size
-        is_stationary = self._is_stationary(state, (w, u), hypergradient_norm, sigma, rate)
+        is_stationary = self._is_stationary(state, (w, u), hypergradient_norm, sigma, lower_rate)
 
         calls = Calls(upper_gradient=self.lower_steps + 1, lower_gradient=2 * self.lower_steps + 2)
         return PenaltyState(
             x=(new_x, interpolate(y, w, self.averaging)),
-            calls=state.calls + metric_calls + calls,
+            calls=state.calls + preconditioner_calls + calls,
             z=interpolate(state.z, u, self.averaging),
             curvatures=state.curvatures,
             count=state.count + 1,
             hypergradient_norm=hypergradient_norm,
-            metric=metric,
+            metric=preconditioner,
             # Only a run with a constant σ and exact gradients can be declared converged.
             done=is_stationary & (self.decay == 0) & (not problem.random),
         )
@@ -285,10 +291,13 @@ class DoubleLoop(_Penalty):
         metric: Metric | None,
         key: Array | None,
     ) -> tuple[PyTree, PyTree]:
-        """Take projected gradient steps on two copies w and u of the lower variable, and return (w, u).
+        """Improve both estimates of the lower variable by projected gradient steps, and return the results (w, u).
 
-        For the upper objective f and the lower objective g, w starts at y and descends on σ f + g. The copy u starts at
-        `state.z` and descends on g. A proximal term holds each copy near its start. `metric` is a preconditioner.
+        Let f be the upper objective, g the lower objective, and ρ = 1 / `self.proximity`. The state has the estimates y
+        and z. The steps have the size `rate`, and use the preconditioner `metric`.
+
+            w starts at y and descends on  σ f + g + (ρ/2) ‖w − y‖²
+            u starts at z and descends on  g + (ρ/2) ‖u − z‖²
         """
         x, y = state.x
         z = state.z
@@ -297,11 +306,13 @@ class DoubleLoop(_Penalty):
         def take_inner_step(t: Array, pair: tuple[PyTree, PyTree]) -> tuple[PyTree, PyTree]:
             w, u = pair
             upper_sample, lower_sample = _draw_samples(problem, None if key is None else jax.random.fold_in(key, t))
-            _, f_w = problem.upper_gradient(x, w, upper_sample)
-            _, g_w = problem.lower_gradient(x, w, lower_sample)
-            _, g_u = problem.lower_gradient(x, u, lower_sample)
-            w_gradient = jax.tree.map(lambda f, g, w, y: sigma * f + g + proximal_weight * (w - y), f_w, g_w, w, y)
-            u_gradient = jax.tree.map(lambda g, u, z: g + proximal_weight * (u - z), g_u, u, z)
+            _, f_gradient_at_w = problem.upper_gradient(x, w, upper_sample)
+            _, g_gradient_at_w = problem.lower_gradient(x, w, lower_sample)
+            _, g_gradient_at_u = problem.lower_gradient(x, u, lower_sample)
+            w_gradient = jax.tree.map(
+                lambda f, g, w, y: sigma * f + g + proximal_weight * (w - y), f_gradient_at_w, g_gradient_at_w, w, y
+            )
+            u_gradient = jax.tree.map(lambda g, u, z: g + proximal_weight * (u - z), g_gradient_at_u, u, z)
             new_w = take_projected_step(w, apply_preconditioner(metric, w_gradient), rate, problem.y_set)
             new_u = take_projected_step(u, apply_preconditioner(metric, u_gradient), rate, problem.y_set)
             return new_w, new_u
@@ -318,8 +329,8 @@ class DoubleLoop(_Penalty):
     ) -> Array:
         """Test whether the gradients in x, y and z are all within the tolerance or within their rounding errors.
 
-        x is the upper variable. y and z are two copies of the lower variable: one minimizes the lower objective g, and
-        the other minimizes σ f + g, for the upper objective f and the penalty parameter `sigma`.
+        x is the upper variable, f the upper objective, and g the lower objective. y and z are two copies of the lower
+        variable: y minimizes σ f + g, and z minimizes g.
         `new_y_and_z` is the result of the inner loop, whose step size is `rate`.
         """
         x, y = state.x  # The solver's point is the pair (x, y).
@@ -329,19 +340,20 @@ class DoubleLoop(_Penalty):
         inner_gradient_norm = distance_moved / rate
 
         # The rounding error of the lower gradient is about ε · curvature · ‖(y, z)‖.
-        gradient_error = 0.0
+        rounding_allowance = 0.0
         if state.curvatures is not None:
             _, lower_curvature = state.curvatures
             eps = jnp.finfo(trees.real_dtype(x)).eps
-            estimated_error = _ROUNDING_EPSILONS * eps * lower_curvature * trees.norm(new_y_and_z)
+            estimated_rounding = _ROUNDING_EPSILONS * eps * lower_curvature * trees.norm(new_y_and_z)
 
-            # Limit the allowance for rounding, or one steep coordinate would excuse all others.
-            max_error = _MAX_TOLERANCES * self.tolerance * sigma
-            gradient_error = jnp.minimum(estimated_error, max_error)
+            # The estimate uses the largest curvature, which may be far too large for most coordinates. So cap it at a
+            # multiple of the tolerance. The factor σ cancels in the test of x below.
+            max_allowance = _MAX_TOLERANCES * self.tolerance * sigma
+            rounding_allowance = jnp.minimum(estimated_rounding, max_allowance)
 
         # The hypergradient divides a difference of lower gradients by σ, which magnifies the error.
-        is_x_stationary = hypergradient_norm <= jnp.maximum(self.tolerance, gradient_error / sigma)
-        are_y_and_z_stationary = inner_gradient_norm <= jnp.maximum(self.tolerance, gradient_error)
+        is_x_stationary = hypergradient_norm <= jnp.maximum(self.tolerance, rounding_allowance / sigma)
+        are_y_and_z_stationary = inner_gradient_norm <= jnp.maximum(self.tolerance, rounding_allowance)
         return is_x_stationary & are_y_and_z_stationary
 
 
@@ -373,7 +385,8 @@ class SingleLoop(_Penalty):
     def step(self, problem: Problem, state: MomentumState, *, key: Array | None) -> MomentumState:
         """Update the gradient estimates by recursive momentum (STORM), and take one step in each of x, y and z.
 
-        For the upper objective f, the lower objective g and the penalty parameter σ:
+        x is the upper variable, and y and z are two copies of the lower variable. For the upper objective f, the lower
+        objective g and the penalty parameter σ:
         - y descends on σ f + g.
         - z descends on g.
         - x descends along ∇_x f + (∇_x g(x, y) − ∇_x g(x, z)) / σ.
@@ -386,28 +399,31 @@ class SingleLoop(_Penalty):
         samples = _draw_samples(problem, key)
         sigma = self._compute_sigma(state)
 
-        # STORM evaluates the same sample at this point and at the previous one, `state.before`.
+        # STORM evaluates the same sample at this point and at the previous one, `state.before`. `self.weight` is the
+        # weight that it gives to the new sample.
         new_gradients = _compute_gradients(problem, (x, y, z), *samples)
         old_gradients = _compute_gradients(problem, state.before, *samples)
         estimates = storm(state.estimates, new_gradients, old_gradients, self.weight)
+
+        # These estimate ∇_x f, ∇_x g(x, y) − ∇_x g(x, z), ∇_y f, ∇_y g(x, y) and ∇_y g(x, z).
         f_x, g_x_difference, f_y, g_y, g_z = estimates
 
-        rate, metric, metric_calls = self._choose_lower_rate(problem, state, sigma)
+        lower_rate, preconditioner, preconditioner_calls = self._choose_lower_rate(problem, state, sigma)
         y_gradient = jax.tree.map(lambda f, g: sigma * f + g, f_y, g_y)
-        new_y = take_projected_step(y, apply_preconditioner(metric, y_gradient), rate, problem.y_set)
-        new_z = take_projected_step(z, apply_preconditioner(metric, g_z), rate, problem.y_set)
+        new_y = take_projected_step(y, apply_preconditioner(preconditioner, y_gradient), lower_rate, problem.y_set)
+        new_z = take_projected_step(z, apply_preconditioner(preconditioner, g_z), lower_rate, problem.y_set)
         hypergradient = jax.tree.map(lambda f, g: f + g / sigma, f_x, g_x_difference)
         new_x = take_projected_step(x, hypergradient, self.step_size, problem.x_set)
         return MomentumState(
             x=(new_x, interpolate(y, new_y, self.averaging)),
-            calls=state.calls + metric_calls + Calls(upper_gradient=2, lower_gradient=4),
+            calls=state.calls + preconditioner_calls + Calls(upper_gradient=2, lower_gradient=4),
             z=interpolate(z, new_z, self.averaging),
             curvatures=state.curvatures,
             count=state.count + 1,
             hypergradient_norm=trees.norm(subtract(x, new_x)) / self.step_size,
             estimates=estimates,
             before=(x, y, z),
-            metric=metric,
+            metric=preconditioner,
             done=state.done,
         )
 

@@ -156,7 +156,8 @@ class BoRep(Solver):
             largest_curvature, curvature_direction = estimate_max_curvature(lower_gradient, y)
             calls += Calls(lower_gradient=NUM_POWER_ITERATIONS)
 
-        # With two default step sizes, a y with few entries gets a preconditioner, unless a radius confines its steps.
+        # Try a preconditioner if the user has given neither step size. The result is None if y has too many entries.
+        # With a finite `radius`, the preconditioner is marked as unused.
         preconditioner = None
         if self.lower_step_size is None and self.system_step_size is None:
             has_unbounded_steps = jnp.isinf(self.radius)
@@ -168,6 +169,8 @@ class BoRep(Solver):
         # The default step size of y follows the largest curvature after preconditioning.
         effective_curvature = preconditioned_curvature(preconditioner, problem.batch_size, largest_curvature)
         rate = _choose_rate(self.lower_step_size, effective_curvature)
+
+        # Take `self.refinement` gradient steps on y.
         refined_y = self._refine(problem, upper_variable, y, rate, preconditioner, key)
         return BoRepState(
             x=(upper_variable, refined_y),

@@ -59,10 +59,11 @@ class CoupledBilevel(Bilevel):
         constraint: LevelFunction | None = None,
         y_set: Prox | None = None,
     ):
-        """Check and store the convex set C of feasible pairs (x, y).
+        """Store the objectives of the two levels, and the convex set C of feasible pairs (x, y).
 
         **Arguments:**
-        - `both`: the set C, which constrains both variables, given by its projection.
+        - `upper`, `lower`: the objective functions of the upper and the lower level.
+        - `both`: the set C, given by its projection. It is named so because it constrains both variables.
         - `constraint`: a function h(x, y) such that C is the set where h ≤ 0. A linear set does not need it.
         - `y_set`: simple bounds on y alone.
         """
@@ -121,7 +122,11 @@ class CoupledBilevel(Bilevel):
         return jax.tree_util.Partial(_reduced_value, self, (outer, y)), outer
 
     def check(self, x: PyTree) -> None:
-        """Check that the projection and the constraint can be traced at the pair `x`, and the constraint is real."""
+        """Check that the set's projection and its constraint function can be traced, and that the constraint is real.
+
+        `x` is the pair of the upper and the lower variable. Errors name the constructor's arguments: "both" for the
+        set, and "constraint" for the function.
+        """
         super().check(x)
         upper_variable, lower_variable = split_pair(x)
         coupling_set = self.both  # the set of feasible pairs
@@ -182,7 +187,8 @@ def _solve_lower_level(
         unconstrained_step = -trees.flatten(gradient(y)) @ P  # −Pᵀ ∇g
         step, multipliers = project_step(unconstrained_step, y, P)
 
-        # The gain is valid only if Pᵀ H P is near the identity, which needs a positive definite H.
+        # The gain is the decrease of g that Newton's step predicts. If Pᵀ H P is not near the identity, H may not be
+        # positive definite, and the gain is set to infinity.
         is_definite = jnp.all(jnp.abs(eigenvalues - 1) < _MAX_EIGENVALUE_ERROR)
         gain = jnp.where(is_definite, step @ step / 2, jnp.inf)
         new_y = jnp.where(should_move, flat_y + P @ step, flat_y)
@@ -191,12 +197,14 @@ def _solve_lower_level(
     # The first iterations only build P. The remaining iterations also move y.
     start = (trees.flatten(y_start), jnp.eye(trees.flat_size(y_start), dtype=dtype))
     warm_up_iterations = NUM_INITIAL_HESSIANS
-    moves_by_iteration = jnp.arange(warm_up_iterations + NUM_NEWTON_STEPS) >= warm_up_iterations
+    should_move_by_iteration = jnp.arange(warm_up_iterations + NUM_NEWTON_STEPS) >= warm_up_iterations
     with jax.default_matmul_precision("highest"):
-        (flat_y, _), (multipliers, gains) = jax.lax.scan(iterate, start, moves_by_iteration)
+        (flat_y, _), (multipliers, gains) = jax.lax.scan(iterate, start, should_move_by_iteration)
 
     y = trees.unflatten(flat_y, y_start)
     is_active = (multipliers[-1] > 0) | is_equation
+
+    # A negligible last gain thus shows both convergence and a positive definite H, that is, a strict minimum.
     return y, is_active, is_negligible_gain(gains[-1], lower_objective(x, y))
 
 

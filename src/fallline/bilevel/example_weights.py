@@ -436,14 +436,15 @@ def _make_problem(data: _Data, is_used: Array) -> Bilevel:
 def _start_runs(data: _Data, key: Array, *, classes: int) -> tuple[PyTree, PyTree]:
     """Build the bilevel solver BO-REP, and return it with the stacked initial states of all runs.
 
-    The first run uses all trusted rows, and each further run leaves out one fold. The upper variable has a logit for
-    each example's weight, and the lower variable is the softmax regression.
+    The first run uses all trusted rows, and each further run leaves out one fold of them. The upper variable holds the
+    logits of the examples' weights. The lower variable is a softmax regression with `classes` classes.
     """
     rows = data.rows
     example_count = len(rows)
     lower_rate = 1 / _bound_curvature(rows, jnp.ones(example_count, rows.dtype))
 
-    # For n examples, a step of length √n moves each logit by about 1.
+    # Steps are normalized, and for n examples a step of length √n moves each logit by about 1. So with this step size,
+    # all steps together can move each logit by about `_LOGIT_TRAVEL`.
     step_size = _LOGIT_TRAVEL * example_count**0.5 / _count_steps(example_count)
     solver = BoRep(
         step_size=step_size,
@@ -453,7 +454,7 @@ def _start_runs(data: _Data, key: Array, *, classes: int) -> tuple[PyTree, PyTre
         lower_step_size=lower_rate,
         system_step_size=lower_rate,
         radius=np.inf,
-        refinement=_REFINEMENT_STEPS,
+        refinement=_REFINEMENT_STEPS,  # the number of initial steps on the lower variable
         normalized=True,
     )
     solver = numbers_as_arrays(solver, rows.dtype)
@@ -472,14 +473,16 @@ def _start_runs(data: _Data, key: Array, *, classes: int) -> tuple[PyTree, PyTre
 def _advance_runs(data: _Data, key: Array, solver: PyTree, states: PyTree, last_step: int) -> PyTree:
     """Advance the stacked `states` of all runs by the chunk of steps that ends at the step `last_step`.
 
-    Chunks begin at multiples of `_CHUNK_STEPS`. The runs differ only in the mask `is_used` of their trusted rows.
+    The runs solve the same problem, except that each uses its own subset of the trusted rows, for cross-validation.
     """
+    # Chunks begin at multiples of `_CHUNK_STEPS`. For chunks of 100, the last steps 101 to 200 all give 100.
     first_step = (last_step - 1) // _CHUNK_STEPS * _CHUNK_STEPS
 
-    def advance(is_used: Array, state: PyTree) -> PyTree:
-        problem = _make_problem(data, is_used)
+    def advance(trusted_mask: Array, state: PyTree) -> PyTree:
+        problem = _make_problem(data, trusted_mask)
 
         def step(t: Array, state: PyTree) -> PyTree:
+            # Only a problem with minibatches needs a random key.
             new_state = solver.step(problem, state, key=jax.random.fold_in(key, t) if problem.random else None)
             return trees.cast_like(new_state, state)
 
@@ -492,14 +495,14 @@ def _advance_runs(data: _Data, key: Array, solver: PyTree, states: PyTree, last_
 def _evaluate_runs(data: _Data, weight_logits: Array, *, classes: int) -> tuple[Array, Model, Array]:
     """Fit a model with the example weights of each run, and cross-validate the models on the trusted rows.
 
-    Each run has learned its own example weights, and row r of `weight_logits` holds the logits of run r's weights.
-    Run 0 used all trusted rows, and run k + 1 left out fold k of the trusted rows.
+    `weight_logits[r]` holds the logits of the example weights that run r has learned. Run 0 used all trusted rows, and
+    run k + 1 left out fold k of them.
 
-    Return the weights of run 0, the model of run 0, and a Boolean array with a column for each trusted row. The three
-    rows of that array say whether the held-out trusted row is classified correctly
-    - by the model with the learned weights,
-    - by the model with equal weights,
-    - by a model of the remaining trusted rows alone.
+    Return the weights of run 0, the model of run 0, and a Boolean array of shape (3, trusted rows). The array says
+    whether each trusted row is classified correctly by three models that have not seen it:
+    - the model with the learned weights,
+    - the baseline, which gives all examples equal weights,
+    - a model of the remaining trusted rows alone.
     """
     rows, labels, trusted_rows, trusted_labels, folds = data
     all_rows = jnp.concatenate([rows, trusted_rows])
@@ -507,27 +510,28 @@ def _evaluate_runs(data: _Data, weight_logits: Array, *, classes: int) -> tuple[
     trusted_masks = _mask_trusted_rows(data)
     learned_weights = jax.nn.sigmoid(weight_logits)
 
-    # Each run weighs its trusted rows by 1. The last model has equal weights, and sees no trusted row.
-    equal_weights = jnp.concatenate([jnp.ones(len(rows), rows.dtype), jnp.zeros(len(trusted_rows), rows.dtype)])
+    # There is one model for each run, and the baseline comes last. A run's model gives the weight 1 to the trusted rows
+    # that the run used. The baseline gives the weight 0 to all trusted rows.
+    baseline_weights = jnp.concatenate([jnp.ones(len(rows), rows.dtype), jnp.zeros(len(trusted_rows), rows.dtype)])
     weights_by_run = jnp.concatenate([learned_weights, trusted_masks], axis=1)
-    weights_by_model = jnp.concatenate([weights_by_run, equal_weights[None]])
+    weights_by_model = jnp.concatenate([weights_by_run, baseline_weights[None]])
 
     fit_to_all_rows = jax.vmap(lambda weights: _fit_weighted_softmax(all_rows, all_labels, weights, classes))
     fit_to_trusted_rows = jax.vmap(lambda mask: _fit_weighted_softmax(trusted_rows, trusted_labels, mask, classes))
     models = fit_to_all_rows(weights_by_model)
-    trusted_models = fit_to_trusted_rows(trusted_masks)
+    trusted_only_models = fit_to_trusted_rows(trusted_masks)
 
     # These Boolean arrays have a row for each model, and a column for each trusted row.
     mark_correct_by_model = jax.vmap(lambda model: _mark_correct(model, trusted_rows, trusted_labels))
     is_correct = mark_correct_by_model(models)
-    is_trusted_model_correct = mark_correct_by_model(trusted_models)
+    is_trusted_only_correct = mark_correct_by_model(trusted_only_models)
 
     # Judge each trusted row by the run that left it out.
     row_indices = jnp.arange(len(trusted_rows))
     run_without_row = folds + 1
     with_learned_weights = is_correct[run_without_row, row_indices]
     with_equal_weights = is_correct[-1]  # the last model
-    with_trusted_rows_only = is_trusted_model_correct[run_without_row, row_indices]
+    with_trusted_rows_only = is_trusted_only_correct[run_without_row, row_indices]
 
     first_model = jax.tree.map(lambda leaf: leaf[0], models)
     return (

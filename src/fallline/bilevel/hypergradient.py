@@ -69,11 +69,15 @@ def reference_hypergradient(problem: Bilevel, point: tuple[PyTree, PyTree], *, a
     - `active`: a function h(y) that returns the lower level's active constraints as one array, so that h(y) = 0 at the
       point. Their multipliers λ are found from ∇_y (g + λᵀh) = 0. Pass None if no constraint is active.
 
-    The kinks of `abs`, `maximum`, `minimum`, `where` and of the norms of groups of entries are found without `active`,
-    so that the lower level may be a lasso or a support vector machine. Inside `jit` the answer on a kink is NaN.
+    Kinks of `abs`, `maximum`, `minimum`, `where` and of the norms of groups of entries are detected automatically, and
+    need not be listed in `active`. So the lower level may be a lasso or a support vector machine. Inside `jit` the
+    answer on a kink is NaN.
 
-    The cost grows with the cube of the size of y. Directions count as flat where the curvature is below 1e-10 of the
-    largest, in units in which the Hessian has a diagonal of ones. For a point in float32 the limit is up to 1e-5.
+    The cost grows with the cube of the size of y.
+
+    The lower level may have many solutions, which differ along flat directions. To find these, the Hessian is scaled to
+    a diagonal of ones. A direction counts as flat if its curvature is below 1e-10 of the largest. For a point in
+    float32, that threshold can be as high as 1e-5.
 
     **Returns:** a pytree like x.
 
@@ -91,7 +95,8 @@ def reference_hypergradient(problem: Bilevel, point: tuple[PyTree, PyTree], *, a
     if trees.real_dtype(y) == jnp.float64:
         return _compute_with_kinks(problem, x, y, active, min_curvature=_FLAT_IN_FLOAT64, y_error=0.0)
 
-    # A point in float32 is evaluated in float64 if possible, allowing for its own rounding.
+    # A point in float32 is evaluated in float64 if possible. The point is then less precise than the arithmetic, which
+    # `y_error` expresses.
     if not is_traced((problem, x, y)):
         with contextlib.suppress(TypeError), jax.enable_x64(True):
             x64, y64 = jax.tree.map(lambda leaf: np.asarray(leaf, np.float64), (x, y))
@@ -112,8 +117,8 @@ def _compute_with_kinks(
     A kink is a point where the lower objective is not differentiable. For example, |u(y)| has a kink where u(y) = 0.
     Such a function u is called a gap. The norm of a group of entries of y has a kink where the whole group is 0.
 
-    Since y is only approximate, all kinks within some distance of y count as constraints. Growing distances are tried
-    until one gives a consistent result.
+    Since y is only approximate, all kinks within some distance of y count as constraints. The distance grows until the
+    result is finite and Newton's step on the lower level reaches no further kink.
 
     **Arguments:**
     - `active`: the user's active constraints, or None.
@@ -126,8 +131,8 @@ def _compute_with_kinks(
         return _compute_hypergradient(problem, x, y, active, on_kinks, min_curvature, y_error)
 
     no_kinks = _OnKinks()
-    kinks = find_kink_operations(problem, x, y, problem.lower_data)
-    is_smooth = not (kinks.kink_names or kinks.has_norm)
+    kink_operations = find_kink_operations(problem, x, y, problem.lower_data)
+    is_smooth = not (kink_operations.kink_names or kink_operations.has_norm)
     if is_smooth:
         hypergradient, _ = differentiate(y, no_kinks)
         return hypergradient
@@ -145,12 +150,14 @@ def _compute_with_kinks(
         # Only a kink where exactly two smooth pieces meet can be written as the constraint gap = 0.
         is_near = np.asarray(geometry.distances <= max_distance)
         if not geometry.has_two_sides[is_near].all():
-            got = f"a y on a kink of {', '.join(sorted(kinks.kink_names))}"
+            got = f"a y on a kink of {', '.join(sorted(kink_operations.kink_names))}"
             raise InputError(
                 "point", got, expected="kinks of abs, maximum, minimum, where or a norm; smooth the others"
             )
 
-        hypergradient = _try_kinks(problem, x, y, differentiate, geometry, max_distance, has_norm=kinks.has_norm)
+        hypergradient = _try_kinks(
+            problem, x, y, differentiate, geometry, max_distance, has_norm=kink_operations.has_norm
+        )
         if hypergradient is not None:
             return hypergradient
 
@@ -162,6 +169,12 @@ def _measure_kinks(problem: Bilevel, x: PyTree, y: PyTree) -> _KinkGeometry:
     """Measure how far y is from each kink of the lower objective.
 
     Each kink is the zero of a function of y that is called its gap. For example, the gap of |u(y)| is u(y).
+
+    The result has the following for each kink:
+    - `gaps`: the value of its gap function at y.
+    - `slopes`: how fast the gap changes with y.
+    - `distances`: the estimated distance from y to the kink, relative to `y_scale`, which measures the size of y.
+    - `has_two_sides`: whether exactly two smooth pieces meet there.
     """
 
     def compute_gaps(flat_y: Array) -> Array:
@@ -192,9 +205,13 @@ def _try_kinks(
 ) -> PyTree | None:
     """Compute the hypergradient on the assumption that y lies on all kinks within the relative `max_distance`.
 
-    A kink is the zero of a gap function, such as the argument of `abs`. If the lower objective `has_norm`, a group of
-    entries of y with norm 0 is a kink too. `differentiate(y, kinks)` returns the hypergradient and Newton's step on the
-    lower level, with these kinks as constraints.
+    There are two kinds of kinks:
+
+    - The zero of a gap function, such as the argument of `abs`. `geometry` describes these.
+    - If the lower objective contains a norm (`has_norm`), the points where all entries under that norm, a group, are 0.
+
+    `differentiate(y, kinks)` returns the hypergradient and Newton's step on the lower level, with these kinks as
+    constraints.
 
     Return None if the assumption fails: Newton's step reaches a further kink, or the hypergradient is not finite.
     """
@@ -207,16 +224,20 @@ def _try_kinks(
 
     # A norm has no derivative at 0, so the entries of a vanishing group are set to a tiny positive value.
     shifted_y = jnp.where(is_in_zero_group, jnp.finfo(flat_y.dtype).eps * geometry.y_scale, flat_y)
+
+    # List the indices of the gaps and of the entries of y that must stay 0.
     on_kinks = _OnKinks(gaps=np.flatnonzero(is_near), entries=np.flatnonzero(is_in_zero_group))
     hypergradient, newton_step = differentiate(trees.unflatten(shifted_y, y), on_kinks)
 
-    # Newton's step crosses a further kink if it changes the sign of that kink's gap, to first order.
+    # Newton's step crosses a further kink if it changes the sign of that kink's gap, to first order. Gaps with the
+    # slope 0 are ignored.
     _, gap_changes = jax.jvp(geometry.compute_gaps, (shifted_y,), (newton_step,))
     changes_sign = geometry.gaps * (geometry.gaps + gap_changes) < 0
     if jnp.any(~is_near & (geometry.slopes > 0) & changes_sign):
         return None
 
-    # A large relative change of a tiny entry shows that a further group is heading for 0.
+    # If the step changes a tiny entry by a large fraction, that entry probably belongs to another group that should be
+    # 0.
     if has_norm and _shrinks_tiny_entry(flat_y, newton_step, is_in_zero_group, geometry.y_scale):
         return None
     return hypergradient if jnp.isfinite(trees.flatten(hypergradient)).all() else None
@@ -258,8 +279,8 @@ def _compute_hypergradient(
 
     **Arguments:**
     - `active`: the function of y that returns the user's active constraints, or None.
-    - `on_kinks`: further constraints. Its `entries` index entries of y that stay 0, and its `gaps` index kink functions
-      that stay 0.
+    - `on_kinks`: further constraints, which keep y on kinks of the lower objective. `on_kinks.entries` lists entries of
+      y that must stay 0. `on_kinks.gaps` lists functions that must stay 0, such as the argument of an `abs`.
     - `min_curvature`: the relative curvature that counts as 0.
     - `y_error`: the relative error of y. A curvature also counts as 0 if this error could explain it.
 
@@ -267,15 +288,17 @@ def _compute_hypergradient(
     """
     flat_y = trees.flatten(y)
 
-    def lower(x: PyTree, flat: Array) -> Array:
-        return problem.lower_value(x, trees.unflatten(flat, y), problem.lower_data)
+    def lower(x: PyTree, flat_point: Array) -> Array:
+        return problem.lower_value(x, trees.unflatten(flat_point, y), problem.lower_data)
 
-    def constraints(x: PyTree, flat: Array) -> Array:
-        parts = [flat[on_kinks.entries]]
+    def constraints(x: PyTree, flat_point: Array) -> Array:
+        parts = [flat_point[on_kinks.entries]]
         if active is not None:
-            parts.append(jnp.ravel(active(trees.unflatten(flat, y))))
+            parts.append(jnp.ravel(active(trees.unflatten(flat_point, y))))
         if len(on_kinks.gaps):
-            all_gaps, _ = compute_kink_gaps(problem, x, trees.unflatten(flat, y))  # the values of all kink functions
+            all_gaps, _ = compute_kink_gaps(
+                problem, x, trees.unflatten(flat_point, y)
+            )  # the values of all kink functions
             parts.append(all_gaps[on_kinks.gaps])
         return jnp.concatenate(parts)
 
@@ -283,16 +306,19 @@ def _compute_hypergradient(
     normals = jax.jacobian(constraints, 1)(x, flat_y)
     multipliers = -jnp.linalg.pinv(normals.T) @ jax.grad(lower, 1)(x, flat_y)
 
-    def lagrangian(x: PyTree, flat: Array) -> Array:
-        return lower(x, flat) + constraints(x, flat) @ multipliers
+    def lagrangian(x: PyTree, flat_point: Array) -> Array:
+        return lower(x, flat_point) + constraints(x, flat_point) @ multipliers
 
-    # The Hessian at a slightly perturbed y shows which of its curvatures are only errors.
+    # Also compute the Hessian at a y that is perturbed by its own error. A curvature that is no larger than the
+    # difference between the two Hessians cannot be told from 0.
     pseudo_noise = jnp.cos(jnp.arange(flat_y.size, dtype=flat_y.dtype))  # irregular, reproducible, and in [−1, 1]
     perturbed_y = flat_y * (1 + y_error * pseudo_noise)
 
     # The entries that stay 0 lie at the kink of a norm, whose curvature is huge. Remove them from the Hessians.
     free_indicator = jnp.ones_like(flat_y).at[on_kinks.entries].set(0)
-    hessians = jax.lax.map(lambda flat: jax.hessian(lagrangian, 1)(x, flat), jnp.stack([flat_y, perturbed_y]))
+    hessians = jax.lax.map(
+        lambda flat_point: jax.hessian(lagrangian, 1)(x, flat_point), jnp.stack([flat_y, perturbed_y])
+    )
     hessian, perturbed_hessian = hessians * jnp.outer(free_indicator, free_indicator)
     solve = _factor_kkt_system(hessian, perturbed_hessian, normals, min_curvature)
 
@@ -304,7 +330,7 @@ def _compute_hypergradient(
     def weigh_kkt_residual(x: PyTree) -> Array:
         """Compute ⟨∇_y L, y_adjoint⟩ + ⟨constraints, constraint_adjoint⟩, for the Lagrangian L."""
         free_y_adjoint = y_adjoint * free_indicator
-        _, stationarity_term = jax.jvp(lambda flat: lagrangian(x, flat), (flat_y,), (free_y_adjoint,))
+        _, stationarity_term = jax.jvp(lambda flat_point: lagrangian(x, flat_point), (flat_y,), (free_y_adjoint,))
         feasibility_term = constraints(x, flat_y) @ constraint_adjoint
         return stationarity_term + feasibility_term
 

@@ -116,13 +116,13 @@ class LvHba(Solver):
         return rescale_by_curvature(self, cast(CoupledBilevel, problem), x) if has_defaults else self
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> LvHbaState:
-        """Start from the projection of the pair `x` onto the set that couples its upper and lower variable."""
+        """Project the pair `x` of the upper and the lower variable onto the feasible set, and build the first state."""
         problem = cast(CoupledBilevel, problem)
         coupling_set = problem.both
         point = coupling_set(x, 1.0)  # The proximal map of a set is its projection, for any step.
         upper_variable, lower_variable = point
 
-        # There is one multiplier for each constraint.
+        # `excess` evaluates the constraint functions. There is one multiplier for each of them.
         constraint_values = problem.excess(upper_variable, lower_variable)
         zero_multipliers = jnp.zeros_like(constraint_values)
         return LvHbaState(
@@ -132,7 +132,9 @@ class LvHba(Solver):
             multipliers=zero_multipliers,
             z=zero_multipliers,  # a slowly moving copy of the multipliers, toward which they are regularized
             count=jnp.int32(0),
-            moved=jnp.full((), jnp.inf, trees.real_dtype(point)),  # the length of the last step over its step size
+            moved=jnp.full(
+                (), jnp.inf, trees.real_dtype(point)
+            ),  # how far the last step moved, divided by its step size
             at_limit=jnp.int32(0),  # the number of multipliers at their bound
             done=jnp.bool_(False),
         )
@@ -154,6 +156,8 @@ class LvHba(Solver):
         theta, multipliers = self._step_to_saddle_point(problem, state, min_multiplier)
 
         gradient = self._compute_penalized_gradient(problem, state, theta, multipliers)
+
+        # Take the gradient step on the pair (x, y) without any set, and project it separately.
         unconstrained_point = take_projected_step(state.x, gradient, self.step_size, feasible_set=None)
         point = _project(problem, unconstrained_point, previous=state.x)
 
@@ -168,6 +172,7 @@ class LvHba(Solver):
         rounding_error = jnp.finfo(max_speed.dtype).eps * trees.norm(point)
         is_tolerance_above_rounding = self.tolerance * self.step_size > rounding_error
 
+        # Count the multipliers that have reached their bound `self.limit`.
         num_multipliers_at_limit = self._count_at_limit(multipliers, previous_count=state.at_limit)
         return LvHbaState(
             x=point,

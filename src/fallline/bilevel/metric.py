@@ -60,7 +60,12 @@ def improve_preconditioner_factor(
 
     H is the Hessian at y of the function with the given `gradient`. `batch_size` columns of H P are computed at once.
 
-    Return the new P, and the eigenvalues of the old Pᵀ H P after scaling that matrix to a diagonal of ±1.
+    Let the diagonal matrix S make the diagonal entries of S Pᵀ H P S equal to ±1. With the eigendecomposition V Λ Vᵀ of
+    that matrix, the new factor is
+
+        P S V Λ^(−1/2).
+
+    Return the new factor, and the eigenvalues Λ.
     """
 
     def multiply_hessian(v: Array) -> Array:
@@ -69,12 +74,13 @@ def improve_preconditioner_factor(
 
     hessian_times_root = jax.lax.map(multiply_hessian, root.T, batch_size=batch_size).T
     preconditioned = _matmul(root.T, hessian_times_root)
-    scales = jnp.abs(jnp.diag(preconditioned)) ** -0.5
-    eigenvalues, eigenvectors = jnp.linalg.eigh(scales[:, None] * preconditioned * scales)
+    diagonal_scales = jnp.abs(jnp.diag(preconditioned)) ** -0.5
+    eigenvalues, eigenvectors = jnp.linalg.eigh(diagonal_scales[:, None] * preconditioned * diagonal_scales)
 
-    # A tiny eigenvalue is mostly rounding error, so it is corrected only in part. The next call measures it better.
+    # A tiny eigenvalue is mostly rounding error, so raise it to a floor, which is about 0.002 in float32. The next call
+    # measures it better.
     min_eigenvalue = jnp.finfo(root.dtype).eps ** 0.4
-    new_root = _matmul(root * scales, eigenvectors / jnp.maximum(eigenvalues, min_eigenvalue) ** 0.5)
+    new_root = _matmul(root * diagonal_scales, eigenvectors / jnp.maximum(eigenvalues, min_eigenvalue) ** 0.5)
     return new_root, eigenvalues
 
 
@@ -90,22 +96,22 @@ def compute_preconditioner(gradient: Gradient, y: PyTree, is_wanted: bool | Arra
     if not 1 < size <= MAX_PRECONDITIONED_SIZE:
         return None
 
-    # Refine P several times, starting from I. Each refinement also returns the eigenvalues of Pᵀ H P for the P that it
-    # started from. They are in ascending order, and belong to that matrix after scaling it to a unit diagonal.
+    # Refine P several times, starting from I. Each refinement scales its input Pᵀ H P to a unit diagonal, and returns
+    # the eigenvalues of that matrix in ascending order. For the first refinement, that matrix is the scaled H.
     identity = jnp.eye(size, dtype=trees.real_dtype(y))
-    P, eigenvalues = jax.lax.scan(
+    P, eigenvalues_by_refinement = jax.lax.scan(
         lambda P, _: improve_preconditioner_factor(gradient, y, P), identity, length=NUM_INITIAL_HESSIANS
     )
-    hessian_eigenvalues = eigenvalues[0]
-    preconditioned_eigenvalues = eigenvalues[-1]
-    smallest_eigenvalue = hessian_eigenvalues[0]
-    largest_eigenvalue = hessian_eigenvalues[-1]
+    scaled_hessian_eigenvalues = eigenvalues_by_refinement[0]
+    preconditioned_eigenvalues = eigenvalues_by_refinement[-1]
+    smallest_eigenvalue = scaled_hessian_eigenvalues[0]
+    largest_eigenvalue = scaled_hessian_eigenvalues[-1]
 
-    # Pᵀ H P approaches the identity only if H is regular. Rounding may make a tiny eigenvalue of H slightly negative.
+    # Pᵀ H P approaches the identity only if H is nonsingular. Rounding may make a tiny eigenvalue slightly negative.
     is_near_identity = jnp.all(jnp.abs(preconditioned_eigenvalues - 1) < _MAX_EIGENVALUE_ERROR)
-    is_regular = jnp.isfinite(P).all() & is_near_identity
+    is_nonsingular = jnp.isfinite(P).all() & is_near_identity
     rounding_allowance = jnp.finfo(P.dtype).eps ** 0.5
-    is_definite = is_regular & (smallest_eigenvalue > -rounding_allowance)
+    is_definite = is_nonsingular & (smallest_eigenvalue > -rounding_allowance)
 
     # Estimate the condition number of H. The squared row norms of P are the diagonal of H⁻¹, so their spread measures
     # the scales of the variables. The eigenvalues, from which the scales were removed, measure their correlation.

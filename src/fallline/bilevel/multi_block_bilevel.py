@@ -183,7 +183,9 @@ class MultiBlockBilevel(Solver):
         samples = problem.samples(jnp.arange(block_count), key)
         v = None if stores_hessians else jax.tree.map(jnp.zeros_like, y)
         derivatives = self._differentiate(problem, (upper_variable, y, v), samples)
-        hessians_or_residuals = derivatives.system  # of the linear systems
+
+        # Each block's linear system is tracked by its Hessian if Hessians are stored, and otherwise by its residual.
+        hessians_or_residuals = derivatives.system
         if stores_hessians:
             hessians_or_residuals = _raise_eigenvalues(hessians_or_residuals, min_curvature)
         hypergradient = self._average_hypergradients(
@@ -195,7 +197,7 @@ class MultiBlockBilevel(Solver):
         return BlocksState(
             x=x,
             calls=counts_as_int32(self._count_calls(x, block_count, evaluations=block_count) + calls),
-            s=derivatives.lower_gradient,
+            s=derivatives.lower_gradient,  # the estimate of each block's ∇_y g
             system=hessians_or_residuals,
             v=v,
             z=hypergradient,
@@ -217,6 +219,8 @@ class MultiBlockBilevel(Solver):
         x, y = point
         has_default_step_size = self.lower_step_size is None
         stores_hessians = self.matrices  # whether the solver keeps an estimate of each block's Hessian
+
+        # The default floor for the eigenvalues of those Hessians is a fraction of the largest curvature.
         needs_eigenvalue_floor = stores_hessians and self.smallest_curvature is None
 
         def measure_curvature(y: PyTree, data: PyTree) -> Array:
@@ -238,7 +242,8 @@ class MultiBlockBilevel(Solver):
         if has_default_step_size and not stores_hessians:
             preconditioners = jax.vmap(measure_preconditioner)(y, problem.lower_data)
             if preconditioners is not None:
-                # A preconditioner is built from several Hessians, each of which takes one product per entry of y.
+                # A preconditioner is built from several Hessians, each at one product per entry of its block. Here y
+                # holds all blocks.
                 products += NUM_INITIAL_HESSIANS * trees.flat_size(y)
         return max_curvature, preconditioners, Calls(lower_gradient=products)
 
@@ -311,8 +316,9 @@ class MultiBlockBilevel(Solver):
     ) -> tuple[PyTree, PyTree, PyTree]:
         """Update the state's estimates by recursive momentum, from `samples` of the blocks with the indices `drawn`.
 
-        `point` is the current (x, y, v), restricted to the drawn blocks. Recursive momentum evaluates the same samples
-        at this point and at the previous point, `state.before`.
+        `point` is the current (x, y, v), restricted to the drawn blocks. v approximates the solution of a block's
+        linear system ∇²_yy g · v = ∇_y f. Recursive momentum differentiates on the same data `samples` at this point
+        and at the previous point, `state.before`.
 
         Return three estimates, for the upper objectives f and the lower objectives g:
         - the gradients ∇_y g of the drawn blocks,
@@ -322,28 +328,30 @@ class MultiBlockBilevel(Solver):
         x, y, _ = point
         old_x, all_old_y, all_old_v = state.before
         old_y, old_v = _take_blocks((all_old_y, all_old_v), drawn)
-        sampled_now = self._differentiate(problem, point, samples)
-        sampled_before = self._differentiate(problem, (old_x, old_y, old_v), samples)
+        derivatives_now = self._differentiate(problem, point, samples)
+        derivatives_before = self._differentiate(problem, (old_x, old_y, old_v), samples)
 
-        # Single blocks use the MSVR estimator: (1 − α) estimate + α new sample + γ (new sample − old sample).
+        # Single blocks use the MSVR estimator: (1 − α) estimate + α now + γ (now − before).
         alpha = self.weight
         gamma = 1 - alpha if self.gamma is None else self.gamma
         old_gradients = _take_blocks(state.s, drawn)
         old_system_estimates = _take_blocks(state.system, drawn)  # the Hessians or the residuals
-        gradients = msvr(old_gradients, sampled_now.lower_gradient, sampled_before.lower_gradient, alpha, gamma)
-        system_estimates = msvr(old_system_estimates, sampled_now.system, sampled_before.system, alpha, gamma)
+        gradients = msvr(old_gradients, derivatives_now.lower_gradient, derivatives_before.lower_gradient, alpha, gamma)
+        system_estimates = msvr(old_system_estimates, derivatives_now.system, derivatives_before.system, alpha, gamma)
 
         stores_hessians = self.matrices
         if stores_hessians:
             min_eigenvalue = state.smallest
             system_estimates = _raise_eigenvalues(system_estimates, min_eigenvalue)
 
-        # The hypergradient uses the STORM estimator: (1 − β)(estimate − old sample) + new sample.
+        # The hypergradient uses the STORM estimator: (1 − β)(estimate − before) + now.
         beta = self.upper_weight
-        old_hypergradient = state.z
-        new_sample = self._average_hypergradients(problem, x, y, system_estimates, sampled_now, samples)
-        old_sample = self._average_hypergradients(problem, old_x, old_y, old_system_estimates, sampled_before, samples)
-        return gradients, system_estimates, storm(old_hypergradient, new_sample, old_sample, beta)
+        old_estimate = state.z
+        hypergradient_now = self._average_hypergradients(problem, x, y, system_estimates, derivatives_now, samples)
+        hypergradient_before = self._average_hypergradients(
+            problem, old_x, old_y, old_system_estimates, derivatives_before, samples
+        )
+        return gradients, system_estimates, storm(old_estimate, hypergradient_now, hypergradient_before, beta)
 
     def _move_drawn_blocks(
         self,
@@ -375,9 +383,11 @@ class MultiBlockBilevel(Solver):
             if preconditioner is None:
                 return state.rate
 
-            # The stored rate is drawn_count / (2 · block_count · curvature). Solve this for the curvature, which a
-            # preconditioner that is in use replaces, and apply the formula again.
+            # Recover the curvature from the stored rate, which is drawn_count / (2 · block_count · curvature).
             plain_curvature = drawn_count / (2 * block_count * state.rate)
+
+            # If the preconditioner is in use, replace that curvature by the preconditioned one. Then compute the rate
+            # again.
             curvature = preconditioned_curvature(preconditioner, problem.batch_size, fallback=plain_curvature)
             return drawn_count / (2 * block_count * curvature)
 
@@ -387,6 +397,8 @@ class MultiBlockBilevel(Solver):
             y, v = y_and_v
             y_gradient, v_gradient = gradients
             rate = delay * choose_rate(preconditioner)
+
+            # Both steps are unconstrained. Only v is afterward projected onto the ball of the solver's `radius`.
             new_y = take_projected_step(y, apply_preconditioner(preconditioner, y_gradient), rate, feasible_set=None)
             new_v = take_projected_step(v, apply_preconditioner(preconditioner, v_gradient), rate, feasible_set=None)
             return new_y, self._project_onto_ball(new_v)
@@ -421,8 +433,9 @@ class MultiBlockBilevel(Solver):
 
             hypergradient = ∇_x f − ∇²_xy g · p, where ∇²_yy g · p = ∇_y f
 
-        If the solver stores Hessians, p is computed here from the `hessians` ∇²_yy g. Otherwise `derivatives` already
-        holds each block's hypergradient, and `hessians` is ignored.
+        If the solver stores Hessians, p is computed here from the `hessians` ∇²_yy g. Otherwise
+        `derivatives.x_gradient` is already each block's whole hypergradient, and `hessians` is ignored. `samples` is
+        the pair of the data for f and for g.
         """
 
         def subtract_cross_term(y: PyTree, hessian: Array, f_x: PyTree, f_y: PyTree, lower_sample: PyTree) -> PyTree:
@@ -461,24 +474,28 @@ def _set_blocks(tree: PyTree, indices: Array, blocks: PyTree) -> PyTree:
 def _refresh_preconditioners(
     problem: BilevelBlocks, state: BlocksState, drawn_count: int
 ) -> tuple[Metric | None, int | Array]:
-    """Recompute the preconditioners of all blocks after every `REFRESH_INTERVAL` visits per block, on average.
+    """Recompute the preconditioners of all blocks, `state.metrics`, if that is due.
 
-    A step visits `drawn_count` blocks. Return the preconditioners, unchanged if no refresh is due or None if there are
-    none, and the number of Hessian–vector products spent.
+    A step visits `drawn_count` blocks. A refresh is due each time the average block has had `REFRESH_INTERVAL` more
+    visits.
+
+    Return the preconditioners (None if there are none), and the number of Hessian–vector products spent.
     """
     if state.metrics is None:
         return None, 0
 
-    x, y = state.x
+    x, y = state.x  # the upper variable, and the lower variables of all blocks
 
-    def refresh_block(metric: Metric | None, y: PyTree, data: PyTree) -> Metric | None:
-        return refresh_preconditioner(metric, bind_lower_gradient(problem, x, data), y, is_due=True)[0]
+    def refresh_block(preconditioner: Metric | None, y: PyTree, data: PyTree) -> Metric | None:
+        return refresh_preconditioner(preconditioner, bind_lower_gradient(problem, x, data), y, is_due=True)[0]
 
     def refresh_all() -> Metric | None:
         return jax.vmap(refresh_block)(state.metrics, y, problem.lower_data)
 
-    period = REFRESH_INTERVAL * problem.blocks // drawn_count
-    is_due = ((state.count + 1) % period == 0) & state.metrics.is_used.any()
+    steps_between_refreshes = REFRESH_INTERVAL * problem.blocks // drawn_count
+
+    # There is nothing to refresh if no block uses its preconditioner. A refresh takes one product per entry of y.
+    is_due = ((state.count + 1) % steps_between_refreshes == 0) & state.metrics.is_used.any()
     return jax.lax.cond(is_due, refresh_all, lambda: state.metrics), is_due * trees.flat_size(y)
 
 

@@ -209,12 +209,13 @@ def find_multipliers(
 ) -> Float[Array, " m"]:
     """Find the multipliers λ for which v − Aᵀλ is the projection of v onto the polyhedron A v ≤ b.
 
-    With r the scaled excess, Lawson and Hanson's active-set method solves the nonnegative least-squares problem
+    Let r = (A v − b) / scale, where scale is the largest entry in size. Lawson and Hanson's active-set method solves
+    the nonnegative least-squares problem
 
         min ‖Aᵀu‖² + (r·u − 1)², where u_i ≥ 0 for the inequalities.
 
-    At a solution on a set of active rows, the squared residual is 1 − r·u, and λ = scale · u / (1 − r·u).
     This problem has the same active rows as the projection, and stays regular where many constraints meet in a corner.
+    At a solution on a set of active rows, the squared residual is 1 − r·u, and λ = scale · u / (1 − r·u).
 
     **Arguments:**
     - `gram`, `excess`: A Aᵀ and A v − b.
@@ -238,8 +239,8 @@ def find_multipliers(
         is_full_step = ~jnp.any(would_turn_negative)
         u, is_leaving = _step_until_zero(state.u, target, would_turn_negative)
 
-        # After a full step, the most violated row enters. By the formula for λ, the violations of A v ≤ b at the
-        # projected point are violations · scale / squared_residual. The test multiplies through to avoid the division.
+        # After a full step, the most violated row enters, unless its violation is below `rounding`. In the units of A v
+        # − b, a violation is violations · scale / squared_residual. The comparison is written without that division.
         violations = jnp.where(state.is_active, -jnp.inf, r - jnp.matmul(extended_gram, u, precision="highest"))
         squared_residual = 1 - r @ u
         is_violated = violations * scale > rounding * squared_residual
@@ -260,6 +261,8 @@ def find_multipliers(
     # A residual of 0 means that the constraints contradict each other.
     squared_residual = 1 - r @ final.u
     is_feasible = final.is_done & (squared_residual > jnp.finfo(r.dtype).eps ** _ZERO_RESIDUAL_POWER)
+
+    # Only the active rows are taken from the loop. λ comes from solving the projection's own equations on these rows.
     return jnp.where(is_feasible, scale * _solve_on_active_rows(gram, r, final.is_active), jnp.nan)
 
 

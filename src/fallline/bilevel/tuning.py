@@ -76,29 +76,32 @@ def tune_step_size(solver: Any, problem: Bilevel, point: PyTree) -> Solver:
         evaluations += 1
         return float(_evaluate_flat(reduced_objective, x, flat_x.astype(dtype)))
 
-    start = np.asarray(trees.flatten(x), np.float64)
+    flat_start = np.asarray(trees.flatten(x), np.float64)
     with np.errstate(all="ignore"):
-        search_result = _search_line(evaluate, start, relative_noise=_ROUNDING_EPSILONS * float(np.finfo(dtype).eps))
+        search_result = _search_line(
+            evaluate, flat_start, relative_noise=_ROUNDING_EPSILONS * float(np.finfo(dtype).eps)
+        )
 
     # The run is charged for these calls even if the search found nothing.
     given_x, y = point
     calls = Calls(value=evaluations, lower_gradient=evaluations * _count_gradients_per_solve(problem, y))
     if search_result is None:
-        no_change = Tuning(calls=calls)
+        no_change = Tuning(calls=calls)  # this only charges the calls
         return Tuned(solver, tuning=no_change)
 
-    end, max_curvature = search_result
+    flat_end, max_curvature = search_result
     if type(problem) is Bilevel and has_kink_at_zero(problem, given_x, y, problem.lower_data):
         # The search found y*(x) by Newton's method, which fails at a kink. So its values cannot be trusted: keep the
         # initial x and the default step size.
-        end = start
+        # Dividing by a curvature of 1 below leaves the step size unchanged.
+        flat_end = flat_start
         max_curvature = 1.0
-    first_x = trees.unflatten(end, x)
+    run_start_x = trees.unflatten(flat_end, x)
     if problem.x_set is not None:
-        first_x = problem.x_set(first_x, 1.0)  # The proximal map of a set is its projection, for any step.
+        run_start_x = problem.x_set(run_start_x, 1.0)  # The proximal map of a set is its projection, for any step.
 
     step_size = np.asarray(solver.step_size / max_curvature, dtype)
-    return Tuned(solver, tuning=StepSize(calls=calls, step_size=step_size, first=first_x))
+    return Tuned(solver, tuning=StepSize(calls=calls, step_size=step_size, first=run_start_x))
 
 
 @jit_adaptive_effort
@@ -259,6 +262,8 @@ def rescale_by_curvature(solver: Solver, problem: CoupledBilevel, point: PyTree)
     if not has_only_linear_constraints or not _has_one_float_dtype(point):
         return solver
     solver.check(problem, point)
+
+    # Charge the run for the power iterations that measure the curvature.
     calls = Calls(upper_gradient=NUM_POWER_ITERATIONS, lagrangian_gradient=2 * NUM_POWER_ITERATIONS)
     max_curvature = float(_measure_pair_curvature(problem, point))
     if not 0 < max_curvature < np.inf:
@@ -270,11 +275,13 @@ def rescale_by_curvature(solver: Solver, problem: CoupledBilevel, point: PyTree)
     length = 2 ** np.round(log2_length)
 
     # The constraints A (x, y) ≤ b become A z ≤ (b − A · point) / length.
-    constraints = cast(Linear, coupling_set)
-    rows = np.asarray(constraints.matrix, np.float64)
+    linear_set = cast(Linear, coupling_set)
+    rows = np.asarray(linear_set.matrix, np.float64)
     origin = np.asarray(trees.flatten(point), np.float64)
-    offset = (np.asarray(constraints.offset, np.float64) - rows @ origin) / length
+    offset = (np.asarray(linear_set.offset, np.float64) - rows @ origin) / length
     dtype = trees.real_dtype(point)
+
+    # `Unit` records the change of variables, and the right-hand side of the new constraints.
     rescaling = Unit(calls=calls, origin=point, length=np.asarray(length, dtype), offset=offset.astype(dtype))
     return Tuned(solver, tuning=rescaling)
 

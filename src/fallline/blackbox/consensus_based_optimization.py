@@ -256,10 +256,12 @@ def _evaluate_consensus(
 ) -> tuple[PyTree, Float[Array, ""], Float[Array, " n"]]:
     """Compute and evaluate the consensus, which is the mean of the particles with the weights exp(−alpha · value).
 
-    In a noisy problem, all particles are evaluated on the same sample.
+    In a noisy problem, `key` selects the one sample on which all particles are evaluated.
 
-    **Returns:** the next point, its value, and the flat consensus. The next point is the consensus if the objective is
-    defined there, and otherwise the old point.
+    **Returns:** the next point, its value, and the flat consensus. The next point is normally the consensus.
+
+    - If the objective is NaN at the consensus, the old point and its value are kept.
+    - If the consensus itself is NaN, it is returned with the value NaN, which ends the run.
     """
     assert state.value is not None
 
@@ -271,7 +273,7 @@ def _evaluate_consensus(
     flat_consensus = compute_consensus(particles, particle_values, state.alpha)
     consensus = trees.unflatten(flat_consensus, state.x)
 
-    # The consensus is NaN if no particle has a value. The value NaN then ends the run.
+    # The consensus is NaN if all particles have the value NaN.
     has_diverged = jnp.isnan(jnp.sum(flat_consensus))
     value = jnp.where(has_diverged, jnp.nan, _promote_to_32_bits(problem.value(consensus)))
 

@@ -140,21 +140,22 @@ class Differences(eqx.Module):
 
         flat_x = trees.flatten(x)
         relative_radius = jnp.finfo(flat_x.dtype).eps ** eps_power
-        default_radius = relative_radius * jnp.maximum(1, jnp.max(jnp.abs(flat_x)))
+        unlimited_radius = relative_radius * jnp.maximum(1, jnp.max(jnp.abs(flat_x)))
 
         # The width of the set is measured with its linear minimization oracle.
         if "lmo" not in problem.oracles:
-            return default_radius
+            return unlimited_radius
 
         # The widths are the distances, by coordinate, between the minimizer and the maximizer of a linear function.
         # The function has distinct coefficients, since equal ones would make it constant on a simplex.
         distinct_coefficients = jnp.arange(1, flat_x.size + 1, dtype=flat_x.dtype)
         widths = _measure_extent(problem, x, distinct_coefficients)
         max_width = widths.max()
-        max_radius = _MAX_RADIUS_OVER_WIDTH * max_width
-        common_radius = jnp.where(max_width > 0, jnp.minimum(default_radius, max_radius), default_radius)
+        width_limit = _MAX_RADIUS_OVER_WIDTH * max_width
+        common_radius = jnp.where(max_width > 0, jnp.minimum(unlimited_radius, width_limit), unlimited_radius)
 
-        # On a box, all positive coefficients lead to the same two corners. So compare with a second linear function.
+        # Guess whether the set is a box, by measuring it again with other positive coefficients. On a box, any such
+        # function has its extremes at the lowest and the highest corner, so both measurements agree.
         widths_for_equal_coefficients = _measure_extent(problem, x, jnp.ones_like(flat_x))
         is_box = jnp.all((widths == widths_for_equal_coefficients) & (widths > 0))
 

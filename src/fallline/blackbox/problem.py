@@ -118,11 +118,12 @@ def simulator(
     - `fn`: `fn(x)` returns a real number, NaN where the objective is not defined.
     - `within`: the set of allowed points, such as `fallline.parts.prox.Box(0, 1)`; by default all are.
     - `noisy`: the function is `fn(x, key)`, and its noise depends on the key of `jax.random` alone, so that two points
-      can share a sample. Records show the value on one sample, always the same.
+      can share a sample. The values in a run's records are all computed with one fixed key.
     - `numpy`: the function is not written in JAX. It gets `x` as float64 NumPy arrays, and an integer as the seed of
       its noise instead of the key. It must not call JAX.
 
-    **Raises:** `InputError` for anything but a function, a set and flags; a run raises it where the function fails.
+    **Raises:** `InputError` if `fn` is not a function, `within` is not a set, or a flag is not a boolean. A run also
+    raises it if the function fails.
     """
     if not callable(fn) or isinstance(fn, Problem):
         raise InputError("fn", got=repr(fn), expected="a function from a point to a real number")
@@ -135,7 +136,8 @@ def simulator(
     check_flag("numpy", numpy)
 
     if not numpy:
-        args = (jax.random.key(0),) if noisy else ()  # a placeholder, which `evaluate_on_sample` replaces
+        # A JAX function becomes an `Objective`. Solvers later replace this placeholder key by the key of each sample.
+        args = (jax.random.key(0),) if noisy else ()
         return ValuesOnly(Objective(fn, args), noisy, within)
 
     def seeded(point_and_seed: tuple[PyTree, float]) -> ArrayLike:
@@ -143,6 +145,7 @@ def simulator(
         point, seed = point_and_seed
         return fn(point, int(seed))
 
+    # `Oracles` wraps a function that JAX cannot trace.
     return ValuesOnly(Oracles(seeded if noisy else fn), noisy, within)
 
 

@@ -220,16 +220,16 @@ def _compare_runs(
         expected = "a real number at one of them; are the bounds too wide?"
         raise InputError("value", got=f"NaN or infinity at all of the {function.calls} points", expected=expected)
 
-    # The median of the initial samples is the baseline, which gives the scale for comparing the runs' values.
-    random_values = np.concatenate([outcome.sample_values for outcome in outcomes])
-    random_values = random_values[np.isfinite(random_values)]
-    typical_value = np.median(random_values) if len(random_values) else best_value_by_run[best_run]
-    agreeing = _count_agreeing(best_point_by_run, best_value_by_run, box_widths, typical_value)
+    # The baseline is the median value at the initial points. It gives the scale for comparing the runs' values.
+    initial_values = np.concatenate([outcome.sample_values for outcome in outcomes])
+    initial_values = initial_values[np.isfinite(initial_values)]
+    baseline_value = np.median(initial_values) if len(initial_values) else best_value_by_run[best_run]
+    agreeing = _count_agreeing(best_point_by_run, best_value_by_run, box_widths, baseline_value)
 
     ending = Ending.CONVERGED if planned_runs > 1 and 2 * agreeing > planned_runs else Ending.BUDGET
 
-    # A status lists the stopping rules, here only one, and holds the index of the rule that was met.
-    # After a stop from outside no rule was met, which the special index `SOLVER_TEST_INDEX` expresses.
+    # `tests` names the stopping rules, here only one, and `test` is the index of the rule that was met. A stop from
+    # outside is not in that list, so it gets the special index `SOLVER_TEST_INDEX`.
     status = Status(
         code=early_ending or ending,
         step=function.calls,
@@ -240,14 +240,14 @@ def _compare_runs(
     quality = Quality(
         name="value",
         value=float(best_value_by_run[best_run]),
-        baseline=float(typical_value),
+        baseline=float(baseline_value),
         baseline_name="a random point",
     )
     return Found(
         x=best_point_by_run[best_run],
         value=float(best_value_by_run[best_run]),
         agreeing=agreeing,
-        ends=best_point_by_run,
+        ends=best_point_by_run,  # the best point of each run
         values=best_value_by_run,
         calls=function.calls,
         undefined=function.num_undefined,
@@ -294,7 +294,7 @@ class _Simulator:
         loop: StateLoop[_Evaluations],
         bounds: tuple[Points, Points],
     ):
-        """Wrap a function so that the values of a checkpoint are replayed before new points are evaluated.
+        """Wrap a function so that a resumed search takes its first values from the checkpoint, without calling it.
 
         **Arguments:**
         - `function`: the user's function with a count of its calls. Its hook `should_stop` is set here.
@@ -307,14 +307,14 @@ class _Simulator:
         self._bounds = bounds
         self._stored_values = loop.state.values
 
-        # The buffer for the values of all calls begins as the stored values. A larger array replaces it when needed.
+        # The buffer will hold the value of every call. It starts with the stored values, and grows when needed.
         self._value_buffer = self._stored_values
 
         # A few stored values will be computed again, to verify that the checkpoint belongs to this function.
         self._calls_to_recheck = _choose_checked_calls(self._stored_values)
 
         def should_stop() -> bool:
-            """Honor a request to stop only after the stored values have been replayed."""
+            """Honor a request to stop only once the count of calls has passed the number of stored values."""
             has_finished_replay = function.calls > len(self._stored_values)
             return has_finished_replay and loop.job.reason_to_stop() is not None
 
@@ -363,13 +363,14 @@ class _Simulator:
 
         def evaluate(factor: float) -> float:
             """Evaluate the function at `factor` · point. Factors near 1 show how large its rounding errors are."""
-            # The function ignores requests to stop while its counter is within the stored calls. Reset the counter, so
-            # that this check cannot be cut short.
+            # The function's hook `should_stop` never stops while the count of calls is low. Set the count to 0, so that
+            # Ctrl-C or a time limit cannot interrupt this check.
             function.calls = 0
             low, high = self._bounds
             nearby_point = np.clip(factor * point, low, high)
             return function(nearby_point[None])[0]
 
+        # Allow a small relative error, or none if the stored value is NaN or infinite.
         allowed_error = _SAME_VALUE_TOLERANCE * np.nan_to_num(abs(stored), posinf=0)
         is_same = reproduces_values(stored, evaluate, rounding=_EPSILON, error=allowed_error)
         function.calls, function.num_undefined = saved_counts
@@ -381,24 +382,26 @@ class _Simulator:
         """Call the function at new points and return its values. Record the values and the best point in the loop."""
         new_values = self._function(points)
         loop = self._loop
-        total_calls = self._function.calls
+        calls_after = self._function.calls
 
-        recorded_calls = loop.step  # One step of the loop is one call of the function.
-        new_calls = total_calls - recorded_calls  # After a request to stop, there are fewer calls than points.
+        calls_before = loop.step  # One step of the loop is one call of the function.
+
+        # A request to stop can end the batch early. Then only the first points were evaluated.
+        new_calls = calls_after - calls_before
 
         # The buffer holds the values of all calls, in order. Double it when it is full.
-        if total_calls > len(self._value_buffer):
-            self._value_buffer = np.resize(self._value_buffer, 2 * total_calls)
+        if calls_after > len(self._value_buffer):
+            self._value_buffer = np.resize(self._value_buffer, 2 * calls_after)
 
-        self._value_buffer[recorded_calls:total_calls] = new_values[:new_calls]
-        state = loop.state._replace(values=self._value_buffer[:total_calls])
+        self._value_buffer[calls_before:calls_after] = new_values[:new_calls]
+        state = loop.state._replace(values=self._value_buffer[:calls_after])
 
         best_row = np.argmin(np.where(np.isnan(new_values), np.inf, new_values))
         lowest_value_so_far = state.least
         if new_values[best_row] < lowest_value_so_far:
             state = state._replace(best=points[best_row].copy(), least=float(new_values[best_row]))
 
-        loop.record(state, total_calls)
+        loop.record(state, calls_after)
         loop.report_and_check_stop()  # This updates the progress bar, calls the callback, and may save a checkpoint.
         return new_values
 

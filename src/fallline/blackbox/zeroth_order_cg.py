@@ -184,15 +184,17 @@ class InexactlyProjected(_WithinSet):
     def step(self, problem: Problem, state: ProjectedState, *, key: Array | None) -> ProjectedState:
         """Take step k: a gradient step of length 1/γ from `state.center`, projected on the set by Frank–Wolfe steps.
 
-        The method keeps two points: z = `state.x`, which it reports, and the center, from which it steps. The gradient
-        is estimated at (1 − α) z + α center, and the new z is the same mix with the new center. `tolerance` is the
-        accuracy of the projection, and `rounds` counts its linear minimizations.
+        The method keeps two points. It takes its steps from `state.center`, and it reports the running average z =
+        `state.x`:
+
+            gradient at (1 − α) z + α center,    new z = (1 − α) z + α new center.
         """
         assert key is not None and self.step_size is not None
         z = trees.flatten(state.x)
         k = state.steps.astype(z.dtype) + 1
 
-        # Without acceleration α = 1, so that z and the center coincide. With it, the paper's schedules apply.
+        # γ is the inverse step size, and `tolerance` is the accuracy of the projection. Without acceleration α = 1, so
+        # that z and the center coincide. With acceleration, all three shrink like 1/k.
         alpha = 1.0
         gamma = 1 / self.step_size
         tolerance = self.tolerance
@@ -207,15 +209,17 @@ class InexactlyProjected(_WithinSet):
 
         query_point = trees.unflatten((1 - alpha) * z + alpha * state.center, state.x)
         gradient = self.estimator.gradient(problem, query_point, key)
-        center, rounds = inexact_projection(find_corner, state.center, trees.flatten(gradient), gamma, tolerance)
-        x = trees.unflatten((1 - alpha) * z + alpha * center, state.x)
+        new_center, linear_minimizations = inexact_projection(
+            find_corner, state.center, trees.flatten(gradient), gamma, tolerance
+        )
+        new_z = trees.unflatten((1 - alpha) * z + alpha * new_center, state.x)
 
         return ProjectedState(
-            x=propagate_nan(x, gradient),
+            x=propagate_nan(new_z, gradient),
             calls=state.calls + self.estimator.gradient_calls(problem),
-            center=center,
+            center=new_center,
             steps=state.steps + 1,
-            rounds=state.rounds + rounds,
+            rounds=state.rounds + linear_minimizations,
         )
 
 
@@ -368,7 +372,7 @@ def paper_schedule(
     d = int(dimension)
     squared_distance = distance
 
-    # The paper's B: the root mean square of the sampled gradients over the smoothness, but at least 1.
+    # The paper's B: √(gradient_bound² + noise²) / smoothness, but at least 1.
     gradient_scale = max(math.hypot(gradient_bound, noise) / smoothness, 1.0)
 
     # The constants in each case are those of the paper's theorem for that method.
@@ -382,7 +386,7 @@ def paper_schedule(
         estimator = forward_differences(directions, radius)
         return {"step_size": 1 / smoothness, "tolerance": smoothness * squared_distance / n, "estimator": estimator}
 
-    # The faster rate for convex functions needs n times as many directions.
+    # The remaining methods are "non-convex" and "convex". The faster convex rate needs n times as many directions.
     sample_factor = n**2 if method == "convex" else n
     directions = math.ceil(2 * gradient_scale * (d + 5) * sample_factor)
     radius = math.sqrt(2 * gradient_scale / (sample_factor * (d + 3) ** 3))
@@ -391,4 +395,6 @@ def paper_schedule(
         # A step size of None selects the decreasing steps 6/(k + 5). Without `memory`, each step estimates the gradient
         # afresh, as in the paper.
         return {"step_size": None, "estimator": estimator, "memory": False}
+
+    # This is the non-convex case.
     return {"step_size": 1 / math.sqrt(n), "estimator": estimator}

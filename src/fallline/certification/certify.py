@@ -149,17 +149,18 @@ def _certify_function(spec: ProblemSpec, limits: CertificateLimits, start_time: 
 
     # Convert the problem to functions of one NumPy vector, and run all tests on that vector.
     with open_host_problem(spec) as problem, reraising_callback_errors():
+        # `problem.like` is the point in the user's structure, and `problem.form` converts that structure to a vector.
         point_as_pytree = problem.like
         x = problem.form.flatten(point_as_pytree).astype(np.float64)
         setup_calls = Calls(hvp=problem.objective.calls["hvp"])  # spent on estimating the sparsity of the Hessian
         certificate = certify_point(problem, x, multipliers=None, limits=limits, start_time=start_time).certificate
         certificate = dataclasses.replace(certificate, calls=certificate.calls + setup_calls)
 
-    # The tests record the absolute error of the value only if they have compared the value with a declared lower bound.
-    # If the two did not match, the value may be below the bound.
-    value_error = certificate.value_tolerance
-    if value_error is not None and certificate.verdict is not Verdict.GLOBAL_MINIMUM:
-        check_lower_bound(certificate.value, certificate.lower_bound, certificate.tolerance, errors=value_error)
+    # `value_tolerance` is the absolute error of the value. It is set only if the value was compared with a declared
+    # lower bound. A value at that bound is a global minimum. Any other value may be below the bound, which is an error.
+    value_tolerance = certificate.value_tolerance
+    if value_tolerance is not None and certificate.verdict is not Verdict.GLOBAL_MINIMUM:
+        check_lower_bound(certificate.value, certificate.lower_bound, certificate.tolerance, errors=value_tolerance)
     return certificate
 
 
@@ -237,17 +238,19 @@ def _try_low_memory_tests(
 ) -> Certificate | None:
     """Try to certify the parameters `x` of an unconstrained PyTorch module with only a few vectors in memory.
 
-    1. If a dense Hessian is too costly or too inexact, try a step against the gradient. A lower value shows that the
-       point is not stationary.
+    1. If the module is too large for a dense Hessian, or is in half precision, try a step against the gradient. A lower
+    value shows that the point is not stationary.
     2. If the module has millions of parameters, run a low-memory version of Lanczos' method.
 
-    Return the certificate, or None if the general tests are needed. The caller fills in the certificate's `x`.
+    Return the certificate, or None if the general tests are needed. The certificate has a field `x` for the point that
+    it reports. That field is passed as `x=None` below, and the caller fills it in.
     """
-    model = problem.model
-    is_dense_hessian_too_costly = model.size > min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp)
-    is_half_precision = model.machine_epsilon > np.finfo(np.float32).eps
+    # The adapter evaluates the module at flat vectors of parameters.
+    adapter = problem.model
+    is_dense_hessian_too_costly = adapter.size > min(MAX_DENSE_SPECTRUM_SIZE, limits.max_hvp)
+    is_half_precision = adapter.machine_epsilon > np.finfo(np.float32).eps
     if is_dense_hessian_too_costly or is_half_precision:
-        tolerance = limits.tolerance_for_dtype(model.dtype)
+        tolerance = limits.tolerance_for_dtype(adapter.dtype)
         certificate = certify_by_gradient_step(
             evaluate_module_gradient(problem, x),
             x=None,
@@ -263,7 +266,7 @@ def _try_low_memory_tests(
         return None
     if limits.key is None:
         raise InputError(
-            "key", got=None, expected=f"a key or a seed: with {model.size} real variables Lanczos starts at random"
+            "key", got=None, expected=f"a key or a seed: with {adapter.size} real variables Lanczos starts at random"
         )
     random = limits.random_generator()
     return certify_module(problem, point=x, x=None, limits=limits, random=random, start_time=start_time)

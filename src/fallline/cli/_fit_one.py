@@ -69,9 +69,11 @@ def fit_formula(
     """
     start_time = time.perf_counter()
     compile_seconds_before = compile_clock.seconds
-    parameter_options = options | start_and_bound_options(starts, bounds)
-    fit_options: dict[str, Any] = parameter_options | {
-        "p0": dict(sorted(parameter_options["p0"].items())),  # the parameters are printed in this order
+
+    # Add the starts, as the option "p0", and the bounds. Then sort "p0" by name, and add the data's options.
+    options_with_starts = options | start_and_bound_options(starts, bounds)
+    fit_options: dict[str, Any] = options_with_starts | {
+        "p0": dict(sorted(options_with_starts["p0"].items())),  # the parameters are printed in this order
         "sigma": data.sigma,
         "absolute_sigma": data.sigma is not None,
         "progress": progress,
@@ -85,9 +87,10 @@ def fit_formula(
             return None
         raise
     assert isinstance(result, Fit)
-    if not np.isfinite(result.value):
+    if not np.isfinite(result.value):  # the minimized objective
         return None
 
+    # `chi2` is the sum of the squared residuals, each divided by its sigma if there is one.
     measures = {"R²": result.r2} if np.isfinite(result.r2) else {}
     measures["sum of squares" if data.sigma is None else "χ²"] = result.chi2
 
@@ -95,7 +98,8 @@ def fit_formula(
     # meaningless and is left out.
     is_exact_without_sigma = data.sigma is None and result.chi2 < _EXACT_FIT_RATIO * float(np.sum(data.targets**2))
 
-    # The command prints only `result.solution`, so copy everything that the user should see into it.
+    # The command prints only the solver's record, `result.solution`. Some results exist only on the fit itself, so copy
+    # these into the record.
     result.solution = dataclasses.replace(
         result.solution,
         x=result.x,

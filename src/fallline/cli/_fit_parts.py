@@ -84,28 +84,31 @@ def equation_for_each(
     """
     names = list(dict.fromkeys([*table.names, *table.aliases, _COLUMN_PLACEHOLDER]))
 
-    # The parser suspects a typo if a parameter, such as a1, resembles a column, such as A1. Data from laboratory
-    # microplates have many columns named A1 to H12, so tell the parser to ignore these as well.
+    # The parser suspects a typo if a parameter, such as a1, resembles a column, such as A1. It skips that test for
+    # reserved columns. Laboratory microplates have columns named A1 to H12, so pass these as reserved too.
     microplate_columns = [name for name in names if _WELL_NAME.fullmatch(name)]
     ignored_columns = [*microplate_columns, *reserved_columns]
-    left, model = parse_equation(text, names, parameters=parameters, reserved_columns=ignored_columns)
-    if left.names != (_COLUMN_PLACEHOLDER,) or _COLUMN_PLACEHOLDER in model.names:
+    left_side, model = parse_equation(text, names, parameters=parameters, reserved_columns=ignored_columns)
+
+    # The left side must use only the placeholder y, and the model must not use it.
+    if left_side.names != (_COLUMN_PLACEHOLDER,) or _COLUMN_PLACEHOLDER in model.names:
         raise InputError(
             FORMULA_ARGUMENT,
             got=repr(text),
             expected="y left of '=' and nowhere else: with --each it stands for each column",
         )
 
-    # If a heading occurs several times in the table, all columns with that heading count as used.
+    # Selectors such as `all` must skip the columns that the model or a flag already uses. A heading may occur several
+    # times in the table, so collect every column that has it.
     used_columns: set[str] = set()
     for heading in (*model.names, *reserved_columns):
         used_columns.update(table.duplicate_column_names(heading))
 
-    selected = []
-    for item in items:
-        for selector in item.split(","):
-            selected += _select_columns(table, selector.strip(), used_columns)
-    return left, model, list(dict.fromkeys(selected))
+    selected_columns = []
+    for selector_list in items:
+        for selector in selector_list.split(","):
+            selected_columns += _select_columns(table, selector.strip(), used_columns)
+    return left_side, model, list(dict.fromkeys(selected_columns))
 
 
 def _select_columns(table: Table, selector: str, used_columns: Collection[str]) -> list[str]:

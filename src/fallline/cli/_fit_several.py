@@ -46,30 +46,43 @@ def fit_data_sets(
 
     `options` go to `fallline.fit`. Data sets without rows come last, with NaN for each of the `parameter_names`.
     """
-    labels = list(data_sets.labels)
+    label_of_each_row = list(data_sets.labels)
     has_sigma = data_sets.sigma is not None
-    inputs = data_sets.inputs or {"line": data_sets.line_numbers}  # a constant has no input, but `fit` needs one
+
+    # `fit` needs an input even if the model is a constant. The line numbers then serve as a dummy.
+    inputs = data_sets.inputs or {"line": data_sets.line_numbers}
     result = fit(
-        model, y=data_sets.targets, data=inputs, by=labels, sigma=data_sets.sigma, absolute_sigma=has_sigma, **options
+        model,
+        y=data_sets.targets,
+        data=inputs,
+        by=label_of_each_row,
+        sigma=data_sets.sigma,
+        absolute_sigma=has_sigma,
+        **options,
     )
 
     rows_by_label: dict[str, list[int]] = {}
-    for row, label in enumerate(labels):
+    for row, label in enumerate(label_of_each_row):
         rows_by_label.setdefault(label, []).append(row)
 
     # `fit` returns `Fits` for independent fits, and one `Fit` if the data sets share parameters.
-    members = []
-    for i, (label, rows) in enumerate(rows_by_label.items()):
+    data_set_fits = []
+    for data_set_index, (label, rows) in enumerate(rows_by_label.items()):
         if isinstance(result, Fits):
-            members.append(_extract_independent_fit(result, i, label, np.array(rows)))
+            data_set_fits.append(_extract_independent_fit(result, data_set_index, label, np.array(rows)))
         else:
-            members.append(_extract_from_global_fit(result, i, label, np.array(rows)))
+            data_set_fits.append(_extract_from_global_fit(result, data_set_index, label, np.array(rows)))
 
-    all_nan = dict.fromkeys(parameter_names, np.nan)
+    # A data set without rows gets NaN as its parameters and as their errors, and a warning that says why it is empty.
+    nan_by_parameter = dict.fromkeys(parameter_names, np.nan)
     for label, reason in data_sets.empty_reasons.items():
         no_rows = np.zeros(0, int)
-        members.append(DataSetFit(label, no_rows, all_nan, all_nan, r2=np.nan, status="no data", warnings=[reason]))
-    return members
+        data_set_fits.append(
+            DataSetFit(
+                label, no_rows, nan_by_parameter, nan_by_parameter, r2=np.nan, status="no data", warnings=[reason]
+            )
+        )
+    return data_set_fits
 
 
 def _extract_independent_fit(fits: Fits, i: int, label: str, rows: np.ndarray) -> DataSetFit:

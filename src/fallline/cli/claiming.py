@@ -58,12 +58,14 @@ def claim(
     """
     # Check all arguments before the first experiment starts.
     methods = _select_methods(names, only_stale=stale)
-    claims = {method.id: _require_claims(method) for method in methods}
+    claims_by_method = {method.id: _require_claims(method) for method in methods}
     if commit and scale != Scale.SMALL:
         raise InputError("--commit", got=f"given at the scale {scale}", expected=f"the scale {Scale.SMALL}")
     if out is not None:
         for method in methods:
             check_report_folder(out / method.id)
+
+    # The evidence stores a hash of the experiments' code. Compute it now, in case the files are edited during the run.
     _freeze_source_hashes(methods)
 
     def say(text: str) -> None:
@@ -72,21 +74,25 @@ def claim(
 
     evidence_by_method: dict[str, dict[str, Any]] = {}
     for method in methods:
-        record = _run_method_claims(method, claims[method.id], Scale(scale), quiet, say)
-        evidence_by_method[method.id] = record
+        method_evidence = _run_method_claims(method, claims_by_method[method.id], Scale(scale), quiet, say)
+        evidence_by_method[method.id] = method_evidence
         if stale:
             # `--stale` may select every method, and their compiled programs would pile up in memory.
             jax.clear_caches()
         if commit:
             evidence_folder().mkdir(exist_ok=True)
-            write_json(evidence_folder() / f"{method.id}.json", record)
+            write_json(evidence_folder() / f"{method.id}.json", method_evidence)
         if out is not None:
-            write_findings(out / method.id, method, record, format_command_line("claim", method.id, scale=scale))
+            write_findings(
+                out / method.id, method, method_evidence, format_command_line("claim", method.id, scale=scale)
+            )
             say(f"report: {out / method.id / 'index.html'}")
 
     if json:
         print_json(evidence_by_method)
-    are_reproduced = all(record["verdict"] == Verdict.REPRODUCED for record in evidence_by_method.values())
+    are_reproduced = all(
+        method_evidence["verdict"] == Verdict.REPRODUCED for method_evidence in evidence_by_method.values()
+    )
     return 0 if are_reproduced else NOT_REPRODUCED
 
 
@@ -111,30 +117,31 @@ def _run_method_claims(
 ) -> dict[str, Any]:
     """Run the experiment for each claim of a method, print the results, and return them as a JSON record.
 
-    A claim that was reworded after its results had been seen could be tailored to these results. Its experiment is
-    therefore repeated with fresh random seeds. The quick scale `SMOKE` skips this repetition.
+    The result of one experiment is a finding. A claim that was revised after its finding was known could be tailored to
+    that finding. So `confirm` repeats its experiment with fresh random seeds, except at the quick scale `SMOKE`.
     """
     run_experiment = functools.partial(_run_claim, scale=scale, quiet=quiet)
-    results: list[Finding] = []
-    repeated_results: list[Finding] = []
+    findings: list[Finding] = []
+    confirmations: list[Finding] = []
     for method_claim in claims:
-        result = run_experiment(method_claim)
-        results.append(result)
-        print_progress(f"{method.id}: {result}")
+        finding = run_experiment(method_claim)
+        findings.append(finding)
+        print_progress(f"{method.id}: {finding}")
 
-        was_reworded = method_claim.name in method.revised
-        needs_repetition = was_reworded and scale != Scale.SMOKE
-        repeated_result = confirm(method, method_claim.name, run_experiment) if needs_repetition else None
-        if repeated_result:
-            repeated_results.append(repeated_result)
-            print_progress(f"{method.id}, on fresh seeds: {repeated_result}")
+        was_revised = method_claim.name in method.revised
+        needs_repetition = was_revised and scale != Scale.SMOKE
+        confirmation = confirm(method, method_claim.name, run_experiment) if needs_repetition else None
+        if confirmation:
+            confirmations.append(confirmation)
+            print_progress(f"{method.id}, on fresh seeds: {confirmation}")
 
-    # Convert the results to JSON. An effect is a measured difference with a confidence interval, and the label says
-    # whether the main result of the method's paper was reproduced.
-    record = evidence(method, findings=results, confirmations=repeated_results)
+    # `evidence` builds the JSON record. Print its effects, which are measured differences with confidence intervals.
+    record = evidence(method, findings=findings, confirmations=confirmations)
     for claim_record in record["claims"]:
         for effect in claim_record["effects"]:
             print_progress(f"  {describe_effect(effect)}")
+
+    # The label says whether the main result of the method's paper was reproduced.
     print_progress(f"  label of {method.id}: {record['label']}")
     return record
 

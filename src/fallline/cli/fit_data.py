@@ -108,7 +108,7 @@ def _parse_for_table(
     The fitted column is the first column of measurements, as opposed to text, dates or row numbers. `sigma_column` and
     the `group_columns` are never chosen.
 
-    If no column holds measurements, the first candidate is fitted anyway. If that candidate is the table's index, an
+    If no column holds measurements, the parser's first choice is fitted anyway. If that column is the table's index, an
     `InputError` is raised instead.
     """
     names = [*table.names, *table.aliases]
@@ -119,27 +119,27 @@ def _parse_for_table(
         """Parse the text. A missing left side becomes the first column that is not in `excluded_columns`."""
         return parse_equation(text, names, parameters=parameters, reserved_columns=excluded_columns)
 
-    default_left_side, default_model = parse()
-    left_side, model = default_left_side, default_model
+    first_left_side, first_model = parse()
+    left_side, model = first_left_side, first_model
 
-    # Exclude one unsuitable candidate after another, until the parser chooses a column of measurements.
+    # While the fitted column is unsuitable, add it to `excluded_columns` and parse again, so that the next is chosen.
     while True:
-        candidate = left_side.names[0]
+        fitted_column = left_side.names[0]
 
-        # The parser never chooses an excluded column, so the user must have written this left side.
-        is_written_by_user = candidate in excluded_columns
+        # If a column is still on the left after it was excluded, the parser did not choose it: the user wrote it.
+        is_written_by_user = fitted_column in excluded_columns
         if is_written_by_user:
-            return default_left_side, default_model
-        if _holds_measurements(table, candidate):
+            return first_left_side, first_model
+        if _holds_measurements(table, fitted_column):
             return left_side, model
 
-        excluded_columns.append(candidate)
+        excluded_columns.append(fitted_column)
         try:
             left_side, model = parse()
-        except InputError:  # no candidate is left
-            if default_left_side.names[0] == table.index_column:
+        except InputError:  # no column is left
+            if first_left_side.names[0] == table.index_column:
                 raise  # fitting the row numbers would be meaningless
-            return default_left_side, default_model
+            return first_left_side, first_model
 
 
 def _holds_measurements(table: Table, name: str) -> bool:
@@ -240,18 +240,26 @@ def _read_row_labels(table: Table, group_columns: Sequence[str]) -> np.ndarray |
 
 
 def _read_complete_rows(
-    table: Table, names: list[str], date_names: list[str], group_columns: Sequence[str], row_labels: np.ndarray | None
+    table: Table,
+    names: list[str],
+    date_names: list[str],
+    group_columns: Sequence[str],
+    group_of_each_row: np.ndarray | None,
 ) -> FitColumns:
     """Read the columns `names`, from the rows that have a value in all of them and in the `group_columns`.
 
-    The columns `date_names` are read as dates, and the others as numbers. `row_labels` has the group of each row of the
-    table, or is None. Later steps complete the result: they compute the `targets`, and convert the dates to numbers.
+    The columns `date_names` are read as dates, and the others as numbers. `group_of_each_row` has the group of each row of the
+    table, or is None.
+
+    The result is incomplete. Its `targets` and `dates` are empty placeholders, which the caller fills in later.
     """
     number_names = [name for name in names if name not in date_names]
-    text_names = [name for name in group_columns if name not in names]
+    extra_group_columns = [name for name in group_columns if name not in names]
 
-    # The table's reader calls a group of rows a series.
-    values, kept_rows, read_summary = table.select(number_names, date_names, text_names, series_labels=row_labels)
+    # Group columns that are not among `names` are read as text. `select` calls a group of rows a series.
+    values, kept_rows, read_summary = table.select(
+        number_names, date_names, extra_group_columns, series_labels=group_of_each_row
+    )
     return FitColumns(
         values={name: values[name] for name in names},
         targets=np.zeros(0),
@@ -259,7 +267,7 @@ def _read_complete_rows(
         labels={name: name for name in names},  # the axis labels, so far without units
         dates={},  # the dates as text, which their conversion fills in
         reading=read_summary,  # which rows and columns were used or skipped
-        group_labels=() if row_labels is None else row_labels[kept_rows].tolist(),
+        group_labels=() if group_of_each_row is None else group_of_each_row[kept_rows].tolist(),
     )
 
 

@@ -177,41 +177,49 @@ class _LaunchSupervisor:
     def _find_blocking_process(self) -> _Failure | None:
         """Return a failure if a process holds up the run, and None otherwise.
 
-        Such a process has been stopped by a signal for `heartbeat_seconds` seconds, has exited without connecting to
-        the others, or keeps the others waiting.
+        A process can hold up the run in three ways:
+        - A signal, such as SIGSTOP, has suspended it for the time limit `heartbeat_seconds`.
+        - It has exited without ever connecting to the others.
+        - It keeps the others waiting. A waiting process is idle: it is not suspended, but does no work.
         """
         idle_times = self.processes.idle_times
-        idle_times.update(max_seconds=_MAX_SECONDS_PER_CHECK)  # adds the time since the last check
-        living = self.processes.living_ranks()
-        for rank in living:
+
+        # Add the time since the last check, up to a cap, to each process's counters of suspended and idle time.
+        idle_times.update(max_seconds=_MAX_SECONDS_PER_CHECK)
+        living_ranks = self.processes.living_ranks()
+        for rank in living_ranks:
             if idle_times.stopped_seconds[rank] >= self.heartbeat_seconds:
                 return self._make_failure(rank, f"{self._no_heartbeat_message}, stopped by a signal")
 
-        # While a process is stopped, the others may be idle only because of it. Judge them later.
-        if any(idle_times.stopped_seconds[rank] for rank in living):
+        # While a process is suspended, the others may be idle only because of it. So skip the remaining tests for now.
+        if any(idle_times.stopped_seconds[rank] for rank in living_ranks):
             return None
 
         # A process creates its `.joined` file when it connects to the others.
-        joined = {rank for rank in range(self.num_processes) if (self.processes.folder / f"{rank}.joined").exists()}
+        joined_ranks = {
+            rank for rank in range(self.num_processes) if (self.processes.folder / f"{rank}.joined").exists()
+        }
         for rank, script_exit in self.processes.script_exits.items():
-            if script_exit.exit_code == 0 and joined and rank not in joined:
+            # A script that ends normally without connecting is a fault only if some other process has connected.
+            if script_exit.exit_code == 0 and joined_ranks and rank not in joined_ranks:
                 return self._make_failure(rank, "ended with exit code 0 before it joined the others")
 
         if self.num_processes == 1 or not self.on_cpu:  # with GPUs, a process that computes looks idle
             return None
-        return self._check_waiting({rank: idle_times.idle_seconds[rank] for rank in living}, joined)
+        return self._check_waiting({rank: idle_times.idle_seconds[rank] for rank in living_ranks}, joined_ranks)
 
     def _check_waiting(self, idle_seconds: dict[int, float], joined_ranks: set[int]) -> _Failure | None:
         """Return a failure if processes have waited too long for another process, and None otherwise.
 
-        A process counts as idle after `_IDLE_SECONDS` without work. The idle processes may wait for a busy process for
-        `self.patience_seconds`. If all processes are idle, the limit is `self.heartbeat_seconds`.
+        A process counts as idle after `_IDLE_SECONDS` without work. Two time limits apply. `self.patience_seconds`
+        limits the wait for a busy process. `self.heartbeat_seconds` limits the time for which all processes may be
+        idle.
 
         **Arguments:**
         - `idle_seconds`: how long each living process has been idle, by rank.
         - `joined_ranks`: the processes that have connected to the others.
         """
-        idle_ranks = {rank for rank, seconds in idle_seconds.items() if seconds >= _IDLE_SECONDS}
+        idle_ranks = {blamed_rank for blamed_rank, seconds in idle_seconds.items() if seconds >= _IDLE_SECONDS}
         busy_ranks = idle_seconds.keys() - idle_ranks
         longest_idle = max(idle_seconds.values())
         is_out_of_patience = self.patience_seconds is not None and longest_idle >= self.patience_seconds
@@ -219,8 +227,8 @@ class _LaunchSupervisor:
         if not (is_out_of_patience or are_all_idle_too_long):
             return None
 
-        # Ask all processes where they are. This handles incoming messages for up to a second, which records both the
-        # answers and any script that ends meanwhile.
+        # Ask each process which line of code it is at, and read messages for up to a second. The processes that reply
+        # are recorded in `answering_ranks`, and scripts that end meanwhile in `script_exits`.
         ended_count_before = len(self.processes.script_exits)
         self.processes.request_locations()
         has_script_just_ended = len(self.processes.script_exits) > ended_count_before
@@ -228,6 +236,7 @@ class _LaunchSupervisor:
         # A process that waits for another is blocked inside JAX, and cannot answer.
         waiting_ranks = (idle_ranks & joined_ranks) - self.processes.answering_ranks
         if has_script_just_ended or not waiting_ranks:
+            # The run has made progress, or nobody really waits. So restart the timers.
             self.processes.idle_times.reset()
             return None
 
@@ -235,26 +244,28 @@ class _LaunchSupervisor:
             return self._explain_deadlock(idle_seconds)
 
         # The idle processes wait for the busy ones. The message names only one of these, the lowest rank.
-        rank = min(busy_ranks)
-        event = f"lets others wait for more than {self.patience_seconds:g} s{self._describe_location(rank)}"
-        return self._make_failure(rank, event)
+        blamed_rank = min(busy_ranks)
+        accusation = f"lets others wait for more than {self.patience_seconds:g} s{self._describe_location(blamed_rank)}"
+        return self._make_failure(blamed_rank, accusation)
 
     def _explain_deadlock(self, idle_seconds: dict[int, float]) -> _Failure | None:
         """Decide how the run ends when all living processes are idle. Return None if it is too early to tell.
 
-        `idle_seconds` maps the rank of each living process to how long the process has been idle. The result holds the
-        launcher's message and exit code. That code is 0 in the one case in which the run has succeeded.
+        `idle_seconds` maps the rank of each living process to how long the process has been idle.
+        `self.heartbeat_seconds` is the limit on that time.
+
+        The result holds the launcher's message and exit code. Despite its type, the exit code 0 means success.
         """
-        # A process that waits for another is blocked inside JAX, and cannot answer the launcher. So an idle process
-        # that does answer is stuck in the user's own code, and is to blame.
+        # The launcher has just asked each process for its location. A process that waits for another is blocked inside
+        # JAX, and cannot answer. So an idle process that did answer is stuck in the user's code, and is to blame.
         for rank in self.processes.answering_ranks:
             if idle_seconds[rank] >= self.heartbeat_seconds:
                 return self._make_failure(rank, f"{self._no_heartbeat_message}{self._describe_location(rank)}")
         if min(idle_seconds.values()) < self.heartbeat_seconds:
             return None
 
-        # If all scripts have finished, the work is done. JAX's shutdown merely waits for a process that has already
-        # exited.
+        # If all scripts have finished, the run has succeeded. The remaining processes hang only in JAX's shutdown,
+        # where they wait for a process that is already gone.
         finished_ranks = list(self.processes.script_exits)
         if len(finished_ranks) == self.num_processes:
             return _Failure(message="", exit_code=0)

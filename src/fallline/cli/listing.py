@@ -39,9 +39,10 @@ def list_(*, json: Flag = False) -> int:
 
     methods: dict[str, dict[str, Any]] = {}
     for method in catalog().values():
-        subpackage = method.room
+        subpackage = method.room  # "room" is the catalog's word for a subpackage.
 
-        # Only the JSON output says whether the method's code has changed since its evidence was saved.
+        # The evidence is the saved outcome of the experiments that test the claims of the method's paper. It is stale
+        # if the method's code has changed since. Only the JSON output reports that, so only it needs the check.
         summary = _summarize_method(method, load_saved_evidence(method.id), checks_staleness=json)
         methods[method.id] = {"title": method.title, "kind": method.kind, "room": subpackage, **summary}
 
@@ -239,11 +240,13 @@ def _claims_with_evidence(method: Entry, evidence: Mapping[str, Any] | None) -> 
 
     `evidence` holds the method's saved results, or is None. A claim without results gets empty values and the verdict
     "no evidence".
+
+    An experiment runs on the method, and on a negative control: a variant for which the claim should fail.
     """
-    saved_results = {saved["name"]: saved for saved in evidence["claims"]} if evidence else {}
+    saved_by_claim = {saved_result["name"]: saved_result for saved_result in evidence["claims"]} if evidence else {}
     records = []
     for claim in claims_of(method):
-        saved = saved_results.get(claim.name, {})
+        saved_result = saved_by_claim.get(claim.name, {})
         record = {
             "name": claim.name,
             "statement": claim.statement,
@@ -253,13 +256,13 @@ def _claims_with_evidence(method: Entry, evidence: Mapping[str, Any] | None) -> 
             "control": claim.differs,  # how the negative control differs from the method
             "role": method.role(claim.name),  # why the claim is tested, for example as a regression test
             # The verdict judges one run of the experiment. The outcome also takes any repetition into account.
-            "outcome": str(outcome(method, saved)) if saved else _NO_EVIDENCE,
-            "verdict": saved.get("verdict", _NO_EVIDENCE),
-            "reason": saved.get("reason", ""),
-            "checks": saved.get("checks", []),
-            "control_checks": saved.get("control_checks", []),
-            "effects": saved.get("effects", []),  # measured differences, with confidence intervals
-            "confirmation": saved.get("confirmation"),  # the repetition with fresh random seeds
+            "outcome": str(outcome(method, saved_result)) if saved_result else _NO_EVIDENCE,
+            "verdict": saved_result.get("verdict", _NO_EVIDENCE),
+            "reason": saved_result.get("reason", ""),
+            "checks": saved_result.get("checks", []),  # the conditions that were tested on the method
+            "control_checks": saved_result.get("control_checks", []),  # those tested on the control
+            "effects": saved_result.get("effects", []),  # measured differences, with confidence intervals
+            "confirmation": saved_result.get("confirmation"),  # the repetition with fresh random seeds
         }
         records.append(record)
     return records

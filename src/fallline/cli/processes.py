@@ -124,11 +124,13 @@ class Processes:
         except TimeoutError:
             return
 
-        # The keys of the message tell its kind.
+        # There are three kinds of messages. With the key "answers", a process replies to the launcher's question which
+        # line of code it is at. With "gone", the process has exited. Otherwise its script has ended.
         rank = message["rank"]
         is_reply_to_location_request = "answers" in message
         has_process_exited = "gone" in message
         if is_reply_to_location_request:
+            # The reply shows that the process is not blocked.
             self.answering_ranks.add(rank)
         elif has_process_exited:
             process_exit_code = message["gone"]

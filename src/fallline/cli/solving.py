@@ -290,21 +290,22 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
     """
     use_precision(call.precision)
     target = find_problem(call.problem, parse_settings("--option", call.option))
-    solver_options = parse_settings("--set", call.set)
+    solver_options = parse_settings("--set", call.set)  # `call` has a field for each command-line flag.
     solver, stopping_rule = _choose_method(call, target, solver_options)
 
-    # A built-in problem may have a driver, a function that chooses the start and the method and then runs the method.
+    # There are two ways to run. A built-in problem may bring its own routine, a driver, which chooses the start and the
+    # solver. It is used only if the user has chosen neither. Otherwise the usual loop runs.
     leaves_choices_open = call.solver is None and call.init is None
     driver = target.driver if call.may_use_driver and leaves_choices_open else None
     if driver is not None:
         start = None
-        run = driver
+        run_solver = driver
         if call.tolerance is None:
             stopping_rule = "auto"  # the driver also chooses when to stop
     else:
         draw_start = target.initial_point_function(call.init)
         start = draw_start(jax.random.key(call.seed))
-        run = functools.partial(loop.run, target.problem, start, solver)
+        run_solver = functools.partial(loop.run, target.problem, start, solver)
 
     if not (json or quiet):
         input_file_summaries = target.readings
@@ -312,15 +313,18 @@ def _run_call(call: _SolveCall, checkpoint: Path | None, json: bool, quiet: bool
     progress = False if quiet else "auto"
 
     with _supervise_run(call, solver.name, checkpoint):
-        raw_solution = run(
+        raw_solution = run_solver(
             steps=call.steps, stop=stopping_rule, key=call.seed, checkpoint=checkpoint, progress=progress
         )
+
+    # The problem may change the status, for example if the solution does not explain the data.
     solution = target.review_solution(raw_solution)
 
+    # Report the solver under the user's name for it, or else under the name of the solver that has really run.
     solver_name = call.solver or (solver.name if driver is None else solution.status.solver)
     record = _describe_run(call, target, solution, {"name": solver_name, "options": solver_options}, checkpoint)
 
-    # The reported work weights values, gradients and so on by their costs, which a problem may declare as `prices`.
+    # The total work is a weighted sum of the oracle calls. A problem may declare these weights as `prices`.
     oracle_costs = getattr(target.problem, "prices", DEFAULT_ORACLE_COSTS)
     if call.out is not None:
         initial_point = start if driver is None else _find_initial_point_of_driver(driver, call.seed)

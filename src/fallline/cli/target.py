@@ -205,17 +205,20 @@ def find_problem(name: str, chosen_options: Mapping[str, Any]) -> CommandProblem
 
 
 def _problem_from_instance(name: str, chosen_options: Mapping[str, Any], instance: Instance) -> CommandProblem:
-    """Combine a built-in problem `instance` with the name and the options that the command line has given."""
+    """Combine a built-in problem `instance` with the name and the options that the command line has given.
+
+    The other fields are copied from the instance, some under more explicit names.
+    """
     return CommandProblem(
         name=name,
         chosen_options=chosen_options,
         problem=instance.problem,
-        initial_point_source=instance.start,  # draws x0 from a random key
+        initial_point_source=instance.start,  # a function from a random key to x0
         description=instance.description,
         answer=instance.answer,  # what is known about the solution, in words
         compute_metrics=instance.measure,  # such as the accuracy at a point
-        draw_point=instance.draw,  # turns a direction into images
-        view=instance.view,  # turns the initial and the final point into images
+        draw_point=instance.draw,  # makes pictures of a vector, such as a direction
+        view=instance.view,  # makes pictures of the initial and the final point
         solver=instance.solver,  # the default method
         stop=instance.stop,  # the default stopping rule
         review_solution=instance.judge,  # changes the status if the solution does not explain the data

@@ -69,8 +69,9 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
     def fit(self, X: ArrayLike, y: ArrayLike) -> SimpleBinaryClassifier:
         """Train on the points `X`, of shape (n, d), with labels `y`.
 
-        Each stage reduces the points to bits, their sides of random hyperplanes, and counts how often each class shows
-        each pattern in random sets of these bits.
+        Each stage draws random hyperplanes, and gives each point one bit for each hyperplane: the side on which it
+        lies. It then takes random sets of bits, and counts how often each class shows each bit pattern. A level holds
+        these counts for sets of one size.
         """
         self._check_parameters()
         points, labels = validate_training_data(self, X, y)
@@ -80,11 +81,15 @@ class SimpleBinaryClassifier(ClassNamePrefixFeaturesOutMixin, ClassifierMixin, T
         if np.all(points == points[0]):
             raise InputError("X", got="points that are all equal", expected="points that differ")
 
-        # The first stage sees the points, standardized if requested. The class scores of each stage feed the next.
+        # `learn_scales` returns the points, standardized if requested. They are the features of the first stage.
         features = learn_scales(self, X, points)
+
+        # New points are clipped to these limits. Here they are infinite, so nothing is clipped.
         self.limits_ = np.full(points.shape[1], -np.inf), np.full(points.shape[1], np.inf)
         self.projections_: list[_Projection] = []
         self.levels_: list[list[Level]] = []
+
+        # The class scores of each stage are the features of the next stage.
         for _ in range(self.stages):
             projection = self._draw_projection(features, generator)
             bits = _measure_bits(features, projection)

@@ -57,19 +57,20 @@ def find_neighbors_in_cells(
         points,
         masses=None,
         cluster_count=cell_count,
-        s0=None,
-        eta=1.0,
+        s0=None,  # the default initial exponent of power k-means
+        eta=1.0,  # the factor by which that exponent changes in each step
         max_steps=_LLOYD_STEPS,
         generator=np.random.RandomState(0),
     )
     centers = cells.centers.astype(np.float32)
     members = _group_by(cells.labels, cell_count)
 
-    # For each cell, list the points that search it. Row p of `searched_cells` has the cells that point p searches.
+    # Row p of `searched_cells` has the cells that point p searches. Invert that table, to list the points that search
+    # each cell. A position in the flattened table, divided by the row length, gives the point.
     _, searched_cells = find_nearest(points, centers, _SEARCHED_CELLS)
     cells_per_point = searched_cells.shape[1]
-    flat_positions = _group_by(searched_cells.ravel(), cell_count)
-    searchers = [positions // cells_per_point for positions in flat_positions]
+    flat_positions_by_cell = _group_by(searched_cells.ravel(), cell_count)
+    searchers = [positions // cells_per_point for positions in flat_positions_by_cell]
 
     # Each point first searches its own cell, which sets its bound: the squared distance of its `count`-th neighbor
     # there. The second search, in the other cells, keeps only candidates below that bound.
@@ -91,10 +92,14 @@ def find_neighbors_in_cells(
         queries = queries[cells.labels[queries] != cell]
         return list(_find_within_bounds(points, queries, members[cell], centers[cell], bounds))
 
-    found = list(map_in_threads(search_from_inside, [cell for cell, rows in enumerate(members) if len(rows) > 1]))
+    candidate_batches = list(
+        map_in_threads(search_from_inside, [cell for cell, rows in enumerate(members) if len(rows) > 1])
+    )
     for pairs in map_in_threads(search_from_outside, range(cell_count)):
-        found += pairs
-    return _keep_nearest(_Pairs(*map(np.concatenate, zip(*found, strict=True))), len(points), count)
+        candidate_batches += pairs
+
+    # Join the batches field by field, and keep the nearest candidates of each point.
+    return _keep_nearest(_Pairs(*map(np.concatenate, zip(*candidate_batches, strict=True))), len(points), count)
 
 
 def _group_by(labels: Indices, label_count: int) -> list[Indices]:

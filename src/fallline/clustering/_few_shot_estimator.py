@@ -123,7 +123,8 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         rms_distance_from_center = self._spread
         scaled_points = (points - data_center) / rms_distance_from_center
 
-        # Pass on the estimator's parameters. The points are centered already, so the function gets the center 0.
+        # Pass on the estimator's parameters. The points are centered already, so `transductive_few_shot` gets the
+        # center 0.
         options = self.get_params()
         del options["standardize"], options["propagate"]
         options["center"] = np.zeros(points.shape[1], np.float32)
@@ -133,8 +134,8 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         if not result.success:
             warn_user(f"the prototypes have not come to rest ({result.status})")
 
-        # If prototypes do not suit the points, the function falls back to another labeling and leaves a notice. The
-        # estimator handles that case below, so the notice is not passed on as a warning.
+        # If prototypes do not suit the points, `transductive_few_shot` labels them in another way and leaves a notice.
+        # That case is handled below, so the notice is not passed on as a warning.
         fallback_notice = result.replaced
         has_fallen_back = bool(fallback_notice)
         for message in result.warnings:
@@ -150,6 +151,8 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
             self._graph = Propagation(scaled_points)
         else:
             self._prototypes = np.asarray(result.prototypes, np.float64)
+
+            # `_prototype_features` does its own scaling, so it gets the original points.
             self._index_neighbors(self._prototype_features(points), is_labeled=labels >= 0)
 
     def _index_neighbors(self, features: Points, is_labeled: Bool[np.ndarray, " n"]) -> None:
@@ -169,24 +172,24 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         `propagate=True` forces propagation, and False forbids it. With None, propagation is used under three
         conditions:
 
-        - All options of the prototypes have their defaults.
+        - The options that only the alternative method (class prototypes) uses all have their defaults.
         - In cross-validation, propagation is about as good as class means, or better.
         - Propagation is at least as good as copying the class of the nearest labeled point.
 
         On success, `_graph`, `label_distributions_` and `transduction_` are set. `labels` has class indices, or −1.
         """
-        check_flag("directions", self.directions)  # the features below depend on it
+        check_flag("directions", self.directions)  # whether the points are normalized to unit length
         if self.propagate is not None:
             check_flag("propagate", self.propagate)
 
         is_forced = bool(self.propagate)
         is_forbidden = self.propagate is not None and not is_forced
-        changed_by_option = {
+        is_changed_by_option_name = {
             name: not np.array_equal(getattr(self, name), default) for name, default in _PROTOTYPE_DEFAULTS.items()
         }
         if is_forced:
-            warn_of_ignored_options("with propagate=True", **changed_by_option)
-        elif is_forbidden or any(changed_by_option.values()):
+            warn_of_ignored_options("with propagate=True", **is_changed_by_option_name)
+        elif is_forbidden or any(is_changed_by_option_name.values()):
             return False
 
         features = self._graph_features(points)
@@ -201,9 +204,9 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
             if not is_forced:
                 return False
             warn_user("propagate: the graph labels these points worse than the nearest labeled point does; pass None")
-        warning = unchecked_labels_warning(predictions, features, labels)
-        if warning:
-            warn_user(warning)
+        reliability_warning = unchecked_labels_warning(predictions, features, labels)
+        if reliability_warning:
+            warn_user(reliability_warning)
 
         self._graph = graph
         self.label_distributions_ = distributions
@@ -223,10 +226,11 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
         if self.propagates_:
             return self._graph.interpolate(self._graph_features(points), self.label_distributions_)
 
-        unlabeled_bias_correction = self._shift  # as `fit` added it to the unlabeled points, or zero
+        # `fit` may have shifted the unlabeled points to correct their bias. New points get the same shift, or zero.
+        unlabeled_bias_correction = self._shift
         features = self._prototype_features(points) + unlabeled_bias_correction
-        prototype_points = self._prototypes
-        squared_distances = cdist(features, prototype_points, "sqeuclidean")
+        prototype_locations = self._prototypes
+        squared_distances = cdist(features, prototype_locations, "sqeuclidean")
 
         # For class means the cost is the squared distance. For other prototypes it is minus a Gaussian kernel.
         prototype_kind = self.prototypes
@@ -237,6 +241,8 @@ class TransductiveFewShot(ClassifierMixin, BaseEstimator):
             costs = -np.exp(-squared_distances / kernel_width)
 
         neighbor_index = self._near
+
+        # Each of the nearest training points votes with its class probabilities.
         neighbors = neighbor_index.kneighbors(features, return_distance=False)
         neighbor_votes = self.label_distributions_[neighbors].sum(axis=1)
         return softmax(self.smoothness * neighbor_votes - costs, axis=1)

@@ -68,13 +68,17 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
         return len(self.cluster_centers_)
 
     def fit(self, X: ArrayLike, y: object = None, sample_weight: ArrayLike | None = None) -> PowerKMeans:
-        """Find `n_clusters` centers of the points `X`, of shape (n, d). A point of weight 2 counts as two points.
+        """Find `n_clusters` centers of the points `X`, of shape (n, d).
 
-        The scales of `standardize` are an exception: for them, all points of positive weight count alike.
+        A point of weight 2 counts as two points. Only `standardize` ignores the sizes of the weights: it computes its
+        scales from all points of positive weight alike.
         """
         check_count("n_clusters", self.n_clusters, 1)
         check_count("max_iter", self.max_iter, 1)
-        power_k_means(-1.0 if self.s0 is None else self.s0, eta=self.eta)  # called only to check both arguments
+
+        # Check the initial exponent `s0` and its growth factor `eta`, by building a solver that is discarded. For the
+        # default `s0=None`, any valid exponent will do.
+        power_k_means(-1.0 if self.s0 is None else self.s0, eta=self.eta)
         generator = as_generator(self.random_state)
         points = cast(Points, validate_data(self, masked_to_nan(X), dtype=[np.float64, np.float32]))
 
@@ -103,8 +107,8 @@ class PowerKMeans(ClassNamePrefixFeaturesOutMixin, TransformerMixin, ClusterMixi
             clustering = run_large_k_means(points, weights, *settings)
             annealing_steps = 0  # not counted in `n_iter_`, since they see only a small sample
         else:
-            masses = None if weights is None else weights[positive_weight_rows]
-            centers, annealing_steps = anneal_centers(points[positive_weight_rows], *settings, masses)
+            positive_weights = None if weights is None else weights[positive_weight_rows]
+            centers, annealing_steps = anneal_centers(points[positive_weight_rows], *settings, positive_weights)
             clustering = self._run_lloyd(points, centers, weights)
         if self.max_iter > 1 and clustering.steps == self.max_iter:
             warn_user(f"Lloyd's algorithm has not converged in max_iter={self.max_iter} steps")

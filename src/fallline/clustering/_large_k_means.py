@@ -74,7 +74,7 @@ def run_large_k_means(
     """
     masses = np.ones(len(points)) if masses is None else masses
 
-    # Center the points and scale them into [−1, 1], in float32.
+    # Center the points and scale them into [−1, 1], in float32. `scale` is an upper bound on |points − mean|.
     mean = points.mean(axis=0, dtype=np.float64).astype(points.dtype)
     scale = max(points.max() - mean.min(), mean.max() - points.min()) or 1.0
     centered = np.subtract(points, mean, dtype=points.dtype)
@@ -84,6 +84,9 @@ def run_large_k_means(
     # `_project_on_components` returns the leading principal components, or the same array if there are few columns.
     reduced = _project_on_components(centered, generator)
     squared_norms = np.einsum("nd,nd->n", centered, centered).astype(np.float64)
+
+    # The start is improved by annealing, which means steps of power k-means. Its budget of multiply-adds is
+    # proportional to the cost of one Lloyd step on all points.
     annealing_work = max(_ANNEALING_BUDGET * _count_step_work(points.shape, cluster_count), _MIN_ANNEALING_WORK)
     centers = _start_on_sample(reduced, squared_norms, masses, cluster_count, s0, eta, annealing_work, generator)
     result = run_lloyd(reduced, masses, centers, max_steps)
@@ -93,7 +96,7 @@ def run_large_k_means(
         centers = average_clusters(centered, masses, result.labels, cluster_count)
         result = run_lloyd(centered, masses, centers, max_steps)
 
-    # With tight clusters far apart, float32 rounding distorts the distances.
+    # If the inertia is a tiny fraction of the total scatter, float32 rounding distorts the distances within clusters.
     if result.inertia < _FLOAT32_INERTIA * (masses @ squared_norms):
         centered_float64 = (points.astype(np.float64) - mean) / scale
         result = _converge_in_float64(centered_float64, masses, result.centers, max_steps, generator)
@@ -150,9 +153,13 @@ def _start_on_sample(
 ) -> Centers:
     """Cluster a weighted sample from k-means++ seeds, with and without annealing, and return the better centers.
 
-    `masses` are the points' weights, and `squared_norms` their squared distances from the mean. Annealing is power
-    k-means with an exponent that falls from `s0` by the factor `eta` per step. For `s0=None` it gets as many steps as
-    `annealing_work` multiply-adds allow, and is skipped if those are too few.
+    Annealing means steps of power k-means, whose exponent starts at `s0` and is multiplied by `eta` in each step.
+
+    **Arguments:**
+    - `squared_norms`: the points' squared distances from the mean.
+    - `masses`: the points' weights.
+    - `annealing_work`: a budget of multiply-adds. For `s0=None` it sets the number of annealing steps. Annealing is
+      skipped if the budget allows too few steps.
     """
 
     def draw(rows_per_cluster: int) -> tuple[Points, Masses]:
@@ -175,15 +182,16 @@ def _start_on_sample(
 
     if len(exponents):
         centers = seeds.astype(np.float32)
-        rounded_weights = weights.astype(np.float32)
+        weights_float32 = weights.astype(np.float32)
         for exponent in exponents.tolist():
-            centers = power_k_means_step(sample, sample_norms, centers, exponent, rounded_weights)
+            centers = power_k_means_step(sample, sample_norms, centers, exponent, weights_float32)
         starts.append(centers)
 
     runs = [run_lloyd(sample, weights, centers, _SAMPLE_STEPS) for centers in starts]
     centers = min(runs, key=lambda run: run.inertia).centers
 
-    # With very many points for each cluster, a still larger sample saves most of the steps on all of them.
+    # If there are very many points, refine on a still larger sample. The final run on all points then needs fewer
+    # steps.
     max_sample_size = _MAX_SAMPLE_FRACTION * len(points)
     can_double_sample = max_sample_size >= 2 * len(sample)
     if can_double_sample:

@@ -49,8 +49,7 @@ class _NearestLabelBaseline:
     def __init__(self, points: Points, labels: Labels):
         """Give each point the class of its nearest labeled point, and count this baseline's leave-one-out errors.
 
-        `labels` is −1 for an unlabeled point. `nearest_points(queries, points, k)` returns indices of shape (queries,
-        k).
+        `labels` is −1 for an unlabeled point.
         """
         self.points = points
         self.labels = labels
@@ -61,17 +60,19 @@ class _NearestLabelBaseline:
         self.predictions = known_labels[nearest_points(points, labeled_points, 1)[:, 0]]
         self.predictions[labeled_rows] = known_labels
 
-        # Predict each labeled point from the other labeled ones. The only labeled point of a class cannot be held out,
-        # and has the fold −1.
+        # Predict each labeled point from the other labeled points. That needs a second labeled point of its class.
+        # `assign_folds` is nonnegative exactly for the points that have one.
         self.held_out_rows = np.flatnonzero(assign_folds(labels) >= 0)
         self.num_errors = 0
         if len(self.held_out_rows):
+            # Find each held-out point's index among the labeled points, so that the search can exclude the point
+            # itself.
             own_positions = np.searchsorted(labeled_rows, self.held_out_rows)
             nearest_others = nearest_points(points[self.held_out_rows], labeled_points, 1, excluded=own_positions)
             self.num_errors = self.count_errors(known_labels[nearest_others[:, 0]])
 
-        # Find the neighbors of a fixed random sample, on which `cut_fraction` measures how often neighbors get
-        # different labels.
+        # Store the neighbors of a fixed random sample. They serve later to measure how often neighbors get different
+        # labels.
         neighbor_count = min(_NEIGHBOR_COUNT, len(points) - 1)
         self._sample = np.random.default_rng(0).permutation(len(points))[:_SAMPLE_SIZE]
         self._neighbors = nearest_points(points[self._sample], points, neighbor_count, excluded=self._sample)
@@ -143,10 +144,10 @@ def is_graph_worse_than_baseline(graph: Propagation, predictions: Labels, points
 
 
 def unchecked_labels_warning(predictions: Labels, points: Points, labels: Labels) -> str:
-    """Return a warning if `predictions` differ much from the nearest labeled point's class and cannot be validated.
+    """Return a warning text if the `predictions` are doubtful and cannot be validated, and otherwise "".
 
-    Validation is impossible if each class has only one labeled point. Otherwise return the empty string. `labels` is −1
-    for an unlabeled point.
+    They are doubtful if many points get another class than their nearest labeled point has. They cannot be validated if
+    each class has only one labeled point. `labels` is −1 for an unlabeled point.
     """
     # In high dimension one labeled point says little about its class, so that differences are expected.
     is_high_dimensional = points.shape[1] > _MAX_LOW_DIMENSION
@@ -155,7 +156,7 @@ def unchecked_labels_warning(predictions: Labels, points: Points, labels: Labels
     if is_high_dimensional or not has_several_classes or not is_unlabeled.any():
         return ""
 
-    # A fold of at least 0 marks a labeled point that can be held out, so validation is possible.
+    # If some class has two labeled points, these get a cross-validation fold (≥ 0), and validation is possible.
     if np.any(assign_folds(labels) >= 0):
         return ""
 
@@ -184,7 +185,7 @@ def find_better_labeling(predictions: Labels, points: Points, labels: Labels, fe
     if class_count < 2 or labels.min() >= 0:
         return None
 
-    # The baseline also holds the held-out labels and the neighboring pairs, by which all labelings are scored.
+    # Besides its own labeling, the baseline object has the methods that score any labeling.
     baseline = _NearestLabelBaseline(points, labels)
     held_out_rows = baseline.held_out_rows
     prototype_errors = 0
@@ -202,16 +203,21 @@ def find_better_labeling(predictions: Labels, points: Points, labels: Labels, fe
         graph = Propagation(points)
         graph_scores = graph.distributions(labels)
         graph_predictions = np.argmax(graph_scores, axis=1)
+
+        # `held_out_labels` predicts each labeled point while its label is hidden.
         graph_errors = baseline.count_errors(graph.held_out_labels(labels)[held_out_rows])
 
         graph_halves_cut = baseline.cut_fraction(graph_predictions) < baseline.cut_fraction(predictions) / 2
         graph_beats_prototypes = graph_errors <= prototype_errors and graph_halves_cut
-        should_replace_prototypes = baseline_beats_prototypes or graph_beats_prototypes
-        if should_replace_prototypes and not baseline.beats(graph_predictions, graph_errors):
+        are_prototypes_beaten = baseline_beats_prototypes or graph_beats_prototypes
+
+        # Use the graph if either candidate beats the prototypes, unless the baseline also beats the graph.
+        if are_prototypes_beaten and not baseline.beats(graph_predictions, graph_errors):
             return Replacement(
                 graph_scores, f"{_REPLACEMENT_REASON}, so the labels were spread along a graph of nearest neighbors"
             )
 
+    # Otherwise the baseline is the only candidate left.
     if baseline_beats_prototypes:
         return Replacement(
             baseline.scores(), f"{_REPLACEMENT_REASON}, so each has the class of the nearest labeled point"

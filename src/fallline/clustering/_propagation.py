@@ -101,21 +101,23 @@ class Propagation:
     def _score(self, labelings: list[Labels], class_count: int, reduction: float) -> list[Scores]:
         """Propagate each labeling along the graph, and return the score of each class at each point.
 
-        In a labeling, −1 marks an unlabeled point. With the graph's weights W, its degrees D, and the class indicators
-        Y of the labeled points, the scores F solve (D − αW) F = Y. This is solved in the normalized form
+        In a labeling, −1 marks an unlabeled point. The graph has the weights W and the degrees D. Y holds the class
+        indicators of the labeled points, rescaled and centered as below. For the constant α = `_ALPHA`, the scores F
+        solve (D − αW) F = Y. This is solved in the normalized form
 
             (I − α D^(−1/2) W D^(−1/2)) Z = D^(−1/2) Y,      F = D^(−1/2) Z.
 
         Conjugate gradients run until the squared residual has fallen by the factor `reduction`.
         """
         root_degrees = self._roots
-        dtype = self._links.dtype
+        dtype = self._links.dtype  # `_links` is the matrix D^(−1/2) W D^(−1/2)
         right_sides = np.zeros((len(self._points), len(labelings), class_count), dtype)
         for index, labels in enumerate(labelings):
             rows = np.flatnonzero(labels >= 0)
             indicators = (labels[rows, None] == np.arange(class_count)).astype(float)
 
-            # Give each class the total 1, and then center each point's indicators across the classes.
+            # Give each class the total 1, so that a class with more labels gets no advantage. Then center each point's
+            # indicators across the classes.
             class_sizes = np.maximum(indicators.sum(axis=0), 1)
             balanced = indicators / class_sizes
             centered = balanced - balanced.mean(axis=1, keepdims=True)
@@ -130,10 +132,13 @@ class Propagation:
         ]
 
     def _solve(self, right_sides: Scores, reduction: float) -> Scores:
-        """Solve with I − αS by conjugate gradients, until each column's squared residual has fallen by `reduction`."""
+        """Solve (I − αS) Z = `right_sides` by conjugate gradients, where S = `_links` is the normalized weight matrix.
+
+        The iteration ends when each column's squared residual is at most `reduction` times its initial value.
+        """
         # In this order neighbors are near each other in memory, which makes the products faster.
         order = reverse_cuthill_mckee(self._links, symmetric_mode=True)
-        negated_links = -_ALPHA * sparse.csr_array(self._links)[order][:, order]
+        minus_alpha_links = -_ALPHA * sparse.csr_array(self._links)[order][:, order]
 
         solution = np.zeros_like(right_sides)
         residual = right_sides[order]
@@ -142,9 +147,10 @@ class Propagation:
         tolerance = reduction * squared_residuals
         tiny = np.finfo(residual.dtype).tiny
 
-        # The arrays are updated in place, since new ones would take as long as the sparse product.
+        # The arrays are updated in place, since new ones would take as long as the sparse product. After its use in the
+        # step sizes, `product` serves as scratch space.
         while np.any(squared_residuals > tolerance):
-            product = negated_links @ direction
+            product = minus_alpha_links @ direction
             product += direction
             step_sizes = squared_residuals / np.maximum(_dot_columns(direction, product), tiny)
             residual -= np.multiply(step_sizes, product, out=product)
@@ -154,6 +160,8 @@ class Propagation:
             squared_residuals = _dot_columns(residual, residual)
             direction *= squared_residuals / np.maximum(previous_squared_residuals, tiny)
             direction += residual
+
+        # Undo the reordering.
         return solution[np.argsort(order)]
 
     def _fill_unlabeled_components(self, scores: Scores, labels: Labels) -> Scores:
@@ -179,10 +187,10 @@ class Propagation:
         return np.where(labels[:, None] < 0, soft_assignments, np.eye(class_count)[labels])
 
     def held_out_labels(self, labels: Labels) -> Labels:
-        """Cross-validate: return the class that each labeled point gets while the labels of its fold are hidden.
+        """Cross-validate: return the class that is predicted for each labeled point while its fold's labels are hidden.
 
-        The label −1 means unlabeled. The result is −1 for points in no fold: unlabeled ones, and the only labeled point
-        of a class. The last result is cached in `_held_out`, by the identity of the array `labels`.
+        The label −1 means unlabeled. The result is −1 for unlabeled points. It is also −1 for a point that is the only
+        labeled one of its class. The last result is cached in `_held_out`, by the identity of the array `labels`.
         """
         if self._held_out is not None:
             cached_labels, cached_predictions = self._held_out
@@ -194,7 +202,8 @@ class Propagation:
         class_count = labels.max() + 1
         fold_count = folds.max() + 1
 
-        # The solver ends when its squared residual has fallen by this factor, which depends on the precision.
+        # `_score` solves by conjugate gradients, until the squared residual has fallen by this factor. The factor
+        # differs between float32 (4 bytes) and float64 (8 bytes).
         bytes_per_number = self._links.dtype.itemsize
         residual_reduction = _HELD_OUT_REDUCTION[bytes_per_number]
 

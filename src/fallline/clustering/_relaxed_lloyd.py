@@ -36,25 +36,28 @@ class Clustering(NamedTuple):
 
 
 def draw_seeds(points: Points, masses: Masses, count: int, generator: np.random.RandomState) -> Centers:
-    """Choose `count` of the points by greedy k-means++: each is the best of a few, drawn by their squared distances."""
-    trial_count = 2 + int(math.log(count))  # as in scikit-learn
-    rounded_masses = masses.astype(points.dtype)
+    """Choose `count` of the points as initial centers, by greedy k-means++. `masses` are the points' weights."""
+    candidate_count = 2 + int(math.log(count))  # as in scikit-learn
+    masses_in_point_dtype = masses.astype(points.dtype)
 
-    # With two more columns, one product gives −2 x·y + ‖x‖² + ‖y‖².
+    # With two more columns, the product of these factors gives the squared distances −2 x·y + ‖x‖² + ‖y‖².
     squared_norms = np.einsum("nd,nd->n", points, points)
     ones = np.ones_like(squared_norms)
-    queries = np.column_stack([-2 * points, squared_norms, ones])
-    targets = np.vstack([points.T, ones, squared_norms]).copy()
+    left_factor = np.column_stack([-2 * points, squared_norms, ones])
+    right_factor = np.vstack([points.T, ones, squared_norms]).copy()
 
     seeds = [int(generator.choice(len(points), p=masses / masses.sum()))]
-    nearest_distances = queries[seeds[0]] @ targets
+    nearest_squared_distances = left_factor[seeds[0]] @ right_factor
     for _ in range(count - 1):
-        cumulative = np.cumsum(masses * np.maximum(nearest_distances, 0))
-        trials = np.searchsorted(cumulative, cumulative[-1] * generator.random_sample(trial_count))
-        distances = np.minimum(queries[trials] @ targets, nearest_distances)
-        best = np.argmin(distances @ rounded_masses)
-        seeds.append(int(trials[best]))
-        nearest_distances = distances[best]
+        # Draw a few candidates, with probabilities proportional to mass × squared distance from the nearest seed.
+        cumulative = np.cumsum(masses * np.maximum(nearest_squared_distances, 0))
+        candidates = np.searchsorted(cumulative, cumulative[-1] * generator.random_sample(candidate_count))
+
+        # Keep the candidate that leaves the least weighted sum of squared distances.
+        squared_distances_by_candidate = np.minimum(left_factor[candidates] @ right_factor, nearest_squared_distances)
+        best = np.argmin(squared_distances_by_candidate @ masses_in_point_dtype)
+        seeds.append(int(candidates[best]))
+        nearest_squared_distances = squared_distances_by_candidate[best]
     return points[seeds].astype(np.float64)
 
 

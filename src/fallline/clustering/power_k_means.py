@@ -102,7 +102,7 @@ class PowerKMeans(Solver):
         """Move each center to a weighted mean of the points, and make the exponent s of the power mean more negative.
 
         The weight of point i for center j is ∂M_s/∂D_ij, where M_s is the power mean of the point's squared distances
-        D_ij from all centers. `log_power_mean_derivative` computes its logarithm from values cached in the state.
+        D_ij from all centers. The state caches the logarithms that this derivative needs. `state.x` holds the centers.
         """
         log_weights = log_power_mean_derivative(state.log_ratios, state.log_means, state.s)
 
@@ -110,13 +110,17 @@ class PowerKMeans(Solver):
         weights = jax.nn.softmax(log_weights, axis=0)
         centers = jnp.matmul(weights.T, problem.data, precision="highest").astype(state.x.dtype)
 
+        # Every `anneal_every` steps, multiply the negative exponent by the factor `eta`, but do not go below `s_min`.
         steps = state.steps + 1
-        lower_s = jnp.maximum(self.eta * state.s, self.s_min)
-        s = jnp.where(steps % self.anneal_every == 0, lower_s, state.s)
+        more_negative_s = jnp.maximum(self.eta * state.s, self.s_min)
+        s = jnp.where(steps % self.anneal_every == 0, more_negative_s, state.s)
 
-        # Stop once no label has changed for several steps, but only at a low s: before, the centers may not have
-        # separated yet. The pass over the data counts as one gradient call.
+        # Evaluate the new centers, which gives their labels and new cached logarithms. This counts as one gradient
+        # call.
         evaluation = _evaluate(problem, centers, s)
+
+        # Stop once no label has changed for several steps, and s is negative enough. At an s near 0, the centers may
+        # not have separated yet.
         has_same_labels = jnp.all(evaluation["labels"] == state.labels)
         unchanged_steps = jnp.where(has_same_labels, state.unchanged + 1, 0)
         has_settled = unchanged_steps >= _UNCHANGED_STEPS_TO_STOP

@@ -240,13 +240,18 @@ def transductive_few_shot(
 def _center_points(
     X: ArrayLike, points: Float[Array, "n d"], center: ArrayLike | None, standardize: bool | None
 ) -> Float[Array, "n d"] | Float[np.ndarray, "n d"]:
-    """Subtract `center`, by default estimated from the data, from `points`, and standardize the columns if needed.
+    """Center the points, and standardize their columns if needed.
 
-    `standardize=None` standardizes if the columns seem to have different units and no `center` is given. `X` is the
-    caller's array, which may have more digits than its converted copy `points`. Traced inputs are only centered.
+    **Arguments:**
+    - `X`: the caller's array, which may have more digits than its converted copy `points`.
+    - `center`: the point to subtract. None means a robust estimate, or the plain mean if the inputs are traced.
+    - `standardize`: None standardizes if the columns seem to have different units and no `center` is given. Traced
+      inputs are never standardized.
     """
     dimension = points.shape[1]
     expected_center = f"a real array of shape ({dimension},)"
+
+    # The center is converted here only to check it.
     if center is not None and as_floats("center", center, expected_center, ndim=1).shape != (dimension,):
         raise InputError("center", got=trees.describe_array(center), expected=expected_center)
     if standardize is not None:
@@ -258,13 +263,13 @@ def _center_points(
         # Work in 64 bits, so that subtracting a large center costs no digits. In half precision, `X` has no more digits
         # than `points`.
         is_half_precision = points.itemsize < 4
-        exact_points = np.asarray(points, float) if is_half_precision else as_float64("X", X, _EXPECTED_POINTS)
+        points_float64 = np.asarray(points, float) if is_half_precision else as_float64("X", X, _EXPECTED_POINTS)
 
         # `balance` returns the map that subtracts the center and scales the columns.
-        scaling = balance(exact_points, standardize)
+        scaling = balance(points_float64, standardize)
         if center is not None:
             scaling = dataclasses.replace(scaling, center=np.asarray(center, float))
-        return scaling(exact_points).astype(points.dtype)
+        return scaling(points_float64).astype(points.dtype)
 
     # What remains are traced inputs, or a given center without standardization.
     if standardize:
@@ -277,15 +282,20 @@ def _center_points(
 def _check_against_baseline(
     result: FewShot, points: Float[np.ndarray, "n d"], labels: Int[np.ndarray, " n"], directions: bool
 ) -> FewShot:
-    """Return `result`, with other labels and scores if its prototypes do worse than a simple baseline or a graph.
+    """Return `result`, with its labels and scores replaced if another method labels the points better.
 
-    The baseline gives each point the class of the nearest labeled point. Where too few labels are known to compare
-    them, a warning is stored in `_doubt` instead. `labels` is −1 for an unlabeled point.
+    The other methods are label propagation on a neighbor graph, and copying the class of the nearest labeled point. The
+    field `replaced` then gives the reason. If too few labels are known to compare the methods, the field `_doubt` may
+    get a warning.
+
+    `labels` is −1 for an unlabeled point. The flag `directions` says whether the prototypes saw normalized points.
     """
     from ._nearest_labeled import find_better_labeling, unchecked_labels_warning  # here, because SciPy imports slowly
 
-    # Rebuild the features that the prototypes saw: with `directions`, the points scaled to unit length.
+    # Scale all coordinates into [−1, 1].
     points = points / (np.max(np.abs(points)) or 1.0)
+
+    # Rebuild the features that the prototypes saw.
     features = points
     if directions:
         norms = np.linalg.norm(points, axis=1, keepdims=True)

@@ -81,12 +81,12 @@ class CO2:
         if not isinstance(optimizer, torch.optim.Optimizer):
             raise InputError("optimizer", got=type(optimizer).__name__, expected="a torch.optim.Optimizer")
 
-        # `fallline.distributed.co2`, which simulates the method, checks the options and supplies their defaults.
-        # `lookahead` and `codec` stay unbound, since loading a checkpoint may rebuild the method with other values.
+        # Build the JAX solver `fallline.distributed.co2`, only to check the options and fill in their defaults. The
+        # partial omits `lookahead` and `codec`, since a checkpoint may later supply other values for them.
         self._make_method = functools.partial(
             co2, local_steps=local_steps, momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip
         )
-        method = self._make_method(lookahead=lookahead, codec=codec)
+        checked_options = self._make_method(lookahead=lookahead, codec=codec)
         if not torch.distributed.is_initialized():
             raise InputError(
                 "group", got="none", expected="one from torch.distributed.init_process_group, called before"
@@ -94,9 +94,10 @@ class CO2:
 
         self.optimizer = optimizer
         self._codec = Plain() if codec is None else codec
-        self._local_steps = method.local_steps
+        self._local_steps = checked_options.local_steps
 
-        # A worker may be sharded over several processes. A process's peers hold the same shard in the other workers.
+        # A worker's model may be split over several processes. `_shard` is this process's part of the parameters, and
+        # `_peers` are the processes that hold the same part in the other workers.
         self._shard = find_parameter_part(optimizer, group)
         self._peers = PeerGroup(self._shard.find_peers(group))
 
@@ -109,9 +110,11 @@ class CO2:
         requested_outer_options = list_outer_step_options(
             momentum=momentum, outer_step_size=outer_step_size, penalty=penalty, clip=clip, lookahead=lookahead
         )
+
+        # This object carries out the exchange at the end of each round.
         self._rounds: AveragingRounds | OuterMomentumRounds
         if requested_outer_options:
-            self._rounds = OuterMomentumRounds(self._shard, self._peers, method)
+            self._rounds = OuterMomentumRounds(self._shard, self._peers, checked_options)
         else:
             self._rounds = AveragingRounds(self._shard, self._peers, self._codec)
 
@@ -191,9 +194,9 @@ class CO2:
 
         **Raises:** `InputError` for the state of another shard, or of a run with another codec.
         """
-        self._peers.wait()
+        self._peers.wait()  # Let any communication that is under way finish first.
 
-        # The entry "place" holds the coordinates of the model's shard in the saving process.
+        # A process may hold only a shard of the model. "place" identifies the shard that the saving process held.
         shard_coordinates = self._shard.shard_coordinates
         saved_coordinates = state.get("place", shard_coordinates)
         if saved_coordinates != shard_coordinates:
@@ -202,7 +205,7 @@ class CO2:
             )
 
         # "outer" is the state of the exchange between the workers, and "inner" is the state of the wrapped optimizer.
-        outer_state = dict(state["outer"])
+        exchange_state = dict(state["outer"])
 
         # Up to release 0.3.0 every process stored the vectors of the whole model, so cut out this process's shard.
         is_old_format = "place" not in state
@@ -210,13 +213,13 @@ class CO2:
             for name, entry in state["outer"].items():
                 is_vector = getattr(entry, "ndim", 0) > 0
                 if is_vector:
-                    outer_state[name] = self._shard.select(entry)
+                    exchange_state[name] = self._shard.select(entry)
 
-        # The saved keys tell whether the rounds average the models or take outer steps.
-        rounds = self._make_rounds_for_saved_state(outer_state)
-        rounds.load(outer_state)
+        # Build the object that runs the rounds. The saved keys tell whether it averages or takes outer steps.
+        round_runner = self._make_rounds_for_saved_state(exchange_state)
+        round_runner.load(exchange_state)
         self._shard.load_optimizer(state["inner"])
-        self._rounds = rounds
+        self._rounds = round_runner
 
     def _make_rounds_for_saved_state(self, saved: Mapping[str, PyTree]) -> AveragingRounds | OuterMomentumRounds:
         """Make the kind of rounds that has saved this state, which is told by its keys.

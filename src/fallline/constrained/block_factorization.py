@@ -64,14 +64,16 @@ class BlockFactorization(ModelFunction):
     def model(self, x: Mapping[str, Array], memory: PyTree = None) -> Found:
         """Minimize the model of ½ ‖A − LR‖² that is exact (quadratic) in one factor and linear in the other.
 
-        `x` maps "left" and "right" to the factors, and `self.exact` names the exact one. The model separates, so each
-        factor is minimized over its own set. Return the objective at `x`, the minimizer (`target`), the model's
-        `decrease` from `x` to there, and an upper bound on the largest possible decrease (`gap`).
+        `x` maps "left" and "right" to the factors. `self.exact` is the name of the factor in which the model is exact.
+        The model is a sum of one term for each factor, so each factor is minimized over its own set.
+
+        Return the objective at `x`, the minimizer (`target`), the model's `decrease` from `x` to there, and an upper
+        bound on the largest possible decrease (`gap`).
         """
         exact = self.exact
         linearized = "right" if exact == "left" else "left"
-        sets = self.within.sets
-        value, gradient = self.whole.value_and_gradient(x)
+        sets = self.within.sets  # the feasible set of each factor, by name
+        value, gradient = self.whole.value_and_gradient(x)  # `whole` is the objective as a function of both factors
 
         # The Hessian in one factor is the Gram matrix of the other.
         other_factor = x[linearized]

@@ -174,8 +174,8 @@ class ExactAugmentedLagrangian(Solver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> AugmentedLagrangianState:
         """Start with multipliers of 0, and choose the units in which the objective and each equation are measured.
 
-        The unit of a function is the length of its gradient, rounded to a power of ten and at most 1. In the state,
-        `penalties` holds the two weights of the merit function, and `accuracy` is the accuracy of iterative solves.
+        The solver divides each function by a scale, called its unit. The unit is the length of the function's gradient,
+        rounded to a power of ten and at most 1.
         """
         assert isinstance(problem, Constrained)
         dtype = trees.real_dtype(x)
@@ -183,8 +183,8 @@ class ExactAugmentedLagrangian(Solver):
         multipliers = jnp.zeros(len(jacobian), dtype)
         value, violation, gradient = problem.lagrangian_gradient(x, multipliers)
 
-        # The objective's gradient may vanish at x by chance. So add the size that the curvature gives it at a distance
-        # of max(‖x‖, 1).
+        # The objective's gradient may vanish at x by chance. So also count how much it can change over a distance of
+        # max(‖x‖, 1).
         hessian_norm = jnp.linalg.norm(problem.lagrangian_hessian(x, multipliers))
         typical_gradient = jnp.linalg.norm(gradient) + hessian_norm * jnp.maximum(trees.norm(x), 1)
         return AugmentedLagrangianState(
@@ -192,8 +192,8 @@ class ExactAugmentedLagrangian(Solver):
             calls=counts_as_int32(Calls(gradient=1, constraint=2, hvp=trees.flat_size(x))),
             multipliers=multipliers,
             units=(_choose_unit(typical_gradient), _choose_unit(jnp.linalg.norm(jacobian, axis=1))),
-            penalties=jnp.array(_INITIAL_PENALTIES, dtype),
-            accuracy=jnp.asarray(_INITIAL_ACCURACY, dtype),
+            penalties=jnp.array(_INITIAL_PENALTIES, dtype),  # the two weights of the merit function
+            accuracy=jnp.asarray(_INITIAL_ACCURACY, dtype),  # the relative tolerance of iterative linear solves
             stationarity=jnp.linalg.norm(gradient),
             infeasibility=jnp.linalg.norm(violation),
             value=value,
@@ -214,8 +214,10 @@ class ExactAugmentedLagrangian(Solver):
     ) -> tuple[AugmentedLagrangianState, System, Array]:
         """Take a Newton step on the KKT conditions, with a line search on the merit function.
 
-        Return the new state, the system that was solved, and the scaled KKT residual after the step. Nearly dependent
-        constraints end the run with the value NaN; with `allow_correlated`, only those dependent to within rounding do.
+        Return the new state, the system that was solved, and the scaled KKT residual after the step.
+
+        Nearly dependent constraints end the run with the value NaN. With `allow_correlated`, that happens only if they
+        are dependent up to rounding errors.
         """
         # Work with the objective and the equations divided by their scales. The state's multipliers are unscaled.
         objective_unit, constraint_units = state.units
@@ -224,15 +226,17 @@ class ExactAugmentedLagrangian(Solver):
         current = scaled_problem.evaluate(state.x, multipliers)
         system = _build_system(scaled_problem, state.x, multipliers, current)
 
-        # Adapt the merit function until the Newton direction descends on it, and search along that direction.
+        # Adapt the merit function's weights (`penalties`) and the linear solver's tolerance (`accuracy`), until the
+        # Newton direction descends on the merit function. Then search along that direction.
         direction, penalties, accuracy = self._find_direction(system, current, state, key)
         slope = jnp.vdot(_merit_gradient(system, current, penalties), direction)
         x, multipliers, new_evaluation, trials = self._search_line(
             scaled_problem, state, multipliers, current, direction, slope, penalties
         )
 
-        # The constraints are dependent if the smallest eigenvalue of GGᵀ, for their Jacobian G, is too small.
         kkt_residual = jnp.concatenate([new_evaluation.gradient, new_evaluation.violation])
+
+        # The constraints are dependent if the smallest eigenvalue of GGᵀ, for their Jacobian G, is too small.
         is_singular = system.gram_eigenvalues[0] < _singularity_threshold(system.gram_eigenvalues, allow_correlated)
         state = AugmentedLagrangianState(
             x=x,
@@ -307,10 +311,13 @@ class ExactAugmentedLagrangian(Solver):
 
             η₁ ← ν² η₁,   η₂ ← η₂ / ν,   δ ← δ / ν⁴
 
+        δ, which the state calls `accuracy`, is also capped by what the penalties require, and never falls below
+        `_MIN_ACCURACY`.
+
         Return the direction, the penalties, and the relative tolerance δ.
         """
         kkt_norm = jnp.linalg.norm(system.right)  # the right-hand side is the negative KKT residual
-        is_iterative = self.inner != "lu"  # The only direct solver is the LU factorization.
+        is_iterative = self.inner != "lu"  # `inner` names the linear solver, and only "lu" is direct
 
         def needs_attempt(search: _DirectionSearch) -> Array:
             direction = search.direction
@@ -331,7 +338,7 @@ class ExactAugmentedLagrangian(Solver):
         def make_attempt(search: _DirectionSearch) -> _DirectionSearch:
             direction, penalties, tolerance, attempt = search
 
-            # The first attempt keeps the penalties of the previous step.
+            # The first attempt uses ν = 1, and so keeps the penalties of the previous step.
             nu = jnp.where(attempt == 0, 1, self.growth).astype(direction.dtype)
             penalties = penalties * jnp.stack([nu**2, 1 / nu])
             if is_iterative:
@@ -360,13 +367,16 @@ class ExactAugmentedLagrangian(Solver):
 
             ‖residual‖ ≤ relaxation · accuracy · ‖right-hand side‖ / (bound on the condition number).
 
-        For superlinear convergence, the relaxation shrinks with the KKT residual. `attempt` counts the solves
-        within one step, so that each solve gets its own random numbers.
+        `accuracy` is the tolerance that the outer method has adapted, and the relaxation is a setting of the solver.
+        For superlinear convergence, the relaxation shrinks with the right-hand side, which is the KKT residual.
+        `attempt` counts the solves within one step, so that each solve gets its own random numbers.
         """
-        kkt_norm = jnp.linalg.norm(system.right)
-        relaxation = self.relaxation * (jnp.minimum(1, kkt_norm) if self.superlinear else 1)
+        right_side_norm = jnp.linalg.norm(system.right)
+        relaxation = self.relaxation * (jnp.minimum(1, right_side_norm) if self.superlinear else 1)
+
+        # `inverse_bound` bounds the norm of the matrix's inverse, and `self.inner` below names the linear solver.
         condition_bound = jnp.linalg.norm(system.matrix, 2) * system.inverse_bound
-        tolerance = relaxation * accuracy * kkt_norm / condition_bound
+        tolerance = relaxation * accuracy * right_side_norm / condition_bound
 
         if self.inner == "minres":
             max_steps = _MINRES_STEPS_PER_UNKNOWN * start.size
@@ -375,6 +385,8 @@ class ExactAugmentedLagrangian(Solver):
         assert key is not None
         attempt_key = jax.random.fold_in(key, attempt)
         is_gaussian = self.inner == "gaussian"
+
+        # Project repeatedly onto one equation of the system: a random row, or a Gaussian combination of the rows.
         solution, _ = row_action(system.matrix, system.right, start, tolerance, attempt_key, gaussian=is_gaussian)
         return solution
 

@@ -316,9 +316,11 @@ def _loss_result(objective: LinearObjective, outcome: _Outcome, unscaled_x: Vect
 def _least_squares_result(A: Matrix, y: np.ndarray, outcome: _Outcome, max_misfit_ratio: float) -> GraphSignal:
     """Build the result of a least-squares run, and judge whether its point x explains the data.
 
-    The misfit is ‖Ax − y‖ / ‖y‖, and the baseline is the misfit of predicting the mean of y. The run counts as a poor
-    fit if misfit / baseline is above `max_misfit_ratio`, or if x has so many non-zeros that it could fit any data.
-    The user gives that limit as the argument `noise`.
+    The misfit is ‖Ax − y‖ / ‖y‖, and the baseline is the misfit of predicting the mean of y. The fit is poor in two
+    cases:
+
+    - misfit / baseline is above `max_misfit_ratio`, which is the user's argument `noise`.
+    - x has so many non-zeros that it could fit any data.
     """
     x, ending, passes, cause = outcome
     support = np.flatnonzero(x)
@@ -408,7 +410,8 @@ def _run_hard_thresholding(
     """Run stochastic iterative hard thresholding from x = 0, for at most `passes` passes over the data.
 
     Each step takes the gradient of a random block of `batch_size` rows, and applies two approximate projections onto
-    sparse supports:
+    sparse supports. The head projection keeps a large part of the gradient. The tail projection finds a sparse vector
+    near the new point.
 
         x ← tail_projection(x − step_size · head_projection(gradient))
 
@@ -430,7 +433,7 @@ def _run_hard_thresholding(
             if not np.isfinite(gradient).all():
                 return state._replace(ending=Ending.DIVERGED)
             x = tail_projection(x - step_size * head_projection(gradient))
-            if not np.max(np.abs(x)) < objective.divergence_limit:  # the limit on the entries of a sound iterate
+            if not np.max(np.abs(x)) < objective.divergence_limit:  # an entry this large, or NaN, means divergence
                 return state._replace(ending=Ending.DIVERGED)
         return _record_pass(objective, state._replace(x=x), pass_number)
 
@@ -463,7 +466,7 @@ def _run_hard_thresholding(
 
 
 def _record_pass(objective: LinearObjective, state: _Pass, pass_number: int) -> _Pass:
-    """Update the best point after a pass, and end the run if it fits exactly or has made no progress for long."""
+    """Update the loop's state after a pass over the data, and end the run if it fits exactly or has stalled."""
     best_misfit = state.least
     misfit_at_last_progress = state.mark
     pass_of_last_progress = state.since
@@ -473,12 +476,12 @@ def _record_pass(objective: LinearObjective, state: _Pass, pass_number: int) -> 
         best_misfit = misfit
         state = state._replace(best=state.x, least=best_misfit)
 
-    # If the misfit counts as 0, finish with the exact optimum on the support that was found.
+    # A misfit below `exact_fit_level` counts as 0. Finish with the exact optimum on the support that was found.
     if best_misfit <= objective.exact_fit_level:
         polished, _ = objective.refit_on_support(state.best != 0)
         return state._replace(best=polished, ending=Ending.CONVERGED)
 
-    # Clear progress restarts the count of passes toward a stall.
+    # On clear progress, record the misfit (`mark`) and the pass (`since`). Many passes without it are a stall.
     if objective.is_progress(best_misfit, misfit_at_last_progress):
         return state._replace(mark=best_misfit, since=pass_number)
     if pass_number - pass_of_last_progress >= _PATIENCE:

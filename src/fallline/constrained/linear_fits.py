@@ -139,19 +139,19 @@ def equilibrate_system(A: Matrix, y: np.ndarray, may_center: bool) -> tuple[Matr
 
     Return the new matrix, the new right-hand side, and the numbers by which the columns were divided.
 
-    With `may_center`, large column means are shrunk to the size that they would have in a random matrix. To do so, a
-    fraction of the average equation is subtracted from every equation. Subtracting all of it would lose one equation.
-    This step preserves exact solutions, but would change the minimum of a general loss.
+    With `may_center`, large column means are shrunk to the size that they would have in a random matrix. To do so, most
+    of the mean row of [A, y] is subtracted from every row. A part remains, because fully centered rows would be
+    linearly dependent. This step preserves exact solutions, but would change the minimum of a general loss.
     """
     matrix = A
     needs_centering = False
     if may_center:
-        # `mean_excess` is the factor by which the column means exceed those that chance would give.
-        means, mean_excess = _measure_column_means(A)
-        needs_centering = mean_excess > _MAX_IMBALANCE
+        # Measure how many times larger the column means are than chance would make them.
+        means, mean_to_chance_ratio = _measure_column_means(A)
+        needs_centering = mean_to_chance_ratio > _MAX_IMBALANCE
         if needs_centering:
-            remaining_means = means / mean_excess
-            remaining_y_mean = y.mean() / mean_excess
+            remaining_means = means / mean_to_chance_ratio
+            remaining_y_mean = y.mean() / mean_to_chance_ratio
             matrix = _subtract_row(A, means - remaining_means)
             y = y - y.mean() + remaining_y_mean
 
@@ -317,8 +317,8 @@ class SmoothLoss(LinearObjective):
 
         columns = self.extract_columns(support)
 
-        # BFGS has an absolute tolerance, so the variables and the loss are scaled to about 1.
-        # The divergence limit is a fixed multiple of the natural size of a solution.
+        # BFGS has an absolute tolerance, so scale the variables and the loss to about 1. The constructor's estimate of
+        # the size of x is stored only as `divergence_limit`, which is a fixed multiple of it.
         x_scale = self.divergence_limit / _DIVERGENCE_FACTOR
         loss_scale = self.curvature * x_scale**2
 
@@ -330,6 +330,7 @@ class SmoothLoss(LinearObjective):
 
         x = np.zeros(len(support))
         if support.any():
+            # BFGS starts from zeros.
             solution = minimize(scaled_objective, x[support], jac=True, method="BFGS", tol=1e-9)
             x[support] = x_scale * solution.x
         return x, self.value(x)

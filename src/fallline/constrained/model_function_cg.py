@@ -152,12 +152,12 @@ class ModelFunctionCG(Solver):
         else:
             # The objective exceeds its model by at most L γ² ‖direction‖² / 2. Take the largest γ ≤ 1 for which this
             # still leaves the required decrease.
-            curvature = self.smoothness * trees.norm(direction) ** 2
-            safe_curvature = jnp.where(curvature > 0, curvature, 1)
+            curvature_along_direction = self.smoothness * trees.norm(direction) ** 2
+            safe_curvature = jnp.where(curvature_along_direction > 0, curvature_along_direction, 1)
             step_size = jnp.minimum(1, 2 * (1 - rho) * state.decrease / safe_curvature)
             evaluations = 0
 
-        # Building the new state minimizes the model around the new point, starting from the previous minimization.
+        # `_state_at` minimizes the model around the new point, with a warm start from the previous minimization.
         warm_start = state.memory
         calls = state.calls + Calls(model=1, value=evaluations)
         return _state_at(cast(ModelFunction, problem), point_at(step_size), calls, step_size, memory=warm_start)

@@ -104,24 +104,26 @@ def minimize_model_by_admm(
     def run_round(carry: tuple[ModelMinimum, Array]) -> tuple[ModelMinimum, Array]:
         """Run one round of ADMM, and keep the best point and the tightest bound so far."""
         best, rounds = carry
-        admm_state = admm.run_round(best.copies)
-        feasible_point = admm_state.w
+        new_admm_state = admm.run_round(best.copies)
+        feasible_point = new_admm_state.w  # ADMM's copy of the point, which lies in the set
         decrease = admm.value_at_x - admm.model_value(feasible_point)
-        max_possible_decrease = admm.value_at_x - admm.lower_bound(admm_state)
+        max_possible_decrease = admm.value_at_x - admm.lower_bound(new_admm_state)
         is_better = decrease > best.decrease
         best = ModelMinimum(
             target=jnp.where(is_better, feasible_point, best.target),
             decrease=jnp.where(is_better, decrease, best.decrease),
             gap=jnp.minimum(best.gap, max_possible_decrease),
-            copies=admm_state,
+            copies=new_admm_state,
         )
         return best, rounds + 1
 
     def should_continue(carry: tuple[ModelMinimum, Array]) -> Array:
         best, rounds = carry
-        rounding = 4 * jnp.finfo(x.dtype).eps * jnp.abs(admm.value_at_x)
-        is_insufficient = _REQUIRED_FRACTION * best.gap > best.decrease + rounding
-        return is_insufficient & (rounds < _MAX_ROUNDS)
+        rounding_allowance = 4 * jnp.finfo(x.dtype).eps * jnp.abs(admm.value_at_x)
+
+        # Go on until the decrease reaches the required fraction of `gap`, the bound on the largest possible decrease.
+        may_gain_much_more = _REQUIRED_FRACTION * best.gap > best.decrease + rounding_allowance
+        return may_gain_much_more & (rounds < _MAX_ROUNDS)
 
     # The first candidate is x itself, with no decrease and no bound yet.
     if copies is None:
@@ -151,9 +153,11 @@ class _ADMM:
         ADMM splits off a copy z of g's argument and a copy w of the point x + d, which stays in the set.
 
         **Arguments:**
+        - `pieces`: the convex function g, and the arrays r, K and c.
+        - `quadratic`: the matrix B, or None for 0.
         - `project`, `lmo`: the projection onto the set, and the set's linear minimization oracle.
-        - `average`: for a Cartesian product of sets, the map that averages a vector's entries within each of these
-          sets. For a product of two planes it maps (1, 3, 10, 20) to (2, 2, 15, 15).
+        - `average`: a map that replaces entries by means. If the set is a Cartesian product, each factor has its own
+          mean. For two factors of two coordinates each, it maps (1, 3, 10, 20) to (2, 2, 15, 15).
         """
         self.r = pieces.residual
         self.K = pieces.jacobian
@@ -227,8 +231,17 @@ class _ADMM:
     def run_round(self, state: Copies) -> Copies:
         """Take a round of ADMM steps with fixed penalties, and then adapt the penalties.
 
-        The model is g(r + Kd) + ⟨c, d⟩ + ½ dᵀBd in the step d. The copy z of r + Kd has the multiplier p and the
-        penalty σ. The copy w of x + d, which lies in the set, has the multiplier q and the penalties τ.
+        The model is a function of the step d from the point x:
+
+            g(r + Kd) + ⟨c, d⟩ + ½ dᵀBd,    for a convex function g.
+
+        ADMM keeps two copies, and drives each toward its original with a multiplier and a penalty:
+
+            copy    original    multiplier    penalty
+            z       r + Kd      p             σ
+            w       x + d       q             τ (one for each entry)
+
+        The copy w always lies in the set. `state` holds the copies, the multipliers, and two factors on the penalties.
         """
         common_factor = state.scale  # adapted so that the primal and dual residuals stay balanced
         factor_by_entry = state.hold  # lowered for the entries in which the set does not constrain the point
@@ -241,7 +254,8 @@ class _ADMM:
             """Update the step d, then the copies z of g's argument and w of the point, and their multipliers."""
             old, _older = last_two
 
-            # Minimize the augmented Lagrangian, a quadratic in d. Its gradient at d = 0 has a term for each copy.
+            # Minimize the augmented Lagrangian, a quadratic in d. Its gradient at d = 0 is c, plus a multiplier term
+            # and a penalty term for each copy. For z these are `z_term`, and for w they are q and `w_penalty_term`.
             z_term = (old.p + sigma * (self.r - old.z)) @ self.K
             w_penalty_term = tau * (self.x - old.w)
             gradient = self.c + z_term + old.q + w_penalty_term

@@ -110,13 +110,15 @@ class Built(ModelFunction):
             """Turn an oracle of the set, which maps pytrees like x, into one that maps flat vectors."""
             return lambda v: trees.flatten(oracle(trees.unflatten(v, promoted_x)))
 
-        value, model_terms = self.pieces(x)  # The model's terms are g(residual + jacobian d) + ⟨slope, d⟩.
+        # Get the objective's value, and the terms of its convex model around x.
+        value, model_terms = self.pieces(x)
         admm_warm_start = memory
 
-        # For a product of sets, this averages a vector within each set, so that each set gets its own ADMM penalty.
+        # If the set is a Cartesian product, ADMM uses one penalty for each factor. It computes these penalties by
+        # averaging curvatures over the factor's coordinates.
         average_within_sets = on_flat_vectors(self.within.average_by_factor)
         flat_x = trees.flatten(promoted_x)
-        minimum = minimize_model_by_admm(
+        admm_result = minimize_model_by_admm(
             model_terms,
             quadratic,
             flat_x,
@@ -125,12 +127,12 @@ class Built(ModelFunction):
             average=average_within_sets,
             copies=admm_warm_start,
         )
-        new_admm_state = minimum.copies
+        new_admm_state = admm_result.copies
         return Found(
             value=value.astype(flat_x.dtype),
-            target=trees.unflatten(minimum.target, x),
-            decrease=minimum.decrease,
-            gap=minimum.gap,
+            target=trees.unflatten(admm_result.target, x),
+            decrease=admm_result.decrease,
+            gap=admm_result.gap,
             memory=new_admm_state,
         )
 
@@ -295,10 +297,12 @@ class Hybrid(ModelFunction):
     newton: bool = eqx.field(static=True)
 
     def __init__(self, base: ModelFunction, quadratic: PyTree = 1.0):
-        """Check the base model and the quadratic, which is given by weights, by a matrix, or as the word "hessian".
+        """Check and store a base model, and the quadratic term that is added to it.
 
-        For "hessian", `newton` is True and no quadratic is stored, since it is computed from the Hessian at each point.
+        `quadratic` is given by weights, by a matrix, or as the word "hessian". The word sets the flag `newton`. No
+        quadratic is stored then, since it is computed from the Hessian at each point.
         """
+        # `Built` is the common base class of the models that the message lists.
         if not isinstance(base, Built):
             raise InputError("base", got=type(base).__name__, expected="Smooth, Additive, Composite or Factorization")
         self.base = base
@@ -307,6 +311,7 @@ class Hybrid(ModelFunction):
             self.quadratic = _read_quadratic(quadratic)
             return
 
+        # `quadratic` is a string, and "hessian" is the only valid one.
         expected = "'hessian' with a smooth objective, weights, or a matrix"
         if quadratic != "hessian":
             raise InputError("quadratic", got=repr(quadratic), expected=expected)

@@ -131,11 +131,13 @@ class _MoatGrowth:
         prizes: Prizes,
         initial_due_times: Float[np.ndarray, " edges"],
     ):
-        """Begin with each node as a cluster of its own, whose moat grows at unit speed until its prize is spent.
+        """Begin with each node as a cluster of its own.
 
-        A moat is a ring around a cluster that covers a growing part of the cluster's edges. An edge is due when the
-        moats around its two ends cover its cost. `initial_due_times` has the first estimate of that time for each edge.
-        The queue is a heap of these events, and of the times at which clusters stop growing.
+        Picture each edge as a line whose length is its cost. Each cluster has a moat, which spreads along the cluster's
+        edges at unit speed, until the elapsed time has used up the cluster's prize. An edge is due when the moats from
+        its two ends meet. `initial_due_times` has the first estimate of that time for each edge.
+
+        The queue is a heap of the due times, and of the times at which clusters stop growing.
         """
         self.edges = edges
         self.costs = costs
@@ -144,7 +146,7 @@ class _MoatGrowth:
         self.queue = _initial_queue(prizes, initial_due_times)
         self.merges: list[_Merge] = []
 
-        # For each node: its cluster, and the total time for which its moat has stood still.
+        # For each node: its cluster, and the total time that it has spent in clusters that were not growing.
         size = len(prizes)
         self.cluster_of_node = list(range(size))
         self.paused_time = [0.0] * size
@@ -153,8 +155,8 @@ class _MoatGrowth:
         self.members = [[node] for node in range(size)]
         self.stop_time: list[float] = prizes.tolist()  # when the cluster's prize will be spent
 
-        # The due times of edges are computed as if each cluster stopped at this time. A merge sets it to infinity, so
-        # that later merges can extend the cluster's growth without rescheduling its edges.
+        # The stop time that is assumed when due times are computed. It differs from `stop_time` for a merged cluster
+        # that still grows: there it is infinite, so that a later merge, which delays the stop, changes no due time.
         self.assumed_stop = self.stop_time.copy()
 
         self.is_growing = [prize > 0 for prize in self.stop_time]
@@ -162,6 +164,9 @@ class _MoatGrowth:
 
     def run(self, components: int) -> set[int]:
         """Process events in the order of time until only `components` clusters still grow. Return their nodes.
+
+        Each cluster grows a moat along its edges until it has spent its prize. Two clusters merge where their moats
+        meet.
 
         The queue holds two kinds of events, which are encoded as integers:
         - An event ≥ 0 is the index of an edge. The moats around its ends may now cover its cost.
@@ -182,7 +187,7 @@ class _MoatGrowth:
             cluster = ~event
             if self.is_growing[cluster] and self.stop_time[cluster] == time:
                 self.is_growing[cluster] = False
-                self.assumed_stop[cluster] = time  # From now on, its edges are scheduled with the actual stop.
+                self.assumed_stop[cluster] = time  # due times of its edges must allow for this stop from now on
                 self.growing_count -= 1
 
         growing_clusters = [cluster for cluster, grows in enumerate(self.is_growing) if grows]
@@ -235,10 +240,11 @@ class _MoatGrowth:
         if were_both_growing:
             self.growing_count -= 1
 
-        # The revived nodes are those of a cluster that had stopped growing, if there is one.
+        # If one of the clusters had stopped growing, its nodes grow again. They are called revived.
         remaining_prize, revived_nodes, nodes_to_reschedule = self._resume_growth(a, b, time)
 
-        # The list of revived nodes is shared and may be appended to later. Record its present length instead of a copy.
+        # Record (edge, its two ends, the revived nodes, their number) for the pruning. To avoid a copy, the record
+        # shares the cluster's member list, which may grow later. The number says how much of that list is meant.
         u, v = self.edges[edge]
         self.merges.append((edge, u, v, revived_nodes, len(revived_nodes)))
 
@@ -251,8 +257,8 @@ class _MoatGrowth:
         self.stop_time[a] = time + remaining_prize
         heappush(self.queue, (self.stop_time[a], ~a))  # The event ~a means that the cluster a stops growing.
 
-        # Schedule the union's edges as if it grew forever, so that later merges need not reschedule them. An edge that
-        # comes due too early as a result is queued again then.
+        # Compute the times at which the union's edges are covered as if it grew forever, so that later merges change
+        # nothing. If the union does stop, an edge is visited too early, and is simply queued again.
         self.assumed_stop[a] = math.inf
         self._reschedule_edges(nodes_to_reschedule, a, time)
 
@@ -262,8 +268,9 @@ class _MoatGrowth:
         A growing cluster spends one unit of prize per unit of time, so its unspent prize is the time until it stops.
         The nodes of a stopped cluster are revived, and the time since it stopped is added to their `paused_time`.
 
-        The edges of a merged cluster are scheduled as if the cluster grew forever. So a node's edges must be
-        rescheduled if their due times assumed a stop, which is the case for single nodes and for stopped clusters.
+        Each edge is queued for the time at which the moats from its ends are expected to meet. After the merge, these
+        times must assume that the cluster grows forever. That already holds for a growing cluster of several nodes,
+        which comes from an earlier merge. The edges of a single node or of a stopped cluster need new times.
 
         Return the unspent prize of both clusters, the revived nodes, and the nodes whose edges must be rescheduled.
         """
@@ -284,14 +291,15 @@ class _MoatGrowth:
         return remaining_prize, revived_nodes, nodes_to_reschedule
 
     def _reschedule_edges(self, nodes: list[int], cluster: int, time: float) -> None:
-        """Queue the edges from these nodes of `cluster` to other clusters for an earlier time, where that is needed.
+        """Recompute when the edges from `nodes` to other clusters are due, and queue those that are now due earlier.
 
-        An edge is due when the moats around its two ends cover its cost. At time t, a node's moat has the width
+        The nodes belong to `cluster`. An edge is due when the moats that grow from its two ends cover its cost. At time
+        t, the moat at a node has the width
 
-            min(t, stop) − pause,
+            min(t, stop) − pause.
 
-        where pause is the time for which the moat has stood still, and stop is when its cluster is assumed to stop
-        growing. `cluster` itself is assumed to grow forever. No edge is queued for earlier than the current `time`.
+        `pause` is the time for which that moat has stood still. `stop` is the assumed stop time of the node's cluster,
+        which is infinite for `cluster` itself. No edge is queued for earlier than the current `time`.
         """
         pause = self.paused_time  # the time for which each node's moat has stood still
         due_time_of_edge = self.due_time_of_edge
@@ -450,20 +458,22 @@ class GraphProjection:
         prizes = (v / largest_entry) ** 2
         prizes[prizes < _MIN_RELATIVE_PRIZE] = 0
 
-        # The marginal prize is the k-th largest, where k is the smallest size that the support should have.
-        # Prizes relative to it are comparable between calls, which lets the search reuse its previous result.
+        # Divide the prizes by the k-th largest, where k is the smallest size that the support should have.
+        # `_find_forest` searches for a scale of the prizes, starting from the previous call's scale. This normalization
+        # makes that scale a good start.
         min_support_size = self.least
         k = min(min_support_size, np.count_nonzero(prizes), self.graph.size)
-        marginal_prize = float(np.partition(prizes, -k)[-k])
-        support[self._find_forest(prizes / marginal_prize)] = True
+        kth_largest_prize = float(np.partition(prizes, -k)[-k])
+        support[self._find_forest(prizes / kth_largest_prize)] = True
         return support
 
     def _find_forest(self, prizes: Prizes) -> Int[np.ndarray, " support"]:
-        """Search for a divisor of the prizes whose Steiner forest has an allowed number of nodes. Return those nodes.
+        """Scale the prizes until their Steiner forest has an allowed number of nodes, and return those nodes.
 
-        A larger divisor gives a smaller forest. The search starts from the previous call's divisor, and stores its own
-        for the next call. If no forest fits, return the last one that was too small, or else the node with the largest
-        prize.
+        The prizes are divided by a number, the divisor. A larger divisor gives a smaller forest. The search starts from
+        the previous call's divisor, which is stored in `_last_multiplier`.
+
+        If no forest fits, return the last one that was too small, or else the node with the largest prize.
         """
         min_nodes = self.least
         max_nodes = self.most
@@ -476,6 +486,7 @@ class GraphProjection:
         fallback_nodes = np.array([np.argmax(prizes)])
 
         for _ in range(_MAX_SOLVES):
+            # `components` is the number of trees, and `pruning` selects how they are pruned.
             nodes = self.graph.forest(prizes / divisor, self.components, self.pruning).nodes
             self.solves += 1
             if len(nodes) > max_nodes:

@@ -109,7 +109,9 @@ def _read_block(
 def _read_as_one_table(
     read_lines: GridReader, grid: CellGrid, blocks: Sequence[Block], options: TableOptions
 ) -> CellGrid:
-    """Return one grid with the rows of all `blocks`, without any list of settings or results that follows them.
+    """Return one grid with the rows of all `blocks`, without any other rows of numbers that follow them.
+
+    Instruments often write a list of settings or results, such as `Gain,100`, above or below their tables.
 
     `grid` holds the cells of the whole file. The file is read again, by `read_lines(options, line_range)`, only if that
     grid misses the start of the blocks or goes on beyond them.
@@ -118,15 +120,17 @@ def _read_as_one_table(
         return grid
     first_block = blocks[0]
 
+    # A block's `first_line` is its first line of data. If the grid starts too late, `skip` forces the data to start
+    # there.
     misses_start = _has_data_in_preamble(grid, first_block) and not _has_manual_start(options)
     if misses_start:
         options = dataclasses.replace(options, skip=first_block.first_line - 1)
 
-    # Anything that follows the last block is a list. `next_line` is its first line, or None if nothing follows.
+    # `next_line` is where a list below the last block begins, or None without such a list.
     trailing_list_line = blocks[-1].next_line
     if trailing_list_line is not None:
-        # If the grid's data begin above the block's data, the grid begins with a list too. Reading then starts at the
-        # block's `top_line`, where its title and header begin. Otherwise it starts at line 1 of the file.
+        # If the grid's data begin above those of the first block, there is a list above the blocks too. Then start at
+        # `top_line`, the first line of the block's title and header.
         has_leading_list = grid.layout.first_data_line < first_block.first_line
         start_line = first_block.top_line if has_leading_list else 1
         table_grid = read_lines(options, range(start_line, trailing_list_line))

@@ -293,35 +293,37 @@ def _classify_boundary(previous: Block, block: Block, gap: list[Row], layout: Ta
     is the trend of the first numeric column, often a time. After 0, 1, 2, the values 0, 1 restart it, the values 3, 4
     continue it, and unordered values do neither.
     """
-    has_names = bool(block.column_names)
-    has_blank = any(not any(row.cells) for row in gap)
+    # A header is a row of column names. A separator is a blank line or a comment.
+    has_header = bool(block.column_names)
+    has_blank_line = any(not any(row.cells) for row in gap)
     has_comment = any(_is_comment(row) for row in block.heading_rows)
-    has_blank_or_comment = has_blank or has_comment
-    has_title = _has_title(block, has_blank, layout)
+    has_separator = has_blank_line or has_comment
+    has_title = _has_title(block, has_blank_line, layout)
     trend = _compare_trends(previous, block, layout)
 
     # New column names begin a table if any other evidence supports them.
     if _has_new_column_names(previous, block, trend):
         gap_has_main_header = layout.header is not None and any(row.line == layout.header.line for row in gap)
-        if has_blank_or_comment or has_title or gap_has_main_header or trend.restarts:
+        if has_separator or has_title or gap_has_main_header or trend.restarts:
             return _Boundary.CERTAIN
 
     # A title begins a table if the data below the title start afresh or look different.
     if has_title:
-        starts_afresh = trend.restarts or (has_names and not trend.continues)
-        if starts_afresh or (has_blank and _has_different_shape(previous, block, trend)):
+        starts_afresh = trend.restarts or (has_header and not trend.continues)
+        if starts_afresh or (has_blank_line and _has_different_shape(previous, block, trend)):
             return _Boundary.CERTAIN
 
     if trend.restarts:
-        # A restart below a break and a header is certain, unless a column of labels already tells the blocks apart.
-        if has_blank_or_comment and has_names and not _differ_in_label(previous, block):
+        # A restart after both a separator and a header begins a table, unless a column of labels already tells the
+        # blocks apart.
+        if has_separator and has_header and not _differ_in_label(previous, block):
             return _Boundary.CERTAIN
 
         # With less evidence, the restart may be only a repeated measurement within one table.
-        return _Boundary.POSSIBLE if has_blank_or_comment or has_names else _Boundary.NONE
+        return _Boundary.POSSIBLE if has_separator or has_header else _Boundary.NONE
 
-    # Without a restart, it takes a comment and a header above data that do not continue the trend.
-    return _Boundary.POSSIBLE if has_comment and has_names and not trend.continues else _Boundary.NONE
+    # Without a restart, a new table is possible only after a comment and a header, and only if the trend breaks.
+    return _Boundary.POSSIBLE if has_comment and has_header and not trend.continues else _Boundary.NONE
 
 
 def _has_new_column_names(previous: Block, block: Block, trend: _Trend) -> bool:
@@ -364,6 +366,7 @@ def _compare_trends(previous: Block, block: Block, layout: TableLayout) -> _Tren
     After the times 0, 1, 2, a block with 0, 1, 2 restarts, and a block with 3, 4, 5 continues. A block's `first_cells`,
     `second_cells` and `last_cells` are its first, second and last row.
     """
+    # Compare the first numeric column, or the last column that the first and last rows all have.
     min_row_length = min(len(previous.first_cells), len(previous.last_cells), len(block.first_cells))
     column = min(layout.numeric_columns[0], min_row_length - 1)
 
@@ -371,25 +374,27 @@ def _compare_trends(previous: Block, block: Block, layout: TableLayout) -> _Tren
         """Return the number or time in the compared column, or in the last cell if the row is too short."""
         return approximate_cell_value(row[min(column, len(row) - 1)])
 
-    previous_first = read_value(previous.first_cells)
-    previous_last = read_value(previous.last_cells)
-    first_step = read_value(previous.second_cells) - previous_first
-    new_first = read_value(block.first_cells)
+    previous_first_value = read_value(previous.first_cells)
+    previous_last_value = read_value(previous.last_cells)
+    previous_first_step = read_value(previous.second_cells) - previous_first_value
+    new_first_value = read_value(block.first_cells)
 
-    # The previous block is ordered if its mean step has the sign of its first step, and at least a tenth of the size.
-    total_change = previous_last - previous_first
-    keeps_direction = first_step * total_change > 0
-    keeps_pace = abs(total_change) >= abs(first_step) * previous.row_count / 10
+    # The previous block is ordered if its values keep moving as they do in its first step: in the same direction, and
+    # on average at least a tenth as fast.
+    total_change = previous_last_value - previous_first_value
+    keeps_direction = previous_first_step * total_change > 0
+    keeps_pace = abs(total_change) >= abs(previous_first_step) * previous.row_count / 10
     is_ordered = previous.row_count > 1 and keeps_direction and keeps_pace
 
-    # The column restarts if it repeats the same two cells, or if it jumps back to within one step of its start.
-    repeats_start = first_step != 0 and _get_column_head(block, column) == _get_column_head(previous, column)
-    begins_near_start = abs(new_first - previous_first) <= abs(first_step)
-    begins_far_from_end = abs(first_step) < abs(new_first - previous_last)
+    # The column restarts in two cases. Either both blocks begin with the same two values, or the new block jumps back
+    # to within one step of the previous block's first value.
+    repeats_start = previous_first_step != 0 and _get_column_head(block, column) == _get_column_head(previous, column)
+    begins_near_start = abs(new_first_value - previous_first_value) <= abs(previous_first_step)
+    begins_far_from_end = abs(previous_first_step) < abs(new_first_value - previous_last_value)
     jumps_back = is_ordered and block.row_count > 1 and begins_near_start and begins_far_from_end
 
     # The column continues if the step between the blocks has the direction of the first step.
-    continues = is_ordered and (new_first - previous_last) * first_step > 0
+    continues = is_ordered and (new_first_value - previous_last_value) * previous_first_step > 0
     return _Trend(restarts=repeats_start or jumps_back, continues=continues)
 
 
@@ -446,22 +451,23 @@ def _is_table(block: Block, longest: Block, layout: TableLayout) -> bool:
     if block is longest or (column_names and column_names == longest.column_names and has_same_shape):
         return True
 
-    # A short block above the table's header, with none of its column names, is a list of settings.
+    # A short block above the file's main header, with none of its column names, is a list of settings.
     is_above_header = layout.header is not None and block.last_line < layout.header.line
     is_much_shorter = _MIN_TABLE_TO_SETTINGS_RATIO * block.row_count <= longest.row_count
     if is_above_header and is_much_shorter and set(column_names).isdisjoint(longest.column_names):
         return False
 
-    # Very few rows are only a remark with numbers.
+    # A block of very few rows is no table, but a remark that happens to contain numbers.
     row_count_with_header = block.row_count + (1 if column_names else 0)
     if row_count_with_header < _MIN_TABLE_ROWS:
         return False
     if has_same_shape:
         return True
 
-    # A table of another shape begins with numbers, and has column names or many rows.
+    # A block of another shape must begin with a number or date, and needs one more sign of a table: column names, at
+    # least half the rows of the longest block, or many rows of several columns below a title or comment.
     is_comparably_long = 2 * block.row_count >= longest.row_count
-    has_several_columns = block.first_row_extent.end > 1
+    has_several_columns = block.first_row_extent.end > 1  # The first row reaches beyond column 0.
     has_title_or_comment = bool(block.heading_rows)
     is_long_with_title = block.row_count >= _LONG_BLOCK_ROWS and has_several_columns and has_title_or_comment
     return block.begins_with_value and (bool(column_names) or is_comparably_long or is_long_with_title)

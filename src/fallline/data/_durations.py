@@ -61,10 +61,13 @@ def parse_clock_times(column: ChunkedArray, name: str, form: str | None) -> Cloc
     `form` says whether a cell such as 1:30 is "h:mm" or "m:ss". If `form` is None, it is guessed from the column's
     `name` and cells.
     """
+    # Two cheap tests come first. More than half of the filled cells must have a colon between digits.
     has_colon = cells_matching(column, r"\d:\d")
     filled_count = len(column) - column.null_count
     if 2 * has_colon.sum() <= filled_count:
         return None
+
+    # And at least one of the first cells must be a complete time.
     first_cells = column.drop_null()[:_PEEKED_CELLS]
     if not cells_matching(first_cells, _CLOCK_PATTERN).any():
         return None
@@ -73,11 +76,14 @@ def parse_clock_times(column: ChunkedArray, name: str, form: str | None) -> Cloc
     fields = pc.extract_regex(column, _CLOCK_PATTERN)
     is_time = fields.is_valid().to_numpy(zero_copy_only=False)
     other_cells = column.filter(pa.array(has_colon & ~is_time))
+
+    # The pattern finds am or pm, a time zone (Z, UTC, GMT), or digits joined as in 1/2, 01-02 or 00+01.
     has_date_zone_or_am_pm = cells_matching(other_cells, r"[ap]m|z$|utc|gmt|\d[-+/]\d").any()
     if has_date_zone_or_am_pm:
         return None
 
-    # Only cells with one colon are ambiguous.
+    # Only cells with one colon are ambiguous. Both readings are in seconds: for 1:30, `as_minutes` gives 90, and
+    # `as_hours` gives 5400.
     times = _interpret_both_ways(fields, is_time)
     if form is None and times.has_one_colon.any():
         return _read_in_guessed_form(column, times, name)

@@ -95,10 +95,14 @@ def _measure_text(data: bytes, schema: ColumnSchema, chunks: list[ColumnChunkMet
 
 
 def _measure_text_in_batches(data: bytes, column_path: str, chunks: list[ColumnChunkMetaData]) -> Iterator[int]:
-    """Yield the bytes of text in each batch of one column of a Parquet file, without decoding its dictionaries."""
+    """Yield byte counts that add up to the size of the text in one column of a Parquet file.
+
+    The column is read in batches, and each array of text in a batch gives one count. Dictionaries are not decoded.
+    """
     from pyarrow import parquet
 
-    # Text in a delta encoding cannot be read as a dictionary. It is decoded in batches that are surely small.
+    # Text in a delta encoding cannot be read as a dictionary. It must be decoded, so the batches must be small. One row
+    # cannot be larger than its whole chunk, so this many rows stay within `_BATCH_BYTES`.
     is_delta_encoded = any("DELTA" in encoding for chunk in chunks for encoding in chunk.encodings)
     if is_delta_encoded:
         batch_rows = max(1, _BATCH_BYTES // max(chunk.total_uncompressed_size for chunk in chunks))
@@ -116,7 +120,7 @@ def _measure_text_in_batches(data: bytes, column_path: str, chunks: list[ColumnC
                 lengths = pc.take(pc.binary_length(array.dictionary), array.indices)
                 yield pc.sum(lengths).as_py() or 0
             elif pa.types.is_struct(array.type):
-                pending_arrays += array.flatten()
+                pending_arrays += array.flatten()  # one array for each field of the record
             elif pa.types.is_nested(array.type):
                 pending_arrays.append(array.values)
             else:

@@ -80,9 +80,11 @@ def _choose_features(table: Table, candidates: list[str], notes: list[str]) -> l
     def lacks_numbers(name: str) -> bool:
         """Return whether a column is empty, or holds text or dates."""
         is_empty = table.column_kind(name) == "nothing"
+
+        # `can_label_rows` is true for dates, and for text with hardly any numbers.
         return is_empty or table.can_label_rows(name)
 
-    # For a column that fails both tests, the second reason is shown.
+    # Give each rejected column a reason. If both apply, the union of the dicts keeps "not numbers".
     index_reasons = {name: "row labels" for name in candidates if is_index(name)}
     content_reasons = {name: "not numbers" for name in candidates if lacks_numbers(name)}
     reason_by_name = index_reasons | content_reasons

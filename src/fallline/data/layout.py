@@ -133,12 +133,13 @@ def sniff_layout(lines: Sequence[str], options: TableOptions) -> TableLayout:
 def _choose_layout(layouts: dict[str, TableLayout]) -> TableLayout:
     """Choose among the layouts that different delimiters give for one file.
 
-    A layout's `fit_score` is a weighted count of the rows that fit it. The contenders have at least half the best
-    score. A wrong delimiter leaves cells such as `1;2` that count as text, so the contender with the least text wins.
+    A layout's `fit_score` grows with the number of rows that fit it. The contenders have at least half the best score.
+    A wrong delimiter leaves cells such as `1;2` that count as text, so the contender with the least text wins.
     `_NO_DELIMITER` stands for reading each line as a single cell.
     """
     best_score = max(layout.fit_score for layout in layouts.values())
     if not best_score:  # The file has no numbers or dates at all.
+        # Take the first delimiter other than the space, which would split any text into words.
         return next(layout for delimiter, layout in layouts.items() if delimiter != " ")
 
     contenders = [
@@ -148,7 +149,8 @@ def _choose_layout(layouts: dict[str, TableLayout]) -> TableLayout:
     ]
     with_header = {delimiter for delimiter in contenders if _has_fitting_header(layouts[delimiter])}
 
-    # In a table with text, spaces may only separate words. Then they beat a rival only if they alone give a header.
+    # If splitting at spaces leaves text cells, the spaces may merely separate words. The space then wins only if it
+    # gives a header and no other delimiter does. Otherwise it drops out.
     rivals_of_space = set(contenders) - {" ", _NO_DELIMITER}
     may_spaces_separate_words = " " in contenders and layouts[" "].mean_text_length > 0
     if may_spaces_separate_words and rivals_of_space:
@@ -160,10 +162,10 @@ def _choose_layout(layouts: dict[str, TableLayout]) -> TableLayout:
         """Order the layouts by their text per row, in whole characters. In a tie, those with a header come first."""
         return round(layouts[delimiter].mean_text_length), delimiter not in with_header
 
-    winner = min(contenders or layouts, key=rank)
+    winner = min(contenders or layouts, key=rank)  # Without contenders, all delimiters compete.
 
-    # A line such as `1,2` counts as one number with a decimal comma only below a header. Otherwise the comma is taken
-    # as the delimiter.
+    # A line such as `1,2` is either one number with a decimal comma, or two cells. Without a header that shows a single
+    # column, prefer two cells.
     is_unnamed_single_column = winner == _NO_DELIMITER and winner not in with_header
     is_comma_plausible = "," in layouts and layouts[","].fit_score >= _MIN_COMMA_SCORE_FRACTION * best_score
     return layouts[","] if is_unnamed_single_column and is_comma_plausible else layouts[winner]
@@ -229,32 +231,36 @@ class _LayoutSample:
             [classify_cell(cell, missing_marks) for cell in row.cells[:MAX_INSPECTED_COLUMNS]] for row in rows
         ]
 
-        # The data begin below the lines of `--skip`, or else below the line of `--header`. Blank rows are no data.
+        # `--skip` and `--header` both give a line number. The data begin below that line, and `--skip` takes
+        # precedence.
         last_skipped_line = (options.header or 0) if options.skip is None else options.skip
         self.candidates = [i for i, row in enumerate(rows) if row.line > last_skipped_line and not self.is_blank(i)]
 
         # The rows with values vote on the width, except for comments and leading settings such as `Gain,100`.
         rows_with_values = [i for i in self.candidates if "value" in self.kinds[i] and not self.is_certain_comment(i)]
-        voters = self.drop_leading_settings(rows_with_values)
-        self.width = self.vote_on_width(voters or self.candidates)
+        width_voters = self.drop_leading_settings(rows_with_values)
+        self.width = self.vote_on_width(width_voters or self.candidates)
 
-        # The voters of that width decide the numeric columns. They are typical if these columns hold values, not text.
-        full_width_voters = [i for i in voters if self.has_full_width(i)]
-        self.numeric_columns = self.vote_on_numeric_columns(full_width_voters)
-        self.typical_rows = [i for i in full_width_voters if self.count_values(i) and not self.count_texts(i)]
+        # The voters of the winning width decide which columns are numeric.
+        column_type_voters = [i for i in width_voters if self.has_full_width(i)]
+        self.numeric_columns = self.vote_on_numeric_columns(column_type_voters)
+
+        # Such a row is certainly data if its numeric columns hold some values and no text.
+        self.typical_rows = [i for i in column_type_voters if self.count_values(i) and not self.count_texts(i)]
 
     # ---- the form of the table ---------------------------------------------------------------------------
 
     def drop_leading_settings(self, value_rows: list[int]) -> list[int]:
-        """Remove a leading list of settings, such as `Gain,100`, from the indices of the rows that contain numbers.
+        """Return `value_rows` without any leading list of settings, such as `Gain,100`.
 
-        A row without numbers, such as the header, divides the settings from the table. The settings mostly contain
-        text, and the table hardly does.
+        `value_rows` has the indices of the rows that contain numbers. A row without numbers, such as the header,
+        divides the settings from the table.
         """
         if len(value_rows) <= _MIN_TABLE_ROWS:
             return value_rows
 
-        # Take the lowest divider that still leaves enough rows for a table below it.
+        # Take the last divider in the file that still has `_MIN_TABLE_ROWS` rows with numbers below it. `candidates`
+        # are the rows that may be data, and `kinds[i]` has the kind of each cell of row i.
         latest_table_start = value_rows[-_MIN_TABLE_ROWS]
         rows_without_numbers = [i for i in self.candidates if "value" not in self.kinds[i]]
         possible_dividers = [i for i in rows_without_numbers if i < latest_table_start]
@@ -270,6 +276,7 @@ class _LayoutSample:
             """Return the fraction of these rows that have a cell of text."""
             return sum("text" in self.kinds[i] for i in indices) / len(indices)
 
+        # Most settings have a name in text, whereas less than a tenth of a table's rows contain text.
         are_settings = fraction_with_text(rows_above) > 0.5 and fraction_with_text(rows_below) < 0.1
         return rows_below if are_settings else value_rows
 
@@ -434,25 +441,28 @@ class _LayoutSample:
         """Split a row into names for the table's columns. Return None if it cannot be their header."""
         row = self.rows[index]
         is_comment = self.is_comment(index)
-        splits = self.list_possible_splits(index)
-        exact_splits = [names for names in splits if len(names) == self.width]
-        other_splits = [names for names in splits if len(names) != self.width]
 
-        # The names must reach the last column that holds any data. Surplus names suggest prose and not a header, unless
-        # a real delimiter separates them outside a comment.
+        # A row can be split into names in several ways. Prefer those that give one name for each column.
+        name_lists = self.list_possible_splits(index)
+        exact_name_lists = [names for names in name_lists if len(names) == self.width]
+        other_name_lists = [names for names in name_lists if len(names) != self.width]
+
+        # There must be a name for every column up to the last one that holds data. More names than columns suggest a
+        # sentence. They are accepted only if the delimiter is no space, and the row is no comment.
         min_name_count = self.filled_width
         has_real_delimiter = self.delimiter not in (" ", _NO_DELIMITER)
         allows_surplus_names = has_real_delimiter and not is_comment
 
-        for split in (*exact_splits, *other_splits):
-            names = split if is_comment else self._add_name_of_row_labels(split, row)
+        for raw_names in (*exact_name_lists, *other_name_lists):
+            # R and pandas may omit the name above the row labels. An empty name is then put in front.
+            names = raw_names if is_comment else self._add_name_of_row_labels(raw_names, row)
             if len(names) < min_name_count or (len(names) > self.width and not allows_surplus_names):
                 continue
 
             # A header differs from data by having text above a numeric column, unless the user has declared it.
             is_declared_header = self.options.header == row.line
-            above_numbers = [names[column] for column in self.numeric_columns if column < len(names)]
-            if is_declared_header or any(classify_cell(name) == "text" for name in above_numbers):
+            names_of_numeric_columns = [names[column] for column in self.numeric_columns if column < len(names)]
+            if is_declared_header or any(classify_cell(name) == "text" for name in names_of_numeric_columns):
                 return names
         return None
 
@@ -523,23 +533,25 @@ class _LayoutSample:
 
     def find_first_data_row(self) -> int:
         """Return the index of the table's first row of data."""
-        # Leave out the comments. A row that is certainly data stays, even if it looks like a comment.
-        certain_data = set(self.typical_rows)
-        uncommented = [i for i in self.candidates if i in certain_data or not self.is_comment(i)]
+        # All lists hold row indices. Start from the rows that may be data, and leave out the comments. A row that is
+        # certainly data stays, even if it looks like a comment.
+        certain_data_rows = set(self.typical_rows)
+        uncommented = [i for i in self.candidates if i in certain_data_rows or not self.is_comment(i)]
 
-        # Group the rows into runs of possible data, and choose the run with which the table begins.
-        runs = [list(run) for is_data, run in itertools.groupby(uncommented, self.is_data) if is_data]
-        first_run = self.choose_first_run(runs)
-        rows_above = [i for i in uncommented if i < first_run[0]]
+        # Group consecutive rows that look like data into runs, and choose the run with which the table begins.
+        runs = [list(run) for looks_like_data, run in itertools.groupby(uncommented, self.is_data) if looks_like_data]
+        opening_run = self.choose_first_run(runs)
+        rows_above = [i for i in uncommented if i < opening_run[0]]
 
-        # A row without numbers between the header and the run may be data too.
+        # The table may begin one row earlier, with a row that has no numbers, if the header is right above that row.
         if len(rows_above) >= 2:
             possible_header, row_between = rows_above[-2:]
             if self.is_header(possible_header) and self.is_data_without_values(row_between):
                 return row_between
 
+        # Otherwise the table begins within the run, whose top rows may still be something other than data.
         follows_header = bool(rows_above) and self.is_header(rows_above[-1])
-        return self._find_start_within_run(first_run, follows_header)
+        return self._find_start_within_run(opening_run, follows_header)
 
     def _find_start_within_run(self, run: list[int], follows_header: bool) -> int:
         """Return the row at which a table begins, given the indices of a run of rows that look like data."""
@@ -570,25 +582,27 @@ class _LayoutSample:
         The main run certainly belongs to the table. The table extends upward from there, until a blank line and a
         header separate it from what looks like a list of settings.
         """
-        # The main run has the most rows that are certainly data. Later rows and purely numeric rows count more.
+        # The main run has the most rows that are certainly data. `weigh_vote` gives later rows and purely numeric rows
+        # more weight.
         certain_data = set(self.typical_rows)
         scores = [sum(self.weigh_vote(i) for i in run if i in certain_data) for run in runs]
         main_position = scores.index(max(scores))
 
         # If the table's first column holds text, settings such as `Gain,100` look just like its rows.
-        do_settings_resemble_data = 0 not in self.numeric_columns
+        is_first_column_text = 0 not in self.numeric_columns
 
+        # Walk upward from the main run. Each run that is not cut off, and has certain data, becomes the new first run.
         first_run = runs[main_position]
         for position in reversed(range(main_position)):
             run = runs[position]
             gap = range(run[-1] + 1, runs[position + 1][0])
-            is_separated = any(self.is_blank(i) for i in gap) and any(self.is_header(i) for i in gap)
+            has_blank_and_header_below = any(self.is_blank(i) for i in gap) and any(self.is_header(i) for i in gap)
 
-            data_row_count = len(certain_data.intersection(run))
-            may_be_settings = data_row_count < _MIN_TABLE_ROWS or do_settings_resemble_data
-            if is_separated and may_be_settings:
+            certain_row_count = len(certain_data.intersection(run))
+            may_be_settings = certain_row_count < _MIN_TABLE_ROWS or is_first_column_text
+            if has_blank_and_header_below and may_be_settings:
                 break
-            if data_row_count:
+            if certain_row_count:
                 first_run = run
         return first_run
 
@@ -615,18 +629,23 @@ class _LayoutSample:
 
         A row of units below the header, such as `s, m/s`, is passed over and stored in `layout.units`.
         """
-        unskipped_rows = self.candidates
-        top_index = unskipped_rows[0]
+        # The candidates are the nonblank rows below the skipped lines or below the user's header.
+        remaining_indices = self.candidates
+        first_remaining_index = remaining_indices[0]
+
+        # `--skip` says exactly where the data begin. And if no row is certainly data, there is nothing to search for.
         has_recognizable_data = bool(self.typical_rows)
         if self.options.skip is not None or not has_recognizable_data:
-            return top_index
+            return first_remaining_index
         if self.options.header == 0:  # `--header 0` says that there is no header, but not where the data begin.
             return self.find_first_data_row()
-        if not self.is_units(top_index):
-            return top_index
 
-        layout.units = self.rows[top_index]
-        return unskipped_rows[1] if len(unskipped_rows) > 1 else top_index
+        # The user has named the header's line, so the data follow it, perhaps after a row of units.
+        if not self.is_units(first_remaining_index):
+            return first_remaining_index
+
+        layout.units = self.rows[first_remaining_index]
+        return remaining_indices[1] if len(remaining_indices) > 1 else first_remaining_index
 
     def _guess_header_and_data(self, layout: TableLayout) -> None:
         """Set the layout's header and first line of data, when the user has given neither.
@@ -649,18 +668,19 @@ class _LayoutSample:
 
     def start_layout(self) -> TableLayout:
         """Return a provisional layout that has the table's columns, and two scores by which delimiters are compared."""
-        data_rows = self.typical_rows  # These rows are certainly data under this delimiter.
+        data_indices = self.typical_rows  # the rows that are certainly data under this delimiter
 
-        # Row k adds k to the score, so that the later rows of the table count more than a preamble.
-        fit_score = sum(index + 1 for index in data_rows)
+        # Each row adds its position, counted from 1, so that the later rows of the table count more than a preamble.
+        fit_score = sum(index + 1 for index in data_indices)
 
         # A wrong delimiter leaves cells such as `1;2`, which count as text. Each text cell adds its length plus 1.
         text_length = 0
-        for index in data_rows:
+        for index in data_indices:
             cells_with_kinds = zip(self.rows[index].cells, self.kinds[index], strict=False)
             text_length += sum(len(cell) + 1 for cell, cell_kind in cells_with_kinds if cell_kind == "text")
 
-        # Until the data are located, their first line lies beyond the sample, which means that there are no data.
+        # The first line of data is not known yet. As a placeholder, use a line beyond the sample, which means "no
+        # data".
         line_after_sample = self.rows[-1].line + 1
         return TableLayout(
             delimiter=self.delimiter,
@@ -668,7 +688,7 @@ class _LayoutSample:
             numeric_columns=self.numeric_columns,
             first_data_line=line_after_sample,
             fit_score=fit_score,
-            mean_text_length=text_length / max(len(data_rows), 1),
+            mean_text_length=text_length / max(len(data_indices), 1),
         )
 
     # ---- the header --------------------------------------------------------------------------------------
@@ -783,10 +803,11 @@ class _LayoutSample:
             layout.notes.append(f"line {line} is taken as data (--header {line} if it numbers the columns)")
 
     def _note_rejected_header(self, layout: TableLayout, index: int, is_adjacent: bool) -> None:
-        """Record in the layout why a row above the data was not accepted as the header, if it looks like one.
+        """Record in the layout that a row above the data looks like a header, although the caller has rejected it.
 
-        A row that is clearly meant as the header has too few names, and is stored as `layout.short_header`. That leads
-        to an error unless the user names the columns. A less clear row only gets a note for the user.
+        If the row is clearly meant as the header, it was rejected for having too few names. It is then stored as
+        `layout.short_header`, which leads to an error unless the user names the columns. A less clear row only gets a
+        note for the user.
 
         `is_adjacent` says that the data begin right below the row.
         """
@@ -798,6 +819,7 @@ class _LayoutSample:
             layout.short_header = row
             return
 
+        # A row with a number, a date or an assignment is a setting and no header, so it needs no note.
         has_number_or_date = "value" in cell_kinds
         is_assignment = "=" in row.text  # An example is `gain = high`.
         if has_number_or_date or is_assignment:

@@ -180,17 +180,20 @@ def _convert_to_floats(
 
     **Arguments:**
     - `decimal`: the decimal separator that the user has set, or None.
-    - `delimiter`: the character between the cells of the file.
-    - `get_table_decimals`: returns the decimal separators of the whole table. They decide if this column is ambiguous.
+    - `delimiter`: the character between the cells of the file. It helps to guess the decimal separator.
+    - `get_table_decimals`: returns the decimal separators of the whole table. It is used only when the column itself
+      leaves the separator open.
     """
     no_faulty_cells = np.zeros(len(column), bool)
     if not is_text_column(column):
         return NumberColumn(pc.cast(column, pa.float64(), safe=False).to_numpy(), no_faulty_cells)
 
+    # Fast path: the cast succeeds only if all filled cells are plain numbers, so `missing_marks` is not needed.
     cast_separator = decimal or _find_separator_for_cast(column)
     if cast_separator is not None:
         values = _cast_column(column, cast_separator)
         if values is not None:
+            # The third field is a note for the user.
             return NumberColumn(values, no_faulty_cells, "decimal comma" if cast_separator == "," else "")
 
     is_missing = find_missing_cells(column, missing_marks)

@@ -154,7 +154,10 @@ class _RowFilter:
         self.drop(repeats, "the header again")
 
     def drop_totals_and_footer(self, labeled_totals: list[int], is_empty: np.ndarray) -> None:
-        """Drop trailing rows of zeros, totals, and remarks below the table, when the user has not set `--footer`.
+        """Clean up the end of the table, when the user has not set `--footer`.
+
+        Three kinds of rows are dropped: all-zero rows at the end, which are padding; totals; and remarks below the
+        table. Short rows at the end are then completed with missing values.
 
         `labeled_totals` are the indices of rows that are already known to be totals, and `is_empty` marks the rows
         without any content.
@@ -165,15 +168,15 @@ class _RowFilter:
             trailing_zero_rows = _find_padding(grid, np.flatnonzero(self.is_kept & has_content))
             self.drop(trailing_zero_rows, "padding (--footer 0 keeps it)")
 
-        # Further totals may stand within the table, or among its last rows.
+        # Find more totals: subtotals within the table, and totals among its last rows.
         subtotals = self.find_subtotals(is_empty)
         last_rows = np.flatnonzero(self.is_kept & has_content)[-_MAX_FOOTER_ROWS:]
-        final_totals, footer = _find_totals_and_footer(grid, last_rows, is_empty)
+        totals_at_end, footer = _find_totals_and_footer(grid, last_rows, is_empty)
         if self.should_drop_totals:
-            self.drop(sorted({*final_totals, *labeled_totals, *subtotals}), _TOTALS_REASON)
+            self.drop(sorted({*totals_at_end, *labeled_totals, *subtotals}), _TOTALS_REASON)
         self.drop(footer, "below the table (--footer 0 keeps them)")
 
-        # Drop the empty rows that are now at the end.
+        # Drop the empty rows below the last kept row that has content.
         self.drop_rows_after_last(self.is_kept & has_content)
 
         # If the last rows all lack the same number of cells, these cells count as missing values and not as errors.
@@ -370,7 +373,8 @@ def _is_sum_of_rows_above(grid: CellGrid, row: int) -> bool:
     if row < _MIN_SUMMED_ROWS:
         return False
 
-    # A total begins with a label and not with a number. Only in a table of two columns may the label be empty.
+    # The first cell of a total is a label, so it must be no number or date ("value"). It may be empty only in a table
+    # of at most two columns.
     label = cells[0]
     may_omit_label = len(cells) <= 2
     if classify_cell(label) == "value" or not (label or may_omit_label):
@@ -382,10 +386,11 @@ def _is_sum_of_rows_above(grid: CellGrid, row: int) -> bool:
     except pa.ArrowInvalid:
         return False
 
-    # A label in a numeric column is evidence by itself, so one matching sum suffices. Otherwise it takes two.
+    # All tested columns must add up, and there must be at least two, to rule out chance. One column is enough if the
+    # label stands in a numeric column, since that is evidence by itself.
     is_first_column_numeric = 0 in grid.layout.numeric_columns
-    required_sums = 1 if is_first_column_numeric else 2
-    return len(columns) >= required_sums and all(map(_ends_with_its_sum, columns))
+    min_tested_columns = 1 if is_first_column_numeric else 2
+    return len(columns) >= min_tested_columns and all(map(_ends_with_its_sum, columns))
 
 
 def _ends_with_its_sum(values: np.ndarray) -> bool:

@@ -51,31 +51,32 @@ def assign_century(dates: np.ndarray, first_year: int | None) -> np.ndarray:
 def _guess_first_year(years: np.ndarray) -> int:
     """Guess the earliest year of a column of which only the last two digits of each year are known.
 
-    Think of the years 00 to 99 as a circle. The data usually begin after the longest gap, so 98, 99, 01 begin at 98.
-    If the rows are sorted by time, their order is better evidence.
+    Think of the years 00 to 99 as a circle, on which the data occupy an arc. The arc most likely begins after the
+    longest stretch of unused years. For 98, 99 and 01, that stretch is 02 to 97, so the data begin in 98. If the rows
+    are sorted by time, their order is better evidence.
     """
     # For each two-digit year that occurs, find its distance from the previous year on the circle.
     short_years = np.unique(years % 100)
     gaps = np.diff(short_years, prepend=short_years[-1] - 100)
     gap_before = dict(zip(short_years.tolist(), gaps.tolist(), strict=True))
 
-    # Try the rows from the top, and from the bottom. If the years only increase, the first year read is a candidate,
-    # provided that the gap before it is at least half the longest.
+    # The rows may be sorted upward or downward. If they are, the first year in that order is a plausible start, unless
+    # the gap before it is less than half the longest gap.
     starts_from_order = []
     for years_as_read in (years, years[::-1]):
-        candidate = int(years_as_read[0] % 100)
-        years_since_candidate = (years_as_read - candidate) % 100
-        is_sorted = np.all(np.diff(years_since_candidate) >= 0)
-        if is_sorted and 2 * gap_before[candidate] >= gaps.max():
-            starts_from_order.append(candidate)
-    candidates = starts_from_order or list(gap_before)
-    start = max(candidates, key=lambda year: gap_before[year])
+        first_year_read = int(years_as_read[0] % 100)
+        years_since_first = (years_as_read - first_year_read) % 100
+        is_sorted = np.all(np.diff(years_since_first) >= 0)
+        if is_sorted and 2 * gap_before[first_year_read] >= gaps.max():
+            starts_from_order.append(first_year_read)
+    plausible_starts = starts_from_order or list(gap_before)
+    two_digit_start = max(plausible_starts, key=lambda year: gap_before[year])
 
-    # The data cover the whole circle except that gap. Take the latest century in which they end by `_LAST_YEAR`.
-    span = 100 - gap_before[start]
+    # The data last `span` years. Choose the latest century for which they end no later than `_LAST_YEAR`.
+    span = 100 - gap_before[two_digit_start]
     latest_possible_start = _LAST_YEAR - span
-    full_centuries = (latest_possible_start - start) // 100
-    return 100 * full_centuries + start
+    full_centuries = (latest_possible_start - two_digit_start) // 100
+    return 100 * full_centuries + two_digit_start
 
 
 def unwrap_midnight(times: np.ndarray, midnight: bool | None) -> tuple[np.ndarray, str]:
@@ -93,7 +94,8 @@ def unwrap_midnight(times: np.ndarray, midnight: bool | None) -> tuple[np.ndarra
     if midnight is False or is_ascending:
         return times, ""
 
-    # Times beyond 24:00 are durations. Descending times are taken to list the newest row first.
+    # From here on, `midnight` is True or None. Times beyond 24:00 are durations. With None, descending times are taken
+    # to list the newest row first.
     are_durations = microseconds.max() > _MICROSECONDS_PER_DAY
     is_newest_first = not midnight and np.all(steps <= 0)
     if are_durations or is_newest_first:
@@ -103,10 +105,11 @@ def unwrap_midnight(times: np.ndarray, midnight: bool | None) -> tuple[np.ndarra
     if day_numbers is None:  # The times look shuffled, so they are left on one day.
         return times, "the times are not in order, and are read as of one day (--midnight if they run on)"
 
-    continued = times.copy()
-    continued[is_known] += (day_numbers - day_numbers.min()).astype("timedelta64[D]")
+    # A step back across midnight gives negative day numbers. Shift them, so that the earliest day is day 0.
+    unwrapped_times = times.copy()
+    unwrapped_times[is_known] += (day_numbers - day_numbers.min()).astype("timedelta64[D]")
     note = "" if midnight else "the times run on past midnight (--no-midnight if they are of one day)"
-    return continued, note
+    return unwrapped_times, note
 
 
 def _infer_days(microseconds: np.ndarray) -> np.ndarray | None:

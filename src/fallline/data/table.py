@@ -119,28 +119,32 @@ class Table:
         self.layout = grid.layout
         self._format = grid.format
 
-        # Keep the rows of data. `_left_out` maps a reason, such as "comments", to the lines that were dropped for it.
+        # Keep only the rows of data.
         is_data, dropped_lines = find_data_rows(grid, options)
         if not is_data.any() or not grid.columns:
             raise InputError(argument, got=f"{file} without data", expected=EXPECTED_TABLE)
         self._check_header_width()
+
+        # Map each reason, such as "comments", to the lines that were dropped for it.
         self._left_out = _list_skipped_preamble(grid) | dropped_lines
-        columns, self.lines, self._row_widths = _filter_rows(grid, is_data)
+
+        # For each kept row, store its line in the file, and how many cells it had there.
+        untrimmed_columns, self.lines, self._row_widths = _filter_rows(grid, is_data)
 
         # Trim empty columns without a name from both sides. Column k of the table is `_grid_indices[k]` in the grid.
-        header = _clean_header(grid)
-        self._grid_width = len(columns)
-        self._grid_indices = _find_used_columns(columns, header, grid)
-        self.header = [header[index] for index in self._grid_indices] if self.layout.header else None
-        self._columns = [columns[index] for index in self._grid_indices]
+        untrimmed_header = _clean_header(grid)
+        self._grid_width = len(untrimmed_columns)
+        self._grid_indices = _find_used_columns(untrimmed_columns, untrimmed_header, grid)
+        self.header = [untrimmed_header[index] for index in self._grid_indices] if self.layout.header else None
+        self._columns = [untrimmed_columns[index] for index in self._grid_indices]
         self._duration_columns = {k for k, index in enumerate(self._grid_indices) if index in grid.duration_columns}
 
         # These caches map k to the converted column k.
         self._numbers: dict[int, NumberColumn] = {}
         self._dates: dict[int, DateColumn | None] = {}
-        self._compact_dates: dict[int, DateColumn | None] = {}
+        self._compact_dates: dict[int, DateColumn | None] = {}  # dates without separators, such as 20240128
 
-        # Give the columns their first names.
+        # `rename_columns` also sets the initial names.
         self.rename_columns(self._choose_names())
 
     def _check_header_width(self) -> None:
@@ -157,30 +161,35 @@ class Table:
 
     def _choose_names(self) -> list[str]:
         """Name the columns by the option `columns`, else by the header and its units, else by their positions."""
-        count = len(self._columns)
+        column_count = len(self._columns)
         if self.options.columns is not None:
             names = [name.strip() for name in self.options.columns.split(",")]
-            if len(names) != count or len(set(names) - {""}) != count:
+
+            # There must be one name for each column, and no name may be empty or repeated.
+            if len(names) != column_count or len(set(names) - {""}) != column_count:
                 raise InputError(
-                    "--columns", got=repr(self.options.columns), expected=f"{count} different names, with commas"
+                    "--columns", got=repr(self.options.columns), expected=f"{column_count} different names, with commas"
                 )
             return names
 
         if not self.header:
             return self.positional_names()
 
-        # pandas writes 0, 1, 2, … for columns without names, and nothing above its index.
-        if self.header == consecutive_integer_labels(count):
+        # pandas writes the header 0, 1, 2, … for unnamed columns. Such columns are called x, y, column3, … instead.
+        if self.header == consecutive_integer_labels(column_count):
             return self.positional_names()
-        if self.header == ["", *consecutive_integer_labels(count - 1)]:
+
+        # If pandas has also written its index, the header begins with an empty cell. Then x is the second column.
+        if self.header == ["", *consecutive_integer_labels(column_count - 1)]:
             return ["column1", *self.positional_names(skipped=1)]
 
         names = [name or f"column{number}" for number, name in enumerate(self.header, 1)]
 
-        # Append each unit in brackets. The row of units still has the empty columns that were cut from the left.
+        # Append each unit in brackets. The row of units is untrimmed, so skip its cells left of the table's first
+        # column, `_grid_indices.start`.
         if self.layout.units:
             unit_cells = self.layout.units.cells[self._grid_indices.start :]
-            for position, cell in enumerate(unit_cells[:count]):
+            for position, cell in enumerate(unit_cells[:column_count]):
                 unit = _clean_text(cell).strip("()[]")
                 if classify_cell(unit) != "missing":
                     names[position] += f" ({unit})"
@@ -544,7 +553,10 @@ class Table:
             raise InputError(self.argument, got=cell, expected=expected)
 
     def _convert_column(self, name: str, as_text: bool, as_dates: bool) -> _ColumnValues:
-        """Convert a column to text, to dates if it has them, or else to numbers, and mark missing and faulty cells."""
+        """Convert a column to text, to dates if it has them, or else to numbers, and mark missing and faulty cells.
+
+        A cell without a value is either missing, if it is empty or has a mark such as NA, or else faulty. Each branch
+        determines one of these two masks, and takes the remaining cells without a value as the other."""
         position = self.column_position(name)
         if as_text:
             texts = np.array(self.read_texts(name), object)
@@ -557,7 +569,7 @@ class Table:
             values, is_faulty, note = self._convert_numbers(position)
             return _ColumnValues(values, np.isnan(values) & ~is_faulty, is_faulty, note)
 
-        # Dates such as 20240128 were first read as numbers, which has already told faulty cells from missing ones.
+        # Compact dates, such as 20240128, are converted from numbers. So they reuse the faulty cells of the numbers.
         if self._read_compact_dates(position) is not None:
             is_faulty = self._convert_numbers(position).is_faulty
             is_missing = np.isnat(dates.values) & ~is_faulty
@@ -574,23 +586,25 @@ class Table:
     def _continue_past_midnight(
         self, column: _ColumnValues, series_labels: np.ndarray | None, is_only_time_column: bool
     ) -> _ColumnValues:
-        """Add a day to a column of clock times wherever they pass midnight, and attach a note for the user.
+        """Handle a column of clock times that may pass midnight, and attach a note for the user.
 
-        **Arguments:**
-        - `series_labels`: for each row, the label of its time series, or None. Each series is treated separately.
-        - `is_only_time_column`: whether no other column of clock times is selected.
+        If this is the only selected column of clock times, a day is added wherever they pass midnight. With several
+        such columns, the times stay unchanged, and the user only gets a warning.
+
+        `series_labels` has the label of each row's time series, or is None. Each series is treated separately. The
+        option `midnight` is the user's statement whether the times pass midnight, or None to infer that.
         """
         # `--block all` stacks several tables, and numbers them in a last column. Each table is a series.
         if series_labels is None and self.options.block == "all":
             series_labels = self.read_numbers(self.names[-1])
         if series_labels is None:
-            times, midnight_note = unwrap_midnight(column.values, self.options.midnight)
+            unwrapped_times, midnight_note = unwrap_midnight(column.values, self.options.midnight)
         else:
-            times, midnight_note = _continue_each_series(column.values, series_labels, self.options.midnight)
+            unwrapped_times, midnight_note = _continue_each_series(column.values, series_labels, self.options.midnight)
         if is_only_time_column:
-            return column._replace(values=times, note=join_notes(column.note, midnight_note))
+            return column._replace(values=unwrapped_times, note=join_notes(column.note, midnight_note))
 
-        # Several columns could disagree about the day. So their times stay unchanged, with a warning if that matters.
+        # Several columns could disagree about the day, so discard the unwrapped times. Warn if they may pass midnight.
         may_pass_midnight = bool(midnight_note) or self.options.midnight
         warning = "several columns of times are read as of one day; add their dates if they pass midnight"
         return column._replace(note=join_notes(column.note, warning if may_pass_midnight else ""))

@@ -66,15 +66,19 @@ def _find_total_labels(grid: CellGrid, is_kept: np.ndarray) -> dict[int, np.ndar
     columns = range(min(len(grid.columns), MAX_INSPECTED_COLUMNS))
     text_columns = [column for column in columns if column not in grid.layout.numeric_columns]
 
-    masks = {}
+    mask_by_column = {}
+
+    # Labels stand near the left edge. Search the first few columns, and also the first few text columns.
     for column in sorted({*columns[:_LABEL_COLUMNS], *text_columns[:_LABEL_COLUMNS]}):
         if not _has_letters(grid.columns[column]):
             continue
         has_label = is_kept & cells_matching(grid.columns[column], _TOTAL_LABEL_PATTERN)
-        is_category = 3 * has_label.sum() > 2 * is_kept.sum()  # more than two thirds of the rows cannot be totals
+
+        # A label on more than two thirds of the rows is an ordinary category, since totals are never that common.
+        is_category = 3 * has_label.sum() > 2 * is_kept.sum()
         if has_label.any() and not is_category:
-            masks[column] = has_label
-    return masks
+            mask_by_column[column] = has_label
+    return mask_by_column
 
 
 def _has_letters(column: ChunkedArray) -> bool:
@@ -150,14 +154,16 @@ def _match_adjacent_groups(labels: ChunkedArray, rows: np.ndarray, is_mean: np.n
 def _check_sums(
     grid: CellGrid, is_data: np.ndarray, total_rows: np.ndarray, is_mean: np.ndarray, options: TableOptions
 ) -> np.ndarray:
-    """Mark which of the supposed `total_rows` really hold the sum of data rows, or their mean where `is_mean`.
+    """Return a mask of the supposed `total_rows` that really hold a sum of data rows, or a mean where `is_mean`.
 
-    `is_data` marks the ordinary rows of the grid. The numeric column in which the most totals add up decides.
+    `is_data` marks the ordinary rows of the grid. Each numeric column is tested separately, and gives a mask. The mask
+    that confirms the most totals is returned.
     """
     decimal = options.decimal_mark or ("," if grid.layout.delimiter == ";" else ".")
-    best_mask = np.zeros(len(total_rows), bool)
+    most_confirmed = np.zeros(len(total_rows), bool)
     for column in grid.layout.numeric_columns[:_MAX_SUMMED_COLUMNS]:
-        # The last two arguments only help to guess the decimal mark. It is given here, so they are left empty.
+        # The last two arguments serve only to guess the decimal mark, which is known here. So pass an empty delimiter,
+        # and `set` as a function that returns an empty set.
         numbers = read_numbers(
             grid.columns[column], decimal, options.missing_marks, delimiter="", get_table_decimals=set
         )
@@ -165,9 +171,9 @@ def _check_sums(
         is_summand = is_data & ~np.isnan(values)
         if not is_summand.any() or values[is_summand].min() == values[is_summand].max():
             continue  # A constant column equals its mean in any row.
-        adds_up = _check_sums_in_column(values, is_summand, total_rows, is_mean)
-        best_mask = max(best_mask, adds_up, key=np.count_nonzero)
-    return best_mask
+        confirmed_in_column = _check_sums_in_column(values, is_summand, total_rows, is_mean)
+        most_confirmed = max(most_confirmed, confirmed_in_column, key=np.count_nonzero)
+    return most_confirmed
 
 
 def _check_sums_in_column(

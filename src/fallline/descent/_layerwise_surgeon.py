@@ -115,30 +115,30 @@ class LayerwisePruner:
     def step(self, state: State, number: int) -> State:
         """Prune one group of layers with new gradients, and return the new state. `number` counts the steps from 1.
 
-        The steps cycle through the groups, once for each recomputation of the gradients. The gradients pass through a
-        temporary file, and `trim_heap` returns freed memory to the operating system.
+        Pruning proceeds in rounds, and each round has one step for each group. The gradients pass through a temporary
+        file. `trim_heap` returns freed memory to the operating system.
         """
-        recomputation, group_index = divmod(number - 1, len(self._groups))
+        round_index, group_index = divmod(number - 1, len(self._groups))
         names = self._groups[group_index]
         weights = dict(state.weights)
         masks = dict(state.masks)
 
         with tempfile.TemporaryFile() as file:
-            gradient_count = self._write_gradients(file, weights, names, recomputation)
+            gradient_count = self._write_gradients(file, weights, names, round_index)
             trim_heap()
 
-            # The file holds one gradient after the other, and within each the layers in the order of `names`. So
-            # `layer_offsets` has, for each gradient, the position in the file of the current layer's first entry.
+            # The file holds one gradient after the other, and each gradient has the layers in the order of `names`.
+            # Keep track of where the current layer starts within each stored gradient.
             gradient_size = sum(masks[name].size for name in names)
-            layer_offsets = np.arange(gradient_count) * gradient_size
+            layer_start_by_gradient = np.arange(gradient_count) * gradient_size
             for name in names:
                 # A layer is pruned in place, so copy it to leave the old state intact.
                 weights[name] = weights[name].clone()
                 masks[name] = masks[name].copy()
-                weight_matrix = self._as_rows(name, weights[name])
-                mask_matrix = self._as_rows(name, masks[name])
-                self._prune_layer(weight_matrix, mask_matrix, file, layer_offsets, recomputation)
-                layer_offsets += masks[name].size
+                weight_view = self._as_rows(name, weights[name])
+                mask_view = self._as_rows(name, masks[name])
+                self._prune_layer(weight_view, mask_view, file, layer_start_by_gradient, round_index)
+                layer_start_by_gradient += masks[name].size
 
         trim_heap()
         return State(weights, masks)
@@ -151,11 +151,13 @@ class LayerwisePruner:
         return array.reshape(outputs, -1)
 
     def _write_gradients(
-        self, file: IO[bytes], weights: Mapping[str, Tensor], names: Sequence[str], recomputation: int
+        self, file: IO[bytes], weights: Mapping[str, Tensor], names: Sequence[str], round_index: int
     ) -> int:
         """Evaluate the user's losses at `weights`, and append their gradients to `file` in bfloat16.
 
-        The gradients are taken with respect to the parameters `names`. Return how many were written.
+        The gradients are taken with respect to the parameters `names`. `round_index` is the number of the pruning
+        round. It seeds PyTorch's random numbers, and is passed to the user's function. Return how many gradients were
+        written.
         """
         torch = import_torch()
         parameters = [self._parameters[name] for name in names]
@@ -163,14 +165,16 @@ class LayerwisePruner:
         gradient_bytes = _BYTES_PER_ENTRY * sum(parameter.numel() for parameter in parameters)
         gradient_count = 0
 
-        # Load the current weights into the module. The contexts restore the module and PyTorch's random state
-        # afterward.
-        with preserving_module(self._module), preserving_random_state(recomputation, devices):
+        # These contexts restore the module and PyTorch's random state afterward.
+        with preserving_module(self._module), preserving_random_state(round_index, devices):
+            # Load the current weights into the module.
             for name, parameter in self._parameters.items():
                 parameter.data = weights[name]
 
-            for loss in iterate_losses(self._losses(self._module, recomputation)):
+            for loss in iterate_losses(self._losses(self._module, round_index)):
                 _check_free_disk(gradient_bytes, gradient_count)
+
+                # The user's losses may share one graph, so the backward pass must keep it.
                 gradients = torch.autograd.grad(loss, parameters, retain_graph=True, materialize_grads=True)
                 for name, gradient in zip(names, gradients, strict=True):
                     matrix = self._as_rows(name, gradient.to_dense().bfloat16()).contiguous()
@@ -180,14 +184,15 @@ class LayerwisePruner:
         return gradient_count
 
     def _prune_layer(
-        self, weights: Tensor, mask: np.ndarray, file: IO[bytes], offsets: np.ndarray, recomputation: int
+        self, weights: Tensor, mask: np.ndarray, file: IO[bytes], gradient_offsets: np.ndarray, round_index: int
     ) -> None:
         """Prune a weight matrix in place, a few rows at a time, so that their gradients fit in memory.
 
         **Arguments:**
         - `mask`: True for the weights that are left. The mask is updated in place too.
-        - `file`, `offsets`: a file with several gradients of the matrix, and the entry at which each gradient begins.
-        - `recomputation`: the index of the current pruning round. The last round reaches the target sparsity.
+        - `file`, `gradient_offsets`: a file with several gradients of the matrix, and the entry at which each gradient
+          begins.
+        - `round_index`: the index of the current pruning round. The last round reaches the target sparsity.
         """
         current_count = int(mask.sum())
         final_count = mask.size - round(self._sparsity * mask.size)
@@ -195,19 +200,23 @@ class LayerwisePruner:
             return
 
         # Each remaining round keeps the same fraction of the weights in every row.
-        remaining_rounds = self._recomputations - recomputation
+        remaining_rounds = self._recomputations - round_index
         kept_fraction = (final_count / current_count) ** (1 / remaining_rounds)
 
-        # Rounding the cumulative counts of the rows keeps the total count exact.
+        # Entry i is the number of weights to keep in all rows before row i. Rounding these running totals, and not each
+        # row's count, keeps the overall count exact.
         kept_before_row = np.round(kept_fraction * np.cumsum([0, *mask.sum(1)])).astype(int)
 
+        # A piece of rows is loaded from each of the gradients, which limits its size.
         row_count, row_length = mask.shape
-        rows_per_piece = max(1, _MAX_PIECE_ENTRIES // (len(offsets) * row_length))
+        rows_per_piece = max(1, _MAX_PIECE_ENTRIES // (len(gradient_offsets) * row_length))
         for start in range(0, row_count, rows_per_piece):
             stop = min(start + rows_per_piece, row_count)
             if mask[start:stop].any():
                 num_kept = int(kept_before_row[stop] - kept_before_row[start])
-                self._prune_rows(weights[start:stop], mask[start:stop], file, offsets + start * row_length, num_kept)
+                self._prune_rows(
+                    weights[start:stop], mask[start:stop], file, gradient_offsets + start * row_length, num_kept
+                )
 
     def _prune_rows(
         self, weights: Tensor, mask: np.ndarray, file: IO[bytes], offsets: np.ndarray, num_kept: int

@@ -273,30 +273,32 @@ class AdAdaGrad(Solver):
             next_batch_start = jnp.int32(0)
 
         dtype = trees.real_dtype(x)
-        requested_batch_size = jnp.zeros((), dtype)  # No batch-size test has run yet.
+
+        # Later steps test the noise of the gradient, and request a batch size from that. There is no request yet.
+        requested_batch_size = jnp.zeros((), dtype)
         return AdAdaGradState(
             x=x,
             calls=counts_as_int32(Calls()),
             inner=optimizer_state,
             batch_size=batch_size,
-            samples=jnp.int32(0),
+            samples=jnp.int32(0),  # the number of examples seen so far
             steps=jnp.int32(0),
             candidate=requested_batch_size,
             order=permutation,
             cursor=next_batch_start,
-            batch_value=jnp.zeros((), dtype),
+            batch_value=jnp.zeros((), dtype),  # the loss of the last batch
         )
 
     def step(self, problem: EmpiricalRisk, state: AdAdaGradState, *, key: Array | None) -> AdAdaGradState:  # type: ignore[override]
-        """Update x with the gradient of one batch. If a test is due, grow the batch to the size that the test asks for.
+        """Update x with the gradient of one batch, and sometimes grow the batch.
 
-        The test asks for a batch so large that the noise of the batch's gradient is small relative to that gradient.
-        The test is due every `test_interval` steps, until the batch has its maximal size.
+        Every `test_interval` steps, a test measures the variance of the examples' gradients. It requests a batch size
+        at which that noise is small relative to the mean gradient. Testing ends when the batch has its maximal size.
         """
         assert key is not None
         batch_size = state.batch_size
         steps = state.steps + 1
-        max_batch_size = problem.size
+        max_batch_size = problem.size  # the number of examples
         if self.max_batch_size is not None:
             max_batch_size = jnp.minimum(self.max_batch_size, problem.size)
         is_test_due = (steps % self.test_interval == 0) & (batch_size < max_batch_size)
@@ -343,18 +345,19 @@ class AdAdaGrad(Solver):
         return jnp.minimum(_DEFAULT_BATCH_SIZE, self.max_batch_size)
 
     def _evaluate_batch(self, batch: Batch, x: PyTree, is_test_due: Array) -> tuple[Array, PyTree, Statistics]:
-        """Compute the mean loss and gradient of a batch, and the statistics for the batch-size test.
+        """Compute the mean loss and gradient of a batch, and the gradient noise from which a test picks the batch size.
 
         The statistics have three kinds of variance of the examples' gradients: for each coordinate, summed over all
         coordinates, and along the mean gradient. A kind that the test does not need is None. The variances are valid
         only if `is_test_due`.
         """
-        value, gradient, variance = self._accumulate_micro_batches(batch, x, is_test_due)
+        value, gradient, total_or_coordinate_variance = self._accumulate_micro_batches(batch, x, is_test_due)
         gradient_norm = trees.norm(gradient)
 
-        # `test.needs` names the fields of `Statistics` that the test reads, and `variance` has the matching form.
-        summed_variance = variance if "total" in self.test.needs else None
-        variance_by_coordinate = variance if "variances" in self.test.needs else None
+        # `test.needs` names the fields of `Statistics` that the test reads. The variance above is a scalar if the test
+        # needs "total", and a pytree if it needs "variances".
+        summed_variance = total_or_coordinate_variance if "total" in self.test.needs else None
+        variance_by_coordinate = total_or_coordinate_variance if "variances" in self.test.needs else None
 
         # The variance in the direction of the mean gradient takes a second pass over the batch.
         variance_along_gradient = None
@@ -397,8 +400,9 @@ class AdAdaGrad(Solver):
         def add_mean_gradient(j: Array, sums: tuple[Array, PyTree]) -> tuple[Array, PyTree]:
             return batch.accumulate_mean(j, x, *sums)
 
-        # Only one of the two loops runs, and the other gets 0 iterations. A `cond` would run both under `vmap`.
-        # The first loop computes a gradient for each example, which only a test needs.
+        # Exactly one of the two loops below does the work, and the other gets 0 iterations. (A `cond` would run both
+        # under `vmap`.) If a test is due, loop 1 computes each example's gradient, and from these the mean and the
+        # variance.
         zero = jnp.int32(0)
         per_example_iterations = zero
         variance = None
@@ -407,11 +411,11 @@ class AdAdaGrad(Solver):
             value, moments = jax.lax.fori_loop(zero, per_example_iterations, add_example_gradients, (value, moments))
             variance = moments.variance()
 
-        # The second loop is cheaper, since it computes only the mean gradient. If the first loop ran, its sums are
-        # complete and pass through unchanged. Otherwise the sums are still 0.
-        sums_so_far = (value, moments.mean)
+        # Otherwise loop 2 computes only the mean, which is cheaper. It starts from the result of loop 1, so that with 0
+        # iterations it returns that result.
+        result_of_first_loop = (value, moments.mean)
         mean_only_iterations = jnp.where(per_example_iterations > 0, zero, batch.num_micro_batches)
-        value, gradient = jax.lax.fori_loop(zero, mean_only_iterations, add_mean_gradient, sums_so_far)
+        value, gradient = jax.lax.fori_loop(zero, mean_only_iterations, add_mean_gradient, result_of_first_loop)
         return value, gradient, variance
 
     def _apply_optimizer(

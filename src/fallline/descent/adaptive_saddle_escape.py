@@ -92,12 +92,17 @@ _ASSUMED_SCALES = Suits(distance=0.03, curvature=0.05)  # near the minimum, ε t
 def scale_by_preconditioner(preconditioner: Callable[[PyTree], PyTree]) -> optax.GradientTransformation:
     """Multiply the gradient by a known preconditioner A(x). Chain it with a learning rate in `optax.chain`.
 
-    **Arguments:** `preconditioner` — a traceable function from the parameters x to A. It returns either one matrix
-    (d, d) for all d parameters, leaf after leaf, or a pytree like the parameters. For a leaf of n entries that pytree
-    has a matrix (n, n), or a diagonal in the leaf's shape. For the paper's choice see `inverse_square_root`.
+    **Arguments:**
+    - `preconditioner`: a traceable function from the parameters x to A. For the paper's choice see
+      `inverse_square_root`.
 
-    **Raises:** `InputError` for what is not callable; in `init`, for parameters that are not real, and for
-    any other shape.
+    The function can return A in two forms:
+
+    - One matrix (d, d) for all d parameters, which are ordered leaf after leaf.
+    - A pytree like the parameters. For a leaf of n entries, it has a matrix (n, n), or a diagonal in the leaf's shape.
+
+    **Raises:** `InputError` if `preconditioner` is not callable. `init` raises it if the parameters are not real, or if
+    A has any other shape.
     """
     if not callable(preconditioner):
         raise InputError("preconditioner", got=type(preconditioner).__name__, expected="a function of the parameters")
@@ -319,10 +324,13 @@ def adaptive_saddle_escape(
     """Full-matrix RMSProp with burn-in (Staib et al. 2019), and with big steps if `big_learning_rate` is given.
 
     **Arguments:** `eps`, `blocks` and `bias_correction` as for `scale_by_full_matrix_rms`, and
-    - `learning_rate`: η; `big_learning_rate`: r, above η. Numbers, or schedules of the steps after the burn-in.
+    - `learning_rate`: η. `big_learning_rate`: r, above η. Each is a number or a schedule. A schedule counts its steps
+      from the end of the burn-in.
     - `t_thresh`: the number of steps from one big step to the next. It should be about the time to escape a saddle,
       which is 1/(η |λ_min|) up to a logarithmic factor, for the most negative curvature λ_min.
-    - `beta`: by default 1 − η^(2/3); `burn_in`: by default ⌈ln 100 / (1 − β)⌉, at most 10,000.
+    - `beta`: the decay rate β of the running average of the gradients' outer products. The default is 1 − η^(2/3).
+    - `burn_in`: the number of initial steps in which that average is built up. The default is ⌈ln 100 / (1 − β)⌉, at
+      most 10,000.
 
     If you give neither a learning rate nor `eps`, and the problem has few variables, `minimize` measures the curvature
     and rescales the variables to match the default learning rate.
@@ -346,7 +354,8 @@ def adaptive_saddle_escape(
     1.0
     ```
     """
-    # Default arguments have a marker type, which `are_defaults` detects and `plain` converts to float.
+    # The default values are floats of a special type, so `are_defaults` can tell that the user passed nothing. `plain`
+    # converts them to ordinary floats.
     may_rescale_variables = are_defaults(learning_rate, eps)
     learning_rate = plain(learning_rate)
     _check_step_sizes("learning_rate", learning_rate, "big_learning_rate", big_learning_rate, t_thresh)
@@ -355,14 +364,15 @@ def adaptive_saddle_escape(
         beta = _choose_beta(learning_rate)
     check_fraction("beta", beta)
     wait = cast(int, balanced_burn_in(beta)) if burn_in is None else burn_in  # the number of burn-in steps
-    whitening = scale_by_full_matrix_rms(beta, plain(eps), wait, blocks, bias_correction=bias_correction)
+    preconditioning = scale_by_full_matrix_rms(beta, plain(eps), wait, blocks, bias_correction=bias_correction)
 
     has_constant_steps = big_learning_rate is None and not callable(learning_rate)
     if has_constant_steps:
+        # Without big steps, `t_thresh` has no effect. Warn if the user has set it.
         warn_of_ignored_options(
             "without `big_learning_rate`", t_thresh=differs_from_default(t_thresh, _DEFAULT_T_THRESH)
         )
-        transformation = optax.chain(whitening, optax.scale_by_learning_rate(learning_rate))
+        transformation = optax.chain(preconditioning, optax.scale_by_learning_rate(learning_rate))
         if may_rescale_variables:
             # This mark asks `minimize` to rescale the problem to the scales for which the defaults were chosen.
             return tunable(transformation, _ASSUMED_SCALES)
@@ -378,7 +388,7 @@ def adaptive_saddle_escape(
         count_since_burn_in = jnp.maximum(count - jnp.asarray(wait, jnp.int32), 0)
         return steps(count_since_burn_in)
 
-    return optax.chain(whitening, optax.scale_by_learning_rate(after_burn_in))
+    return optax.chain(preconditioning, optax.scale_by_learning_rate(after_burn_in))
 
 
 def _choose_beta(learning_rate: optax.ScalarOrSchedule) -> float:

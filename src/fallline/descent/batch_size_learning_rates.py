@@ -165,11 +165,12 @@ def batch_size_learning_rates(
     - `batch_sizes`: the batch size B, a number or an array.
     - `largest`: the largest eigenvalue λ₁ of the full Hessian.
     - `variance`: the variance σ² of one entry of one example's Hessian.
-    - `parameters`: the number P of the model's parameters. `noise_variance` measures λ₁, σ² and P.
+    - `parameters`: the number P of the model's parameters. The function `noise_variance` measures λ₁, σ² and P for a
+      model.
     - `examples`: the number N of examples, or None for batches drawn with replacement or from a stream.
     - `along`: the strength s₁ of the noise that acts on the eigenvector of λ₁. The default is Pσ², as for isotropic
-      noise. It affects the results `largest`, `overlap` and `threshold`. The result `edge`, which is the largest
-      eigenvalue of the noise alone, always uses Pσ².
+      noise. It affects the fields `largest`, `overlap` and `threshold_batch_size` of the result. The field `edge`,
+      which is the largest eigenvalue of the noise alone, always uses Pσ².
 
     All numbers but `parameters` and `examples` may be traced.
 
@@ -206,21 +207,21 @@ def batch_size_learning_rates(
     batch_eigenvalue = _spike(*jnp.broadcast_arrays(full_eigenvalue, batch_noise))  # the spiked random matrix model
     is_above_noise = batch_eigenvalue.outside
 
-    # λ₁ stands out from the noise above the effective batch size b̃ = example_noise / λ₁².
-    # With N examples, this corresponds to the actual batch size b̃ / (1 + b̃/N).
-    threshold = example_noise / full_eigenvalue**2
+    # λ₁ is distinguishable from the noise once the effective batch size exceeds b̃ = example_noise / λ₁². With N
+    # examples, this corresponds to the actual batch size b̃ / (1 + b̃/N).
+    threshold_batch_size = example_noise / full_eigenvalue**2
     if examples is not None:
-        threshold = threshold / (1 + threshold / examples)
+        threshold_batch_size = threshold_batch_size / (1 + threshold_batch_size / examples)
 
     return BatchSizeLearningRates(
         batch_sizes=jnp.asarray(batch_sizes),
         effective=effective_sizes,
         edge=2 * jnp.sqrt(isotropic_noise / effective_sizes),
-        largest=batch_eigenvalue.value,
+        largest=batch_eigenvalue.value,  # λ′, the largest eigenvalue of a batch's Hessian
         overlap=batch_eigenvalue.overlap,
         outside=is_above_noise,
         learning_rate=2 / batch_eigenvalue.value,
-        threshold=threshold,
+        threshold=threshold_batch_size,
     )
 
 
@@ -320,7 +321,7 @@ def _measure_noise(
     - the variance of the entries of the H_i, estimated from `num_probes` random sign vectors,
     - the largest eigenvalue of H, from `lanczos_steps` Lanczos steps,
     - its eigenvector u,
-    - the scatter that acts on u, which is E_i |(I − uuᵀ)(H_i − H) u|².
+    - the noise along u, which is E_i |(I − uuᵀ)(H_i − H) u|².
     """
     signs_key, lanczos_key = jax.random.split(key)
     mean_hessian = hessian(lambda x: jnp.mean(loss(x, data)), x)
@@ -333,17 +334,18 @@ def _measure_noise(
         apply_mean_hessian, random_vector / jnp.linalg.norm(random_vector), lanczos_steps
     )
 
-    # Both results are scatters E_i |(I − wwᵀ)(H_i − H) v|², so one loop computes them and is compiled only once.
-    # The variance needs random signs v with w = 0. The scatter that acts on u needs v = w = u.
+    # Call E_i |(I − wwᵀ)(H_i − H) v|² a scatter. The variance comes from scatters with random signs v and w = 0. The
+    # noise along u is the scatter with v = w = u. One loop computes both kinds, so that it is compiled only once.
     def measure_scatter(inputs: tuple[Array, Array]) -> Array:
         key, is_eigenvector = inputs
-        signs = trees.flatten(probe(key, x))
+        signs = trees.flatten(probe(key, x))  # by default, `probe` draws random signs
         v = jnp.where(is_eigenvector, u, signs)
         w = jnp.where(is_eigenvector, u, 0)
         return _measure_scatter(loss, x, data, v, mean_product=apply_mean_hessian(v), excluded=w)
 
-    is_last_iteration = jnp.arange(num_probes + 1) == num_probes
-    scatters = jax.lax.map(measure_scatter, (jax.random.split(signs_key, num_probes + 1), is_last_iteration))
+    # The first `num_probes` iterations use signs, and the last uses the eigenvector.
+    is_eigenvector_by_iteration = jnp.arange(num_probes + 1) == num_probes
+    scatters = jax.lax.map(measure_scatter, (jax.random.split(signs_key, num_probes + 1), is_eigenvector_by_iteration))
     sign_scatters = scatters[:num_probes]
     eigenvector_scatter = scatters[num_probes]
 
@@ -376,9 +378,9 @@ def scale_learning_rate(
     **Arguments:**
     - `learning_rate`: α, which works well at `batch_size` B₀; `new_batch_size`: B.
     - `kind`: `"sgd"`, with or without momentum, or `"adaptive"` (Adam and similar methods with a small eps).
-    - `cap`: the critical batch size B*, above which the rate stays constant, such as
-      `BatchSizeLearningRates.threshold`. With a cap, B also counts as at most 2√(B* B₀). If α was stable at B₀, this
-      limit keeps the rate of SGD below 2/λ₁, where λ₁ is the largest eigenvalue of the full Hessian.
+    - `cap`: the critical batch size B*, such as `BatchSizeLearningRates.threshold`. Above that batch size the rate
+      stays constant. With a cap, a B above 2√(B* B₀) is also lowered to that number. If α was stable at B₀, this limit
+      keeps the rate of SGD below 2/λ₁, where λ₁ is the largest eigenvalue of the full Hessian.
 
     **Raises:** `InputError` for a rate that is negative, a batch size or cap below 1, or another kind.
     """
@@ -399,8 +401,8 @@ def scale_learning_rate(
     capped_old_size = jnp.minimum(batch_size, cap)
     capped_new_size = jnp.minimum(new_batch_size, cap)
 
-    # A rate that is stable at B₀ < B* is at most √(B₀/B*)/λ₁. Multiplying that rate by B/B₀ gives at most the
-    # stability limit 2/λ₁ as long as B ≤ 2√(B* B₀).
+    # At B₀ < B*, noise raises the largest eigenvalue of a batch's Hessian to 2 λ₁ √(B*/B₀). So a stable rate there is
+    # at most √(B₀/B*)/λ₁. Multiplying it by B/B₀ stays within the stability limit 2/λ₁ as long as B ≤ 2√(B* B₀).
     max_stable_size = 2 * jnp.sqrt(cap * capped_old_size)
     size_ratio = jnp.minimum(capped_new_size, max_stable_size) / capped_old_size
     return learning_rate * size_ratio**exponent

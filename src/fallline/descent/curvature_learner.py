@@ -106,7 +106,8 @@ def edge_and_bulk(
     - `found`: a Lanczos quadrature of the spectrum. The nodes of all its probe vectors are pooled.
     - `kappa_max`: the largest allowed ratio λ₁/λ_b. A smaller λ_b is raised to λ₁ / `kappa_max`.
     - `smallest`: how λ_b is chosen. If False, λ_b is the positive node of largest weight. If True, λ_b is the smallest
-      positive node that has at most half of the weight, as in the paper.
+      positive node, as in the paper behind `curvature_learner`. A node with more than half of the weight is then
+      skipped, because it stands for the Hessian's null space.
 
     **Returns:** λ₁ and λ_b. λ_b is NaN if no node is positive.
     """
@@ -121,8 +122,7 @@ def edge_and_bulk(
     is_candidate = nodes > 0
     prefers_smallest_node = smallest
     if prefers_smallest_node:
-        # The paper takes a node with most of the weight to be the Hessian's null space, and skips it. The largest node
-        # is never skipped.
+        # Skip a node that stands for the null space, unless it is the largest node.
         is_outside_null_space = (weights <= _MAJORITY_WEIGHT) | (nodes == edge)
         is_candidate &= (weights > 0) & is_outside_null_space
         scores = -nodes
@@ -150,7 +150,10 @@ class CurvatureLearnerState(NamedTuple):
 def curvature_learner(
     learning_rate: Scalar = _DEFAULT_LEARNING_RATE, momentum: Scalar = 0.0
 ) -> optax.GradientTransformation:
-    """Heavy-ball SGD with learning rate and momentum in its state, where `refresh` updates them.
+    """Heavy-ball SGD whose learning rate and momentum can be fitted to the curvature during training.
+
+    Both are stored in the optimizer's state. Call the function `refresh` from time to time to measure the Hessian and
+    update them:
 
         from fallline.parts.curvature import hessian
 
@@ -165,7 +168,7 @@ def curvature_learner(
     `init` reads them, so changing them later by `optax.inject_hyperparams` has no effect.
 
     `minimize` does not call `refresh`. If you give no `learning_rate` and the problem has few variables, `minimize`
-    measures the curvature and rescales the variables to match the default learning rate.
+    measures the curvature instead. It then rescales the variables, so that the default learning rate suits them.
 
     **Raises:** `InputError` for a negative rate, or a momentum outside [0, 1); in `init`, for parameters not real.
     """
@@ -180,6 +183,7 @@ def curvature_learner(
             momentum=jnp.asarray(momentum, dtype),
             largest=jnp.zeros((), dtype),  # the Hessian's largest eigenvalue, which `refresh` measures
             bulk=jnp.zeros((), dtype),  # a typical eigenvalue, which `refresh` measures
+            # `trace` is Optax's name for the momentum buffer.
             trace=jax.tree.map(lambda leaf: jnp.zeros_like(leaf, at_least_float32_dtype(leaf)), params),
         )
 
@@ -194,7 +198,7 @@ def curvature_learner(
 
     transformation = make_transformation(init, update)
     if are_defaults(learning_rate):
-        # This mark asks `minimize` to rescale the problem to the scales for which the default was chosen.
+        # The user gave no learning rate. Mark the optimizer, so that `minimize` may rescale the variables to suit it.
         return tunable(transformation, _ASSUMED_SCALES)
     return transformation
 
@@ -219,15 +223,18 @@ def refresh(
     The momentum buffer is kept. The function can be used inside `jit`.
 
     **Arguments:**
-    - `state`: of `curvature_learner`, or of a chain that contains it; `key`: a new one for every call.
-    - `product`: `v -> H v` on the current batch, with the batch size of the training: `hessian(loss, params, batch)`.
+    - `state`: the state of `curvature_learner`, or of a chain that contains it.
+    - `product`: a function `v -> H v`, such as `hessian(loss, params, batch)`. Use the current batch, with the same
+      batch size as in training.
+    - `key`: a random key, which must be new for every call.
     - `params`: a pytree with the shapes and dtypes of v. By default these are taken from the momentum buffer.
     - `steps`: the number of Hessian–vector products, which is limited to the number of parameters.
     - `kappa_max`: the largest allowed ratio λ₁/λ_b, at least 1.
     - `safety`: a factor for the learning rate, in (0, 1].
-    - `rule`: `"polyak"` takes as λ_b the positive eigenvalue of largest weight in a Lanczos quadrature. `"smallest"`
-      takes the smallest positive eigenvalue outside the null space, as the paper does. `"inverse"` sets the learning
-      rate to 1/λ₁, without `safety`, and keeps the momentum.
+    - `rule`: how the settings are chosen. Lanczos' method gives a few approximate eigenvalues, each weighted by its
+      share of the spectrum. `"polyak"` takes as λ_b the positive one of largest weight. `"smallest"` takes the smallest
+      positive one outside the null space, as the paper does. `"inverse"` sets the learning rate to 1/λ₁, without
+      `safety`, and keeps the momentum.
 
     **Raises:** `InputError` for `steps` below 1, `kappa_max` below 1, `safety` outside (0, 1], another rule, or a
     state that holds no learner, or several.
@@ -239,24 +246,24 @@ def refresh(
     # `state` may belong to a chain of transformations. Find the part that is the state of `curvature_learner`.
     leaves, structure = jax.tree.flatten(state, is_leaf=_is_learner)
     index = _find_learner(leaves)
-    learner = leaves[index]
+    learner_state = leaves[index]
 
     # Run Lanczos' method on vectors shaped like the parameters, as the momentum buffer `trace` is.
-    template = learner.trace if params is None else params
+    template = learner_state.trace if params is None else params
     quadrature = lanczos_quadrature(product, template, key, min(steps, trees.flat_size(template)))
     uses_smallest_eigenvalue = rule == "smallest"
     largest_eigenvalue, typical_eigenvalue = edge_and_bulk(quadrature, kappa_max, smallest=uses_smallest_eigenvalue)
     if rule == "inverse":
-        pair = PolyakPair(learning_rate=1 / largest_eigenvalue, momentum=learner.momentum)
+        settings = PolyakPair(learning_rate=1 / largest_eigenvalue, momentum=learner_state.momentum)
     else:
-        pair = _compute_polyak_pair(largest_eigenvalue, typical_eigenvalue, safety)
+        settings = _compute_polyak_pair(largest_eigenvalue, typical_eigenvalue, safety)
 
-    # Without a finite, positive curvature the previous pair is kept.
+    # Without a finite, positive curvature the previous settings are kept.
     is_usable = jnp.isfinite(largest_eigenvalue) & (largest_eigenvalue > 0)
-    dtype = learner.learning_rate.dtype
-    leaves[index] = learner._replace(
-        learning_rate=jnp.where(is_usable, pair.learning_rate, learner.learning_rate).astype(dtype),
-        momentum=jnp.where(is_usable, pair.momentum, learner.momentum).astype(dtype),
+    dtype = learner_state.learning_rate.dtype
+    leaves[index] = learner_state._replace(
+        learning_rate=jnp.where(is_usable, settings.learning_rate, learner_state.learning_rate).astype(dtype),
+        momentum=jnp.where(is_usable, settings.momentum, learner_state.momentum).astype(dtype),
         largest=largest_eigenvalue.astype(dtype),
         bulk=typical_eigenvalue.astype(dtype),
     )

@@ -144,9 +144,11 @@ def diffgrad(
 ) -> optax.GradientTransformation:
     """diffGrad (Dubey et al. 2020, Algorithm 1) with the paper's defaults.
 
-    **Arguments:** `b1`, `b2`, `eps` and `friction` as for `scale_by_diffgrad`; `learning_rate` α, a number or a
-    schedule; `weight_decay` adds that multiple of the parameters to the gradient, as the official code does. For
-    decoupled decay chain `optax.add_decayed_weights` after `scale_by_diffgrad`.
+    **Arguments:**
+    - `learning_rate`: α, a number or a schedule.
+    - `b1`, `b2`, `eps`, `friction`: as for `scale_by_diffgrad`. The friction is the factor that damps the step.
+    - `weight_decay`: this multiple of the parameters is added to the gradient, as in the official code. If you want
+      decoupled decay, put `optax.add_decayed_weights` after `scale_by_diffgrad` in a chain.
 
     If you keep the defaults of `learning_rate`, `eps`, `weight_decay` and `friction`, and the problem has few
     variables, `minimize` measures the curvature and rescales the variables to match the default learning rate.
@@ -169,7 +171,8 @@ def diffgrad(
     check_rate_or_schedule("learning_rate", learning_rate)
     check_nonnegative("weight_decay", weight_decay)
 
-    # Default arguments have a marker type, which `are_defaults` detects and `plain` converts to float.
+    # The default values are floats of a special type, so `are_defaults` can tell that the user passed nothing. `plain`
+    # converts them to ordinary floats.
     has_default_rate_and_eps = are_defaults(learning_rate, eps)
 
     # Without weight decay, `update` can be called without the parameters.
@@ -181,6 +184,6 @@ def diffgrad(
     )
 
     if has_default_rate_and_eps and not has_weight_decay and friction is None:
-        # This mark asks `minimize` to rescale the problem to the scales for which the defaults were chosen.
+        # Mark the optimizer, so that `minimize` may rescale the variables to suit the default learning rate.
         return tunable(transformation, _ASSUMED_SCALES)
     return transformation

@@ -103,9 +103,10 @@ def _strongly_convex_step_size(
     The formula depends on `kind`. With the condition number κ = L/μ:
     - "strong": 1 / (μ (t + 2κ)).
     - "strong_twice": 2 / (μ (t + 1 + 4κ)).
-    - "strong_two_phase": constant in the first half of the `steps`, and falling in the second half.
+    - "strong_two_phase": 2 / (μ (2 + 4κ + s)), where s = max(t − ⌈steps / 2⌉, 0).
 
-    `strong_part` says whether "f" or "h" is strongly convex. For "h", the denominators are shifted by one step.
+    `strong_part` says whether "f" or "h" is the strongly convex term. For "h", each denominator grows by μ, or by 2μ
+    for "strong_two_phase".
     """
     shift = int(strong_part == "h")
     twice_kappa = 2 * smoothness / mu

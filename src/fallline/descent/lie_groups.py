@@ -257,6 +257,8 @@ class LowRank(_Ranked):
         """
         U, V, d = fit
         rule = _StepRule(step, normalizer)
+
+        # `self._solve(A, B, y)` computes (I + ABᵀ)⁻¹ y.
         a = self.times(fit, h)  # Q h
         b = self._solve(V, U, v / d)  # Q⁻ᵀ v = (I + VUᵀ)⁻¹ (v / d)
 
@@ -266,6 +268,9 @@ class LowRank(_Ranked):
         h_term = P_h * h
         v_term = v * d_times_P_inverse_v / d
         d_gradient = h_term - v_term
+
+        # The rule turns the size of the gradient into a learning rate. One measure of size is this bound on its
+        # entries.
         d_gradient_bound = jnp.max(jnp.abs(h_term) + jnp.abs(v_term))
         d_rate = rule.normalize_diagonal(d_gradient, d_gradient_bound)
         new_d = d - d_rate * d_gradient * d
@@ -578,11 +583,11 @@ def _update_factor(pattern: Side, q: Array, a: Array, b: Array, rule: _StepRule)
         Q ← Q − rate · G Q, where G is AAᵀ − BBᵀ restricted to the nonzero pattern of Q.
 
     **Arguments:**
-    - `pattern`: the nonzero pattern of Q. "dense" is a full upper triangle, "diagonal" is a diagonal, and "normalize"
-      is a diagonal plus a last column.
+    - `pattern`: the nonzero pattern of Q, by name. Note that "dense" means upper triangular. "diagonal" means diagonal,
+      and "normalize" means a diagonal plus a last column.
     - `a`: A = Q Y Rᵀ, where R is the other Kronecker factor, and Y is a Hessian–vector product in matrix shape.
     - `b`: B = Q⁻ᵀ V R⁻¹, where V is the random vector of that product in matrix shape.
-    - `rule`: computes the rate from the size of G.
+    - `rule`: its `normalize` methods return the rate, a step size divided by the size of G.
     """
     if pattern == "dense":
         a_gram = upper_gram(a)  # the upper triangle of AAᵀ
@@ -603,6 +608,7 @@ def _update_factor(pattern: Side, q: Array, a: Array, b: Array, rule: _StepRule)
         rate = rule.normalize_diagonal(gradient, gradient_bound)
         return q - rate * gradient * q
 
+    # The remaining pattern is a diagonal plus a last column.
     return _update_normalizing_factor(q, a, b, rule)
 
 
@@ -620,28 +626,29 @@ def _update_normalizing_factor(q: Array, a: Array, b: Array, rule: _StepRule) ->
     """
     a_squares = jnp.sum(a**2, axis=1)
     b_squares = jnp.sum(b**2, axis=1)
-    diagonal_gradient = a_squares - b_squares
+    gradient_diagonal = a_squares - b_squares
     a_column = a @ a[-1]  # the last column of AAᵀ
     b_column = b @ b[-1]
-    column_gradient = (a_column - b_column).at[-1].set(0)  # without the corner entry, as in `q`
+    gradient_column = (a_column - b_column).at[-1].set(0)  # without the corner entry, as in `q`
 
-    # The spectral norm of the gradient is at least the norm of any row, and that of the last column.
-    max_row_norm = jnp.sqrt(jnp.max(diagonal_gradient**2 + column_gradient**2))
-    column_with_corner = column_gradient.at[-1].set(diagonal_gradient[-1])
+    # A lower bound stands in for the spectral norm of G: the largest norm of a row, or the norm of the last column.
+    max_row_norm = jnp.sqrt(jnp.max(gradient_diagonal**2 + gradient_column**2))
+    column_with_corner = gradient_column.at[-1].set(gradient_diagonal[-1])
     column_norm = jnp.linalg.norm(column_with_corner)
 
-    # By the triangle inequality, ‖G‖ is at most the norm of its diagonal part plus the norms of the two columns.
+    # An upper bound on ‖G‖ comes from the triangle inequality. The diagonal a_squares − b_squares is at most a_squares
+    # + b_squares in size, and the last column is at most ‖a_column‖ + ‖b_column‖ long.
     norm_bound = jnp.max(a_squares + b_squares) + jnp.linalg.norm(a_column) + jnp.linalg.norm(b_column)
     rate = rule.normalize(
-        max_entry=jnp.maximum(jnp.max(jnp.abs(diagonal_gradient)), jnp.max(jnp.abs(column_gradient))),
+        max_entry=jnp.maximum(jnp.max(jnp.abs(gradient_diagonal)), jnp.max(jnp.abs(gradient_column))),
         spectral_norm=jnp.maximum(max_row_norm, column_norm),
         upper_bound=norm_bound,
     )
 
     diagonal = q[0]
     column = q[1]
-    new_diagonal = diagonal - rate * diagonal_gradient * diagonal
-    new_column = column - rate * (diagonal_gradient * column + diagonal[-1] * column_gradient)
+    new_diagonal = diagonal - rate * gradient_diagonal * diagonal
+    new_column = column - rate * (gradient_diagonal * column + diagonal[-1] * gradient_column)
     return jnp.stack([new_diagonal, new_column])
 
 

@@ -129,7 +129,8 @@ def _make_scaling(
     - `m`: the number of recent gradients, which form the window; None chooses a default.
     - `lam`: the damping λ of F; None derives λ from the first nonzero gradient.
     - `sparse`: whether the parameters that are zero at the start are left out.
-    - `learning_rate`: the constant rate that follows the transformation, or None. The default λ depends on this rate.
+    - `learning_rate`: the constant learning rate that will be applied to the result, or None. Only the default λ uses
+      it.
     """
     if m is not None:
         check_count("m", m, 1)
@@ -148,12 +149,15 @@ def _make_scaling(
             window=start_window(resolve_window_size(m, d, dtype.itemsize), d, dtype),
             average=jnp.zeros(d, dtype) if averaged else None,
             alive=flatten_or_empty(params) != 0 if sparse else None,
+            # The state stores λ only if it is derived from a gradient, and 0 means that it is not set yet.
             lam=jnp.zeros((), dtype) if lam is None else None,
         )
 
     def update(updates: PyTree, state: MFacState, params: PyTree | None = None) -> tuple[PyTree, MFacState]:
         """Replace the window's oldest gradient by the new one g, compute F⁻¹ g, and average it with momentum."""
         state = _record_gradient(state, updates, params, learning_rate)
+
+        # Multiply the newest gradient in the window by F⁻¹.
         direction = inverse_of_newest(state.window, _choose_damping(state, lam))
         if averaged:
             assert state.average is not None
@@ -270,9 +274,9 @@ def default_damping(squared_gradient_norm: Array, parameter_norm: Array, learnin
 def _record_gradient(
     state: MFacState, gradient: PyTree, params: PyTree | None, learning_rate: Scalar | None
 ) -> MFacState:
-    """Return the state with a gradient written over the oldest one in the window.
+    """Return the state with a gradient written over the oldest one in the window, and with the damping initialized.
 
-    Coordinates outside the mask `state.alive` are set to 0 first.
+    If the state has a mask `alive` of the unpruned coordinates, the other coordinates of the gradient are set to 0.
     """
     parameter_count = state.window.rows.shape[1]
     if trees.flat_size(gradient) != parameter_count:
@@ -287,17 +291,17 @@ def _record_gradient(
         flat_gradient = jnp.where(state.alive, flat_gradient, 0)
     window = write(state.window, flat_gradient)
 
-    # `state.lam` is None if the user has given the damping. Otherwise it is 0 until the first nonzero gradient sets it,
-    # in proportion to its squared norm.
-    damping = state.lam
-    if damping is not None:
+    # If the user has given the damping, `state.lam` is None and stays so.
+    stored_damping = state.lam
+    if stored_damping is not None:
+        # A stored damping of 0 is not set yet. The first nonzero gradient sets it, in proportion to its squared norm.
         squared_norm = jnp.vdot(flat_gradient, flat_gradient, precision="highest")
         if params is None or learning_rate is None:
             first_damping = _SAFE_DAMPING * squared_norm
         else:
             first_damping = default_damping(squared_norm, trees.norm(params), learning_rate, parameter_count)
-        damping = jnp.where(damping > 0, damping, first_damping.astype(damping.dtype))
-    return state._replace(window=window, lam=damping)
+        stored_damping = jnp.where(stored_damping > 0, stored_damping, first_damping.astype(stored_damping.dtype))
+    return state._replace(window=window, lam=stored_damping)
 
 
 def _choose_damping(state: MFacState, lam: float | None) -> Scalar:

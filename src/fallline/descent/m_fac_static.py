@@ -116,7 +116,10 @@ class InverseFisher(eqx.Module):
         return products.reshape(-1)[: self.d]
 
     def element(self, k: Count, l: Count) -> Float[Array, ""]:
-        """Compute the entry of F⁻¹ in row k and column l, in O(m). It is zero if they are in different blocks."""
+        """Compute the entry of F⁻¹ in row k and column l, which is zero if k and l are in different blocks.
+
+        This takes O(m) time for a Fisher matrix F of m gradients.
+        """
         for name, index in (("k", k), ("l", l)):
             check_count(name, index, 0)
             if not is_traced(index) and index >= self.d:
@@ -133,7 +136,7 @@ class InverseFisher(eqx.Module):
             value = inverse_blocks[block, row, column]
         else:
             V = self.factors[block]  # Low-rank storage holds V, and the inverse of the block is (I − Vᵀ V)/λ.
-            identity_entry = is_diagonal  # 1 on the diagonal, and 0 elsewhere
+            identity_entry = is_diagonal  # as a number, this boolean is the entry of I
             value = (identity_entry - jnp.dot(V[:, row], V[:, column], precision=_FULL_PRECISION)) / self.lam
 
         # Rounding must not take a diagonal entry below its bound.
@@ -355,16 +358,19 @@ class _PrunableModel:
     def torch_gradients(self, weights: Array, j: int, block_size: int) -> Float[np.ndarray, "m d"]:
         """Differentiate each loss that the user's function yields for pruning step j, and stack the gradients as rows.
 
-        The PyTorch module is evaluated with the vector `weights` in place of its prunable weights, and each row has the
-        gradient in these weights only. The number of losses is not known in advance, so memory is checked after each.
+        The PyTorch module is evaluated with the vector `weights` in place of its prunable weights. Each row has the
+        gradient with respect to these weights only.
+
+        The number of losses is not known in advance, so the memory is checked after each loss. That check needs
+        `block_size`, the size of the Fisher matrix's blocks.
         """
         model = self.torch_model
         assert model is not None
         generate_losses = self.gradients  # For a PyTorch module, the user's function yields losses.
 
-        # Combine the prunable weights with the other parameters, in the order of the module's layers.
-        params = self.unflatten(weights)
-        all_parameters = model.point(np.concatenate([np.ravel(params[layer.name]) for layer in model.layers]))
+        # `model.point` completes the prunable weights, in the order of the layers, to a vector of all parameters.
+        prunable_params = self.unflatten(weights)
+        all_parameters = model.point(np.concatenate([np.ravel(prunable_params[layer.name]) for layer in model.layers]))
 
         rows: list[np.ndarray] = []
         with model.using_parameters(all_parameters, j):

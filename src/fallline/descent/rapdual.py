@@ -279,10 +279,10 @@ class RaDual(eqx.Module):
     merged: bool = eqx.field(static=True)
 
     def check(self, problem: MultiBlock, x: Blocks) -> None:
-        """Refuse a μ below the weak convexity of the blocks, and fewer inner steps than there are blocks.
+        """Check that the solver's settings suit the problem.
 
-        Also warn if `inner_steps` is below a quarter of its default. With so few steps the inner loop may stall or
-        diverge.
+        Raise `InputError` if `mu` is below the weak convexity of the blocks, or if `inner_steps` is below the number of
+        blocks. Warn if `inner_steps` is less than a quarter of the default number of inner steps.
         """
         weak_convexity = getattr(problem.block, "weak_convexity", 0.0)
         if self.mu is not None and float(weak_convexity) > float(self.mu) * (1 + _ROUNDING_SLACK):
@@ -294,13 +294,14 @@ class RaDual(eqx.Module):
             expected = f"at least the {block_count} blocks: with fewer, some blocks are never updated"
             raise InputError("inner_steps", got=int(self.inner_steps), expected=expected)
 
-        # The default number of steps depends on μ and L, which may not be measured yet.
+        # The default number of inner steps depends on `mu` and `smoothness`, which may not be measured yet.
         if self.mu is None or self.smoothness is None:
             return
         steps = self.count_inner_steps(problem)
         default_steps = self.default_inner_steps(problem)
 
-        # Each inner step multiplies the error by a factor α < 1, so the default of 4/(1 − α) steps leaves about e⁻⁴.
+        # Each inner step multiplies the error by some factor α < 1. The default number of steps is 4/(1 − α), which
+        # multiplies the error by about e⁻⁴. With far fewer steps, the inner loop may stall or diverge.
         if steps < default_steps // 4:
             warn_user(
                 f"inner_steps: {int(steps)} may stall or diverge; {default_steps} = 4 / (1 − α) reduce the error to e⁻⁴"
@@ -387,7 +388,9 @@ class RaDual(eqx.Module):
         """
         block_count = self.count_blocks(problem)
         mu, _ = require_moduli(self.mu, self.smoothness)
-        alpha_complement, tau, eta = self.coefficients(problem)  # α is near 1, so it is stored as 1 − α.
+
+        # α is near 1, so `coefficients` returns 1 − α, which keeps more digits.
+        alpha_complement, tau, eta = self.coefficients(problem)
         updates_all_blocks = self.merged
         dtype = trees.real_dtype(center)
         center_blocks = center.blocks.astype(dtype)
@@ -405,13 +408,15 @@ class RaDual(eqx.Module):
         def step(state: _InnerState) -> _InnerState:
             blocks, change = update_blocks(state)
 
-            # Estimate what Σ A_i x_i would be if all blocks had moved. Then move x_m toward b − Σ A_i x_i.
+            # Only some blocks may have moved. Estimate Σ A_i x_i as if all had moved, and move x_m toward b minus that
+            # sum.
             estimated_coupling = self._extrapolate(state.coupling, change, block_count)
             x_m = (eta * state.last + problem.b - estimated_coupling) / (1 + eta)
 
-            # The new multiplier is the negative gradient of f_m + μ ‖x_m − center‖².
-            _, last_gradient = problem.last_gradient(x_m.astype(center.last.dtype))
-            dual = -(last_gradient + 2 * mu * (x_m - center_last))
+            # The new multiplier is the negative gradient of f_m + μ ‖x_m − center‖². `problem.last_gradient` evaluates
+            # f_m.
+            _, f_m_gradient = problem.last_gradient(x_m.astype(center.last.dtype))
+            dual = -(f_m_gradient + 2 * mu * (x_m - center_last))
             new_state = _InnerState(
                 state.t + 1, blocks, x_m, dual, previous_dual=state.dual, coupling=state.coupling + change
             )

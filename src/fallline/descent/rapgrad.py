@@ -247,9 +247,10 @@ class RaGrad(eqx.Module):
         return default_inner_steps(problem.size, *require_moduli(self.mu, self.smoothness))
 
     def estimate_curvature_moduli(self, problem: EmpiricalRisk, x: PyTree, key: Array) -> tuple[Moduli, int]:
-        """Estimate the weak convexity μ and the smoothness L, unless given, from the components' Hessians at x.
+        """Estimate the weak convexity μ and the smoothness L from the Hessians of the examples' losses at x.
 
-        Return them, and the number of Hessian–vector products that each component took.
+        Values that the user has given, `self.mu` and `self.smoothness`, are kept. Return the moduli, and the number of
+        Hessian–vector products for each example.
         """
 
         def measure_component(row: PyTree) -> tuple[Array, Array]:
@@ -266,6 +267,8 @@ class RaGrad(eqx.Module):
 
         largest, smallest = jax.lax.map(measure_component, problem.data, batch_size=_COMPONENTS_AT_ONCE)
         moduli = estimate_moduli(jnp.max(largest), jnp.min(smallest), problem.size, self.mu, self.smoothness)
+
+        # `estimate_extreme_curvatures` runs one power iteration for each of the two eigenvalues.
         return moduli, 2 * POWER_ITERATIONS
 
     def evaluate_first_center(self, problem: EmpiricalRisk, x: PyTree) -> tuple[Center, Calls]:
@@ -305,7 +308,8 @@ class RaGrad(eqx.Module):
         - Without a warm start, it holds the gradients at `center`.
         - With a warm start, it is the pair of tables (points, gradients) that the previous inner loop left.
 
-        Also return a `Center`, which holds the `memory` for the next call, and the count of oracle calls.
+        Return the minimizer, a `Center`, and the count of oracle calls. The `Center` is not a point: it holds what is
+        known at the minimizer, including the `memory` for the next call.
         """
         mu, smoothness = require_moduli(self.mu, self.smoothness)
         steps = self.count_inner_steps(problem)
@@ -317,17 +321,20 @@ class RaGrad(eqx.Module):
 
         start = self._start_inner_loop(subproblem, memory, key)
         final_state = jax.lax.while_loop(lambda state: state.t < steps, inner_step, start)
-        new_center = subproblem.to_point(final_state.x)
+        minimizer = subproblem.to_point(final_state.x)
         if not self.warm_start:
-            return new_center, self.evaluate(problem, new_center), Calls(component=steps + problem.size)
+            return minimizer, self.evaluate(problem, minimizer), Calls(component=steps + problem.size)
 
-        # A warm start needs no evaluation: moving the center changes each ∇ψ_i by 2μ (old center − new center).
+        # With a warm start, correct the stored gradients instead of evaluating them again. Moving the center adds 2μ
+        # (old center − new center) to each ∇ψ_i, that is, to each row of the table.
         def recenter(gradients: Array, old: Array, new: Array) -> Array:
             return gradients + 2 * mu * (old - new.astype(old.dtype))
 
-        gradients = jax.tree.map(recenter, final_state.gradients, promote_to_float32(center), new_center)
-        points = jax.tree.map(jnp.add, final_state.points, subproblem.origin)  # The loop stored offsets from `origin`.
-        return new_center, Center(value=None, gradient_norm=None, memory=(points, gradients)), Calls(component=steps)
+        gradients = jax.tree.map(recenter, final_state.gradients, promote_to_float32(center), minimizer)
+
+        # The inner loop has stored its points as offsets from `subproblem.origin`. Convert them back.
+        points = jax.tree.map(jnp.add, final_state.points, subproblem.origin)
+        return minimizer, Center(value=None, gradient_norm=None, memory=(points, gradients)), Calls(component=steps)
 
     def _make_subproblem(self, problem: EmpiricalRisk, center: PyTree) -> _Subproblem:
         """Describe the proximal model around `center`, and choose the origin from which its points are measured.
@@ -341,21 +348,24 @@ class RaGrad(eqx.Module):
         return _Subproblem(problem, center, origin, center_offset=center_offset)
 
     def _start_inner_loop(self, subproblem: _Subproblem, memory: PyTree, key: Array) -> _InnerState:
-        """Build the inner loop's first state, at the center, with a table of each component's last point and gradient.
+        """Build the first state of the inner loop, which starts at the center of the proximal model.
 
-        `memory` is the table of gradients at the center, or with a warm start the pair of tables (points, gradients).
-        In the state, all points are offsets from `subproblem.origin`.
+        The state has two tables with a row for each component f_i: the point of its last evaluation, and its gradient
+        there. With a warm start, `memory` is this pair of tables. Otherwise it is only the gradients at the center.
+
+        The state stores each point as an offset from `subproblem.origin`. The center's offset is `center_offset`.
         """
-        m = subproblem.problem.size
+        component_count = subproblem.problem.size
         if self.warm_start:
             last_points, gradients = memory
             points = jax.tree.map(jnp.subtract, last_points, subproblem.origin)
         else:
-            points = _repeat_rows(m, subproblem.center_offset)
+            points = _repeat_rows(component_count, subproblem.center_offset)
             gradients = memory
 
-        # Random components are drawn many steps ahead, and the state carries the table row of the next one.
-        indices = _draw_indices(key, jnp.int32(0), m)
+        # Draw the random components for many steps at once. The field `component` holds the table rows for the first
+        # step.
+        indices = _draw_indices(key, jnp.int32(0), component_count)
         return _InnerState(
             t=jnp.int32(0),
             indices=indices,

@@ -135,7 +135,9 @@ class ProximalPoint(Solver):
         return self
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> ProximalState:
-        """Evaluate the first proximal center x, after measuring the weak convexity μ and smoothness L if needed.
+        """Build the initial state, in which x is the center of the first proximal subproblem.
+
+        The weak convexity μ and the smoothness L are measured first, unless the user gave both.
 
         The state has these fields:
         - `moduli`: the measured pair (μ, L), or None if the user gave both.
@@ -144,6 +146,9 @@ class ProximalPoint(Solver):
         """
         moduli = None
         hessian_products = 0
+
+        # `self.inner` is the inner solver with the user's settings. `_inner_loop(moduli)` is that solver with the
+        # measured μ and L filled in, and None means that nothing is measured yet.
         if self.inner.mu is None or self.inner.smoothness is None:
             assert key is not None
             moduli, hessian_products = self._inner_loop(None).estimate_curvature_moduli(problem, x, key)
@@ -161,29 +166,29 @@ class ProximalPoint(Solver):
         )
 
     def step(self, problem: Problem, state: ProximalState, *, key: Array | None) -> ProximalState:
-        """Run the inner loop around the current center `state.x`, and make its result the next center.
-
-        The inner loop also returns the evaluation of that center, with the `memory` from which the next one starts.
-        """
+        """Solve the proximal subproblem around the center `state.x`, and make its solution the next center."""
         assert key is not None
         inner_key, sampling_key = jax.random.split(key)
-        new_center, evaluation, calls = self._inner_loop(state.moduli).solve(
+
+        # `state.moduli` has the measured weak convexity and smoothness, and `state.memory` has the data from which the
+        # inner loop starts. `center_info` holds the new memory, and the value and gradient norm at the new center.
+        new_center, center_info, calls = self._inner_loop(state.moduli).solve(
             problem, state.x, state.memory, key=inner_key
         )
 
-        # Reservoir sampling keeps `sampled` uniform among all centers so far.
+        # `sampled` is one of the centers so far, chosen uniformly. Replacing it with probability 1 / steps keeps it so.
         steps = state.steps + 1
         replaces_sample = jax.random.randint(sampling_key, (), 0, steps) == 0
         sampled = jax.tree.map(lambda new, old: jnp.where(replaces_sample, new, old), new_center, state.sampled)
         return ProximalState(
             x=new_center,
             calls=state.calls + calls,
-            memory=evaluation.memory,
+            memory=center_info.memory,
             sampled=sampled,
             steps=steps,
             moduli=state.moduli,
-            value=evaluation.value,
-            gradient_norm=evaluation.gradient_norm,
+            value=center_info.value,
+            gradient_norm=center_info.gradient_norm,
         )
 
     def _inner_loop(self, moduli: Moduli | None) -> _InnerLoop:

@@ -310,14 +310,17 @@ class TargetSurrogate(Solver):
     def step(self, problem: Problem, state: TargetState, *, key: Array | None) -> TargetState:
         """Minimize one surrogate, which costs one gradient of the loss with respect to the model's outputs.
 
-        The model's outputs are called targets. A surrogate is built from an evaluation, which consists of the targets
-        and the gradient of the loss with respect to them.
+        The model's outputs are called targets, not to be confused with the labels. A surrogate is built from an
+        `evaluation`: the outputs at the current point, and the gradient of the loss with respect to them.
         """
         problem = cast(TargetLoss, problem)
         step_number = state.steps + 1
-        calls = state.calls + _TARGET_GRADIENT_CALL  # the count of oracle calls
 
-        # Only full-batch runs store an evaluation. With minibatches each step evaluates a new batch.
+        # Each step takes one gradient of the loss with respect to the outputs. Passes of the model are counted below.
+        calls = state.calls + _TARGET_GRADIENT_CALL
+
+        # A run on all examples stores the evaluation of its point in `state.seen`. With minibatches that field is None,
+        # and each step evaluates a new batch.
         stored_evaluation = state.seen
         if stored_evaluation is None:
             assert key is not None
@@ -343,20 +346,25 @@ class TargetSurrogate(Solver):
     ) -> tuple[PyTree, Calls]:
         """Minimize the surrogate of outer step t from x, and return the last point and the oracle calls.
 
-        The surrogate is the loss, linearized in the model's outputs, plus a penalty on the change of the outputs.
-        `evaluation` holds the outputs for `inputs` at x, and the gradients of the loss.
+        The surrogate is the change of the loss, linearized in the model's outputs, plus a penalty on the change of the
+        outputs. `evaluation` holds the outputs for `inputs` at x, and the gradients of the loss.
         """
         dtype = trees.real_dtype(x)
+
+        # The step size sets the strength of the penalty, and `self.mirror` selects the distance that the penalty uses.
         surrogate = Surrogate(problem, inputs, evaluation, self._target_step_size(t).astype(dtype), self.mirror)
 
         # The default optimizer is gradient descent with a line search, whose step may grow by a fixed factor per epoch.
         epoch_fraction = _count_rows(inputs) / problem.size
-        inner = self.inner or armijo(expand=_EXPANSION_PER_EPOCH**epoch_fraction)
+        inner_optimizer = self.inner or armijo(expand=_EXPANSION_PER_EPOCH**epoch_fraction)
 
-        # The first step needs no evaluation: at x the surrogate is zero, and has the same gradient as the loss.
-        start = _InnerState(x, trees.drop_weak_types(inner.init_optax_state(x)), counts_as_int32(Calls()))
-        after_first_step = _descend_surrogate(surrogate, inner, start, jnp.zeros((), dtype), evaluation.gradient)
-        final_state = self._take_remaining_steps(surrogate, inner, after_first_step)
+        # The first step needs no evaluation. At x nothing has changed, so the surrogate has the value 0 and the
+        # gradient of the loss. These are the last two arguments below.
+        start = _InnerState(x, trees.drop_weak_types(inner_optimizer.init_optax_state(x)), counts_as_int32(Calls()))
+        after_first_step = _descend_surrogate(
+            surrogate, inner_optimizer, start, jnp.zeros((), dtype), evaluation.gradient
+        )
+        final_state = self._take_remaining_steps(surrogate, inner_optimizer, after_first_step)
         return final_state.x, final_state.calls
 
     def _take_remaining_steps(self, surrogate: Surrogate, inner: Optimizer, start: _InnerState) -> _InnerState:

@@ -37,11 +37,11 @@ def run_diagnosis_stages(
     *,
     is_preflight: bool,
 ) -> Diagnosis:
-    """Diagnose a training in up to three stages, and return the result without its duration.
+    """Diagnose a training in up to three stages.
 
     1. Inspect a forward and backward pass for bugs.
     2. Test the remedies for those bugs in short trial trainings.
-    3. Measure noise and curvature, and try other hyperparameters.
+    3. Measure noise and curvature, try other hyperparameters, and run the checks for bugs that need those results.
 
     **Arguments:**
     - `steps`: the length of each trial.
@@ -52,6 +52,7 @@ def run_diagnosis_stages(
     - `is_preflight`: whether this is only a check before the training, which skips stage 3.
     """
 
+    # A `FaultSign` reports a certain or a suspected fault. Its `finding` is the message for the user.
     def log_if_certain(fault: FaultSign) -> None:
         if fault.is_certain:
             log(fault.finding)
@@ -65,6 +66,8 @@ def run_diagnosis_stages(
         inspection.run()
         if steps and training.optimizer is not None and inspection.is_finite:
             _try_remedies(inspection, steps, remedy_trials)
+
+            # Tell `training` which parameters are frozen on purpose, so that stage 3 does not blame them.
             training.stop_gradient_names = _list_deliberately_frozen_names(inspection)
 
         has_certain_fault = inspection.has_certain_sign
@@ -96,7 +99,7 @@ def _list_deliberately_frozen_names(inspection: Inspection) -> frozenset[str]:
 
 
 def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: int) -> None:
-    """Run the checks for bugs that need the results of the trial trainings, and record any faults in `inspection`.
+    """Run the checks for faults that need the results of the trial trainings, and record the faults in `inspection`.
 
     The baseline trial has continued the training for `steps` steps with the user's own settings.
     """
@@ -105,6 +108,8 @@ def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: i
         return
     training = inspection.training
     loss_magnitude = evidence.compute_loss_magnitude(diagnosis)
+
+    # The effect of shuffling the labels has been measured only if the batches have labels.
     rise_with_shuffled_labels = diagnosis.dependence
     has_labels = rise_with_shuffled_labels is not None
 
@@ -112,11 +117,11 @@ def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: i
         training_batches, _ = trials.split_train_and_held_out(len(training.batches))
         inspection.record_signs(inspection.explain_nonfinite_trial(steps, training_batches))
 
-    # Look for bugs whose symptoms resemble those of a wrong hyperparameter.
+    # Unless NaN or inf has been found, look for faults whose symptoms resemble those of a wrong hyperparameter.
     if inspection.is_finite:
         inspection.check_hidden_causes(steps, loss_magnitude, has_labels=has_labels)
 
-    # Look for subtler faults only in a model that has been trained, and seems healthy so far.
+    # Look for subtler faults only in a trained model in which neither the trials nor the inspection have found a fault.
     has_fault = bool(diagnosis.findings) or inspection.has_certain_sign
     if has_fault:
         return
@@ -128,16 +133,16 @@ def _inspect_after_trials(inspection: Inspection, diagnosis: Diagnosis, steps: i
 def _try_remedies(inspection: Inspection, steps: int, remedy_trials: dict[str, Trial]) -> None:
     """Test the remedies for the first few faults of an inspection, in trial trainings of `steps` steps.
 
-    The report of each tested fault is updated with the outcome. The trials for definite faults are added to
-    `remedy_trials` in place, so that an interruption does not lose them.
+    The list `inspection.signs` of fault reports is updated in place with the outcomes. The trials for certain faults
+    are added to `remedy_trials` in place, so that an interruption does not lose them.
     """
-    faults = inspection.signs
+    recorded_faults = inspection.signs
     training_batches, held_out_batches = trials.split_train_and_held_out(len(inspection.training.batches))
 
-    # Definite faults are tested before suspected faults.
-    definite = [(i, fault) for i, fault in enumerate(faults) if fault.remedy and fault.is_certain]
-    suspected = [(i, fault) for i, fault in enumerate(faults) if fault.remedy and not fault.is_certain]
-    for i, fault in (definite + suspected)[:_MAX_TRIED_REMEDIES]:
+    # Certain faults are tested before suspected faults.
+    certain = [(i, fault) for i, fault in enumerate(recorded_faults) if fault.remedy and fault.is_certain]
+    suspected = [(i, fault) for i, fault in enumerate(recorded_faults) if fault.remedy and not fault.is_certain]
+    for i, fault in (certain + suspected)[:_MAX_TRIED_REMEDIES]:
         try:
             outcome = run_remedy_trials(inspection.pass_recorder, fault, steps, training_batches, held_out_batches)
         except DiagnosisInterrupted:
@@ -147,12 +152,13 @@ def _try_remedies(inspection: Inspection, steps: int, remedy_trials: dict[str, T
         if outcome is None:
             continue
 
-        # A helpful remedy confirms the fault. But a change of the architecture may help without there being a bug.
+        # A helpful remedy confirms the fault. But an `is_internal` remedy edits the model and not the loss, and such an
+        # edit may help without there being a bug.
         changes_architecture = fault.remedy is not None and fault.remedy.is_internal
-        is_definite = fault.is_certain or (outcome.does_remedy_help and not changes_architecture)
+        is_now_certain = fault.is_certain or (outcome.does_remedy_help and not changes_architecture)
         fault_with_outcome = outcome.sign
-        faults[i] = fault_with_outcome._replace(is_certain=is_definite)
-        if is_definite:
+        recorded_faults[i] = fault_with_outcome._replace(is_certain=is_now_certain)
+        if is_now_certain:
             remedy_trials.update(outcome.trials)
 
 
@@ -165,6 +171,8 @@ def _run_measurements_and_trials(
     marked as complete since nothing is left to do.
     """
     training = inspection.training
+
+    # An `Examination` makes the measurements and trials. `empty_diagnosis` has only settings, such as the trial length.
     try:
         examination = Examination(training, empty_diagnosis.steps)
     except NonFiniteBatchError as error:
@@ -175,11 +183,12 @@ def _run_measurements_and_trials(
         with contextlib.suppress(DiagnosisInterrupted):
             examination.run(num_eigenvalues, layer_curvature)
     except InputError:
-        # The examination raises this error if the gradient ignores the data. Blame the first suspected fault, if any.
-        faults = inspection.signs
-        if not faults:
+        # The examination raises this error if the gradient ignores the data. Mark the first suspected fault as certain,
+        # in the inspection's own list.
+        recorded_faults = inspection.signs
+        if not recorded_faults:
             raise
-        faults[0] = faults[0]._replace(is_certain=True)
+        recorded_faults[0] = recorded_faults[0]._replace(is_certain=True)
         return dataclasses.replace(empty_diagnosis, complete=True)
 
     # The layers are measured first. If they are missing, an interruption has left nothing to derive findings from.
@@ -188,7 +197,7 @@ def _run_measurements_and_trials(
         return measured
     diagnosis = dataclasses.replace(measured, findings=tuple(derive_findings(measured, training)))
 
-    # If the user's loop seems to average several batches in each step, repeat everything with such steps.
+    # If the user's loop seems to average several batches in each step, repeat everything once with such steps.
     batches_per_step = _estimate_batches_per_step(diagnosis, training)
     if batches_per_step > 1:
         training.batches_per_step = batches_per_step
@@ -219,37 +228,43 @@ def _estimate_batches_per_step(diagnosis: Diagnosis, training: Training) -> int:
 
 
 def _merge_signs(diagnosis: Diagnosis, inspection: Inspection) -> Diagnosis:
-    """Return the diagnosis with the results of the inspection added to its three lists of messages.
+    """Return the diagnosis with the messages of the inspection added, each to one of three lists.
 
-    - `findings` are the faults that the diagnosis names as causes.
-    - `suspicions` are unconfirmed warnings, which prevent the verdict "nothing wrong".
-    - `notes` are only for information.
+    The names of the completed checks are stored in the field `checked`. The messages are divided as follows:
+    - `findings` gets the faults that explain the training's problems.
+    - `suspicions` gets the unconfirmed messages that are serious enough to prevent the verdict "nothing wrong".
+    - `notes` gets all remaining messages.
     """
+    # A hint to raise the learning rate is given only if the trials have found no fault.
     speed_hints: list[Finding] = []
     if not diagnosis.findings:
         speed_hints = suggest_higher_rate(diagnosis)
-    causes = _select_causes(diagnosis, inspection, is_slow=bool(speed_hints))
+    inspected_faults = _select_causes(diagnosis, inspection, is_slow=bool(speed_hints))
 
-    remarks = _list_remarks(inspection, causes)
-    if not causes:
-        remarks += speed_hints
+    # Collect the messages that are not faults. The hint is added only if the inspection has found no fault either.
+    other_messages = _list_remarks(inspection, inspected_faults)
+    if not inspected_faults:
+        other_messages += speed_hints
 
     # The verdict "nothing wrong" is possible only after trials, so only then are warnings listed as suspicions.
-    checked = list(inspection.completed_checks)
+    check_names = list(inspection.completed_checks)
     suspicions: list[Finding] = []
     if diagnosis.trials:
-        checked.append("learning rate, batch size, weight decay and new weights")
-        warnings = [report.finding for report in inspection.signs if report.is_doubt]
-        suspicions = [warning for warning in warnings if warning in remarks]
+        check_names.append("learning rate, batch size, weight decay and new weights")
 
-    cause_names = {cause.name for cause in causes}
-    other_findings = [finding for finding in diagnosis.findings if finding.name not in cause_names]
+        # `is_doubt` marks a serious report. Keep those serious messages that have not become faults.
+        serious_messages = [report.finding for report in inspection.signs if report.is_doubt]
+        suspicions = [message for message in serious_messages if message in other_messages]
+
+    # The inspection's faults come first, and replace any finding of the trials that has the same name.
+    fault_names = {fault.name for fault in inspected_faults}
+    other_findings = [finding for finding in diagnosis.findings if finding.name not in fault_names]
     return dataclasses.replace(
         diagnosis,
-        findings=(*causes, *other_findings),
+        findings=(*inspected_faults, *other_findings),
         suspicions=(*diagnosis.suspicions, *suspicions),
-        notes=tuple(remark for remark in remarks if remark not in suspicions),
-        checked=tuple(checked),
+        notes=tuple(remark for remark in other_messages if remark not in suspicions),
+        checked=tuple(check_names),
     )
 
 

@@ -45,15 +45,19 @@ def find_schedulers(optimizer: Optimizer) -> list[LRScheduler]:
 
     Schedulers that are parts of a chain are left out.
     """
+    # Creating a scheduler adds the key "initial_lr" to the optimizer's parameter groups.
     has_scheduler = any("initial_lr" in group for group in optimizer.param_groups)
     if not has_scheduler:
         return []
     base_class = import_torch().optim.lr_scheduler.LRScheduler
+
+    # `type` and `vars` inspect an object without running its attribute hooks, which `isinstance` and `getattr` can do.
     all_schedulers = [candidate for candidate in gc.get_objects() if issubclass(type(candidate), base_class)]
     schedulers = [
         scheduler for scheduler in all_schedulers if unwrap_optimizer(vars(scheduler).get("optimizer")) is optimizer
     ]
 
+    # A chain keeps its parts in `_schedulers`. A scheduler without `last_epoch` has no step count to read.
     chained_ids = {id(part) for scheduler in schedulers for part in getattr(scheduler, "_schedulers", ())}
     return [
         scheduler for scheduler in schedulers if id(scheduler) not in chained_ids and hasattr(scheduler, "last_epoch")

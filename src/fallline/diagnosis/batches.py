@@ -80,6 +80,7 @@ def _copy_first_batches(
     loader: Iterable[PyTree], model: Model, max_batches: int, is_out_of_time: Callable[[], bool]
 ) -> list[PyTree]:
     """Copy batches from `loader` until there are enough, or until the memory or the time for them is used up."""
+    # `copy_batch(batch, name)` returns a copy. The context manager restores the random generators when it exits.
     copy_batch, preserving_random_state = model.kept, model.random_state_kept
     copies: list[PyTree] = []
     byte_count = 0
@@ -93,8 +94,11 @@ def _copy_first_batches(
             byte_count += sum(array.nbytes for array in _dense_arrays_by_path(batch).values())
             example_count += count_batch_examples(batch)
 
+            # Stop at the desired amount of data, which makes the loss precise enough to compare trials.
             if len(copies) >= _MIN_BATCHES and example_count >= _MIN_EXAMPLES:
                 break
+
+            # If memory or time runs out, stop earlier, but only with the few batches that any diagnosis needs.
             if len(copies) >= _MIN_USABLE_BATCHES and (byte_count > _MAX_BYTES or is_out_of_time()):
                 break
     return copies
@@ -289,19 +293,25 @@ def reshuffle_examples(batches: Sequence[PyTree]) -> list[PyTree]:
     sizes = [count_batch_examples(batch) for batch in batches]
     paths = list(arrays_by_batch[0])
 
-    # Concatenating needs one row for each example in every array, and the same shape of a row in all batches.
-    pairs = zip(arrays_by_batch, sizes, strict=True)
-    has_row_per_example = all(len(array) == size for arrays, size in pairs for array in arrays.values())
-    row_shapes = ({tuple(arrays[path].shape[1:]) for arrays in arrays_by_batch} for path in paths)
-    if not has_row_per_example or any(len(shapes) > 1 for shapes in row_shapes):
+    # The batches can be concatenated on two conditions. First, every array must have one row for each example.
+    arrays_and_sizes = zip(arrays_by_batch, sizes, strict=True)
+    has_row_per_example = all(
+        len(array) == size for batch_arrays, size in arrays_and_sizes for array in batch_arrays.values()
+    )
+
+    # Second, the arrays at one path, such as "image", must have the same shape of a row in all batches.
+    row_shapes_by_path = ({tuple(batch_arrays[path].shape[1:]) for batch_arrays in arrays_by_batch} for path in paths)
+    if not has_row_per_example or any(len(distinct_shapes) > 1 for distinct_shapes in row_shapes_by_path):
         return [batches[i] for i in generator.permutation(len(batches))]
 
-    examples = {
-        path: np.concatenate([batch_array_to_numpy(arrays[path]) for arrays in arrays_by_batch]) for path in paths
+    # Concatenate the batches, and deal the shuffled rows out to batches of the original sizes.
+    concatenated_by_path = {
+        path: np.concatenate([batch_array_to_numpy(batch_arrays[path]) for batch_arrays in arrays_by_batch])
+        for path in paths
     }
     rows_by_batch = np.split(generator.permutation(sum(sizes)), np.cumsum(sizes)[:-1])
     return [
-        _replace_arrays(batch, {path: values[rows] for path, values in examples.items()})
+        _replace_arrays(batch, {path: concatenated[rows] for path, concatenated in concatenated_by_path.items()})
         for batch, rows in zip(batches, rows_by_batch, strict=True)
     ]
 

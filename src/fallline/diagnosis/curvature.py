@@ -106,23 +106,26 @@ def measure_extreme_curvatures(
     """Return the ends of the Hessian's spectrum on `batches`, and estimates of the largest and smallest curvature.
 
     The spectrum has the `num_eigenvalues` largest eigenvalues and the smallest one. For a small model, the two
-    curvatures are measured along the extreme eigenvectors on `held_out_batches`, which avoids selection bias. For a
-    large model, they are the eigenvalues themselves, with their error bounds.
+    curvatures are measured along the extreme eigenvectors on `held_out_batches`, since the batches that determined a
+    direction would exaggerate its curvature. For a large model, they are the eigenvalues themselves, with their error
+    bounds.
     """
-    wants_eigenvectors = training.budget.computes_eigenvectors
-    tolerance = 0.02 if wants_eigenvectors else 0.05
-    max_products = 60 if wants_eigenvectors else 15 + 5 * num_eigenvalues
+    # Only the budget of a small model allows for eigenvectors. A large model also gets a looser relative tolerance (5%
+    # instead of 2%), and a step limit that grows with the number of eigenvalues.
+    is_small_model = training.budget.computes_eigenvectors
+    tolerance = 0.02 if is_small_model else 0.05
+    max_lanczos_steps = 60 if is_small_model else 15 + 5 * num_eigenvalues
     spectrum = compute_hessian_extremes(
         training,
         batches,
         num_largest=num_eigenvalues,
         num_smallest=1,
         tolerance=tolerance,
-        max_steps=max_products,
-        with_vectors=wants_eigenvectors,
+        max_steps=max_lanczos_steps,
+        with_vectors=is_small_model,
     )
 
-    if spectrum.vectors is None:
+    if spectrum.vectors is None:  # a large model
         largest = Estimate(float(spectrum.largest[0]), float(spectrum.largest_errors[0]))
         smallest = Estimate(float(spectrum.smallest[0]), float(spectrum.smallest_errors[0]))
     else:
@@ -145,7 +148,7 @@ def estimate_layer_curvature_range(
     A few Lanczos steps on `batches` give the two extreme directions, and the curvature along them is measured on
     `held_out_batches`.
     """
-    layer_slice = layer.place
+    layer_slice = layer.place  # the layer's entries in the flat vector of all parameters
     to_device = training.own
 
     def pad_with_zeros(layer_vector: Vector) -> Vector:
@@ -154,20 +157,26 @@ def estimate_layer_curvature_range(
         return full_vector
 
     def extract_layer(full_vector: Vector) -> Vector:
-        """Copy the layer's entries, so that the full vector can be freed. `1 *` copies both arrays and tensors."""
+        """Copy the layer's entries, so that the full vector can be freed."""
+        # A slice is only a view. Multiplying by 1 makes a copy, in NumPy and in PyTorch alike.
         return 1 * full_vector[layer_slice]
 
-    start = extract_layer(training.random(seed=0))
+    random_start = extract_layer(training.random(seed=0))
     are_vectors_mutable = isinstance(training.model, TorchModel)
-    with training.hessian(batches) as product:
+    with training.hessian(batches) as hessian_product:
 
         def block_product(layer_vector: Vector) -> Vector:
-            """Multiply by the layer's diagonal block of the Hessian."""
-            return extract_layer(to_device(product(pad_with_zeros(layer_vector))))
+            """Multiply by the layer's diagonal block: pad with zeros, apply the Hessian, and cut the layer out."""
+            return extract_layer(to_device(hessian_product(pad_with_zeros(layer_vector))))
 
-        # Compute the largest and the smallest eigenpair, with at most `LAYER_LANCZOS_STEPS` products.
+        # Compute the largest eigenpair and one smallest eigenpair. `most` limits the number of products.
         spectrum = extreme_eigenvalues(
-            block_product, start, smallest=1, most=LAYER_LANCZOS_STEPS, vectors=True, in_place=are_vectors_mutable
+            block_product,
+            random_start,
+            smallest=1,
+            most=LAYER_LANCZOS_STEPS,
+            vectors=True,
+            in_place=are_vectors_mutable,
         )
 
     assert spectrum.vectors is not None
@@ -234,18 +243,21 @@ def estimate_curvature_decrease(
 
         decrease = L(x) − (L(x + t d) + L(x − t d)) / 2.
 
-    The step length t is chosen on `batches`, and the decrease is measured on `held_out_batches`.
+    The step length t is chosen on `batches`, and the decrease is measured on `held_out_batches`. Both hold indices.
     """
     add_to_parameters, to_device = training.moved, training.own
 
-    def average_both_sides(length: float, indices: Sequence[int]) -> np.ndarray:
+    def average_both_sides(length: float, batch_indices: Sequence[int]) -> np.ndarray:
         """Return (L(x + t d) + L(x − t d)) / 2 for each of the indexed batches, with t = `length`. NaN becomes inf."""
-        points = (add_to_parameters(training.x, step * to_device(direction)) for step in (length, -length))
+        displaced_points = (add_to_parameters(training.x, step * to_device(direction)) for step in (length, -length))
         with np.errstate(invalid="ignore"):
-            mean_losses = np.mean([compute_batch_losses(training, x, indices) for x in points], axis=0)
+            mean_losses = np.mean(
+                [compute_batch_losses(training, point, batch_indices) for point in displaced_points], axis=0
+            )
             return np.nan_to_num(mean_losses, nan=np.inf, posinf=np.inf)  # by default, inf would become finite
 
-    # With n parameters, a step of length √n changes each parameter by about 1.
+    # With n parameters, a step of length √n changes each parameter by about 1. Try that length, and then shorter ones,
+    # each a quarter of the previous length.
     parameter_count = training.size
     longest_length = parameter_count**0.5
     lengths = [longest_length / 4**k for k in range(_NUM_STEP_LENGTHS)]

@@ -104,13 +104,14 @@ def has_learned(diagnosis: Diagnosis, loss: Estimate, input_dependence: Estimate
 def has_learned_in_trial(diagnosis: Diagnosis, trial: Trial) -> bool:
     """Return whether the model has learned by the end of a trial training, or has at least begun to learn.
 
-    A model has begun to learn if its loss has fallen, and it uses its inputs, so that shuffled labels raise the loss.
+    A model has begun to learn if its loss has fallen, and shuffling the labels raises the loss.
     """
     rise_with_shuffled_labels = trial.dependence  # None if there are no labels
-    is_good_at_end = has_learned(diagnosis, trial.loss, rise_with_shuffled_labels)
-    if is_good_at_end:
+    has_already_learned = has_learned(diagnosis, trial.loss, rise_with_shuffled_labels)
+    if has_already_learned:
         return True
 
+    # The loss must have fallen by a noticeable fraction. The trial with zero steps holds the loss at the start.
     start_loss = diagnosis.trials[ZERO_STEP_TRIAL].loss.value
     decrease = start_loss - trial.loss.value
     if decrease < MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
@@ -118,12 +119,15 @@ def has_learned_in_trial(diagnosis: Diagnosis, trial: Trial) -> bool:
     if rise_with_shuffled_labels is None or is_significant_dependence(diagnosis, rise_with_shuffled_labels):
         return True
 
-    # On few batches the rise may be real but not significant. Then it must be as large as the decrease, and the loss
-    # must end clearly below both its start and the loss of an all-zero network.
+    # On few batches the rise may be real but not statistically significant. Then two conditions must hold. First, the
+    # rise must be at least as large as the decrease.
     is_rise_large = rise_with_shuffled_labels.value >= decrease
+
+    # Second, the final loss must be clearly below both the starting loss and the loss of an all-zero network. The
+    # smaller of these two leads is tested, with the standard error of the final loss.
     zero_network_loss = diagnosis.uninformed
-    margin_below_both = Estimate(value=min(decrease, zero_network_loss - trial.loss.value), error=trial.loss.error)
-    return is_rise_large and is_significant_change(diagnosis, margin_below_both, MIN_CLEAR_GAIN, num_standard_errors=3)
+    smaller_lead = Estimate(value=min(decrease, zero_network_loss - trial.loss.value), error=trial.loss.error)
+    return is_rise_large and is_significant_change(diagnosis, smaller_lead, MIN_CLEAR_GAIN, num_standard_errors=3)
 
 
 def is_significant_dependence(diagnosis: Diagnosis, rise_with_shuffled_labels: Estimate) -> bool:

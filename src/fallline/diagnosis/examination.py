@@ -49,7 +49,8 @@ def _may_steps_have_done_damage(diagnosis: Diagnosis) -> bool:
 
 def _start_diagnosis(training: Training, statistics: measurements.GradientStatistics, trial_steps: int) -> Diagnosis:
     """Return a diagnosis with the training's settings and gradient statistics. All else is still unmeasured."""
-    # The loss of an all-zero network is measured later. The current loss stands in, in case of an interruption.
+    # `uninformed` is the loss of a network whose weights are all 0, which is measured later. Until then the field holds
+    # the current loss, so that an interrupted diagnosis still has a value there.
     provisional_zero_network_loss = statistics.loss.value
     return Diagnosis.unmeasured(
         loss=statistics.loss,
@@ -59,7 +60,7 @@ def _start_diagnosis(training: Training, statistics: measurements.GradientStatis
         batch_size=training.batch_size,
         steps=trial_steps,
         frozen=training.model.frozen,
-        restarted=training.is_schedule_restarted,
+        restarted=training.is_schedule_restarted,  # whether trials replace a scheduled rate of 0
         accumulation=training.batches_per_step,
     )
 
@@ -94,10 +95,12 @@ class Examination:
     def run(self, eigenvalues: int, layer_curvature: bool) -> None:
         """Make all measurements and trials, and record the results in `self.diagnosis`.
 
-        A trial continues the training for `trial_steps` steps with one thing changed. `eigenvalues` is the number of
+        A trial continues the training for some steps with one thing changed. `eigenvalues` is the number of
         the Hessian's largest eigenvalues to compute, and `layer_curvature` asks for the curvature of each layer too.
         """
         self._measure_layers()
+
+        # With an optimizer, this runs the trials with other hyperparameters, and stores them in `diagnosis.trials`.
         if self.training.optimizer is not None:
             self._examine_optimizer()
 
@@ -106,18 +109,26 @@ class Examination:
             self._measure_curvature(eigenvalues)
             if layer_curvature:
                 self._measure_layer_curvature()
+
+        # If those trials were made, add the final ones. One of them, noise on the weights, needs the curvature.
         if self.diagnosis.trials:
             self._try_last_remedies()
         self._update_diagnosis(complete=True)
 
     def _examine_optimizer(self) -> None:
-        """Measure the optimizer's weight decay and stability, and run trials with other hyperparameters."""
+        """Measure the optimizer's weight decay and stability, and run trials with other hyperparameters.
+
+        The stability ratio is the learning rate divided by the largest stable learning rate.
+        """
         training = self.training
 
-        # An optimizer that has made no step has no running averages yet, so fill them first.
+        # An optimizer that has made no step has no running averages yet. Fill them from half as many batches as a trial
+        # of the default length would use.
         if training.is_fresh:
             trials.warm_up_optimizer(training, self.training_batches[: training.budget.trial_steps // 2])
 
+        # The weight decay can be measured only if the step is a linear function of the gradients, as for SGD. The
+        # method returns whether that is so. The stability ratio needs the same property.
         is_step_linear = self._measure_weight_decay()
         if self.trial_steps:
             self._run_hyperparameter_trials()
@@ -157,26 +168,31 @@ class Examination:
         statistics = self._gradient_statistics
         self._gradient_statistics = None  # no later step needs them, so their memory is freed on return
         assert statistics is not None
+
+        # Measure the loss with shuffled labels, which rises if the model uses its inputs, and with all weights at 0.
         self._measure_reference_losses(statistics.batch_losses)
 
-        # A parameter is dead if its gradient does not depend on the data now, but would with other weights.
+        # A parameter is revivable if its gradient depends on the data for some weights. It is dead if it is revivable,
+        # but its gradient does not depend on the data now.
         self._data_dependent_mask = layers.mark_data_dependent_parameters(training, statistics)
-        potentially_dependent_mask = layers.mark_revivable_parameters(training, self._data_dependent_mask)
-        if not potentially_dependent_mask.any():
+        revivable_mask = layers.mark_revivable_parameters(training, self._data_dependent_mask)
+        if not revivable_mask.any():
+            # No gradient ever depends on the data. Either the loss is not differentiable, like an accuracy, or all
+            # batches are equal.
             expected = (
                 "a loss of the model on the batch that can be differentiated (no accuracy), and different batches"
             )
             raise InputError("loss", got="one whose gradient is the same for all batches", expected=expected)
-        self._dead_parameter_bits = np.packbits(potentially_dependent_mask & ~self._data_dependent_mask)
+        self._dead_parameter_bits = np.packbits(revivable_mask & ~self._data_dependent_mask)
 
         reports = layers.build_layer_reports(
-            training, statistics.mean_gradient, potentially_dependent_mask, self._data_dependent_mask
+            training, statistics.mean_gradient, revivable_mask, self._data_dependent_mask
         )
         self._update_diagnosis(layers=tuple(reports))
 
         # Flag the layers that affect the loss but never get a gradient. If the user interrupts this slow test, the
         # reports above are already recorded.
-        flagged_reports = layers.flag_blocked_layers(training, reports, potentially_dependent_mask)
+        flagged_reports = layers.flag_blocked_layers(training, reports, revivable_mask)
         self._update_diagnosis(layers=tuple(flagged_reports))
 
     def _measure_reference_losses(self, batch_losses: np.ndarray) -> None:
@@ -274,36 +290,44 @@ class Examination:
         return baseline_losses
 
     def _try_suspected_remedies(self) -> None:
-        """Try the remedies for idle layers, heavy decay, odd sizes of weights and uneven inputs, where these appear."""
+        """Run a trial training for each of four symptoms that the measurements show."""
         training = self.training
+
+        # Some layers get a gradient, but the optimizer does not update them.
         if any(layer.idle for layer in self.diagnosis.layers):
             self._try_updating_idle_layers()
+
+        # The weight decay is strong. Continue without it from `training.run`, the current state.
         if has_heavy_decay(self.diagnosis):
             self._evaluate_and_add_trial(evidence.NO_DECAY_TRIAL, self._run_trial(training.run, use_weight_decay=False))
+
+        # Some weights are far larger or smaller than usual. `begun` starts a new training state at rescaled weights.
         if evidence.find_unusually_sized_weights(self.diagnosis.layers):
             self._evaluate_and_add_trial(
                 evidence.RESCALED_WEIGHTS_TRIAL,
                 self._run_trial(training.begun(layers.rescale_unusual_weights(training))),
             )
-        size_ratio, _ = measure_input_scale_ratio(training.batches)
-        if size_ratio >= MAX_INPUT_SCALE_RATIO:
+
+        # The input features have very different scales.
+        input_scale_ratio, _ = measure_input_scale_ratio(training.batches)
+        if input_scale_ratio >= MAX_INPUT_SCALE_RATIO:
             self._try_standardizing()
 
     def _try_remedies_for_stall(self) -> None:
-        """Try stronger remedies for a training that makes no progress, or that has many dead units.
-
-        The remedies are a hundred times the learning rate, new weights, and training on a single batch.
-        """
+        """Run further trial trainings for a model that does not learn, or that has many dead units."""
+        # Continue from the current state, `training.run`, with a hundred times the learning rate.
         if not self._has_confirmed_cause() and not evidence.is_learning(self.diagnosis):
             self._evaluate_and_add_trial(
                 evidence.HIGHEST_RATE_TRIAL, self._run_trial(self.training.run, rate_factor=100.0)
             )
 
+        # The trial above may have just confirmed a cause, so the test is repeated.
         if self._has_confirmed_cause():
             # Dead units are still worth a trial if they cut off the rest of the network.
             if find_blocking_dead_layer(self.diagnosis):
                 self._try_reinitializing_dead_units()
         elif evidence.is_stuck(self.diagnosis):
+            # The loss rests at a high level. Try new weights, and then possibly training on a single batch.
             self._try_remedies_for_stuck_model()
         elif find_blocking_dead_layer(self.diagnosis) or self._has_many_dead_units():
             self._try_reinitializing_dead_units()
@@ -357,22 +381,24 @@ class Examination:
             self._add_trial(evidence.NO_DECAY_TRIAL, trial, "revived")
 
     def _try_last_remedies(self) -> None:
-        """If no cause is confirmed yet, try noise on the weights, a lower rate from new weights, and a fresh start."""
+        """If no cause is confirmed yet, run up to three more experiments, each only where its symptom appears."""
         diagnosis = self.diagnosis
         if self._has_confirmed_cause():
             return
 
+        # 1. Near a saddle point, add noise to the weights.
         if find_saddle_signs(diagnosis, self.training):
             self._try_perturbing_weights()
 
-        # Large steps may have done lasting damage. Then a lower rate helps only together with new weights.
-        trials_from_new_weights = diagnosis.revived
-        if _may_steps_have_done_damage(diagnosis) and not trials_from_new_weights:
+        # 2. Large steps may have damaged the weights for good. So compare the usual rate with a lower rate, both from
+        # newly initialized weights, unless that has been done already.
+        earlier_trials_from_new_weights = diagnosis.revived
+        if _may_steps_have_done_damage(diagnosis) and not earlier_trials_from_new_weights:
             self._run_baseline_and_less_noisy_trials(
                 self._make_fresh_start(), _FROM_NEW_WEIGHTS, tries_larger_batch=False
             )
 
-        # A trained model should beat a short training from scratch. A loss near 0 needs no such comparison.
+        # 3. Check that the model beats a short training from scratch. A loss near 0 needs no such comparison.
         if abs(diagnosis.loss.value) > MIN_RELEVANT_GAIN * evidence.compute_loss_magnitude(diagnosis):
             self._try_training_from_scratch()
 
@@ -440,11 +466,15 @@ class Examination:
         start = self._make_fresh_start()
 
         def train_and_evaluate(training: Training) -> np.ndarray:
+            # `self.training_batches` and `self.held_out_batches` are indices into the batches of `training`.
             final_weights = trials.run_trial(training, start, self.trial_steps, self.training_batches)
             return measurements.compute_batch_losses(training, final_weights, self.held_out_batches)
 
         raw_losses = train_and_evaluate(self.training)
         standardized_losses = train_and_evaluate(standardized_training)
+
+        # In an autoencoder the inputs are also the targets, so standardizing them changes the unit of the loss. Convert
+        # back to the original unit. For other models the factor is 1.
         standardized_losses *= self._estimate_loss_unit_ratio(standardized_training)
 
         trial = Trial(

@@ -73,45 +73,51 @@ def extreme_eigenvalues(
     - `largest`: how many of the algebraically largest eigenvalues, each to `tolerance` times its value.
     - `smallest`: how many of the smallest ones, to `tolerance` times the eigenvalue of largest magnitude.
     - `most`: the largest number of products.
-    - `vectors`: whether to compute the two extreme eigenvectors. That takes as many products again where the basis does
-      not fit into 256 MB.
+    - `vectors`: whether to compute the two extreme eigenvectors. If the Lanczos basis does not fit into 256 MB, this
+      doubles the number of products.
     - `in_place`: whether `start` and the products are NumPy vectors or tensors that may be overwritten.
 
     **Raises:** `InputError` for a product that is not finite.
     """
     num_largest, num_smallest = largest, smallest
     max_steps = min(most, len(start))
+
+    # The eigenvectors are combinations of the Lanczos basis vectors. A small basis is stored. A large basis is
+    # recomputed in a second run from the same start.
     stores_basis = vectors and max_steps * len(start) * start.itemsize <= _MAX_BASIS_BYTES
     start_run, take_step = _choose_recurrence(in_place=in_place, stores_basis=stores_basis)
 
-    # The eigenvectors need the Lanczos basis. If it is too large to store, keep the start, to compute it again later.
-    run = start_run(start, max_steps)
+    lanczos = start_run(start, max_steps)
     basis: list[Array] = []
-    kept_start = start if vectors and not stores_basis else None
-    del start  # it is as large as the vectors of the run
+    start_for_second_run = start if vectors and not stores_basis else None
+    del start  # frees the memory of one vector
 
     while True:
         if stores_basis:
-            basis.append(run.current)
-        run = take_step(run, product(run.current))
-        _check_last_step_finite(run)
+            basis.append(lanczos.current)
+        lanczos = take_step(lanczos, product(lanczos.current))
+        _check_last_step_finite(lanczos)
 
-        steps = int(run.steps)
-        is_krylov_space_exhausted = not bool(run.alive)
+        steps = int(lanczos.steps)
+
+        # The iteration is `alive` as long as it finds a new direction.
+        is_krylov_space_exhausted = not bool(lanczos.alive)
         must_stop = steps == max_steps or is_krylov_space_exhausted
-        if must_stop or _is_convergence_test_due(steps, len(run.current), wants_smallest=num_smallest > 0):
-            ascending_values, errors, coefficients = _compute_distinct_ritz_values(run)
+        if must_stop or _is_convergence_test_due(steps, len(lanczos.current), wants_smallest=num_smallest > 0):
+            ascending_values, errors, coefficients = _compute_distinct_ritz_values(lanczos)
             if must_stop or _has_converged(ascending_values, errors, num_largest, num_smallest, tolerance):
                 break
 
     # Each column of `coefficients` expresses an eigenvector in the Lanczos basis.
     eigenvectors = None
     if vectors:
-        extreme_coefficients = np.stack([coefficients[:, -1], coefficients[:, 0]]).astype(run.diagonal.dtype)
-        if kept_start is None:
+        extreme_coefficients = np.stack([coefficients[:, -1], coefficients[:, 0]]).astype(lanczos.diagonal.dtype)
+        if start_for_second_run is None:
             top, bottom = _combine_basis(basis, extreme_coefficients, in_place=in_place)
         else:
-            top, bottom = _combine_by_second_run(product, start_run(kept_start, steps), take_step, extreme_coefficients)
+            top, bottom = _combine_by_second_run(
+                product, start_run(start_for_second_run, steps), take_step, extreme_coefficients
+            )
         eigenvectors = _normalize(top, in_place=in_place), _normalize(bottom, in_place=in_place)
 
     return Extremes(
@@ -182,8 +188,9 @@ def _compute_distinct_ritz_values(run: Lanczos) -> tuple[np.ndarray, np.ndarray,
     # The residual ‖Hv − θv‖ of a Ritz pair is the last off-diagonal entry times the vector's last coefficient.
     residuals = np.abs(offdiagonal[steps - 1] * coefficients[-1])
 
-    # The overlap √n |⟨v, start⟩| is about 1 for a true eigenvector v, and tiny for a copy. A multiple eigenvalue can
-    # have a far larger overlap. That is capped at 1, or else the overlaps of its neighbors would look tiny.
+    # The overlap √n |⟨v, start⟩| is about 1 for a true eigenvector v, and tiny for a copy. Copies are found by
+    # comparing the overlaps of neighboring values. A multiple eigenvalue can have a far larger overlap, which would
+    # make its true neighbors look like copies. So the overlaps are capped at 1.
     dimension = len(run.current)
     overlaps = np.minimum(np.abs(coefficients[0]) * np.sqrt(dimension), 1)
 
@@ -193,8 +200,8 @@ def _compute_distinct_ritz_values(run: Lanczos) -> tuple[np.ndarray, np.ndarray,
     values = all_values[genuine_indices]
     errors = residuals[genuine_indices]
 
-    # Every Ritz value lies between the extreme eigenvalues. So the two outer error bounds must also cover any dropped
-    # values that lie further out.
+    # The true smallest eigenvalue is at most the smallest Ritz value, even a dropped one. So the error bound of the
+    # first kept value must reach down to that Ritz value. The same holds at the upper end.
     lowest_error = max(errors[0], values[0] - all_values[0])
     highest_error = max(errors[-1], all_values[-1] - values[-1])
     errors[0] = lowest_error

@@ -225,29 +225,32 @@ def _are_all_units_alive(layers: Sequence[Layer], data_dependent_mask: np.ndarra
 def build_layer_reports(
     training: Training, mean_gradient: np.ndarray, revivable_mask: np.ndarray, data_dependent_mask: np.ndarray
 ) -> list[LayerReport]:
-    """Return a report for each layer, with the size of its weights and its numbers of usable, dead and copied units.
+    """Return a report for each layer, with the size of its weights and counts of its units (neurons or channels).
 
-    A unit is a neuron or a channel. A unit is alive if its gradient depends on the batch, which `data_dependent_mask`
-    marks. A unit is usable if other weights could make it alive, which `revivable_mask` marks. A dead unit is usable
-    but not alive. Both masks and `mean_gradient` have one entry for each parameter.
+    The three arrays have one entry for each parameter. `data_dependent_mask` marks the parameters whose gradient
+    depends on the batch now. `revivable_mask` marks those for which it does so with some weights. A unit is dead if it
+    is revivable but not data dependent.
     """
-    x = training.model.flat(training.x)
-    usable_units = _mark_units(training.layers, revivable_mask)
-    living_units = _mark_units(training.layers, data_dependent_mask)
+    flat_weights = training.model.flat(training.x)
+    revivable_units = _mark_units(training.layers, revivable_mask)
+    data_dependent_units = _mark_units(training.layers, data_dependent_mask)
 
     reports: list[LayerReport] = []
-    for layer, is_usable, is_alive in zip(training.layers, usable_units, living_units, strict=True):
-        weights = _reshape_to_unit_rows(layer, x[layer.place])
+    for layer, is_revivable, is_data_dependent in zip(
+        training.layers, revivable_units, data_dependent_units, strict=True
+    ):
+        # `layer.place` is the layer's slice of the flat arrays.
+        weights = _reshape_to_unit_rows(layer, flat_weights[layer.place])
         gradients = _reshape_to_unit_rows(layer, mean_gradient[layer.place])
         report = LayerReport(
             name=layer.name,
             shape=layer.shape,
-            trace=None,  # the curvature is measured later
+            trace=None,  # the trace of the Hessian is measured later
             learns=bool(np.any(data_dependent_mask[layer.place])),
-            units=int(np.sum(is_usable)),
-            dead=int(np.sum(is_usable & ~is_alive)),
-            copies=_count_duplicate_units(weights, gradients, np.flatnonzero(is_alive)),
-            size=compute_relative_weight_size(layer, x[layer.place]),
+            units=int(np.sum(is_revivable)),  # units that can never learn are not counted
+            dead=int(np.sum(is_revivable & ~is_data_dependent)),
+            copies=_count_duplicate_units(weights, gradients, np.flatnonzero(is_data_dependent)),
+            size=compute_relative_weight_size(layer, flat_weights[layer.place]),
         )
         reports.append(report)
     return reports
@@ -314,22 +317,24 @@ def _does_noise_change_losses(training: Training, layers: Sequence[Layer], curre
 def add_movement_to_reports(
     training: Training, reports: Sequence[LayerReport], x: PyTree, data_dependent_mask: np.ndarray
 ) -> list[LayerReport]:
-    """Return the reports with how far each array has moved from the present parameters to `x`, the end of a trial.
+    """Return the layers' reports, updated with how far each layer moves from the present parameters to `x`.
 
-    Only entries in the mask `data_dependent_mask`, whose gradient depends on the data, count. `moved` is their root
-    mean square change, and `idle` says that hardly any of them changed.
+    `x` is the end of a trial. Two fields of each report are set: `moved` is the root mean square change of the layer's
+    entries, and `idle` says that hardly any entry has changed.
     """
     start = training.model.flat(training.x)
     end = training.model.flat(x)
     updated_reports: list[LayerReport] = []
     for report, layer in zip(reports, training.layers, strict=True):
+        # `layer.place` is the layer's slice of the flat vectors. Within that slice, keep only the entries whose
+        # gradient depends on the data.
         with np.errstate(over="ignore", invalid="ignore"):
             change = (end[layer.place] - start[layer.place])[data_dependent_mask[layer.place]]
-        distance = _rms(change) if change.size else 0.0
-        if not np.isfinite(distance):
-            distance = np.inf
+        rms_change = _rms(change) if change.size else 0.0
+        if not np.isfinite(rms_change):
+            rms_change = np.inf
         is_idle = bool(np.count_nonzero(change) < _MIN_UPDATED_FRACTION * change.size)
-        updated_reports.append(dataclasses.replace(report, moved=distance, idle=is_idle))
+        updated_reports.append(dataclasses.replace(report, moved=rms_change, idle=is_idle))
     return updated_reports
 
 

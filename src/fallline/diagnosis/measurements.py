@@ -276,9 +276,10 @@ def estimate_input_dependence(
     `batches` are indices, and `true_label_losses` has their losses with the true labels. Return None if too few of them
     have labels that can be shuffled.
     """
+    # `shuffle_labels` returns None for a batch without labels. Such batches are left out.
     batch_indices = batches
-    candidates = {i: shuffle_labels(training.batches[i], seed=i) for i in batch_indices}
-    shuffled_by_index = {i: batch for i, batch in candidates.items() if batch is not None}
+    shuffled_or_none = {i: shuffle_labels(training.batches[i], seed=i) for i in batch_indices}
+    shuffled_by_index = {i: batch for i, batch in shuffled_or_none.items() if batch is not None}
     shuffled_indices = list(shuffled_by_index)
 
     # A standard error needs two batches, but the caller may have asked for a single batch.
@@ -286,10 +287,11 @@ def estimate_input_dependence(
     if len(shuffled_indices) < required_count:
         return None
 
-    # Each shuffled batch takes the place of its original, since a batch's index is its seed for dropout.
-    all_batches = [shuffled_by_index.get(i, original) for i, original in enumerate(training.batches)]
+    # The index of a batch is also its seed for dropout. Each shuffled batch keeps the index of its original, so that
+    # both get the same dropout.
+    batches_with_replacements = [shuffled_by_index.get(i, original) for i, original in enumerate(training.batches)]
     try:
-        shuffled_losses = compute_batch_losses(training.with_batches(all_batches), x, shuffled_indices)
+        shuffled_losses = compute_batch_losses(training.with_batches(batches_with_replacements), x, shuffled_indices)
     except InputError:  # the user's loss rejects labels that do not match their inputs
         return None
 

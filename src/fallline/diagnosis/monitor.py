@@ -103,7 +103,7 @@ class Monitor:
         self._step_count = int(steps)
         self._previous_batch = None
         self._parts_warned_about: set[str] = set()  # each failing part of a measurement causes only one warning
-        self.rows: list[dict[str, float]] = []
+        self.rows: list[dict[str, float]] = []  # the results, with one dictionary for each measurement
 
         # These times decide when the next measurement is due.
         self._share = float(share)
@@ -115,8 +115,9 @@ class Monitor:
         # Each recent measurement gives a pair: the squared norm of the mean gradient, and the gradient's variance.
         self._noise_samples: deque[tuple[float, float]] = deque(maxlen=_NOISE_WINDOW)
 
-        # Two power iterations continue between measurements, on the plain and on the preconditioned Hessian. These
-        # dictionaries have an entry for each iteration.
+        # The power method tracks two largest eigenvalues: that of the Hessian (key "curvature"), and that of the
+        # preconditioned Hessian (key "edge"). For each key, keep the current eigenvector, the shift that is added to
+        # the spectrum, and the largest |eigenvalue| so far.
         self._eigenvector_estimates: dict[str, Vector] = {}
         self._spectral_shifts: dict[str, float] = {}
         self._peak_eigenvalue_magnitudes: dict[str, float] = {}
@@ -132,6 +133,7 @@ class Monitor:
         In your own loop, pass the model and the optimizer's state after the step, and the batch of that step. If the
         monitor is a callback of `minimize`, its only argument is the `Progress` of the run.
         """
+        # Case 1: `minimize` calls the monitor. A `Training` bundles the model, loss and batches that are measured.
         if isinstance(model, Progress):
             progress = model
 
@@ -140,17 +142,19 @@ class Monitor:
                 return self._make_training_from_run(progress)
 
             if self._is_measurement_due():
+                # `minimize` counts its own steps, so `_step_count` still has its initial value.
                 steps_before_run = self._step_count
                 self._record_measurement(steps_before_run + progress.step, make_training_from_run)
             return
 
-        batches = self._count_loop_step(batch)
-        if batches is None:
+        # Case 2: the user's loop calls the monitor. The result is None if no measurement is due in this step.
+        batches_to_measure = self._count_loop_step(batch)
+        if batches_to_measure is None:
             return
 
         def make_training_from_loop(cleanup: contextlib.ExitStack) -> Training | None:
             """Build the training to measure. `cleanup` undoes the side effects of the measurement afterward."""
-            return self._make_training_from_loop(model, optimizer_state, batches, cleanup)
+            return self._make_training_from_loop(model, optimizer_state, batches_to_measure, cleanup)
 
         # JAX runs asynchronously. Wait for the training step, so that its time does not count as measuring time.
         if not is_torch_module(model):
@@ -190,8 +194,8 @@ class Monitor:
     def _record_measurement(self, step: int, make_training: Callable[[contextlib.ExitStack], Training | None]) -> None:
         """Take a measurement at `step`, store it, and add its duration to the monitor's total time.
 
-        `make_training(cleanup)` builds the `Training` to measure, or returns None if the training has diverged. It
-        registers its cleanup on the exit stack `cleanup`.
+        `make_training(cleanup)` builds the `Training` to measure, or returns None if the training has diverged. The
+        `ExitStack` that it receives undoes its side effects after the measurement.
         """
         measurement_start = time.perf_counter()
         row: dict[str, float] = {}
@@ -205,20 +209,23 @@ class Monitor:
                 self._measure_into_row(training, row)
         measurement_end = time.perf_counter()
 
-        # The first measurement is mostly compilation. So its duration is stored separately, and is not counted below.
+        # The first measurement is mostly compilation, so its duration is stored separately, in `self.compiling`. Until
+        # then that attribute is 0.
         compilation_seconds = self.compiling
         is_first_measurement = compilation_seconds == 0
         if is_first_measurement:
             self.compiling = measurement_end - measurement_start
 
+        # The row is empty if the measurement has failed before its first result. The user was warned above.
         if row:
             self.rows.append({"step": step, "seconds": measurement_start - self._creation_time, **row})
             if self._log is not None:
                 with self._warning_on_failure("`log`"):
                     self._log(self.rows[-1])
 
-        counted_start = measurement_end if is_first_measurement else measurement_start
-        self._last_measurement_seconds = time.perf_counter() - counted_start
+        # Add the time spent to the total. For the first measurement, count only the logging after its end.
+        start_of_counted_time = measurement_end if is_first_measurement else measurement_start
+        self._last_measurement_seconds = time.perf_counter() - start_of_counted_time
         self._measuring_seconds += self._last_measurement_seconds
 
     @contextlib.contextmanager
@@ -271,6 +278,7 @@ class Monitor:
         The key "edge" gets the ratio of the learning rate to the largest stable rate, the edge of stability. The cheap
         results are written first, so that they survive if a later measurement fails.
         """
+        # `training` has two batches, with the indices 0 and 1. The difference of their gradients shows the noise.
         _, first_gradient = training.gradient(training.x, 0)
         loss, second_gradient = training.gradient(training.x, 1)
         if not math.isfinite(loss):
@@ -280,16 +288,20 @@ class Monitor:
         row["noise"] = self._update_noise_ratio(first_gradient, second_gradient)
         del first_gradient, second_gradient  # each is as large as the model
 
-        with self._warning_on_failure("the curvature"), training.hessian(batches=[1]) as product:
-            row["curvature"] = self._track_eigenvalue("curvature", training, product, scale=1.0)
+        # A failure in this block only causes a warning. `_track_eigenvalue` keeps its state under the given name.
+        with self._warning_on_failure("the curvature"), training.hessian(batches=[1]) as hessian_product:
+            row["curvature"] = self._track_eigenvalue("curvature", training, hessian_product, scale=1.0)
 
-            # The largest stable rate is known only if the optimizer's step is a linear function of the gradients.
-            step_model = training.response()
-            if step_model is not None and bool(step_model.is_linear):
+            # Describe the optimizer by a rate for each coordinate and a momentum. The largest stable rate is known only
+            # if the step is a linear function of the gradients.
+            linearized_optimizer = training.response()
+            if linearized_optimizer is not None and bool(linearized_optimizer.is_linear):
                 # The sharpness is the top eigenvalue of the Hessian, preconditioned by the per-coordinate rates. The
                 # steps are stable if sharpness · momentum_factor ≤ 2.
-                sharpness = self._track_eigenvalue("edge", training, product, scale=step_model.rates**0.5)
-                momentum_factor = float(step_model.alternating)  # 1 / (1 + β) for the momentum β
+                sharpness = self._track_eigenvalue(
+                    "edge", training, hessian_product, scale=linearized_optimizer.rates**0.5
+                )
+                momentum_factor = float(linearized_optimizer.alternating)  # 1 / (1 + β) for the momentum β
                 row["edge"] = max(sharpness, 0.0) * momentum_factor / 2
 
     def _update_noise_ratio(self, first_gradient: Vector, second_gradient: Vector) -> float:
@@ -320,6 +332,7 @@ class Monitor:
         step_count = 1
         shift = self._spectral_shifts.get(name, 0.0)
         if v is None or len(v) != training.size:  # the size changes if layers are unfrozen
+            # Start anew from a random unit vector.
             v = training.random(seed=0)
             v /= float(v @ v) ** 0.5
             step_count = _INITIAL_POWER_STEPS
@@ -328,19 +341,25 @@ class Monitor:
 
         eigenvalue = 0.0
         for _ in range(step_count):
+            # One step multiplies v by the shifted matrix, and normalizes the result. It is compiled if v is a JAX
+            # array. If the norm is 0 or not finite, v is kept.
             power_step = _jit_if_jax_vector(_scaled_power_step, v)
-            next_v, length, rayleigh_quotient = power_step(v, scale, product(scale * v), shift)
-            if 0 < float(length) < math.inf:
+            next_v, norm_before_normalizing, rayleigh_quotient = power_step(v, scale, product(scale * v), shift)
+            if 0 < float(norm_before_normalizing) < math.inf:
                 v = next_v
             eigenvalue = float(rayleigh_quotient)
 
             # Shift the spectrum upward, so that a negative eigenvalue does not dominate the iteration.
             shift = max(shift, -eigenvalue)
 
-        # If the eigenvalue has fallen far below its peak, as after Adam's first steps, the old shift would slow the
-        # iteration down. Restart from a random vector.
-        is_warm_start = step_count == 1
-        if is_warm_start and _STALE_CURVATURE_FACTOR * abs(eigenvalue) < self._peak_eigenvalue_magnitudes[name]:
+        # The eigenvalue may fall far below its peak, as after Adam's first steps. The old shift then dwarfs the
+        # eigenvalues, and v hardly changes in a step. So delete the stored vector, which makes the recursive call start
+        # anew. Only a call that continued from a stored vector has made a single step.
+        has_continued_from_stored_vector = step_count == 1
+        if (
+            has_continued_from_stored_vector
+            and _STALE_CURVATURE_FACTOR * abs(eigenvalue) < self._peak_eigenvalue_magnitudes[name]
+        ):
             del self._eigenvector_estimates[name], v
             return self._track_eigenvalue(name, training, product, scale)
 

@@ -44,16 +44,18 @@ class Response(NamedTuple):
 def optimizer_response(update: optax.GradientTransformation, state: PyTree, x: PyTree) -> Response:
     """Model an Optax optimizer as a linear filter of its current and past gradients.
 
-    The optimizer `update` makes three steps from `state` at the parameters `x`, with gradients near 0. An impulse
-    response is the derivative of these three updates with respect to the gradient of one step. The responses determine
-    a learning rate for each coordinate, and the coefficients of the momentum.
+    `update` is the optimizer. It is linearized around gradients of 0, for three steps from `state` at the parameters
+    `x`. An impulse is a small gradient in one of these steps, and its response is the resulting change of each step.
+    The responses determine a learning rate for each coordinate, and the coefficients of the momentum.
     """
 
     def compute_impulse_response(impulse: Array, *, at_step: int) -> list[Array]:
-        """Return the derivatives of the three updates along `impulse` in the gradient of the step `at_step`."""
+        """Return how each of the three steps changes, to first order, if step `at_step` gets the gradient `impulse`."""
         current_state = state
         state_tangent = jax.tree.map(jnp.zeros_like, eqx.filter(state, eqx.is_inexact_array))
         derivatives: list[Array] = []
+
+        # Three steps suffice to measure the rate, the weight of the momentum, and the momentum's decay.
         for step in range(3):
             gradient_tangent = impulse if step == at_step else jnp.zeros_like(impulse)
             derivative, current_state, state_tangent = _differentiate_update(
@@ -64,7 +66,8 @@ def optimizer_response(update: optax.GradientTransformation, state: PyTree, x: P
 
     ones = jnp.ones(trees.flat_size(x), trees.real_dtype(x))
 
-    # An impulse of alternating signs tests whether the coordinates are updated independently.
+    # An impulse of alternating signs tests whether the coordinates are updated independently. Only its effect on step 0
+    # is needed.
     alternating_signs = ones.at[::2].set(-1)
     return _fit_linear_filter(
         compute_impulse_response(ones, at_step=0),
@@ -87,32 +90,34 @@ def _fit_linear_filter(
 
         update(t) = −R(t) Σₖ cₖ gradient(t − k),  where c₀ = 1 and cₖ = c₁ ρᵏ⁻¹ for k ≥ 1.
 
-    `response_to_impulse_j` lists the updates of the steps 0, 1 and 2 after a gradient of ones at step j.
+    `response_to_impulse_j` is [update(0), update(1), update(2)] if gradient(j) is all ones and the others are 0.
     `response_to_signs` is the update of step 0 after a gradient of alternating signs at step 0.
 
     The result has the current R as `rates`. Its `alternating` sum Σ (−1)ᵏ cₖ determines the largest stable rate, and
     its `total` Σ cₖ is the gain for a constant gradient.
     """
-    immediate_0, delayed_by_1, delayed_by_2 = response_to_impulse_0  # −R(0), −R(1) c₁ and −R(2) c₂
-    _, immediate_1, _ = response_to_impulse_1  # −R(1)
-    _, _, immediate_2 = response_to_impulse_2  # −R(2)
+    minus_r0, minus_r1_c1, minus_r2_c2 = response_to_impulse_0  # −R(0), −R(1) c₁ and −R(2) c₂
+    _, minus_r1, _ = response_to_impulse_1  # −R(1)
+    _, _, minus_r2 = response_to_impulse_2  # −R(2)
 
-    measured_c1 = _finite_median(delayed_by_1 / immediate_1)
-    c2 = _finite_median(delayed_by_2 / immediate_2)
+    measured_c1 = _finite_median(minus_r1_c1 / minus_r1)
+    c2 = _finite_median(minus_r2_c2 / minus_r2)
     c1 = jnp.where(jnp.abs(measured_c1) < _MIN_MOMENTUM, 0, measured_c1)
     rho = jnp.where(c1 == 0, 0, c2 / jnp.where(c1 == 0, 1, c1))
 
-    # R changes by about the same factor in each step. So the current rate, before step 0, is R(−1) = R(0)² / R(1).
-    rates = -(immediate_0**2) / immediate_1
+    # The measured steps 0, 1 and 2 lie in the future, so the current rate is R(−1). R changes by about the same factor
+    # in each step, which gives R(−1) = R(0)² / R(1) = −(−R(0))² / (−R(1)).
+    rates = -(minus_r0**2) / minus_r1
     is_valid = jnp.isfinite(rates) & (rates > 0)
 
     # If the coordinates are independent, the signs of an impulse do not change the size of the response.
-    size_ratio = _finite_median(jnp.abs(response_to_signs / immediate_0))
+    size_ratio = _finite_median(jnp.abs(response_to_signs / minus_r0))
     is_diagonal = jnp.abs(size_ratio - 1) < _COUPLING_TOLERANCE
     return Response(
         rates=jnp.where(is_valid, rates, 0),
         alternating=1 - c1 / (1 + rho),
         total=1 + c1 / (1 - rho),
+        # The filter describes the optimizer only if it has a rate, independent coordinates, and a decaying momentum.
         is_linear=jnp.any(is_valid) & is_diagonal & (rho >= 0) & (rho < 1),
     )
 

@@ -291,12 +291,15 @@ class Diagnosis:
         if rise_with_shuffled_labels is not None:
             rows.append(("with shuffled labels", f"{rise_with_shuffled_labels} higher"))
 
+        # The ratio is (variance of the gradient) / (squared mean gradient). It is infinite if no mean gradient can be
+        # detected above the noise.
         ratio = self.noise_ratio
         does_noise_hide_gradient = np.isinf(ratio)
         noise = "no gradient left above it" if does_noise_hide_gradient else f"{ratio:.3g} times the squared gradient"
         rows.append((f"noise of a batch of {self.batch_size}", noise))
 
-        # `units` counts only the units that can get a gradient. An `idle` array gets a gradient, but no update.
+        # `layer.units` counts the neurons that can get a gradient. `layer.idle` means that the optimizer does not
+        # change the layer although it has a gradient.
         names_by_label = {
             "frozen": self.frozen,
             "without a gradient": [layer.name for layer in self.layers if layer.units == 0],
@@ -308,13 +311,16 @@ class Diagnosis:
         """Return the table's (name, text) rows on the optimizer and the Hessian. What was not measured gets no row."""
         rows = self._describe_optimizer() + self._describe_spectrum()
 
+        # This is how far the loss falls along the direction of the most negative curvature. A decrease counts only if
+        # it exceeds two standard errors.
         loss_decrease = self.descent
         if loss_decrease is not None:
             is_significant = loss_decrease.value > 2 * loss_decrease.error
             decrease_text = f"the loss falls by {loss_decrease}" if is_significant else "no gain"
             rows.append(("along negative curvature", decrease_text))
 
-        # A kink is a point at which an activation is not differentiable, such as 0 for a ReLU.
+        # A kink is a point at which an activation is not differentiable, such as 0 for a ReLU. The Hessian says nothing
+        # about a unit on its kink. The count is of pairs (unit, example), and is None if it is unknown.
         kink_count = self.kinks
         if kink_count == 0:
             rows.append(("units on their kink", "none: the curvature is valid"))
@@ -326,10 +332,14 @@ class Diagnosis:
     def _describe_optimizer(self) -> list[tuple[str, str]]:
         """Return the table's (name, text) rows on the schedule, the stability of the steps, and the weight decay."""
         rows: list[tuple[str, str]] = []
+
+        # If the schedule's rate is 0, the diagnosis has used half of the schedule's peak rate instead.
         was_schedule_restarted = self.restarted
         if was_schedule_restarted:
             rows.append(("schedule", "its rate is 0 now: half of its peak rate is used below"))
 
+        # The ratio is (learning rate) / (largest stable rate). The sharpness is the largest eigenvalue of the Hessian
+        # after scaling each weight by the optimizer's rate for that weight.
         stability_ratio, preconditioned_sharpness = self.edge, self.preconditioned
         if stability_ratio is not None:
             rows.append(("learning rate", f"{stability_ratio} of the largest stable one"))
@@ -360,24 +370,25 @@ class Diagnosis:
         """Return the table's (name, text) rows with the final loss of each trial training, and with remarks on them."""
         rows: list[tuple[str, str]] = []
         for name, trial in self.trials.items():
-            # The trial named "now" makes no steps, and so gets the label "loss now".
+            # The labels read "50 steps, a tenth of the rate", or "loss now" for the entry "now", which has no steps.
             label = f"{trial.steps} steps, {name}" if trial.steps > 0 else f"loss {name}"
             rows.append((label, str(trial.loss)))
 
-        # The training from scratch is listed with the trials from new weights, unless they already have a baseline.
+        # Two fields hold trials from newly initialized weights: `revived` has several, and `anew` has a single one with
+        # unchanged settings. The latter is listed only if `revived` has no trial with unchanged settings.
         trials_from_new_weights = dict(self.revived)
-        training_from_scratch = self.anew
-        if training_from_scratch is not None:
-            trials_from_new_weights.setdefault(_UNCHANGED_TRIAL, training_from_scratch)
+        unchanged_trial_from_new_weights = self.anew
+        if unchanged_trial_from_new_weights is not None:
+            trials_from_new_weights.setdefault(_UNCHANGED_TRIAL, unchanged_trial_from_new_weights)
         for name, trial in trials_from_new_weights.items():
             rows.append((f"from new weights, {name}", str(trial.loss)))
 
         if self.accumulation > 1:
             rows.append(("accumulation", f"each step takes the mean gradient of {self.accumulation} batches"))
-        do_steps_change_nothing = self.stands_still
+        is_model_unchanged_by_steps = self.stands_still
         if not self.trials:
             rows.append(("trials", "none were made: pass the optimizer, and steps above 0"))
-        elif do_steps_change_nothing:
+        elif is_model_unchanged_by_steps:
             rows.append(("trials", "the steps change nothing: set the learning rate that the training had"))
         return rows
 

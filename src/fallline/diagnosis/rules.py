@@ -93,19 +93,20 @@ def derive_findings(diagnosis: Diagnosis, training: Training) -> list[Finding]:
 
 
 def _explain_poor_progress(diagnosis: Diagnosis, training: Training) -> list[Finding]:
-    """Return a finding if a model is able to learn, but has got much less far than it should have."""
+    """Return a list with a finding if a model is able to learn, but has made too little progress. Else return []."""
     # Since the model does learn, its initialization is blamed only if new weights do far better.
-    bad_initialization = _find_bad_initialization(diagnosis, min_gain_fraction=SMALL_PROGRESS_FRACTION)
-    if bad_initialization:
-        return bad_initialization
+    initialization_findings = _find_bad_initialization(diagnosis, min_gain_fraction=SMALL_PROGRESS_FRACTION)
+    if initialization_findings:
+        return initialization_findings
 
     # The user's loop may hardly have trained the model.
     if _has_made_little_progress(diagnosis):
-        not_trained = _find_worse_than_fresh_start(diagnosis, training)
-        if not_trained:
-            return not_trained
+        not_trained_findings = _find_worse_than_fresh_start(diagnosis, training)
+        if not_trained_findings:
+            return not_trained_findings
 
-    # If the schedule has decayed to 0, the trials have used half of its peak rate, and show whether it ended too early.
+    # A schedule that has decayed to 0 may have ended too early. The trials show this, because they have replaced the
+    # rate 0 by half of the schedule's peak rate.
     did_trials_restart_schedule = diagnosis.restarted
     if did_trials_restart_schedule and training.has_schedule_ended:
         return find_schedule_ended_early(diagnosis)
@@ -139,7 +140,9 @@ def _find_divergence(diagnosis: Diagnosis) -> list[Finding]:
     if not diagnosis.trials or np.isfinite(diagnosis.trials[UNCHANGED_TRIAL].loss.value):
         return []
 
-    # This finding has no numerical threshold. So both numbers are infinite, and `source` gives the evidence instead.
+    # A finding normally compares a measured `value` with a `threshold`. There is no such comparison here, so both are
+    # infinite. The caller uses this rule only if no other finding, such as a rate that is too high, explains the
+    # divergence. The text of `source` refers to that.
     divergence = Finding(
         name="divergence",
         sentence="the unchanged trial ends with a loss that is not finite",
@@ -156,31 +159,42 @@ def find_confirmed_causes(diagnosis: Diagnosis, training: Training) -> list[Find
 
     Each rule that is called here returns a list of findings, which is empty if the rule does not apply.
     """
-    setup_faults = [*_find_blocked_gradients(diagnosis, training), *_confirm_uneven_inputs(diagnosis, training)]
-    bad_weight_size = _find_bad_weight_size(diagnosis, training)
+    setup_findings = [*_find_blocked_gradients(diagnosis, training), *_confirm_uneven_inputs(diagnosis, training)]
+    weight_size_findings = _find_bad_weight_size(diagnosis, training)
 
     # A dead layer prevents all learning, which makes the other trials meaningless.
     dead_layer = find_blocking_dead_layer(diagnosis)
     dead_layer_findings = [] if dead_layer is None else confirm_dead_layer(diagnosis, dead_layer)
     if dead_layer_findings:
-        return [*setup_faults, *bad_weight_size, *dead_layer_findings]
+        return [*setup_findings, *weight_size_findings, *dead_layer_findings]
 
-    # Strong decay and large steps can each cause the symptoms of the other. The steps come first if they did damage.
-    strong_decay = find_harmful_decay(diagnosis)
-    large_steps = find_excessive_step_noise(diagnosis)
-    steps_and_decay = large_steps + strong_decay if _shows_damage(diagnosis) else strong_decay + large_steps
+    # Strong weight decay and too large steps can each cause the symptoms of the other. The findings on the steps are
+    # listed first if the model shows damage. Otherwise the findings on the decay are listed first.
+    decay_findings = find_harmful_decay(diagnosis)
+    step_findings = find_excessive_step_noise(diagnosis)
+    step_and_decay_findings = (
+        step_findings + decay_findings if _shows_damage(diagnosis) else decay_findings + step_findings
+    )
 
     # A model that large steps have damaged may improve faster with even larger steps, but that would be bad advice.
-    slow_progress = [] if large_steps else _explain_slow_progress(diagnosis, training)
+    slowness_findings = [] if step_findings else _explain_slow_progress(diagnosis, training)
 
-    # Rescaling the weights before a normalization has the same effect as changing the learning rate. If a higher rate
-    # helps as much as rescaling, the weights are not blamed, since rescaling would spoil pretrained weights.
-    if bad_weight_size and (slow_progress or is_learning(diagnosis)) and _is_higher_rate_as_good(diagnosis):
-        bad_weight_size = []
+    # If a normalization layer follows some weights, rescaling them acts like a change of the learning rate. So if the
+    # model learns, even slowly, and a higher rate helps as much as rescaling, the weights are not blamed. Rescaling
+    # would spoil pretrained weights.
+    if weight_size_findings and (slowness_findings or is_learning(diagnosis)) and _is_higher_rate_as_good(diagnosis):
+        weight_size_findings = []
 
-    missing_updates = _find_missing_updates(diagnosis, training)
-    saddle = _confirm_saddle(diagnosis, training)
-    return [*setup_faults, *missing_updates, *bad_weight_size, *steps_and_decay, *slow_progress, *saddle]
+    update_findings = _find_missing_updates(diagnosis, training)
+    saddle_findings = _confirm_saddle(diagnosis, training)
+    return [
+        *setup_findings,
+        *update_findings,
+        *weight_size_findings,
+        *step_and_decay_findings,
+        *slowness_findings,
+        *saddle_findings,
+    ]
 
 
 def _explain_slow_progress(diagnosis: Diagnosis, training: Training) -> list[Finding]:
@@ -319,8 +333,9 @@ def _find_bad_initialization(diagnosis: Diagnosis, min_gain_fraction: float) -> 
     Both trials use the user's own hyperparameters. The difference of their losses must be at least `min_gain_fraction`
     of the loss's magnitude, and at least two standard errors.
     """
+    # Among the trials that start from newly initialized weights, take the one with unchanged hyperparameters.
     trials_from_new_weights = diagnosis.revived
-    new_weights_trial = trials_from_new_weights.get(UNCHANGED_TRIAL)  # "unchanged" refers to the hyperparameters
+    new_weights_trial = trials_from_new_weights.get(UNCHANGED_TRIAL)
     if new_weights_trial is None or not has_learned_in_trial(diagnosis, new_weights_trial):
         return []
 
@@ -331,6 +346,7 @@ def _find_bad_initialization(diagnosis: Diagnosis, min_gain_fraction: float) -> 
     if gain < max(threshold, 2 * loss_from_new.error):
         return []
 
+    # The model's weights may have been bad from the start, or a later step may have ruined them.
     sentence = f"after {diagnosis.steps} steps the loss is {loss_from_present}, and from new weights {loss_from_new}"
     advice = "initialize it again; if it had learned before, look for the step at which the loss jumped"
     return [make_finding("bad initialization", sentence, advice, value=gain, threshold=threshold)]
@@ -370,13 +386,15 @@ def _describe_not_trained(diagnosis: Diagnosis, training: Training, outcome_text
 
     A short trial has beaten the model's loss by `gain`. `outcome_text` is a clause such as "new weights reach 0.3".
     """
+    # The trial with zero steps holds the model's present loss.
     current_loss = diagnosis.trials[ZERO_STEP_TRIAL].loss
     evidence = f"the loss is {current_loss}, but {outcome_text} in {diagnosis.steps} steps"
     threshold = MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis)
 
-    # A scheduled rate of 0 may also be the start of a warm-up. The trial has then used half of the peak rate.
-    is_scheduled_rate_zero = training.has_schedule_ended
-    if is_scheduled_rate_zero:
+    # `has_schedule_ended` only means that the scheduled rate is 0 although the optimizer has made steps. A warm-up
+    # whose scheduler is never stepped looks the same. In both cases the trial has used half of the peak rate.
+    is_rate_zero_after_steps = training.has_schedule_ended
+    if is_rate_zero_after_steps:
         sentence = f"the rate is 0, and {evidence} at half of its peak"
         advice = "call scheduler.step() after each step: a warm-up has not begun, or the schedule ended far too early"
         return make_finding("scheduler not stepped", sentence, advice, value=gain, threshold=threshold)
@@ -390,7 +408,7 @@ def _describe_not_trained(diagnosis: Diagnosis, training: Training, outcome_text
         )
         return make_finding("not trained", sentence, advice, value=gain, threshold=threshold)
 
-    # The trial's steps work, so the steps of the user's own loop must differ from them.
+    # The trial's steps do train the model. So if the user's loop has run for long, its steps must differ from them.
     next_step = "run it under `watch`" if is_torch else "see that it keeps the new parameters and optimizer state"
     advice = f"if it has trained for longer, your loop does something else than these steps: {next_step}"
     return make_finding("not trained", evidence, advice, value=gain, threshold=threshold)
@@ -423,7 +441,11 @@ def _has_only_memorized(diagnosis: Diagnosis, rise_with_shuffled_labels: Estimat
 
 
 def _uses_inputs_after(diagnosis: Diagnosis, trial: Trial) -> bool:
-    """Return whether a trial training has lowered the loss, and shuffled labels raise the loss at its end."""
+    """Return whether the model makes use of its inputs at the end of a trial training.
+
+    A model that ignores its inputs has the same loss when the labels are shuffled. So shuffling must raise the loss,
+    and the trial must also have lowered the loss.
+    """
     rise_with_shuffled_labels = trial.dependence
     loss_magnitude = compute_loss_magnitude(diagnosis)
 
@@ -433,9 +455,11 @@ def _uses_inputs_after(diagnosis: Diagnosis, trial: Trial) -> bool:
     if rise_with_shuffled_labels is None or not has_lower_loss:
         return False
 
-    # A large rise counts whatever its standard error is.
-    is_large = is_significant_change(diagnosis, rise_with_shuffled_labels, MIN_RELEVANT_GAIN, num_standard_errors=0)
-    return is_large or is_significant_dependence(diagnosis, rise_with_shuffled_labels)
+    # The rise counts if it is large, whatever its standard error is, or else if it is statistically significant.
+    is_rise_large = is_significant_change(
+        diagnosis, rise_with_shuffled_labels, MIN_RELEVANT_GAIN, num_standard_errors=0
+    )
+    return is_rise_large or is_significant_dependence(diagnosis, rise_with_shuffled_labels)
 
 
 def _find_unrelated_labels(diagnosis: Diagnosis) -> list[Finding]:
@@ -443,15 +467,20 @@ def _find_unrelated_labels(diagnosis: Diagnosis) -> list[Finding]:
     rise_with_shuffled_labels = diagnosis.dependence  # None if there are no labels
     if rise_with_shuffled_labels is None or not _has_memorized_one_batch(diagnosis):
         return []
+
+    # The model uses its inputs if shuffling the labels raises the loss, either now or after one of the trials.
     if _has_shown_input_dependence(diagnosis, current_rise=rise_with_shuffled_labels):
         return []
 
+    # The loss falls on a single batch, so the optimizer works. The inputs just do not predict the labels.
     gain = diagnosis.trials[SINGLE_BATCH_TRIAL].gain.value
     sentence = (
         f"the loss is about the same with shuffled labels, now and after trials, while on one batch alone it falls by "
         f"{gain:.2g}: the training works, but finds nothing in the inputs that predicts the labels"
     )
     advice = "print some examples with their labels, and check that both are shuffled, filtered and shifted together"
+
+    # The threshold is only stored in the finding. `_has_memorized_one_batch` has already judged the gain.
     threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
     return [make_finding("labels unrelated to inputs", sentence, advice, value=gain, threshold=threshold)]
 
@@ -467,11 +496,12 @@ def _has_memorized_one_batch(diagnosis: Diagnosis) -> bool:
 
 
 def _describe_not_learning(diagnosis: Diagnosis) -> Finding:
-    """Return the finding for a model that fails to learn for no known cause, with the remedies that were tried."""
+    """Return the finding for a model that fails to learn although no cause was found. It lists the remedies tried."""
     zero_network_loss = diagnosis.uninformed
     rise_with_shuffled_labels = diagnosis.dependence  # None if there are no labels
 
-    # Progress is measured by how much shuffled labels raise the loss, or else by the lead over an all-zero network.
+    # `progress` becomes the finding's value. With labels, it is the rise of the loss when they are shuffled. Without
+    # labels, it is how far the loss is below the loss of a network whose weights are all 0.
     sentence = f"the loss is {diagnosis.loss}, against {zero_network_loss:.3g} for a network of zeros"
     if rise_with_shuffled_labels is None:
         progress = zero_network_loss - diagnosis.loss.value

@@ -76,20 +76,27 @@ def find_blocking_dead_layer(diagnosis: Diagnosis) -> LayerReport | None:
     if not is_nearly_dead:
         return None
 
-    # The layer does no harm if its few living units do better than a trial with reinitialized units.
+    # The layer does no harm if its few living units do better than a trial in which the dead units are reinitialized.
+    # The key `UNCHANGED_TRIAL` selects the trial with unchanged hyperparameters.
     is_entirely_dead = dead_count == unit_count
     trials_with_new_units = diagnosis.revived
-    trial = trials_with_new_units.get(UNCHANGED_TRIAL)
-    if not is_entirely_dead and trial is not None and diagnosis.loss.value <= trial.loss.value:
+    reinitialized_trial = trials_with_new_units.get(UNCHANGED_TRIAL)
+    if (
+        not is_entirely_dead
+        and reinitialized_trial is not None
+        and diagnosis.loss.value <= reinitialized_trial.loss.value
+    ):
         return None
 
-    # Learning has stopped if noise hides the gradient, or if no weight's gradient depends on the data.
+    # The layer is to blame if learning has stopped: no mean gradient is detectable above the noise (an infinite noise
+    # ratio), or no weight's gradient depends on the data.
     does_noise_hide_gradient = diagnosis.noise_ratio == np.inf
     does_any_weight_learn = any(report.learns for report in select_weight_layers(diagnosis.layers))
     if does_noise_hide_gradient or not does_any_weight_learn:
         return layer
 
-    # Parameters after an entirely dead layer still get gradients. Then only a high loss shows the harm.
+    # Parameters after an entirely dead layer still get gradients. Such a layer is to blame if the training so far has
+    # lowered the loss by only a small fraction of its magnitude.
     has_gained_little = _compute_gain_so_far(diagnosis) < DECISIVE_GAIN_FRACTION * compute_loss_magnitude(diagnosis)
     return layer if is_entirely_dead and has_gained_little else None
 
@@ -116,11 +123,12 @@ def confirm_dead_layer(diagnosis: Diagnosis, layer: LayerReport) -> list[Finding
 
     If the trials also show that large steps or weight decay killed the layer, those findings come first in the list.
     """
+    # These trials start with reinitialized units. Finding the cause needs the one with a lower learning rate.
     trials_with_new_units = diagnosis.revived
     if LOWER_RATE_TRIAL not in trials_with_new_units:
         return []
 
-    # One entry has made no steps and only records the starting loss, so it is left out.
+    # The entry "now" only records the starting loss, with `steps == 0`, so it is left out.
     best_loss = min(trial.loss for trial in trials_with_new_units.values() if trial.steps > 0)
     gain = diagnosis.trials[UNCHANGED_TRIAL].loss.value - best_loss.value
     if gain < MIN_RELEVANT_GAIN * compute_loss_magnitude(diagnosis):
@@ -128,11 +136,11 @@ def confirm_dead_layer(diagnosis: Diagnosis, layer: LayerReport) -> list[Finding
 
     causes = _find_causes_of_dead_layer(diagnosis, trials_with_new_units)
     finding = describe_dead_layer(layer)
-    weight_scale = layer.size or 0  # relative to a usual initialization
+    weight_scale = layer.size or 0  # the magnitude of the weights, relative to a usual initialization
     if causes:
         advice = "initialize this layer again, after the change above"
     elif weight_scale < GROWN_WEIGHT_SIZE:
-        # Nothing points to the steps, so the layer's initial weights or its inputs are the likely cause.
+        # The weights have not grown, so the optimizer is not at fault. The initial weights or the inputs probably are.
         advice = "initialize this layer again: neither rate nor batch kills it, so see its first weights and its inputs"
     else:
         # Weights that have grown point to large steps, which the default advice addresses.
@@ -182,15 +190,18 @@ def find_excessive_step_noise(diagnosis: Diagnosis) -> list[Finding]:
 def _find_units_killed_by_steps(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if a lower rate or a larger batch gives some gain, and a layer has many dead units.
 
-    Steps that are too large can kill units, so the dead units support a gain that is too small to count by itself.
+    Steps that are too large can kill units. So a small gain and many dead units together show that the steps are too
+    large, even if the gain alone would not.
     """
-    gain_by_trial = _measure_rate_and_batch_gains(diagnosis, trials=diagnosis.trials)  # 0 for no significant gain
+    # A trial's gain is how much lower its loss is than with the user's settings. An insignificant gain is set to 0.
+    gain_by_trial = _measure_rate_and_batch_gains(diagnosis, trials=diagnosis.trials)
     blames_batch = _is_batch_to_blame(diagnosis) and gain_by_trial[LARGER_BATCH_TRIAL] != 0
     trial_name = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL  # a phrase such as "a tenth of the rate"
     if gain_by_trial[trial_name] == 0:
         return []
 
-    # A larger gain needs fewer dead units as evidence. The required fraction falls linearly to 0 at a clear gain.
+    # The larger the better of the two gains is, the fewer dead units are needed as evidence. The required fraction
+    # falls linearly to 0 at `clear_gain`.
     clear_gain = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
     min_dead_fraction = KILLED_UNIT_FRACTION * (1 - max(gain_by_trial.values()) / clear_gain)
     layer = find_deadest_layer(diagnosis.layers)
@@ -275,18 +286,19 @@ def _find_large_steps(
     if LOWER_RATE_TRIAL not in trials:
         return []
     prefix = "from new weights, " if from_new_weights else ""
-    divergence = _find_divergent_rate(diagnosis, trials, prefix)
-    if divergence:
-        return divergence
+    divergence_findings = _find_divergent_rate(diagnosis, trials, prefix)
+    if divergence_findings:
+        return divergence_findings
 
+    # A trial's gain is how much lower its final loss is than the baseline's. An insignificant gain is set to 0.
     baseline_loss = trials[UNCHANGED_TRIAL].loss  # after as many steps with the user's own settings
-    threshold = _compute_clear_gain(diagnosis, baseline_loss.value)
-    gain_by_trial = _measure_rate_and_batch_gains(diagnosis, trials)  # 0 for no significant gain
+    min_gain = _compute_clear_gain(diagnosis, baseline_loss.value)
+    gain_by_trial = _measure_rate_and_batch_gains(diagnosis, trials)
     best_gain = max(gain_by_trial.values())
-    if best_gain <= threshold:
+    if best_gain <= min_gain:
         return []
 
-    # The remedy that is recommended must itself have helped, even if the other remedy has the best gain.
+    # Choose which remedy to recommend. That need not be the one with the best gain, so check that it has a gain too.
     blames_batch = _prefers_larger_batch(diagnosis, trials, gain_by_trial, from_new_weights=from_new_weights)
     trial_name = LARGER_BATCH_TRIAL if blames_batch else LOWER_RATE_TRIAL
     if gain_by_trial[trial_name] == 0:
@@ -295,22 +307,27 @@ def _find_large_steps(
         f"{prefix}after {diagnosis.steps} steps the loss is {baseline_loss}, "
         f"and with {trial_name} it is {trials[trial_name].loss}"
     )
-    return [_blame_rate_or_batch(diagnosis, sentence, value=best_gain, threshold=threshold, blames_batch=blames_batch)]
+    return [_blame_rate_or_batch(diagnosis, sentence, value=best_gain, threshold=min_gain, blames_batch=blames_batch)]
 
 
 def _find_divergent_rate(diagnosis: Diagnosis, trials: Mapping[str, Trial], prefix: str) -> list[Finding]:
     """Return a finding if the training diverges unless its rate is far smaller. `prefix` begins the message."""
-    # This trial exists only if a tenth of the rate has diverged too.
-    tiny_rate_trial = trials.get(LOWEST_RATE_TRIAL)
+    # Three rates are tried: the user's rate, a tenth of it (`LOWER_RATE_TRIAL`), and a far smaller one
+    # (`LOWEST_RATE_TRIAL`). The last is tried only if the tenth has diverged. The finding requires that the user's rate
+    # diverges, and that the lowest rate does not.
+    lowest_rate_trial = trials.get(LOWEST_RATE_TRIAL)
     does_usual_rate_diverge = not np.isfinite(trials[UNCHANGED_TRIAL].loss.value)
-    if tiny_rate_trial is None or not np.isfinite(tiny_rate_trial.loss.value) or not does_usual_rate_diverge:
+    if lowest_rate_trial is None or not np.isfinite(lowest_rate_trial.loss.value) or not does_usual_rate_diverge:
         return []
 
+    # The names of the trials are phrases such as "a tenth of the rate".
     sentence = (
         f"{prefix}the loss diverges, also with {LOWER_RATE_TRIAL}; "
-        f"with {LOWEST_RATE_TRIAL} it is {tiny_rate_trial.loss}"
+        f"with {LOWEST_RATE_TRIAL} it is {lowest_rate_trial.loss}"
     )
     advice = "lower the learning rate, a hundred times or more"
+
+    # The gain over a diverged trial is infinite. The usual threshold for a gain is only stored in the finding.
     threshold = MIN_CLEAR_GAIN * compute_loss_magnitude(diagnosis)
     return [make_finding("learning rate too high", sentence, advice, value=np.inf, threshold=threshold)]
 
@@ -489,10 +506,14 @@ def _is_rate_adequate(diagnosis: Diagnosis) -> bool:
 
 
 def suggest_higher_rate(diagnosis: Diagnosis) -> list[Finding]:
-    """Return a note for a sound training that a higher rate would speed up."""
+    """Return a list with a hint to raise the learning rate, if the training is healthy but could be faster."""
     if not has_trial_helped(diagnosis, HIGHER_RATE_TRIAL):
+        # The arguments are the name, the message, the advice, the measured value, its threshold, and the threshold's
+        # source. The advice is more cautious than the trial, which used ten times the rate.
         return []
     speedup = _measure_higher_rate_speedup(diagnosis)
+
+    # The hint is only for a rate that is high enough. A rate that is too low is a fault, which another rule reports.
     if speedup < MIN_SPEEDUP or not _is_rate_adequate(diagnosis):
         return []
     sentence = (
@@ -546,6 +567,8 @@ def _find_moderately_low_rate(diagnosis: Diagnosis) -> list[Finding]:
     """Return a finding if ten times the learning rate makes the loss fall several times as far."""
     if not _is_held_back_by_rate(diagnosis):
         return []
+
+    # speedup = (decrease of the loss with ten times the rate) / (decrease with the user's rate)
     speedup = _measure_higher_rate_speedup(diagnosis)
     if speedup == np.inf:
         sentence = f"within {diagnosis.steps} steps the loss falls only with ten times the rate"
@@ -553,7 +576,8 @@ def _find_moderately_low_rate(diagnosis: Diagnosis) -> list[Finding]:
         sentence = f"with ten times the rate the loss falls {speedup:.2g} times as far in {diagnosis.steps} steps"
     advice = "raise the learning rate, three to ten times"
 
-    # `source` explains the threshold: for very small steps, ten times the rate would give a speedup of exactly 10.
+    # `source` gives the user a reference value beside the threshold `MIN_SPEEDUP`. If the steps are so small that the
+    # loss is linear in them, the speedup is exactly 10.
     source = "10 where the loss is linear in the step"
     return [Finding("learning rate too low", sentence, advice, value=speedup, threshold=MIN_SPEEDUP, source=source)]
 

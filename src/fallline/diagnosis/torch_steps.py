@@ -240,25 +240,27 @@ class TorchOptimizerAdapter:
         `state.resets_averages` is set, the copy starts without momentum and running averages.
         """
         torch = self._torch
-        original = state.optimizer
+        original_optimizer = state.optimizer
         x = torch.empty_like(self._model.x)
         new_parameters = [torch.nn.Parameter(view) for view in self._model.split_into_tensors(x)]
 
-        # The model's parameters are replaced by the new ones. Other parameters are only detached, which saves memory.
-        replacement_by_id: dict[int, object] = {id(p): p.detach() for p in list_optimized_parameters(original)}
-        replacement_by_id |= {id(old): new for old, new in zip(state.parameters, new_parameters, strict=True)}
+        # The memo maps the `id` of an object to the object that takes its place in the deep copy. First map every
+        # parameter to a detached view, which saves memory. Then override that for the model's own parameters.
+        deepcopy_memo: dict[int, object] = {id(p): p.detach() for p in list_optimized_parameters(original_optimizer)}
+        deepcopy_memo |= {id(old): new for old, new in zip(state.parameters, new_parameters, strict=True)}
 
-        # Most optimizers create their averages at the first step, so these can simply be dropped. Adagrad creates its
-        # sums in its constructor, so they must be copied and then set to 0.
-        is_adagrad = isinstance(original, torch.optim.Adagrad)
+        # An optimizer keeps its averages in its dictionary `.state`. Most optimizers fill it at the first step, so the
+        # copy can get an empty dictionary. Adagrad fills it in its constructor, so it must be copied.
+        is_adagrad = isinstance(original_optimizer, torch.optim.Adagrad)
         if state.resets_averages and not is_adagrad:
-            replacement_by_id[id(original.state)] = collections.defaultdict(dict)
-        optimizer = _copy_optimizer(original, replacement_by_id)
+            deepcopy_memo[id(original_optimizer.state)] = collections.defaultdict(dict)
+        copied_optimizer = _copy_optimizer(original_optimizer, deepcopy_memo)
         if state.resets_averages:
-            for tensors_of_parameter in optimizer.state.values():
+            # This sets Adagrad's sums to 0. For other optimizers the dictionary is empty by now.
+            for tensors_of_parameter in copied_optimizer.state.values():
                 for tensor in tensors_of_parameter.values():
                     tensor.zero_()
-        return _TorchOptimizerState(optimizer, new_parameters, x)
+        return _TorchOptimizerState(copied_optimizer, new_parameters, x)
 
     def compute_response(self) -> Response:
         """Model the optimizer's step as a linear filter of its current and past gradients.
@@ -315,29 +317,35 @@ class TorchOptimizerAdapter:
     def _compute_rate_and_momentum(
         self, optimizer: Optimizer, group: _Options, state: _Options
     ) -> tuple[Vector, float] | None:
-        """Return (rate, momentum) for one parameter: its step per unit of the newest gradient, and the decay β.
+        """Return (rate, momentum β) for one parameter, where step = −rate · newest gradient + terms of older gradients.
 
-        `group` has the parameter's options, and `state` its entry in the optimizer's state. The rate is a number for
+        `group` has the parameter's options, and `state` is its dictionary of running averages. The rate is a number for
         SGD, and a flat vector otherwise. Return None for other optimizers, and for adaptive ones that have no state
         yet.
         """
         optim = self._torch.optim
         lr = float(self._get_group_rate(group) or 0)
 
-        def divide_by_root(rate: float, squares: Tensor, correction: float = 1.0) -> Vector:
-            """Return rate / (√(squares / correction) + eps) as a flat vector, with 0 where `squares` is 0."""
-            roots = (squares.to(self._model.x).reshape(-1) / correction).sqrt_()
+        def divide_by_root(rate: float, squares: Tensor, bias_correction: float = 1.0) -> Vector:
+            """Return rate / (√(squares / bias_correction) + eps) as a flat vector, with 0 where `squares` is 0."""
+            # `.to` converts to the device and dtype of the model's parameters.
+            roots = (squares.to(self._model.x).reshape(-1) / bias_correction).sqrt_()
             return (rate / (roots + group["eps"])).masked_fill_(roots == 0, 0)
 
         if isinstance(optimizer, optim.SGD):
             momentum = float(group["momentum"])
             dampening = group["dampening"] if momentum else 0
-            factor = 1 + momentum if group["nesterov"] else 1 - dampening
-            return lr * factor, momentum
+
+            # The newest gradient enters the momentum buffer with the weight 1 − dampening. Nesterov's step is gradient
+            # + β · buffer, without dampening, which gives the weight 1 + β.
+            newest_gradient_weight = 1 + momentum if group["nesterov"] else 1 - dampening
+            return lr * newest_gradient_weight, momentum
         if isinstance(optimizer, optim.Adam | optim.AdamW) and "exp_avg_sq" in state:
             beta1, beta2 = map(float, group["betas"])
             step = float(state["step"])
             squares = state.get("max_exp_avg_sq", state["exp_avg_sq"])  # AMSGrad divides by their maximum
+
+            # Adam weights the newest gradient by 1 − β₁. Its two bias corrections are 1 − β₁ᵗ and 1 − β₂ᵗ.
             return divide_by_root(lr * (1 - beta1) / (1 - beta1**step), squares, 1 - beta2**step), beta1
         if isinstance(optimizer, optim.RMSprop) and "square_avg" in state and not group["centered"]:
             return divide_by_root(lr, state["square_avg"]), float(group["momentum"])

@@ -87,9 +87,10 @@ class Training:
         - `key`: the seed for dropout.
         - `max_grad_norm`: the norm to which gradients are clipped before each step.
         - `is_late`: returns True once a time limit has passed, which ends the reading of batches.
-        - `restarts`: whether a PyTorch schedule whose rate is 0 should continue at half of its peak rate.
+        - `restarts`: whether to replace a learning rate of 0 from a PyTorch schedule by half of the schedule's peak
+          rate.
         """
-        # For PyTorch, `DeviceModel` keeps all vectors on the model's device.
+        # `self.model` is an adapter with the same interface for both libraries. `self.user_model` is the original.
         is_pytorch = is_torch_module(model) and callable(loss)
         adapter = DeviceModel(model, loss, key) if is_pytorch else adapt(model, loss, key)
         self.model = adapter
@@ -100,6 +101,8 @@ class Training:
         self.layers = adapter.layers
         self.size = adapter.size
         self.dtype = adapter.dtype
+
+        # The budget limits the batches, steps and Hessian products of the measurements. Large models get fewer.
         self.budget = _FULL_BUDGET if adapter.size <= _MAX_SMALL_MODEL_PARAMETERS else _REDUCED_BUDGET
 
         # A caller may replace these three defaults.
@@ -116,8 +119,8 @@ class Training:
         self.optimizer = _adapt_optimizer(adapter, optimizer, optimizer_state, restarts)
         self._max_grad_norm = max_grad_norm
 
-        # A schedule is restarted if its rate is 0. That is the start of a warm-up if the optimizer has made no step
-        # yet, and otherwise it is taken for the end of the schedule.
+        # Record whether a scheduled rate of 0 has been replaced. Before the optimizer's first step (`is_fresh`), a rate
+        # of 0 is the start of a warm-up. After that step, it is assumed to be the end of the schedule.
         self.is_schedule_restarted = (
             isinstance(self.optimizer, TorchOptimizerAdapter) and self.optimizer.is_schedule_restarted
         )
@@ -225,21 +228,23 @@ class Training:
 
     @contextlib.contextmanager
     def hessian(self, batches: Sequence[int]) -> Generator[Callable[[Vector], Vector]]:
-        """Open a context that yields v ↦ Hv, for the Hessian H of the mean loss over the given batch indices at `x`.
+        """Open a context that yields v ↦ Hv, for the Hessian H of the mean loss at `x`.
 
-        For a single batch, all products share the work of its gradient. Each product calls `before_each_pass`, which
-        may stop the run.
+        `batches` holds indices into `self.batches`. Each product first calls `before_each_pass`, which may stop the
+        run.
         """
         if len(batches) > 1:
-            yield lambda v: average_vectors_in_place(self.product(self.x, v, i) for i in batches)
+            # Average the products of the batches. The method `self.product` calls `before_each_pass` itself.
+            yield lambda v: average_vectors_in_place(self.product(self.x, v, batch_index) for batch_index in batches)
             return
 
-        (i,) = batches
-        with self.model.hessian(self.x, self.batches[i], i) as product:
+        # For a single batch, all products share the work of its gradient. The index also serves as the dropout seed.
+        (batch_index,) = batches
+        with self.model.hessian(self.x, self.batches[batch_index], batch_index) as single_batch_product:
 
             def interruptible_product(v: Vector) -> Vector:
                 self.before_each_pass()
-                return product(v)
+                return single_batch_product(v)
 
             yield interruptible_product
 

@@ -108,8 +108,10 @@ def run_trial_updating_idle(
     `idle_mask` marks the idle coordinates, and the steps cycle through the batch indices in `batches`. Return the
     effective parameters after `steps` steps.
     """
+    # `take_step(state, gradient)` makes a step of the user's optimizer, `add_to_parameters(x, v)` adds a flat vector to
+    # the parameters, and `to_device` moves a vector to the model's device.
     take_step, add_to_parameters, to_device = training.follow, training.moved, training.own
-    state = training.run
+    state = training.run  # the current parameters `x`, with the optimizer's state
     is_idle = to_device(idle_mask)
     offset = training.zeros()
     first_moment = training.zeros()
@@ -168,8 +170,9 @@ def _divide_by_rates(training: Training, x: Vector, rates: Vector) -> Vector:
 def estimate_decay_penalty(training: Training, response: Response) -> float:
     """Return the penalty ½ λ‖x‖² that is equivalent to the optimizer's weight decay at the current parameters x.
 
-    `response` gives the optimizer's per-coordinate rates R and the sum T of its momentum coefficients. The penalty's
-    gradient λx would cause the step d = −T R λx. Therefore
+    `response` describes the optimizer: a constant gradient g leads to the step −T R g. Here R has a rate for each
+    coordinate, and T is the gain from momentum, such as 1 / (1 − β). The penalty's gradient λx would cause the step d =
+    −T R λx. Therefore
 
         ½ λ‖x‖² = −⟨d, x / R⟩ / (2T).
 
@@ -181,18 +184,21 @@ def estimate_decay_penalty(training: Training, response: Response) -> float:
     momentum_coefficient_sum = float(response.total)
     del response  # it is as large as the model
 
-    def measure_decay_effects(step_count: int) -> np.ndarray:
+    def measure_decay_products(step_count: int) -> np.ndarray:
         """Return −⟨d, x / R⟩ for each of the first `step_count` steps."""
-        without_decay = _measure_zero_gradient_steps(training, x, x_over_rates, step_count, use_weight_decay=False)
-        with_decay = _measure_zero_gradient_steps(training, x, x_over_rates, step_count, use_weight_decay=True)
-        return without_decay - with_decay
+        # Each call returns ⟨step, x / R⟩ for each step. Subtracting in this order gives the minus sign.
+        products_without_decay = _measure_zero_gradient_steps(
+            training, x, x_over_rates, step_count, use_weight_decay=False
+        )
+        products_with_decay = _measure_zero_gradient_steps(training, x, x_over_rates, step_count, use_weight_decay=True)
+        return products_without_decay - products_with_decay
 
     # Decoupled decay has its full effect at once. Decay that passes through the momentum needs many steps to settle.
-    early_effects = measure_decay_effects(_DECOUPLED_DECAY_STEPS)
-    last_change = early_effects[-1] - early_effects[-2]
-    is_still_changing = abs(last_change) > _SETTLED_DECAY_TOLERANCE * abs(early_effects[-1])
-    effects = measure_decay_effects(_COUPLED_DECAY_STEPS) if is_still_changing else early_effects
-    return float(effects[-1]) / (2 * momentum_coefficient_sum)
+    early_products = measure_decay_products(_DECOUPLED_DECAY_STEPS)
+    last_change = early_products[-1] - early_products[-2]
+    is_still_changing = abs(last_change) > _SETTLED_DECAY_TOLERANCE * abs(early_products[-1])
+    settled_products = measure_decay_products(_COUPLED_DECAY_STEPS) if is_still_changing else early_products
+    return float(settled_products[-1]) / (2 * momentum_coefficient_sum)
 
 
 def _measure_zero_gradient_steps(
@@ -200,19 +206,23 @@ def _measure_zero_gradient_steps(
 ) -> np.ndarray:
     """Make optimizer steps with a gradient of 0, and return the inner product of each step with `direction`.
 
-    After each step the parameters are reset to their current flat values `x`, while the optimizer keeps its new state.
+    `x` is the current parameters, `training.x`, as a flat vector. Every step starts from these parameters.
     """
     take_step, flatten = training.follow, training.vector
     layer_slices = [layer.place for layer in training.layers]
-    run = training.run
+    training_state = training.run  # the current parameters, with the optimizer's state
     inner_products: list[float] = []
     for _ in range(step_count):
-        run = take_step(run, training.zeros(), decays=use_weight_decay)
-        new_x = flatten(run.x)
+        training_state = take_step(training_state, training.zeros(), decays=use_weight_decay)
+        new_x = flatten(training_state.x)
 
         # Summing layer by layer avoids a temporary vector of the model's size.
-        inner_products.append(sum(float((new_x[part] - x[part]) @ direction[part]) for part in layer_slices))
-        run = Run(training.x, run.state)
+        inner_products.append(
+            sum(float((new_x[layer_slice] - x[layer_slice]) @ direction[layer_slice]) for layer_slice in layer_slices)
+        )
+
+        # Reset the parameters, but keep the optimizer's new state.
+        training_state = Run(training.x, training_state.state)
     return np.array(inner_products)
 
 

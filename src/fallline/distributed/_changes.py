@@ -60,10 +60,13 @@ class GroupMaxima(Codec):
     def encode(self, v: Float[Array, " n"], *, key: Array | None = None) -> PyTree:
         """Encode the position and the sign of the largest entry in each group of `v`.
 
-        The vector is laid out as a matrix whose columns are the groups. The result has two parts: the columns' codes,
-        packed into 32-bit words; and for each row, the mean magnitude of the entries that were chosen from it.
+        The vector is laid out as a matrix whose columns are the groups. Each column gets an integer code for the row
+        and the sign of its largest entry. The magnitudes are not sent one by one: all chosen entries that lie in the
+        same row share their mean magnitude.
+
+        Return the codes, packed into 32-bit words, and the shared magnitude of each row.
         """
-        layout = self.layout
+        layout = self.layout  # the named tuple (rows, columns)
         matrix = jnp.pad(v, (0, layout.rows * layout.columns - len(v))).reshape(layout)
         chosen_rows = jnp.argmax(jnp.abs(matrix), axis=0)
         chosen_values = matrix[chosen_rows, jnp.arange(layout.columns)]
@@ -73,7 +76,8 @@ class GroupMaxima(Codec):
         counts = jnp.bincount(chosen_rows, length=layout.rows)
         magnitudes = totals / jnp.maximum(counts, 1)
 
-        # A code is twice the row, plus 1 for a negative entry. `bits` has the shape (bits per code, columns).
+        # A code is twice the row, plus 1 for a negative entry. Shifting by a column of bit positions gives `bits` the
+        # shape (bits per code, columns). `pack` then stores 1 bit per entry.
         codes = (2 * chosen_rows + (chosen_values < 0)).astype(jnp.uint32)
         bits = (codes >> self._bit_positions()) & 1
         return pack(bits.ravel(), 1), magnitudes
@@ -110,10 +114,12 @@ def choose_encoding(codec: Codec, size: int) -> Encoding:
     models. Return the codec to use, the gain and the mean weight.
     """
     if type(codec) is TopK:
+        # Sending the largest entry of each of k groups approximates top-k, and needs fewer bits for the positions. The
+        # layout of the groups is None if they would be too small, or save nothing.
         layout = _find_compact_layout(codec.count(size), size)
         if layout is not None:
-            # Both factors are above 1. A rarely sent entry usually keeps drifting one way, which the gain anticipates.
-            # The mean bears a longer step since the workers' noise partly cancels in it.
+            # An entry is sent only rarely, and usually keeps drifting in one direction. A gain above 1 anticipates that
+            # drift. The mean weight is above 1 too, since averaging cancels a part of the workers' noise.
             return Encoding(GroupMaxima(layout), gain=_OVERSHOOTING_GAIN, mean_weight=_SPARSE_MEAN_WEIGHT)
 
     # A message takes effect a round late, so the gain is damped to keep the run stable. A noisy codec needs a still

@@ -44,16 +44,20 @@ def _tune_by_trial(
 ) -> Solver:
     """Run short trials of SGD on the pooled data, and return the solver with the best step size up to `max_step_size`.
 
-    `get_step_size(solver)` selects the field that holds the step size. The result wraps the solver in `Tuned`, which
-    sets that field and charges the run for the trials. Without a batch size the solver is returned unchanged.
+    `get_step_size(solver)` returns the field that holds the step size. The result wraps the solver in `Tuned`, which
+    uses the same function to locate and replace that field. `Tuned` also adds the trials' oracle calls to those of the
+    run. Without a batch size the solver is returned unchanged.
     """
-    if problem.batch_size is None:  # the loss may couple its rows, so that no minibatch can be drawn
+    # Without a batch size, the loss of a row may depend on other rows, so no minibatch can be drawn.
+    if problem.batch_size is None:
         return solver
-    solver.check(problem, x)
+    solver.check(problem, x)  # Report unsuitable arguments before the trials run.
 
     # In a round each worker draws a batch. The trials use all of these as one batch, which costs one `minibatch` call.
     batch_size = problem.batch_size * problem.workers.count
     initial_step_size = float(get_step_size(solver))
+
+    # `without_blocks` gives a copy of the problem that evaluates all rows of a batch at once.
     trial = step_size_by_trial(problem.without_blocks(), x, _pool_rows(problem), batch_size, initial_step_size)
 
     # `trial.num_rows_used` is the number of examples that the trials have read.

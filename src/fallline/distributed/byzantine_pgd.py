@@ -161,26 +161,28 @@ class ByzantinePGD(Solver):
         )
 
     def _update_escape_status(self, state: EscapeState) -> tuple[EscapeState, Array, Array, Array]:
-        """Decide how the escape from a possible minimum goes on, and advance its counters.
+        """Advance the counters of the escape from a possible saddle, and decide what happens next.
 
-        An attempt to escape starts at the point `anchor`. It succeeds when the iterate is `distance` away from there,
-        and fails after `patience` steps, which `age` counts. `state.attempt` is the number of the attempt, or 0 if none
-        is under way.
+        An escape begins when the gradient is small. It consists of up to `self.attempts` attempts. An attempt succeeds
+        when the iterate is `distance` away from the attempt's starting point `anchor`. It fails after `patience` steps.
+        If all attempts fail, the point counts as a minimum, and the run is done.
 
-        Return the state and three flags: whether a new escape begins, whether an attempt begins, and whether the last
-        allowed attempt has failed.
+        `state.attempt` is the number of the current attempt, or 0 outside an escape. `state.age` counts the steps of
+        the attempt, and is reset elsewhere when an attempt begins.
+
+        Return the state and three flags: an escape begins, an attempt begins, and the point counts as a minimum.
         """
         max_attempts = self.attempts
-        has_escaped = trees.norm(jax.tree.map(jnp.subtract, state.x, state.anchor)) >= self.distance
-        is_escaping = (state.attempt > 0) & ~has_escaped
-        begins_escape = ~is_escaping & (state.aggregate_norm <= self.gradient_threshold)
+        is_far_from_anchor = trees.norm(jax.tree.map(jnp.subtract, state.x, state.anchor)) >= self.distance
+        is_attempt_under_way = (state.attempt > 0) & ~is_far_from_anchor
+        begins_escape = ~is_attempt_under_way & (state.aggregate_norm <= self.gradient_threshold)
 
-        has_attempt_failed = is_escaping & (state.age >= self.patience)
+        has_attempt_failed = is_attempt_under_way & (state.age >= self.patience)
         is_minimum = has_attempt_failed & (state.attempt >= max_attempts)
         begins_attempt = begins_escape | (has_attempt_failed & ~is_minimum)
 
         # Within an escape, a new attempt raises the number by 1. Outside, the number is 1 if an escape begins, else 0.
-        attempt = jnp.where(is_escaping, state.attempt + begins_attempt, begins_escape.astype(jnp.int32))
+        attempt = jnp.where(is_attempt_under_way, state.attempt + begins_attempt, begins_escape.astype(jnp.int32))
         new_state = dataclasses.replace(state, attempt=attempt, age=state.age + 1, done=is_minimum)
         return new_state, begins_escape, begins_attempt, is_minimum
 

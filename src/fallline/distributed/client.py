@@ -103,8 +103,8 @@ class Client(eqx.Module):
         step takes all examples. A client with a data loader uses the loader's batches instead.
 
         **Arguments:**
-        - `order`: an optional permutation of the client's examples.
-        - `first`: an optional count for each step. Step k then uses only the first `first[k]` examples of `order`.
+        - `order`: an optional ranking of the client's examples, padded to the size of the largest client.
+        - `first`: for each step, how many of the top-ranked examples the step may use. By default it uses all.
         """
         problem = self.problem
         dropout_key = problem.dropout_key(key)
@@ -112,11 +112,15 @@ class Client(eqx.Module):
         def dropout_key_at(k: Array) -> Array | None:
             return None if dropout_key is None else jax.random.fold_in(dropout_key, k)
 
-        loaded_batches = problem.read_batches(self.own, steps, key)  # These are stacked by step.
+        # `self.own` is this client's part of the data. A loader's batches come stacked by step, and are otherwise None.
+        loaded_batches = problem.read_batches(self.own, steps, key)
         if loaded_batches is not None:
+            # Take batch k from the stack, and attach the dropout key of that step.
             return lambda k: jax.tree.map(lambda a: a[k], loaded_batches)._replace(key=dropout_key_at(k))
 
         available_counts = jnp.broadcast_to(self.size if first is None else first, (steps,))
+
+        # Draw positions within the ranking, each with its weight in the batch's mean loss.
         positions, weights = self._draw_positions(available_counts, key)
         indices = positions if order is None else order[positions]
         return lambda k: Batch(problem.rows_of(self.own, indices[k]), weights[k], dropout_key_at(k))

@@ -114,17 +114,19 @@ def _map_over_workers(
     """
     workers = problem.workers
 
-    def train_one(row: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
-        number, data, worker_input = row
+    # `map_with_memory` calls this for each worker, and treats the optimizer state as the worker's memory.
+    def train_one(worker_arguments: PyTree, optimizer_state: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
+        number, data, worker_input = worker_arguments
         return train_worker(number, data, worker_input, optimizer_state, shared)
 
-    def train_on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, None]:
-        local_data, local_optimizer_states, local_inputs = local
-        rows = workers.local_worker_ids(), local_data, local_inputs
-        return workers.map_with_memory(train_one, rows, local_optimizer_states, shared), None
+    # `run_on_devices` expects a pair (results by worker, results common to all devices). There are no common ones.
+    def train_on_device(inputs_of_device: PyTree, shared: PyTree) -> tuple[PyTree, None]:
+        local_data, local_optimizer_states, local_inputs = inputs_of_device
+        arguments_by_worker = workers.local_worker_ids(), local_data, local_inputs
+        return workers.map_with_memory(train_one, arguments_by_worker, local_optimizer_states, shared), None
 
-    stacked = problem.data, optimizer_states, worker_inputs
-    results_and_states, _ = workers.run_on_devices(train_on_device)(stacked, shared)
+    inputs_of_all_workers = problem.data, optimizer_states, worker_inputs
+    results_and_states, _ = workers.run_on_devices(train_on_device)(inputs_of_all_workers, shared)
     return results_and_states
 
 
@@ -227,21 +229,24 @@ class CO2(Method):
 
             change = (start − end) / step size.
         """
-        last_step_size = evaluate_schedule(self.step_size, jnp.maximum(state.rounds - 1, 0))
+        previous_round_step_size = evaluate_schedule(self.step_size, jnp.maximum(state.rounds - 1, 0))
         solver_without_schedule = dataclasses.replace(self, step_size=None)  # The devices can receive only arrays.
         step_size = evaluate_schedule(self.step_size, state.rounds)
         inputs = _RoundInputs(x=state.x, step_size=step_size, steps=self.local_steps, key=key)
-        shared = inputs, solver_without_schedule, state.outer, last_step_size
+
+        # Everything that is equal for all workers is passed as an argument. `state.outer` holds the outer momentum.
+        shared = inputs, solver_without_schedule, state.outer, previous_round_step_size
 
         def train_worker(
-            number: Array, data: PyTree, last_change: Array, optimizer_state: PyTree, shared: PyTree
+            number: Array, data: PyTree, previous_change: Array, optimizer_state: PyTree, shared: PyTree
         ) -> tuple[Array, PyTree]:
             """Return one worker's change and its new optimizer state."""
-            inputs, solver, outer_state, last_step_size = shared
+            inputs, solver, outer_state, previous_round_step_size = shared
             start = inputs.x
             if self.lookahead and self.overlap:
-                # The last mean change has not arrived yet. The worker predicts the outer step from its own last change.
-                expected_move, _ = solver._outer_step(outer_state, last_change, last_step_size)
+                # With `overlap`, the previous mean change is still in transit. With `lookahead`, the worker predicts
+                # the resulting outer step from its own previous change, and starts there.
+                expected_move, _ = solver._outer_step(outer_state, previous_change, previous_round_step_size)
                 start = trees.unflatten(trees.flatten(inputs.x) - expected_move, inputs.x)
 
             end, new_optimizer_state, loss = self._take_local_steps(
@@ -251,6 +256,7 @@ class CO2(Method):
             change = displacement / jnp.where(inputs.step_size > 0, inputs.step_size, 1)  # A schedule may reach zero.
             return _mark_failure(change, loss), new_optimizer_state  # The change is NaN if the loss is not finite.
 
+        # Each worker gets its own row of `state.pending` as its previous change.
         changes, optimizer_states = _map_over_workers(problem, train_worker, state.pending, state.inner, shared)
         calls = state.calls + self._calls_per_round(problem)
         return dataclasses.replace(state, calls=calls, rounds=state.rounds + 1, pending=changes, inner=optimizer_states)
@@ -373,6 +379,8 @@ class CompressedCO2(CO2):
 
         The gain is a constant factor that suits the codec. The mean of the last messages is still in transit. That mean
         will be added to x and to the worker's model alike, so it does not affect the offset.
+
+        In the state, `pending` has the workers' offsets, and `inner` has their optimizer states.
         """
         offsets = state.pending
         _, size = offsets.shape
@@ -392,13 +400,12 @@ class CompressedCO2(CO2):
                 problem, number, data, start, optimizer_state, inputs
             )
 
-            unsent = trees.flatten(end) - trees.flatten(x) - codec.decode(last_message, size)
-            new_offset = _mark_failure(unsent, loss)  # The offset is NaN if the loss is not finite.
+            unchecked_offset = trees.flatten(end) - trees.flatten(x) - codec.decode(last_message, size)
+            new_offset = _mark_failure(unchecked_offset, loss)  # The offset is NaN if the loss is not finite.
 
             codec_key = None
-            if (
-                codec.random
-            ):  # Each batch of the round derives its key from its number. The codecs take the next numbers.
+            if codec.random:
+                # The numbers below `batch_count` seed the round's batches, so the codecs use the numbers after them.
                 batch_count = problem.workers.count * inputs.steps
                 codec_key = jax.random.fold_in(inputs.key, batch_count + number)
             return (new_offset, codec.encode(gain * new_offset, key=codec_key)), new_optimizer_state

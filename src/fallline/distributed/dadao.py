@@ -137,9 +137,9 @@ class Dadao(OnGraph):
     def step(self, problem: Problem, state: DadaoState, *, key: Array | None) -> DadaoState:
         """Draw a sequence of events, simulate them in order, and bring all nodes to the time of the last one.
 
-        An event is a pair of nodes: (i, i) is a gradient step at node i, and (i, j) a gossip of two neighbors. Between
-        its events a node follows a linear flow. Each node has a model and five auxiliary vectors. The new `x` is the
-        mean of the models.
+        Each node has a model and five auxiliary vectors, which follow a linear differential equation (the flow) between
+        events. At an event they jump. An event is a pair of nodes: (i, i) is a gradient step at node i, and (i, j) is a
+        gossip, an exchange between two neighbors. The new `x` is the mean of the models.
         """
         assert isinstance(problem, Sharded) and key is not None
         workers = problem.workers
@@ -149,12 +149,17 @@ class Dadao(OnGraph):
         graph, chi_1 = self._gossip_graph(workers.count)
         dynamics = _Dynamics.from_constants(state.strong_convexity, state.smoothness, chi_1)
 
+        # `self.events` is the user's number of events per step, if given.
         times, pairs = draw_events(graph, self.events or _EVENTS_PER_NODE * workers.count, key, dtype)
-        event_flows, closing_flows = _compute_event_flows(times, pairs, workers.count, dynamics)
+
+        # These matrices advance a node along the flow: up to each of its events, and from its last event to the end.
+        flows_to_events, flows_to_end = _compute_event_flows(times, pairs, workers.count, dynamics)
 
         models, auxiliary_vectors = state.replicas, state.others
         node_vectors = jnp.concatenate([models[:, None], auxiliary_vectors], axis=1)
-        new_vectors, x = _simulate_events(problem, dynamics, state.x, node_vectors, (pairs, event_flows), closing_flows)
+        new_vectors, x = _simulate_events(
+            problem, dynamics, state.x, node_vectors, (pairs, flows_to_events), flows_to_end
+        )
 
         gradient_count = jnp.sum(pairs[:, 0] == pairs[:, 1], dtype=jnp.int32)
         return dataclasses.replace(
@@ -164,7 +169,7 @@ class Dadao(OnGraph):
             replicas=new_vectors[:, 0],
             others=new_vectors[:, 1:],
             time=state.time + times[-1],
-            messages=state.messages + 2 * (len(pairs) - gradient_count),  # a gossip is one in each direction
+            messages=state.messages + 2 * (len(pairs) - gradient_count),  # A gossip takes two messages.
         )
 
     def _gossip_graph(self, nodes: int) -> tuple[Graph, Scalar]:
@@ -227,29 +232,39 @@ def _compute_waiting_times(times: Array, pairs: Array, nodes: int) -> tuple[Arra
 
 
 def _apply_event(
-    problem: Sharded, dynamics: _Dynamics, template: PyTree, data: PyTree, nodes: Array, event: tuple[Array, Array]
+    problem: Sharded,
+    dynamics: _Dynamics,
+    template: PyTree,
+    data: PyTree,
+    node_vectors: Array,
+    event: tuple[Array, Array],
 ) -> tuple[Array, None]:
     """Apply one event to the nodes of this device: a gradient step at one node, or a gossip between two nodes.
 
     **Arguments:**
     - `template`: a model that gives the shapes.
     - `data`: the examples of this device's nodes.
-    - `nodes`: the six vectors of each of these nodes, with the shape (nodes, 6, d).
-    - `event`: the numbers of the two nodes, which are equal for a gradient step, and a flow matrix for each of them.
+    - `node_vectors`: the vectors (x, x̃, y, ỹ, z, z̃) of each of these nodes, with the shape (nodes, 6, d). x is the node's
+      model, and the other five are auxiliary.
+    - `event`: the numbers of the two nodes, which are equal for a gradient step, and for each node a 6 × 6 matrix that
+      advances its vectors to the time of the event.
 
-    As the body of a `scan`, the function returns (new nodes, None).
+    As the body of a `scan`, the function returns (new vectors, None).
     """
     workers = problem.workers
-    pair, flows = event
+    node_numbers, flows = event
 
-    # Bring both nodes to the time of the event. Each device stores a range of consecutive nodes as its rows.
-    first_row, second_row = pair % workers.workers_per_device
-    first, second = _follow_flow(flows, jnp.stack([nodes[first_row], nodes[second_row]]))
+    # Bring both nodes to the time of the event. Each device stores consecutive nodes, so the remainder of a node's
+    # number is its row on the device.
+    first_row, second_row = node_numbers % workers.workers_per_device
+    first, second = _follow_flow(flows, jnp.stack([node_vectors[first_row], node_vectors[second_row]]))
 
     def gradient_jump() -> Array:
         """Return the change of the first node's six vectors, each a multiple of ∇f(x) − ν x − ỹ."""
         examples = jax.tree.map(lambda a: jnp.asarray(a)[first_row], data)
         gradient = full_gradient(problem, examples, first[_X], template)
+
+        # ν is half the strong convexity.
         return jnp.outer(dynamics.gradient_factors, gradient - dynamics.nu * first[_X] - first[_Y_TILDE])
 
     def gossip_jump() -> Array:
@@ -257,12 +272,13 @@ def _apply_event(
         return jnp.outer(dynamics.gossip_factors, first[_Y] + first[_Z] - second[_Y] - second[_Z])
 
     if workers.mesh is not None:
-        return _jump_on_mesh(problem, dynamics, nodes, pair, (first, second), gradient_jump), None
+        return _jump_on_mesh(problem, dynamics, node_vectors, node_numbers, (first, second), gradient_jump), None
 
-    # The first node adds the jump, and the second subtracts it. The first is written last, so it wins if they coincide.
+    # The first node adds the change, and the second subtracts it. In a gradient step both are the same node, and the
+    # second write overwrites the first.
     jump = jax.lax.cond(first_row == second_row, gradient_jump, gossip_jump)
-    nodes = jax.lax.dynamic_update_index_in_dim(nodes, second - jump, second_row, 0)
-    return jax.lax.dynamic_update_index_in_dim(nodes, first + jump, first_row, 0), None
+    node_vectors = jax.lax.dynamic_update_index_in_dim(node_vectors, second - jump, second_row, 0)
+    return jax.lax.dynamic_update_index_in_dim(node_vectors, first + jump, first_row, 0), None
 
 
 def _jump_on_mesh(
@@ -273,10 +289,11 @@ def _jump_on_mesh(
     pair_vectors: tuple[Array, Array],
     gradient_jump: Callable[[], Array],
 ) -> Array:
-    """Apply the jump of one event to this device's `nodes`, when the nodes are spread over several devices.
+    """Change this device's `nodes` by one event, when the nodes are spread over several devices.
 
-    `pair` has the numbers of the event's two nodes, which are equal for a gradient step. `pair_vectors` has their six
-    vectors at the time of the event. The vectors of a node that is on another device are meaningless, and are ignored.
+    Each node has six vectors (x, x̃, y, ỹ, z, z̃), and the event's change to them is called a jump. `pair` has the
+    numbers of the event's two nodes, which are equal for a gradient step. `pair_vectors` has the vectors of these two
+    nodes at the time of the event. The vectors of a node on another device are meaningless, and are ignored.
     """
     workers = problem.workers
     first, second = pair_vectors
@@ -286,7 +303,8 @@ def _jump_on_mesh(
     is_local = devices == this_device
 
     def gossip_jump() -> Array:
-        """Return multiples of the nodes' difference in y + z, to which each device contributes its own nodes."""
+        """Return the jump of each vector: its factor times (y + z of the first node − y + z of the second)."""
+        # A device knows only the terms of its own nodes. If the two nodes are apart, the devices add their terms.
         first_term = jnp.where(is_local[0], first[_Y] + first[_Z], 0)
         local_terms = first_term - jnp.where(is_local[1], second[_Y] + second[_Z], 0)
         spans_devices = devices[0] != devices[1]
@@ -299,7 +317,8 @@ def _jump_on_mesh(
     branch = jnp.where(is_gradient_step, jnp.where(is_local[0], gradient_branch, idle_branch), gossip_branch)
     jump = jax.lax.switch(branch, (lambda: 0 * first, gradient_jump, gossip_jump))
 
-    # A node on another device gets a row beyond the end, which drops the write. The first node is written last.
+    # A node on another device gets a row beyond the end, which drops the write. In a gradient step both rows are the
+    # same, and the last write must win.
     first_row, second_row = jnp.where(is_local, pair % nodes_per_device, nodes_per_device)
     nodes = nodes.at[second_row].set(second - jump, mode="drop")
     return nodes.at[first_row].set(first + jump, mode="drop")
@@ -325,21 +344,26 @@ def _simulate_events(
     events: tuple[Array, Array],
     closing_flows: Array,
 ) -> tuple[Array, PyTree]:
-    """Apply a sequence of events to the nodes, and then advance each node by its matrix in `closing_flows`.
+    """Apply a sequence of events to the nodes, and then advance all nodes to the time of the last event.
 
-    `node_vectors` has the shape (nodes, 6, d), and row `_X` of a node is its model. Return the new vectors, and the
-    mean of the models in the shapes of `template`.
+    **Arguments:**
+    - `node_vectors`: each node's model and its five auxiliary vectors, with the shape (nodes, 6, d). Row `_X` is the
+      model.
+    - `events`: for each event, the numbers of its two nodes, and the matrices that advance them to the event.
+    - `closing_flows`: for each node, the 6 × 6 matrix that advances it from its own last event to the end.
+
+    Return the new vectors, and the mean of the models in the shapes of `template`.
     """
     workers = problem.workers
     divided_inputs = problem.data, node_vectors  # Each device gets the rows of its own nodes.
     shared_inputs = events, closing_flows
 
-    def simulate_on_device(local: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
-        local_data, initial_vectors = local
-        all_events, all_closing_flows = shared
+    def simulate_on_device(divided_inputs_of_device: PyTree, shared: PyTree) -> tuple[Array, PyTree]:
+        local_data, initial_vectors = divided_inputs_of_device
+        events_on_device, closing_flows_on_device = shared
         apply_event = functools.partial(_apply_event, problem, dynamics, template, local_data)
-        vectors_after_events, _ = jax.lax.scan(apply_event, initial_vectors, all_events)
-        final_vectors = _follow_flow(all_closing_flows[workers.local_worker_ids()], vectors_after_events)
+        vectors_after_events, _ = jax.lax.scan(apply_event, initial_vectors, events_on_device)
+        final_vectors = _follow_flow(closing_flows_on_device[workers.local_worker_ids()], vectors_after_events)
         return final_vectors, mean_model(workers.gather(final_vectors[:, _X]), template)
 
     return workers.run_on_devices(simulate_on_device)(divided_inputs, shared_inputs)
@@ -373,14 +397,21 @@ def compute_flow_matrices(times: Float[Array, "*n"], nu: Scalar, s: Scalar) -> F
     alpha = s / 4
     theta = 1 / (2 * s)
     x_mode, z_mode = _compute_decaying_modes(nu, s, times.dtype)
+
+    # The oscillating modes cover what the two decaying modes leave over.
     cosine_mode, sine_mode = _compute_oscillating_modes(x_mode + z_mode, nu, alpha, theta, times.dtype)
 
-    # Compute the factor of each of the four matrices at each time. The −1 in three of them subtracts the identity.
+    # At t = 0 the sine vanishes, so the other three matrices sum to I. Subtracting 1 from each of their factors, as
+    # `expm1` does, therefore subtracts I.
     frequency = jnp.sqrt(alpha * theta - alpha**2 / 4)
     damping = jnp.exp(-alpha * times / 2)
-    cosine = damping * jnp.cos(frequency * times) - 1
-    sine = damping * jnp.sin(frequency * times) / frequency
-    factors = jnp.stack([jnp.expm1(-alpha * times), jnp.expm1(-1.5 * alpha * times), cosine, sine], axis=-1)
+    damped_cosine_minus_1 = damping * jnp.cos(frequency * times) - 1
+    damped_sine = damping * jnp.sin(frequency * times) / frequency
+
+    # By the equations above, x − x̃ decays at the rate α/2 + α/2, and z − z̃ at the rate α + α/2.
+    factors = jnp.stack(
+        [jnp.expm1(-alpha * times), jnp.expm1(-1.5 * alpha * times), damped_cosine_minus_1, damped_sine], axis=-1
+    )
     return jnp.tensordot(factors, jnp.stack([x_mode, z_mode, cosine_mode, sine_mode]), 1, precision="highest")
 
 

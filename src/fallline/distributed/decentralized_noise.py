@@ -131,23 +131,24 @@ class DecentralizedNoise(Federation):
                 return client.gradient(optax.tree.add(weights, draw_noise(weights, k)), batch)
             return client.gradient(weights, batch)
 
-        initial_model = optax.tree.where(was_averaged, common_model, memory)
+        start_model = optax.tree.where(was_averaged, common_model, memory)
         optimizer = self.optimizer(evaluate_schedule(self.step_size, client.round))
         if self.placement == "step":
             optimizer = self._add_noise_to_updates(optimizer, draw_noise)
         elif self.placement in ("start", "averaging"):
             is_first_round = client.round == 0
-            follows_averaging = was_averaged & (client.round > 0)  # The flag is also true before the first round.
+            follows_averaging = was_averaged & (client.round > 0)  # `was_averaged` starts out true.
             is_noise_due = is_first_round if self.placement == "start" else follows_averaging
-            noisy_model = optax.tree.add(initial_model, draw_noise(initial_model, k=0))
-            initial_model = optax.tree.where(is_noise_due, noisy_model, initial_model)
+            noisy_model = optax.tree.add(start_model, draw_noise(start_model, k=0))
+            start_model = optax.tree.where(is_noise_due, noisy_model, start_model)
 
-        model, _, loss = run_optimizer_steps(compute_gradient, initial_model, optimizer, self.local_steps)
+        new_model, _, loss = run_optimizer_steps(compute_gradient, start_model, optimizer, self.local_steps)
 
-        # Periodic averaging has a negative threshold, so that every client counts as drifted in every round.
-        has_drifted = trees.norm(optax.tree.sub(model, common_model)) ** 2 > self.threshold
+        # The server averages the models when clients report a drift. To average after every round, the threshold is set
+        # below 0, so that this test always holds.
+        has_drifted = trees.norm(optax.tree.sub(new_model, common_model)) ** 2 > self.threshold
         calls = Calls(local_gradient=self.local_steps)
-        return Reply(message=(model, has_drifted.astype(loss.dtype)), memory=model, value=loss, calls=calls)
+        return Reply(message=(new_model, has_drifted.astype(loss.dtype)), memory=new_model, value=loss, calls=calls)
 
     def _add_noise_to_updates(
         self, optimizer: optax.GradientTransformation, draw_noise: Callable[[PyTree, Count], PyTree]

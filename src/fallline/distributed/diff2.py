@@ -154,22 +154,26 @@ class Diff2(Federation):
         they send clipped differences between their gradients at x and at the previous model. The noisy mean of the
         differences is added to the estimate.
 
-        Return the next model and the server's new memory, which is the pair (estimate, x).
+        `self.noise_by` says who adds the privacy noise: the "server" adds all of it, the "clients" add a share each, or
+        "each" client adds enough to make its own reply private.
+
+        `server` is the server's memory: the old estimate and the previous model. Return the next model and the new
+        memory.
         """
         old_estimate, previous_x = server
         noise_key, choice_key = jax.random.split(key)
         weights = network.problem.weights
         is_restart = self._is_restart(network.round)
 
-        # Replacing one example changes the weighted sum of the replies by at most 2 max(weight / size) clipping radii.
-        # The standard deviation of the noise is proportional to this sensitivity.
-        noise_scale = self._noise_scale(is_restart, self._difference_radius(x, previous_x))
-        total_noise_std = noise_scale * (2 * jnp.max(weights / network.problem.sizes))
+        # Replacing one example changes its client's mean by at most 2 · radius / size, for the clipping radius. The
+        # noise is a multiplier times the largest weighted such change. `_noise_scale` gives multiplier · radius.
+        multiplier_times_radius = self._noise_scale(is_restart, self._difference_radius(x, previous_x))
+        total_noise_std = multiplier_times_radius * (2 * jnp.max(weights / network.problem.sizes))
 
-        # If the clients add the noise, each adds so much that the weighted sum has the required amount.
+        # In the mode "clients", the shares must add up to the total noise in the weighted sum. Otherwise they are 0.
         client_noise_std = total_noise_std / jnp.linalg.norm(weights) * (self.noise_by == "clients")
         replies = network.ask(self.work, (x, previous_x, client_noise_std))
-        is_absent = jnp.isnan(replies.values)
+        is_absent = jnp.isnan(replies.values)  # A client without a reply has the loss NaN.
 
         if self.noise_by == "clients":  # The server makes up for the noise of the absent clients.
             server_noise_std = client_noise_std * jnp.linalg.norm(weights * is_absent)
@@ -236,28 +240,31 @@ class Diff2(Federation):
             return jnp.zeros_like(trees.flatten(x))
 
         def send_gradients() -> Array:
+            # `self.clip` bounds the norm of a gradient, and `difference_radius` bounds the norm of a difference.
             return _mean_clipped_gradient(client, batch, x, reference_x=None, radius=self.clip)
 
         def send_differences() -> Array:
             gradient_radius = self._gradient_radius(x)  # If it is not None, both gradients are clipped to it first.
             return _mean_clipped_gradient(client, batch, x, previous_x, difference_radius, each_radius=gradient_radius)
 
-        # An example needs 0 gradients once the privacy budget is spent, 1 at a restart, and 2 for a difference.
+        # An example needs 0 gradients once the privacy budget is spent, 1 at a restart, and 2 for a difference. This
+        # count also serves as the index of the function that computes the reply.
         has_budget = client.round < self.plan.rounds
         gradients_per_example = jnp.where(self._is_restart(client.round), 1, 2) * has_budget
         senders_by_gradient_count = send_zeros, send_gradients, send_differences
-        mean = jax.lax.switch(gradients_per_example, senders_by_gradient_count)
+        clipped_mean = jax.lax.switch(gradients_per_example, senders_by_gradient_count)
 
         if self.noise_by == "clients":
-            mean = _add_gaussian_noise(mean, noise_share_std, key)
+            clipped_mean = _add_gaussian_noise(clipped_mean, noise_share_std, key)
         elif self.noise_by == "each":
-            # Replacing one example changes the client's mean by at most 2 clipping radii divided by the client's size.
+            # Replacing one example changes the client's mean by at most 2 · radius / size, for the clipping radius.
+            # `_noise_scale` gives that radius times the noise multiplier.
             is_restart = self._is_restart(client.round) & has_budget
             own_noise_std = 2 * self._noise_scale(is_restart, difference_radius) / client.size
-            mean = _add_gaussian_noise(mean, own_noise_std, key)
+            clipped_mean = _add_gaussian_noise(clipped_mean, own_noise_std, key)
 
         calls = _count_calls(client, rows=gradients_per_example * client.size)
-        return Reply(mean, memory=None, value=jnp.zeros(()), calls=calls)
+        return Reply(clipped_mean, memory=None, value=jnp.zeros(()), calls=calls)
 
     def walk(self, client: Client, memory: None, message: PyTree, key: Array) -> Reply:
         """Take all local steps on the chosen client, and reply with the resulting model.
@@ -272,28 +279,36 @@ class Diff2(Federation):
         noise_multiplier = self.plan.of_local_steps  # the noise's standard deviation divided by the sensitivity
 
         def step(k: Array, carry: PyTree) -> PyTree:
-            y, previous_y, estimate = carry
+            local_model, previous_model, estimate = carry
             dtype = estimate.dtype
             sample_key, noise_key = jax.random.split(jax.random.fold_in(key, k))
             batch = self._sample_rows(client, sample_size, sample_key, dtype)
 
-            # The differences are clipped to `radius`. So their mean has the sensitivity 2 · radius / sample size.
-            radius = self._difference_radius(y, previous_y)
-            noise_std = (noise_multiplier * 2 * radius / sample_size).astype(dtype)
-            gradient_radius = self._gradient_radius(y)  # If it is not None, both gradients are clipped to it first.
-            difference = _mean_clipped_gradient(client, batch, y, previous_y, radius, each_radius=gradient_radius)
-            estimate += difference + noise_std * jax.random.normal(noise_key, estimate.shape, dtype)
-            return self._descend(y, estimate, client.round), y, estimate
+            # The differences are clipped to `difference_radius`. So their mean has the sensitivity 2 · radius / sample size.
+            difference_radius = self._difference_radius(local_model, previous_model)
+            noise_std = (noise_multiplier * 2 * difference_radius / sample_size).astype(dtype)
+            gradient_radius = self._gradient_radius(
+                local_model
+            )  # If it is not None, both gradients are clipped to it first.
+            mean_gradient_difference = _mean_clipped_gradient(
+                client, batch, local_model, previous_model, difference_radius, each_radius=gradient_radius
+            )
+            estimate += mean_gradient_difference + noise_std * jax.random.normal(noise_key, estimate.shape, dtype)
+
+            # Take the step. The current model becomes the previous model of the next step.
+            return self._descend(local_model, estimate, client.round), local_model, estimate
 
         # Once the privacy budget is spent, the loop is empty, so that the client does not look at its data.
         has_budget = client.round < self.plan.rounds
         further_steps = (self.local_steps - 1) * has_budget
         initial_estimate = server_estimate.astype(trees.real_dtype(x))
         after_first_step = self._descend(x, initial_estimate, client.round)
-        y, _, _ = jax.lax.fori_loop(0, further_steps, step, (after_first_step, x, initial_estimate))
+        local_model, _, _ = jax.lax.fori_loop(0, further_steps, step, (after_first_step, x, initial_estimate))
 
         example_gradient_count = 2 * further_steps * sample_size  # A difference takes two gradients.
-        return Reply(y, memory=None, value=jnp.zeros(()), calls=_count_calls(client, rows=example_gradient_count))
+        return Reply(
+            local_model, memory=None, value=jnp.zeros(()), calls=_count_calls(client, rows=example_gradient_count)
+        )
 
     def _sample_rows(self, client: Client, size: Array, key: Array, dtype: np.dtype) -> Batch:
         """Draw `size` of a client's rows without replacement. The batch is padded to the largest client's sample."""
@@ -310,26 +325,29 @@ class Diff2(Federation):
     # ---- the account
 
     def planned(self, rounds: int) -> Diff2:
-        """Return the method with the least noise that keeps a run of so many rounds (ε, δ)-private.
+        """Return a copy of the method with the least noise that keeps `rounds` rounds (ε, δ)-private.
 
-        Its `plan` has the noise multipliers of the restarts, of the other rounds and of the local steps. The first two
-        are fixed factors times a common scale. `calibrate` searches for the smallest scale that meets ε.
+        The method publishes three kinds of noisy means, called releases: gradients in restart rounds, gradient
+        differences in all other rounds, and gradient differences in local steps. The copy's `plan` has a noise
+        multiplier for each kind, which is the noise's standard deviation divided by the sensitivity.
+
+        The first two multipliers have a fixed ratio. `calibrate` finds their smallest common scale that meets ε.
         """
-        period = self.restart or math.ceil(rounds / _DEFAULT_RESTARTS)
-        restarts = math.ceil(rounds / period)
+        period = self.restart or math.ceil(rounds / _DEFAULT_RESTARTS)  # rounds from one restart to the next
+        restart_count = math.ceil(rounds / period)
 
         # The privacy cost of Gaussian releases is the sum of their 1/multiplier². With these factors, the restarts take
         # the fraction `restart_share` of that sum, and the other rounds the rest.
         restart_share = float(self.restart_share)
-        restart_factor = math.sqrt(restarts / restart_share)
-        difference_factor = math.sqrt(max(rounds - restarts, 1) / (1 - restart_share))
+        restart_factor = math.sqrt(restart_count / restart_share)
+        difference_factor = math.sqrt(max(rounds - restart_count, 1) / (1 - restart_share))
 
         def make_plan(scale: float, local_multiplier: float = 1.0) -> Plan:
             return Plan(rounds, period, scale * restart_factor, scale * difference_factor, local_multiplier)
 
         def releases_of_rounds(scale: float) -> list[Releases]:
-            of_restarts, of_differences, _ = self._list_noisy_releases(make_plan(scale), rounds)
-            return [of_restarts, of_differences]
+            restart_releases, difference_releases, _local_releases = self._list_noisy_releases(make_plan(scale), rounds)
+            return [restart_releases, difference_releases]
 
         epsilon = float(self.epsilon)
         delta = float(self.delta)
@@ -365,7 +383,7 @@ class Diff2(Federation):
         return problem, x, self.planned(int(rounds)) if self.rounds is None else self
 
     def public_step_size(self, problem: Sharded, x: PyTree) -> float | None:
-        """Choose the step size for a wide network without looking at the data, so that it costs no privacy.
+        """Choose the step size for a wide network from public figures only, so that the choice costs no privacy.
 
         The step size is limited in two ways. The noise of the whole run may move a weight by only a fraction of a
         typical initial weight. The product of the step size and the clipping radius is bounded too. The result is never
@@ -378,15 +396,19 @@ class Diff2(Federation):
             return None
 
         # Every T rounds, the gradient estimate restarts from a new noisy mean, whose noise then enters T steps. A run
-        # of R rounds has R/T restarts. At the step size 1, a parameter therefore drifts by √(R T) standard deviations.
+        # of R rounds has R/T restarts with independent noise. At the step size 1, a parameter therefore drifts by T
+        # √(R/T) = √(R T) standard deviations.
         restart_period = self.plan.restart
         drift = self._compute_restart_noise_std(problem) * math.sqrt(self.plan.rounds * restart_period)
         typical_parameter = float(trees.norm(x)) / math.sqrt(trees.flat_size(x))
         noise_limit = _MAX_RELATIVE_DRIFT * typical_parameter / drift
         clip_limit = _MAX_STEP_TIMES_CLIP / float(self.clip)
+
+        # Both limits apply to a whole round, which consists of `local_steps` steps.
         step_size = min(noise_limit, clip_limit) / self.local_steps
 
-        rounded = float(f"{step_size:.2g}")  # With two digits, a checkpoint stores the step size without loss.
+        # Round to two digits, so that a run that resumes from a checkpoint gets exactly the same step size.
+        rounded = float(f"{step_size:.2g}")
         return max(rounded, float(_DEFAULT_STEP_SIZE))
 
     def _compute_restart_noise_std(self, problem: Sharded) -> float | np.floating:
@@ -456,9 +478,14 @@ def _mean_clipped_gradient(
     def losses(x: PyTree, example: PyTree) -> Array:
         """Compute the loss of a batch of one row, with the dropout key of that row."""
         row, row_key_data = example
+
+        # The key data have the same leading axis of length 1 as the row.
         key = None if row_key_data is None else jax.random.wrap_key_data(row_key_data[0])
+
+        # `in_mode` gives the problem whose dropout uses this key.
         return client.problem.in_mode(key).losses(x, row)
 
+    # With `minus`, the gradient at that second point is subtracted before the clipping.
     examples = (batch.rows, key_data)
     mean = clipped_gradient(
         losses, x, examples, radius, weights=batch.weights, minus=reference_x, each_radius=each_radius

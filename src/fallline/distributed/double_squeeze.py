@@ -48,12 +48,15 @@ def double_squeeze(
 ) -> Round:
     """DoubleSqueeze (Tang et al. 2019, Algorithm 1), a solver of `Sharded` problems.
 
+    The workers compress their gradients, and the server compresses the mean. Each side adds its compression error to
+    its next message.
+
     **Arguments:**
-    - `step_size`: γ, a number or an Optax schedule, applied after both compressions. By default `minimize` chooses it
-      by short trials of SGD, and `state.tuning.step_size` has it. Without minibatches, with a stream, on a mesh, and
-      outside `minimize` the default is 0.1.
-    - `codec`: Q, for both directions; None is the paper's 1-bit codec, `Signs("l2")`.
-    - `options`: channel, attack, blocks and exchange, as for `Round`.
+    - `step_size`: the paper's γ, a number or an Optax schedule, applied after both compressions. By default `minimize`
+      chooses it by short trials of SGD, and stores it in `state.tuning.step_size`. The default is 0.1 instead if the
+      problem has no minibatches, is a stream, or runs on a mesh, and if the solver runs outside `minimize`.
+    - `codec`: the compression Q, for both directions. None is the paper's 1-bit codec, `Signs("l2")`.
+    - `options`: the arguments `channel`, `attack`, `blocks` and `exchange` of `Round`.
 
     **Returns:** a solver of a `Sharded` problem, for `minimize`.
 
@@ -75,7 +78,7 @@ def double_squeeze(
     """
     round_class = Round
     if step_size is None:
-        round_class = MeasuredRound  # `minimize` replaces its step size by trials
+        round_class = MeasuredRound  # For this class, `minimize` tunes the step size by trial runs.
         step_size = DEFAULT_STEP_SIZE
     if not callable(step_size):
         check_positive("step_size", step_size)

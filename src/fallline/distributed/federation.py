@@ -304,13 +304,13 @@ class Network:
         """Send a message to the chosen clients, by default to all, and aggregate their replies.
 
         **Arguments:**
-        - `task`: a method of the solver, `(client, memory, message, key) -> Reply`. Everything that the task needs from
-          the server must be in the message.
-        - `sketch`: a method of the solver that compresses a reply, `(reply's message, server's message) -> payload`. It
-          must be linear in its first argument, since a simulation applies it only once, to the mean.
-        - `is_replayed`: whether the message is a pair (model, rest), of which only the rest travels. The clients keep
-          their models up to date with `Federation.replay`, and the method counts that download.
-        - `is_stacked`: whether the server receives all messages instead of their mean. They are in the order of the
+        - `task`: the function that each client runs. It is a bound method of the solver, `(client, memory, message,
+          key) -> Reply`. Everything that the task needs from the server must be in the message.
+        - `sketch`: a bound method of the solver that compresses a reply, `(reply's message, server's message) ->
+          payload`. It must be linear in its first argument, since a simulation applies it only once, to the mean.
+        - `is_replayed`: whether the clients rebuild the model themselves, with `Federation.replay`. `message` is then a
+          pair (model, rest). Only the rest is counted as a download here, and the solver counts the replayed updates.
+        - `is_stacked`: whether the server receives all replies instead of their mean. They are in the order of the
           chosen clients, with zeros for a client that did not reply.
         """
         xp = self.xp  # This is NumPy for a PyTorch model, and otherwise `jax.numpy`.
@@ -318,21 +318,23 @@ class Network:
 
         request_key = fold_into_key(self.key, self.num_requests)
         request = Request(task, message, sketch, request_key, is_replayed, is_stacked)
-        message_sum, losses, calls, memories = self.collect(request, asked)
+        sum_or_stack, losses, calls, memories = self.collect(request, asked)
         self.num_requests += 1
 
         downloaded = message[1] if is_replayed else message
         self.count_download(len(asked) * arrays.count_bytes(downloaded))
-        bytes_per_reply = arrays.count_bytes(message_sum) // (len(asked) if is_stacked else 1)
+        bytes_per_reply = arrays.count_bytes(sum_or_stack) // (len(asked) if is_stacked else 1)
 
         has_replied = ~xp.isnan(losses)
         total_weight = xp.sum(xp.where(has_replied, self.problem.weights, 0)).astype(losses.dtype)
         self._record_participation(asked, has_replied, bytes_per_reply)
+
+        # The state's field `clients` holds the clients' memories.
         self.state = dataclasses.replace(self.state, calls=self.state.calls + calls, clients=memories)
 
         if is_stacked:
-            return AggregatedReplies(message_sum, total_weight, losses)
-        mean = self.divide_by_weight(message_sum, xp.where(total_weight > 0, total_weight, 1))
+            return AggregatedReplies(sum_or_stack, total_weight, losses)
+        mean = self.divide_by_weight(sum_or_stack, xp.where(total_weight > 0, total_weight, 1))
         return AggregatedReplies(mean, total_weight, losses)
 
     def _record_participation(self, client_numbers: PyTree, has_replied: PyTree, bytes_per_reply: int) -> None:
@@ -349,15 +351,16 @@ class Network:
 
         # The state counts the bytes of an average client, and each client's failures to reply.
         mean_bytes_up = state.bytes_up + reply_count * (bytes_per_reply / self.num_clients)
-        failure_counts = state.missed + (was_asked & ~has_replied)
+        total_missed_requests = state.missed + (was_asked & ~has_replied)
 
-        # To detect a divergence, the state marks the clients that were asked in vain since the last reply of any
-        # client. Any reply clears all marks. A client without a weight is not expected to reply, so it is never marked.
+        # `unanswered` marks the clients that were asked during the current streak of requests without any reply. One
+        # reply ends the streak and clears all marks. A client of weight 0 is never marked. A diverged model makes every
+        # reply non-finite, so `run_phase` reports a divergence once enough clients are marked.
         nobody_replied = reply_count == 0
         has_weight = self.problem.weights > 0
-        was_asked_in_vain = (state.unanswered | was_asked) & nobody_replied & has_weight
+        is_in_silent_streak = (state.unanswered | was_asked) & nobody_replied & has_weight
         self.state = dataclasses.replace(
-            state, bytes_up=mean_bytes_up, missed=failure_counts, unanswered=was_asked_in_vain
+            state, bytes_up=mean_bytes_up, missed=total_missed_requests, unanswered=is_in_silent_streak
         )
 
     def divide_by_weight(self, total: PyTree, total_weight: Array) -> PyTree:
@@ -372,7 +375,7 @@ class Network:
           if the request has a compression;
         - the loss of each client, which is NaN without a reply;
         - the oracle calls;
-        - the new memories of all clients.
+        - the new memories of all clients. A memory is the state that a client keeps between rounds.
         """
         dtype = trees.real_dtype(self.state.x)
         weights = jnp.asarray(self.problem.weights)
@@ -382,7 +385,7 @@ class Network:
         # is padded with the number `self.num_clients`, which no client has.
         groups = self._form_groups(request, chosen)
 
-        @jax.jit  # so that it is traced once, for the shapes and for the loop
+        @jax.jit  # so that `eval_shape` and `scan` below share one trace
         def run_group(group: Array, memories: PyTree) -> tuple[Reply, Array]:
             return self._run_group(request, group, memories)
 
@@ -413,6 +416,9 @@ class Network:
             reply_shapes, _ = jax.eval_shape(run_group, groups[0], initial_memories)
             zero_sum = _make_zero_sum(reply_shapes.message, dtype)
         initial_carry = zero_sum, jnp.full(self.num_clients, jnp.nan, dtype), initial_memories
+
+        # The first tuple is accumulated over the groups, and the second is stacked by group. Of `message_sum` and
+        # `kept_messages`, one is always None.
         (message_sum, losses, memories), (calls, kept_messages) = jax.lax.scan(add_group, initial_carry, groups)
 
         combined = _merge_groups(kept_messages, len(chosen)) if request.is_stacked else message_sum
@@ -517,14 +523,9 @@ class Federation(Method):
         return trees.drop_weak_types(self.init_client_memory(make_client(problem, number, jnp.int32(0)), x, key))
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> FederationState:
-        """Create the memories of the server and of all clients, and set the counters to zero.
-
-        `missed` counts for each client the requests that it failed to answer, and `unanswered` marks the clients that
-        were asked since the last reply. The server uses the first half of the split key, and `init_memory_of_client`
-        the second.
-        """
+        """Create the memories of the server and of all clients, and set the counters to zero."""
         assert isinstance(problem, Sharded) and key is not None
-        count = problem.workers.count
+        client_count = problem.workers.count
         zero = jnp.zeros((), trees.real_dtype(x))
         return FederationState(
             x=x,
@@ -533,10 +534,14 @@ class Federation(Method):
             rounds=jnp.int32(0),
             bytes_up=zero,
             bytes_down=zero,
+            # The server takes the first of two subkeys. `init_memory_of_client` splits `key` itself, and takes the
+            # second.
             server=trees.drop_weak_types(self.init_server_memory(problem, x, jax.random.split(key)[0])),
-            clients=jax.vmap(lambda i: self.init_memory_of_client(problem, x, i, key))(jnp.arange(count)),
-            missed=jnp.zeros(count, jnp.int32),
-            unanswered=jnp.zeros(count, bool),
+            clients=jax.vmap(lambda client_number: self.init_memory_of_client(problem, x, client_number, key))(
+                jnp.arange(client_count)
+            ),
+            missed=jnp.zeros(client_count, jnp.int32),  # each client's total of requests without a reply
+            unanswered=jnp.zeros(client_count, bool),  # who was asked since any client last replied
         )
 
     def run_phase(
@@ -545,32 +550,39 @@ class Federation(Method):
         """Run one phase of the method, and return the new state.
 
         **Arguments:**
-        - `part`: `"round"` for a round of training, or `"finish"` for the phase after the last round.
+        - `part`: the phase, `"round"` for a round of training, or `"finish"` for the phase after the last round.
         - `network`: a function that builds the connection to the clients. By default the clients are simulated.
         """
         server_key, client_key = split_keys(key, 2)
         is_round = part == "round"
-        run_part = self.round if is_round else self.finish
+        phase_function = self.round if is_round else self.finish
 
         # Each request updates the clients' memories and the counters in `connection.state`.
         connection = network(problem, state, client_key)
-        updated = run_part(connection, state.x, state.server, server_key)
+        new_model_and_memory = phase_function(connection, state.x, state.server, server_key)
 
-        # If some request got no reply at all, the server keeps its previous model and memory.
-        previous = (state.x, state.server)
-        x, server = arrays.cast_like(arrays.select_tree(connection.was_answered, updated, previous), previous)
+        # If some request got no reply at all, the server keeps its previous model and memory. The cast keeps their
+        # dtypes.
+        old_model_and_memory = (state.x, state.server)
+        x, server_memory = arrays.cast_like(
+            arrays.select_tree(connection.was_answered, new_model_and_memory, old_model_and_memory),
+            old_model_and_memory,
+        )
 
-        # The run has diverged if too many different clients, or all clients, have failed to reply in a row.
+        # A diverged model makes all replies non-finite, and these count as missing. `unanswered` marks the clients that
+        # were asked since the last usable reply. The run has diverged if all clients, or many, are marked.
         xp = connection.xp  # This is NumPy for a PyTorch model, and otherwise `jax.numpy`.
         unanswered_count = xp.sum(connection.state.unanswered)
         has_diverged = unanswered_count >= xp.minimum(xp.sum(problem.weights > 0), _MAX_UNANSWERED)
         new_state = dataclasses.replace(
             connection.state,
             x=x,
-            server=server,
+            server=server_memory,
             rounds=state.rounds + is_round,
             batch_value=xp.where(has_diverged, xp.nan, 0),  # NaN reports the divergence to the loop.
         )
+
+        # A compiled JAX loop needs the whole state to keep its dtypes.
         return trees.cast_like(new_state, state) if xp is jnp else new_state
 
     def step(self, problem: Problem, state: FederationState, *, key: Array | None) -> FederationState:

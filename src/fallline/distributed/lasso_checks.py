@@ -132,63 +132,76 @@ def describe_possible_decrease(
     if parameter_count > MAX_DENSE_PARAMETERS:  # The trial steps need a dense decomposition.
         return ""
 
-    # The gradients of single rows precondition the trial steps, so they must be finite and not all zero.
+    # The gradients of single examples precondition the trial steps, so they must be finite and not all zero.
     samples = _sample_gradients(problem.nodes, v, template)
-    node_gradients, row_losses, row_gradients_by_node = (np.asarray(array, np.float64) for array in samples)
-    row_gradients = row_gradients_by_node.reshape(-1, parameter_count)
-    if not (np.isfinite(row_gradients).all() and row_gradients.any()):
+    node_gradients, example_losses, example_gradients_by_node = (np.asarray(array, np.float64) for array in samples)
+    example_gradients = example_gradients_by_node.reshape(-1, parameter_count)
+    if not (np.isfinite(example_gradients).all() and example_gradients.any()):
         return ""
 
     def objective(models: np.ndarray) -> float:
         return float(_objective(problem, models, template))
 
-    # Uncoupled nodes may fit their rows exactly. The objective is then nearly 0, and a relative test is meaningless.
-    value = objective(v)
+    # If the penalty exerts no force, each node may fit its data exactly. A nonnegative objective that is tiny beside
+    # its value at zero models shows such a fit. A relative test would then be meaningless.
+    current_value = objective(v)
     is_uncoupled = not penalty_subgradients.any()
-    if is_uncoupled and value >= 0:
+    if is_uncoupled and current_value >= 0:
         zero_models = 0 * v
-        if value <= _EXACT_FIT * objective(zero_models):
+        if current_value <= _EXACT_FIT * objective(zero_models):
             return ""
 
-    best_value = value
-    for point in _trial_points(v, node_gradients + penalty_subgradients, clusters, row_losses, row_gradients):
+    best_value = current_value
+    for point in _trial_points(v, node_gradients + penalty_subgradients, clusters, example_losses, example_gradients):
         best_value = np.fmin(best_value, objective(point))
 
-    # The decrease must be a notable fraction of the objective, and also of the gain over a constant prediction.
-    gain = _constant_model_value(problem, v, template) - best_value
-    min_decrease = np.fmax(_MIN_DECREASE_OF_VALUE * abs(value), _MIN_DECREASE_OF_GAIN * gain)
-    if value - best_value > min_decrease:
-        return f"one step lowers the objective from {value:.4g} to {best_value:.4g}; standardize the features"
+    # Report a decrease only if it is notable on two scales: the objective's size, and how far the best point is below a
+    # constant prediction.
+    gain_over_constant = _constant_model_value(problem, v, template) - best_value
+    min_decrease = np.fmax(_MIN_DECREASE_OF_VALUE * abs(current_value), _MIN_DECREASE_OF_GAIN * gain_over_constant)
+    if current_value - best_value > min_decrease:
+        return f"one step lowers the objective from {current_value:.4g} to {best_value:.4g}; standardize the features"
     return ""
 
 
 def _trial_points(
-    models: np.ndarray, residuals: np.ndarray, clusters: np.ndarray, row_losses: np.ndarray, row_gradients: np.ndarray
+    models: np.ndarray,
+    residuals: np.ndarray,
+    clusters: np.ndarray,
+    example_losses: np.ndarray,
+    example_gradients: np.ndarray,
 ) -> Iterator[np.ndarray]:
     """Yield the nodes' models after trial steps against the `residuals` of their optimality conditions.
 
-    `models` and `residuals` have a row for each node, and `clusters` labels the nodes with equal models. `row_losses`
-    and `row_gradients` belong to a sample of single examples. A step is (M + damping² I)⁻¹ times the residual, where M
+    `models` and `residuals` have a row for each node, and `clusters` labels the nodes with equal models. `example_losses`
+    and `example_gradients` belong to a sample of single examples. A step is (M + damping² I)⁻¹ times the residual, where M
     is the second moment of those gradients. Several dampings and lengths are tried.
     """
-    typical_loss = np.sqrt(np.mean(row_losses**2))
+    typical_loss = np.sqrt(np.mean(example_losses**2))
 
-    # M has the rows of `axes` as its eigenvectors, and the squared singular values as its eigenvalues.
-    _, singular_values, axes = np.linalg.svd(row_gradients / len(row_gradients) ** 0.5, full_matrices=False)
+    # M has the rows of `eigenvectors` as its eigenvectors, and the squared singular values as its eigenvalues.
+    _, singular_values, eigenvectors = np.linalg.svd(
+        example_gradients / len(example_gradients) ** 0.5, full_matrices=False
+    )
 
     # A tiny floor keeps the damped matrix invertible where a singular value is 0.
     singular_values = np.maximum(singular_values, np.finfo(models.dtype).eps ** 2 * singular_values[0])
+
+    # The dampings are singular values at evenly spaced ranks, from the smallest to the largest.
     dampings = np.unique(np.quantile(singular_values, np.linspace(0, 1, _DAMPING_COUNT), method="nearest"))
 
+    # Try moving each node alone, each cluster as a whole, and all nodes together.
     for summed_residuals in _sum_residuals_by_group(residuals, clusters):
         for damping in dampings:
-            step_in_eigenbasis = summed_residuals @ axes.T / (singular_values**2 + damping**2)
+            step_in_eigenbasis = summed_residuals @ eigenvectors.T / (singular_values**2 + damping**2)
 
             # To first order, a step p changes the examples' losses by √(pᵀ M p). Scale that to a typical loss.
             loss_change = np.sqrt(np.mean((step_in_eigenbasis * singular_values) ** 2))
             if loss_change > 0:
                 scale = typical_loss / loss_change
-                step = (scale * step_in_eigenbasis) @ axes
+                step = (scale * step_in_eigenbasis) @ eigenvectors
+
+                # Yield one array of models for each step length.
                 yield from (models - _RELATIVE_STEP_LENGTHS[:, None, None] * step).astype(models.dtype)
 
 

@@ -181,7 +181,9 @@ class NetworkLasso(OnGraph):
         return jnp.where(is_better_than_zero, root, 0)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> LassoState:
-        """Start ADMM with each edge's two copies equal to its nodes' models, or continue from an earlier ADMM state.
+        """Build the initial state of ADMM, or continue from the earlier ADMM state `self.warm`.
+
+        Each edge holds a copy z of the model at each of its two ends. These copies start equal to the nodes' models.
 
         For a `Coupled` problem, x has a model for each node. Otherwise all nodes start from the single model x.
         """
@@ -193,6 +195,8 @@ class NetworkLasso(OnGraph):
         endpoints, _ = self.edge_endpoints_and_strengths(len(models))
         copies = models[endpoints]  # shape (2, edges, d)
         one = jnp.ones((), models.dtype)
+
+        # Each node's subproblem solver keeps data between rounds, such as a factorization or a step size.
         node_solver_memories = workers.map_and_gather(
             lambda data: make_node_solver(node_problem, data, template).initial_memory(), node_problem.data
         )
@@ -212,10 +216,10 @@ class NetworkLasso(OnGraph):
         return LassoState(
             x=x,
             calls=counts_as_int32(Calls(local_gradient=0)),
-            replicas=models,
+            replicas=models,  # the flattened model of each node
             admm=admm,
             rounds=jnp.int32(0),
-            residual=one,
+            residual=one,  # The relative residual is not measured yet.
             done=jnp.bool_(False) if is_coupled else None,  # None switches the solver's test of convergence off.
         )
 
@@ -226,38 +230,43 @@ class NetworkLasso(OnGraph):
         (2, edges, d). The run is done when the relative primal and dual residuals are both within the tolerance.
         """
         node_problem, template = _get_node_problem_and_template(problem, state.x)
-        old = state.admm
+        old_admm = state.admm
+
+        # `state.replicas` has the nodes' models. Each node minimizes its loss plus a quadratic pull toward its center,
+        # which is the mean of z − u over its edges.
         endpoints, strengths = self.edge_endpoints_and_strengths(len(state.replicas))
-        centers, degrees, is_isolated = self._find_node_centers(state.replicas, endpoints, old)
-        solved = self._solve_node_problems(node_problem, template, state, old.rho * degrees, centers)
-        models = solved.model
-        new = self._update_edges(old, models[endpoints], strengths)._replace(memories=solved.memory)
+        centers, degrees, is_isolated = self._find_node_centers(state.replicas, endpoints, old_admm)
+        node_solutions = self._solve_node_problems(node_problem, template, state, old_admm.rho * degrees, centers)
+        models = node_solutions.model
+        new_admm = self._update_edges(old_admm, models[endpoints], strengths)._replace(memories=node_solutions.memory)
 
         # In these norms, a node counts once for each of its edges.
         model_norm = jnp.sqrt(degrees @ jnp.sum(models**2, axis=1))
-        subproblem_error = jnp.sqrt(degrees @ solved.error**2)
-        primal = self._primal_residual(old, new, subproblem_error, model_norm, strengths)
+        subproblem_error = jnp.sqrt(degrees @ node_solutions.error**2)
+        primal_residual = self._primal_residual(old_admm, new_admm, subproblem_error, model_norm, strengths)
 
-        # A node without edges has no copies whose movement shows its progress. So its own step enters the dual
-        # residual.
+        # The dual residual measures how far the copies z have moved. An isolated node has no copies, so the movement of
+        # its model is used instead.
         isolated_steps = is_isolated * (models - centers)
-        dual, largest_dual_so_far = _dual_residual(old, new, isolated_steps, model_norm)
+        dual_residual, largest_dual_so_far = _dual_residual(old_admm, new_admm, isolated_steps, model_norm)
         rounds = state.rounds + 1
-        residual = jnp.maximum(primal, dual)
+        residual = jnp.maximum(primal_residual, dual_residual)
 
         # Every few rounds, ρ is doubled or halved to balance the residuals. The scaled multipliers u change inversely.
-        balancing_factor = self._balancing_factor(old, new, primal, dual, strengths)
+        balancing_factor = self._balancing_factor(old_admm, new_admm, primal_residual, dual_residual, strengths)
         is_due = (rounds % _BALANCE_EVERY == 0) & (rounds <= _BALANCE_UNTIL) & (residual > self.tolerance)
         rho_factor = jnp.where(is_due, balancing_factor, 1)
-        balanced = new._replace(u=new.u / rho_factor, rho=old.rho * rho_factor, force=largest_dual_so_far)
+        rebalanced_admm = new_admm._replace(
+            u=new_admm.u / rho_factor, rho=old_admm.rho * rho_factor, force=largest_dual_so_far
+        )
 
         has_model_per_node = isinstance(problem, Coupled)
         tests_convergence = state.done is not None
         return LassoState(
             x=unflatten_replicas(models, template) if has_model_per_node else mean_model(models, template),
-            calls=counts_as_int32(state.calls + Calls(local_gradient=jnp.sum(solved.gradients))),
+            calls=counts_as_int32(state.calls + Calls(local_gradient=jnp.sum(node_solutions.gradients))),
             replicas=models,
-            admm=balanced,
+            admm=rebalanced_admm,
             rounds=rounds,
             residual=residual,
             done=residual <= self.tolerance if tests_convergence else None,
@@ -385,24 +394,26 @@ class NetworkLasso(OnGraph):
     def _scale_features(self, problem: Sharded, loss: LinearLoss, x: PyTree) -> tuple[Sharded, PyTree, NetworkLasso]:
         """Warn about badly scaled features, and standardize them where that is requested or harmless.
 
-        Standardizing speeds up ADMM. It is harmless if a weighted norm in the penalty can undo its effect on the
-        objective. That holds for the plain penalty, but neither for the logarithmic penalty nor with a ridge.
+        Standardizing speeds up ADMM. It is harmless if it leaves the solution unchanged. With the plain penalty,
+        weights in the penalty's norm compensate for the new units. That is not possible with a ridge, or with the
+        logarithmic penalty, which `log_scale` switches on.
 
         Return the problem, the start x and the solver, all in the new units.
         """
-        solver = self
+        solver_with_warnings = self
         depends_on_units = self.strength > 0 or loss.ridge > 0
         if depends_on_units and not self.standardize:
-            # The warnings also cover features that are far from 0. The solver keeps them for the result.
+            # The warnings also cover features that are far from 0. A copy of the solver keeps them as `doubts`, for the
+            # result.
             scaling_warnings = warn_if_unscaled("data", get_feature_matrix(problem), origin_matters=True)
-            solver = dataclasses.replace(self, doubts=scaling_warnings)
+            solver_with_warnings = dataclasses.replace(self, doubts=scaling_warnings)
 
-        is_badly_scaled = bool(solver.doubts)
+        is_badly_scaled = bool(solver_with_warnings.doubts)
         is_harmless = self.log_scale is None and loss.ridge == 0
         may_standardize_unasked = self.preconditions
         if self.standardize or (is_badly_scaled and is_harmless and may_standardize_unasked):
-            return solver._standardize_features(problem, loss, x)
-        return problem, x, solver
+            return solver_with_warnings._standardize_features(problem, loss, x)
+        return problem, x, solver_with_warnings
 
     def _standardize_features(
         self, problem: Sharded, loss: LinearLoss, x: PyTree
@@ -460,16 +471,19 @@ class NetworkLasso(OnGraph):
     def answer(self, problem: Problem, state: LassoState, key: Array) -> Answer:
         """Turn the last state into a common model and a personal model for each node, in the user's units.
 
-        The common model is the mean over all nodes. A node's personal model is the mean over the node's cluster. The
-        answer reports a failure if the run has converged, but a trial step shows that the models are no minimum.
+        The common model is the mean over all nodes. A node's personal model is the mean over the node's cluster.
         """
         node_models = state.replicas
-        cluster_means, cluster_labels = self.cluster_models(state)
+
+        # Both arrays have a row for each node: the mean model of its cluster, and the number of that cluster.
+        cluster_mean_by_node, cluster_labels = self.cluster_models(state)
         cluster_count = cluster_labels.max() + 1
+
+        # The template is one model, which gives the shapes for unflattening.
         _, template = _get_node_problem_and_template(problem, state.x)
 
         common = self.to_original_units(mean_model(node_models, template))
-        personal = self.to_original_units(unflatten_replicas(cluster_means, template))
+        personal = self.to_original_units(unflatten_replicas(cluster_mean_by_node, template))
         scaling_warnings = self.doubts
         return Answer(
             common=common,
@@ -477,6 +491,7 @@ class NetworkLasso(OnGraph):
             state=dataclasses.replace(state, x=common, replicas=self.to_original_units(node_models)),
             remarks=(f"different models: {cluster_count}; relative residual: {float(state.residual):.2g}",),
             warnings=scaling_warnings,
+            # After convergence, this tries one more step. If the objective still falls, the result is no minimum.
             failure=self.explain_failure(cast(Coupled, problem), state),
         )
 
@@ -657,7 +672,7 @@ def network_lasso_path(
     At λ = 0 every node has a separate model. As λ grows, the nodes form clusters, and finally share a single model.
 
     **Arguments:**
-    - `problem`: a `Sharded` one, or `fallline.federated.Clients`, whose weights are not used.
+    - `problem`: a `Sharded` problem or `fallline.federated.Clients`. The weights of `Clients` are not used.
     - `x0`: the model with which all nodes start.
     - `strengths`: values of λ, best in rising order, such as `[0, 0.01, 0.1, 1, 10]`.
     - `steps`: the step limit of each run; a warning names the strengths that did not converge.
@@ -666,47 +681,52 @@ def network_lasso_path(
       for `minimize`.
 
     **Returns:** for each strength the fields `strength`, `x` (with a leading axis of nodes), `clusters` (a number for
-    each node), `value` (the objective at `x`), `status`, `success`, `warnings` and `quality`. Ctrl-C ends the path.
+    each node), `value` (the objective at `x`), `status`, `success`, `warnings` and `quality`, which compares the
+    objective with that of `x0`. Ctrl-C ends the path.
 
     **Raises:** `InputError` as `network_lasso` does.
     """
     if not isinstance(problem, Sharded):
         raise InputError("problem", got=trees.describe_array(problem), expected="a Sharded problem, or Clients")
     check_count("steps", steps, 1)
-    inputs.as_floats("strengths", strengths, "a list of numbers of at least 0", ndim=1)
+    inputs.as_floats("strengths", strengths, "a list of numbers of at least 0", ndim=1)  # only a check
 
     # `WatchOptions` declares the options of the loop. All other options belong to the solver, which checks them.
     lasso_options: dict[str, Any] = dict(options)
     loop_option_names = WatchOptions.__optional_keys__
     loop_options = {name: lasso_options.pop(name) for name in loop_option_names if name in options}
-    solvers = [network_lasso(float(strength), graph, **lasso_options) for strength in strengths]
-    checked_strengths = [solver.strength for solver in solvers]
+    solver_by_strength = [network_lasso(float(strength), graph, **lasso_options) for strength in strengths]
+    checked_strengths = [solver.strength for solver in solver_by_strength]
 
     # The largest strength decides whether the features are standardized, so that all runs share their units.
     parameters, rebuild = inputs.split_parameters(x0)
     node_problem = cast(Sharded, trace_problem(problem, parameters, rebuild))
-    strongest = max(solvers, key=lambda solver: solver.strength)
-    prepared_problem, start, prepared_solver = strongest.prepare_run(node_problem, parameters, steps)
+    strongest_solver = max(solver_by_strength, key=lambda solver: solver.strength)
+    prepared_problem, start, prepared_solver = strongest_solver.prepare_run(node_problem, parameters, steps)
     assert isinstance(prepared_problem, Coupled)
-    initial_value = node_problem.workers.count * float(_mean_objective(prepared_problem, start))
+
+    # A `Coupled` problem has a model for each node, and includes the penalty. Its value at x0 is kept for comparison.
+    objective_at_x0 = node_problem.workers.count * float(_mean_objective(prepared_problem, start))
 
     path = []
     last_state = None  # where the previous run ended, unless it diverged
     for strength in checked_strengths:
         solver = dataclasses.replace(prepared_solver, strength=strength)
-        coupled = Coupled(prepared_problem.nodes, numbers_as_arrays(solver, trees.real_dtype(parameters)))
+
+        # With its numbers as arrays, each strength can reuse the same compiled program.
+        coupled_problem = Coupled(prepared_problem.nodes, numbers_as_arrays(solver, trees.real_dtype(parameters)))
         x = start if last_state is None else last_state.x
 
         if last_state is not None and path[-1].strength > 0:
             initial_admm = last_state.admm
         else:  # ADMM starts afresh. After the strength 0, its parameter ρ is far below what any other strength needs.
-            initial_admm = _initial_admm(coupled.method, coupled, x)
+            initial_admm = _initial_admm(coupled_problem.method, coupled_problem, x)
 
         # Callbacks see the models in the user's units.
         with using_point_transform(solver.to_original_units):
             warm_solver = dataclasses.replace(solver, warm=initial_admm)
-            run = loop.run(coupled, x, warm_solver, steps=steps, every=_RECORD_EVERY, **loop_options)
-        path.append(_summarize_run(solver, coupled, run.state, run.status, rebuild, initial_value))
+            run = loop.run(coupled_problem, x, warm_solver, steps=steps, every=_RECORD_EVERY, **loop_options)
+        path.append(_summarize_run(solver, coupled_problem, run.state, run.status, rebuild, objective_at_x0))
         if current_stop_reason():
             break
         last_state = None if path[-1].status.ending is Ending.DIVERGED else run.state

@@ -222,8 +222,8 @@ class NodeSolver:
     def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
         """Minimize loss(x) + a/2 ‖x − center‖² by adaptive gradient descent from x = v.
 
-        `memory` is the last step size of the previous round. The reported error is ‖gradient‖ / a, which bounds the
-        distance to the solution if the loss is convex.
+        `a` is the strength of the pull toward the center. `memory` is the last step size of the previous round. The
+        reported error is ‖gradient‖ / a, which bounds the distance to the solution if the loss is convex.
         """
         initial_x, initial_step_size = v, memory
 
@@ -231,21 +231,24 @@ class NodeSolver:
             """Return the gradient of the objective at the flat vector x, which `self.template` turns into a model."""
             return full_gradient(self.problem, self.local_data, x, self.template) + a * (x - center)
 
-        # The loop has an extra pass k = 0, which only computes the first gradient. That pass starts with a zero
-        # gradient, so it does not move. It also ignores the growth factor, for which any number of the right type will
-        # do.
+        # The carry is (x, gradient, step size, ratio of the last two step sizes). Pass k = 0 only computes the first
+        # gradient: it starts from a zero gradient, so it does not move, and it ignores the ratio.
         initial_carry = initial_x, jnp.zeros_like(initial_x), initial_step_size, jnp.ones_like(initial_step_size)
 
         def step(k: Array, carry: PyTree) -> PyTree:
-            x, gradient, step_size, growth = carry
+            x, gradient, step_size, step_size_ratio = carry
             new_x = x - step_size * gradient
             new_gradient = compute_gradient(new_x)
-            adapted_size = _adapt_step_size(step_size, growth, new_x - x, gradient, new_gradient, max_size=1 / a)
+            adapted_size = _adapt_step_size(
+                step_size, step_size_ratio, new_x - x, gradient, new_gradient, max_size=1 / a
+            )
             has_moved = k > 0
             new_size = jnp.where(has_moved, adapted_size, jnp.minimum(step_size, 1 / a))
             return new_x, new_gradient, new_size, new_size / step_size
 
         x, gradient, step_size, _ = jax.lax.fori_loop(0, steps + 1, step, initial_carry)
+
+        # `gradients` is the number of gradient evaluations.
         return NodeSolution(model=x, memory=step_size, error=trees.norm(gradient) / a, gradients=steps + 1)
 
 
@@ -273,22 +276,26 @@ class _LeastSquaresNode(_LinearNode):
         The method is a singular value decomposition of the design matrix. Forming the normal equations in float32 would
         lose all digits if a feature is large, such as a year.
 
-        Return the eigenvalues, the eigenvectors as rows, the right side and the feature means in that eigenbasis, and
-        the mean of the targets.
+        Return what the node keeps between rounds, for the normal equations V diag(λ) Vᵀ x = b and the feature means m:
+        the tuple (λ, Vᵀ, Vᵀb, Vᵀm, mean of the targets).
         """
         features = self.rows[:, :-1]  # The last column consists of ones.
+
+        # The rows' weights sum to 1, so products with them are weighted means.
         root_weights = jnp.sqrt(self.weights)
         feature_means = self.weights @ features
         target_mean = self.weights @ self.targets
 
         data_rows = root_weights[:, None] * (features - feature_means)
+
+        # The ridge penalty enters as extra rows. Its last entry belongs to the intercept, which centering has removed.
         ridge_rows = jnp.diag(jnp.sqrt(self.ridge[:-1]))
         design = jnp.vstack([data_rows, ridge_rows])
         left_vectors, singular_values, eigenvectors = jnp.linalg.svd(design, full_matrices=False)
 
         centered_targets = root_weights * (self.targets - target_mean)
-        right_side = singular_values * (centered_targets @ left_vectors[: len(data_rows)])
-        return singular_values**2, eigenvectors, right_side, eigenvectors @ feature_means, target_mean
+        right_side_in_eigenbasis = singular_values * (centered_targets @ left_vectors[: len(data_rows)])
+        return singular_values**2, eigenvectors, right_side_in_eigenbasis, eigenvectors @ feature_means, target_mean
 
     def solve(self, v: Array, memory: PyTree, a: Array, center: Array, steps: int) -> NodeSolution:
         """Minimize loss(x) + a/2 ‖x − center‖² exactly, for the linear model x = (weights, offset).
@@ -337,13 +344,18 @@ class _HingeNode(_LinearNode):
         initial_alpha, signed_rows, gram = memory
         row_weights = self.weights
         is_one_class = self.loss.kind == "one-class"
+
+        # A row's bound is the factor on its hinge term. The one-class loss divides that term by the outlier fraction.
         max_alpha = row_weights / self.loss.outliers if is_one_class else row_weights
         required_margin = 0 if is_one_class else 1
         offset_slope = 1 if is_one_class else 0  # The one-class loss has the offset as a linear term.
 
-        # The model for given multipliers is `base_model` + α @ signed_rows / `curvatures`.
-        curvatures = self.ridge + a  # for each entry of the model
+        # For given multipliers, the model is `base_model` + α @ signed_rows / `curvatures`. So `base_model` minimizes
+        # the objective without its hinge terms. The last entry of a model is the offset.
+        curvatures = self.ridge + a  # a vector; the offset has no ridge, so its curvature is `a`
         base_model = (a * center).at[-1].add(-offset_slope) / curvatures
+
+        # These are the margins of `base_model` in excess of the required margin.
         base_margins = signed_rows @ base_model - required_margin
         multiply_by_hessian, lipschitz = _make_dual_hessian(signed_rows, gram, curvatures, offset_curvature=a)
 
@@ -360,10 +372,12 @@ class _HingeNode(_LinearNode):
         model = base_model + alpha @ signed_rows / curvatures
 
         # The largest projected gradient of the dual is the largest error of a margin.
-        gradient = dual_gradient(alpha)
-        can_move = jnp.where(gradient > 0, alpha > 0, alpha < max_alpha)
-        margin_error = jnp.max(jnp.where(can_move, jnp.abs(gradient), 0))
+        final_dual_gradient = dual_gradient(alpha)
+        can_move = jnp.where(final_dual_gradient > 0, alpha > 0, alpha < max_alpha)
+        margin_error = jnp.max(jnp.where(can_move, jnp.abs(final_dual_gradient), 0))
         error = _estimate_model_error(margin_error, required_margin, model, signed_rows, gram)
+
+        # `gradients` is the number of gradient evaluations.
         return NodeSolution(model=model, memory=(alpha, signed_rows, gram), error=error, gradients=steps + 1)
 
 

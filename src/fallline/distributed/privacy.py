@@ -60,7 +60,7 @@ def clipped_gradient(
 ) -> PyTree:
     """Sum the examples' clipped gradients, Σ_i w_i clip(∇loss_i(x), radius), in at least 32 bits.
 
-    An example whose gradient is not finite counts as 0: otherwise the result would give it away.
+    An example whose gradient is not finite counts as 0. Otherwise a NaN in the result would reveal that example.
 
     **Arguments:**
     - `loss`: `loss(x, rows) -> losses` of shape `(n,)`. It gets one row at a time.
@@ -81,26 +81,28 @@ def clipped_gradient(
     def row_loss(x: PyTree, row: PyTree) -> Array:
         return loss(x, jax.tree.map(lambda a: a[None], row))[0]
 
-    # This callable object returns the leaves of one example's gradient as a list. The gradient of a dense layer comes
-    # as the two factors of an outer product, which take much less memory than the product.
+    # `factored_gradient(x, row)` returns one example's gradient as a list of leaves. To save memory, the leaf of a
+    # dense layer is a pair of vectors, whose outer product is the gradient. The helpers below accept both kinds.
     first_row = jax.tree.map(lambda a: a[0], rows)
     factored_gradient = FactoredGradient(jax.grad(row_loss), x, first_row)
     reference_point = minus
 
     def clip_example(row: PyTree, weight: Array) -> list[_Leaf]:
         """Return the leaves of one example's clipped gradient times its weight, or zeros if it is not finite."""
-        leaves = _promote_gradient(factored_gradient(x, row), dtype)
+        gradient_leaves = _promote_gradient(factored_gradient(x, row), dtype)
         if reference_point is not None:
             reference_leaves = _promote_gradient(factored_gradient(reference_point, row), dtype)
-            leaves = _subtract_gradients(leaves, reference_leaves, radius=each_radius, dtype=dtype)
-        weighted_leaves, original_norm = _clip(leaves, radius, dtype, weight=weight)
+            gradient_leaves = _subtract_gradients(gradient_leaves, reference_leaves, radius=each_radius, dtype=dtype)
+        weighted_leaves, original_norm = _clip(gradient_leaves, radius, dtype, weight=weight)
         return jax.tree.map(lambda a: jnp.where(jnp.isfinite(original_norm), a, 0), weighted_leaves)
 
     def add_block(totals: list[Array], block: tuple[PyTree, Array]) -> tuple[list[Array], None]:
         """Add the clipped gradients of a block of (rows, weights) to the sums, one for each leaf of x."""
-        leaves = jax.vmap(clip_example)(*block)
+        gradient_leaves = jax.vmap(clip_example)(*block)
+
+        # `_sum_examples` sums a leaf over the block's examples, and multiplies out any pairs of vectors.
         return [
-            totals[index] + _sum_examples(factored_gradient, index, leaf) for index, leaf in enumerate(leaves)
+            totals[index] + _sum_examples(factored_gradient, index, leaf) for index, leaf in enumerate(gradient_leaves)
         ], None
 
     # Work through the examples in blocks, which bounds the memory. The rows that pad the blocks have the weight 0.
@@ -324,16 +326,20 @@ def _log_moment_bound(multiplier: float, powers: np.ndarray) -> np.ndarray:
 
 
 def _log_even_moments(multiplier: float, powers: np.ndarray) -> np.ndarray:
-    """Compute log E(L − 1)^j for even powers j, where L is the likelihood ratio of a Gaussian release.
+    """Compute log E(L − 1)^j for even powers j, where L is the likelihood ratio of the Gaussian mechanism.
 
-    For standard normal noise z, log L = z / multiplier − ρ with ρ = 1 / (2 multiplier²). The expectation is a sum over
-    a grid of z, by the trapezoidal rule. For powers that the grid does not cover, the result is infinite.
+    `multiplier` is the noise's standard deviation divided by the sensitivity. For standard normal noise z,
+
+        log L = z / multiplier − ρ,    with ρ = 1 / (2 multiplier²).
+
+    The expectation is a sum over a grid of z, by the trapezoidal rule. For powers that the grid does not cover, the
+    result is infinite.
     """
     from scipy.special import logsumexp
 
     rho = 0.5 / multiplier**2
     grid = np.linspace(-40, 60, 401)
-    spacing = 0.25  # between the points of the grid
+    spacing = 0.25  # (60 + 40) / 400
     log_ratios = np.minimum(grid / multiplier - rho, 700)  # beyond that, the exponential overflows
     with np.errstate(divide="ignore", over="ignore"):
         log_deviations = np.log(np.abs(np.expm1(log_ratios)))
@@ -341,6 +347,6 @@ def _log_even_moments(multiplier: float, powers: np.ndarray) -> np.ndarray:
     # Sum |L − 1|^j exp(−z²/2) over the grid. The constant factor of the normal density is added at the end.
     log_sums = np.asarray(logsumexp(powers[:, None] * log_deviations - grid**2 / 2, axis=1))
 
-    # The integrand peaks near j / multiplier, which must lie well inside the grid.
+    # The integrand peaks near z = j / multiplier. Require that peak at z ≤ 30, well before the grid ends at 60.
     is_inside_grid = powers <= 30 * multiplier
     return np.where(is_inside_grid, log_sums + math.log(spacing / math.sqrt(2 * math.pi)), np.inf)

@@ -136,16 +136,20 @@ def estimate_curvature_range(problem: Sharded, x: PyTree) -> tuple[Float[Array, 
 
     def extreme_eigenvalues(data: PyTree) -> Array:
         """Return the smallest and the largest eigenvalue of the Hessian of the worker with these data."""
+        # The gradient is taken at the flat vector v. The argument x only supplies the model's shapes.
         _, hessian_product = jax.linearize(lambda v: full_gradient(problem, data, v, x), vector)
 
         def extreme_eigenvalue(sign: Array) -> Array:
             """Return the largest eigenvalue for the sign 1. For −1 return the smallest, by negating the Hessian."""
             unit_start = start / trees.norm(start)
+
+            # The first result of `leading_eigenvector` is the eigenvalue.
             return sign * leading_eigenvector(lambda u: sign * hessian_product(u), unit_start, steps)[0]
 
         return jax.lax.map(extreme_eigenvalue, jnp.array([-1, 1], vector.dtype))
 
-    # Each device handles its own workers, and `gather` collects the results of all workers.
+    # `run_on_devices` passes (divided inputs, shared inputs), and expects (divided results, shared results). Here the
+    # data are divided, and the gathered eigenvalues of all workers are shared. The other two are empty.
     def on_device(data: PyTree, _: PyTree) -> tuple[None, Array]:
         return None, problem.workers.gather(jax.lax.map(extreme_eigenvalues, data))
 

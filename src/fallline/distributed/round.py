@@ -233,17 +233,18 @@ class Round(Solver):
         return None  # with minibatches the gradient norm does not become small
 
     def check(self, problem: Problem, x: PyTree) -> None:
-        """Raise `InputError` if a part does not fit the number of workers, the devices or the size of the model."""
+        """Raise `InputError` if a component of the round does not fit the workers, the devices or the model."""
         assert isinstance(problem, Sharded)
         workers = problem.workers
         size = trees.flat_size(x)
         self.aggregator.check(workers.count)
         self.server.check(x)
-        if self.attack is not None:
+        if self.attack is not None:  # An attack simulates malicious workers.
             self._check_attack(self.attack, workers.count)
             self.attack.check(size)
 
-        # Messages are cut into blocks. A sliced exchange gives each device an equal number of blocks.
+        # Each message is cut into `self.blocks` blocks. In a "sliced" exchange, each device aggregates an equal share
+        # of these blocks.
         if self.blocks > size:
             raise InputError("blocks", got=self.blocks, expected=f"at most the size of the point, {size}")
         if self.exchange == "sliced" and self.blocks % workers.num_devices:
@@ -254,6 +255,8 @@ class Round(Solver):
         for link in (self.uplink, self.downlink):
             if link is not None:
                 get_codec(link).nbytes(block_size, trees.real_dtype(x))
+
+        # A channel with delays delivers encoded zeros until the first message arrives.
         if isinstance(self.channel, Delays):
             self._check_uplink_can_send_zeros(block_size)
 
@@ -284,8 +287,8 @@ class Round(Solver):
     def account(self, problem: Sharded, x: PyTree, devices: int | None = None) -> Account:
         """Count the bytes of one round. `devices` is by default the problem's number of devices.
 
-        In the result, `up` and `down` are what one worker sends and receives on average, `dense` is the size of an
-        uncompressed message, and `transport` is what one device sends to the other devices.
+        In the result, the fields up and down are what one worker sends and receives on average, `dense` is the size of
+        an uncompressed message, and `transport` is what one device sends to the other devices.
         """
         workers = problem.workers
         if devices is None:
@@ -295,25 +298,29 @@ class Round(Solver):
         bytes_per_float = jnp.dtype(dtype).itemsize
         block_size = self._block_size(size)
 
-        # A codec may send only a fraction of its messages, and leave the others empty.
+        # A message consists of `self.blocks` blocks, which are encoded separately. A codec may send only a fraction of
+        # its messages, and leave the others empty.
         uplink_codec = get_codec(self.uplink)
         uplink_sent_fraction = uplink_codec.sent
-        message_bytes = self.blocks * uplink_codec.nbytes(block_size, dtype)
-        up = message_bytes * uplink_sent_fraction
+        full_upload_bytes = self.blocks * uplink_codec.nbytes(block_size, dtype)
+        mean_upload_bytes = full_upload_bytes * uplink_sent_fraction
         if self.downlink is None:  # every worker receives the messages of all others
-            aggregate_bytes = 0
-            down = (workers.count - 1) * up
+            full_download_bytes = 0
+            mean_download_bytes = (workers.count - 1) * mean_upload_bytes
         else:
             downlink_codec = get_codec(self.downlink)
             downlink_sent_fraction = downlink_codec.sent
-            aggregate_bytes = self.blocks * downlink_codec.nbytes(block_size, dtype)
-            down = aggregate_bytes * downlink_sent_fraction
+            full_download_bytes = self.blocks * downlink_codec.nbytes(block_size, dtype)
+            mean_download_bytes = full_download_bytes * downlink_sent_fraction
 
-        # Between devices, each block of a message travels with a copy of the worker's loss.
-        bytes_per_worker = message_bytes + self.blocks * bytes_per_float
+        # The devices exchange arrays of a fixed size, so empty messages count in full. Each block also carries one
+        # float, the worker's loss.
+        bytes_per_worker = full_upload_bytes + self.blocks * bytes_per_float
         bytes_of_local_workers = workers.count // devices * bytes_per_worker
-        transport = self._count_transport_bytes(bytes_of_local_workers, aggregate_bytes, devices)
-        return Account(up=up, down=down, dense=size * bytes_per_float, transport=transport)
+        transport = self._count_transport_bytes(bytes_of_local_workers, full_download_bytes, devices)
+        return Account(
+            up=mean_upload_bytes, down=mean_download_bytes, dense=size * bytes_per_float, transport=transport
+        )
 
     def _count_transport_bytes(self, message_bytes: int, aggregate_bytes: int, devices: int) -> int:
         """Count the bytes that one device sends to the other devices in a round.
@@ -338,8 +345,11 @@ class Round(Solver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> RoundState:
         """Create the memories of all parts of the round, each on the device that uses it.
 
-        Every worker has a memory for its rule, for the error feedback of the uplink, and for the channel. In a sliced
-        exchange, the memory of the downlink is divided among the devices. Otherwise all devices share that memory.
+        A memory is the state that a component keeps between rounds. The state stores each under the name of its
+        component. Every worker has one for its rule, for the uplink's error feedback, and for the simulated channel.
+
+        Messages are cut into `self.blocks` blocks. In a sliced exchange, each device aggregates some of the blocks, and
+        keeps the downlink's memory for these. Otherwise all devices share the downlink's memory.
         """
         assert isinstance(problem, Sharded)
         workers = problem.workers
@@ -349,18 +359,21 @@ class Round(Solver):
 
         def on_device(_: PyTree, x: PyTree) -> tuple[PyTree, PyTree]:
             """Return the memories that belong to this device, and the memories that are equal on all devices."""
-            uplink = _initial_errors(self.uplink, (self.blocks, block_size), dtype)
-            channel = self._initial_channel(block_size, dtype)
-            worker_memories = stack_copies((self.worker.init(x), uplink, channel), workers.workers_per_device)
+            uplink_memory = _initial_errors(self.uplink, (self.blocks, block_size), dtype)
+            channel_memory = self._initial_channel(block_size, dtype)
+            worker_memories = stack_copies(
+                (self.worker.init(x), uplink_memory, channel_memory), workers.workers_per_device
+            )
 
             blocks_of_device = self.blocks // workers.num_devices if is_sliced else self.blocks
-            downlink = _initial_errors(self.downlink, (blocks_of_device, block_size), dtype)
-            local_downlink, shared_downlink = self._split_downlink_memory(downlink)
-            return (worker_memories, local_downlink), (self.server.init(x), shared_downlink)
+            downlink_memory = _initial_errors(self.downlink, (blocks_of_device, block_size), dtype)
+            local_downlink_memory, shared_downlink_memory = self._split_downlink_memory(downlink_memory)
+            return (worker_memories, local_downlink_memory), (self.server.init(x), shared_downlink_memory)
 
+        # No input is divided among the devices, and x is shared.
         local_memories, shared_memories = workers.run_on_devices(on_device)((), x)
-        (worker, uplink, channel), local_downlink = local_memories
-        server, shared_downlink = shared_memories
+        (rule_memory, uplink_memory, channel_memory), local_downlink_memory = local_memories
+        server_memory, shared_downlink_memory = shared_memories
         zero = jnp.zeros((), dtype)
         return RoundState(
             x=x,
@@ -369,11 +382,12 @@ class Round(Solver):
             batch_value=zero,
             bytes_up=zero,
             bytes_down=zero,
-            worker=worker,
-            uplink=uplink,
-            channel=channel,
-            downlink=local_downlink if is_sliced else shared_downlink,
-            server=server,
+            worker=rule_memory,
+            uplink=uplink_memory,
+            channel=channel_memory,
+            downlink=local_downlink_memory if is_sliced else shared_downlink_memory,
+            server=server_memory,
+            # If workers may read stale models, this is the history of recent models.
             reads=None if self.reads is None else self.reads.init(x),
         )
 
@@ -392,7 +406,9 @@ class Round(Solver):
     def step(self, problem: Problem, state: RoundState, *, key: Array | None) -> RoundState:
         """Run one round on all devices, and add its oracle calls and bytes to the counters.
 
-        The state has a memory for each part of the round, under the name of that part.
+        Each component of the round keeps a memory, which the state stores under the component's name. For example,
+        `state.uplink` is the memory of `self.uplink`. If workers may read stale models, `state.reads` has the recent
+        models.
         """
         assert isinstance(problem, Sharded)
         worker_memories = _WorkerMemories(rule=state.worker, uplink=state.uplink, channel=state.channel)
@@ -401,31 +417,33 @@ class Round(Solver):
         # The local inputs are divided among the devices, and the shared inputs are equal on all devices. The downlink's
         # memory is local if each device aggregates its own slice of the messages, and otherwise shared.
         is_sliced = self.exchange == "sliced"
-        local_downlink, shared_downlink = self._split_downlink_memory(state.downlink)
-        local_inputs = problem.data, worker_memories, local_downlink
-        shared_inputs = broadcast, state.server, shared_downlink
+        local_downlink_memory, shared_downlink_memory = self._split_downlink_memory(state.downlink)
+        local_inputs = problem.data, worker_memories, local_downlink_memory
+        shared_inputs = broadcast, state.server, shared_downlink_memory
 
         run_round = problem.workers.run_on_devices(functools.partial(self._step_on_device, problem))
-        (new_memories, new_local_downlink), results = run_round(local_inputs, shared_inputs)
+        (new_worker_memories, new_local_downlink_memory), shared_results = run_round(local_inputs, shared_inputs)
 
         # Every round sends the same number of bytes, so the totals follow from the number of rounds.
         rounds = state.rounds + 1
+
+        # `account` counts the bytes that one worker sends (up) and receives (down) in a round.
         bytes_per_worker = self.account(problem, state.x)
         rounds_as_float = rounds.astype(state.bytes_up.dtype)
         return RoundState(
-            x=results.x,
+            x=shared_results.x,
             calls=state.calls + self.worker.calls(problem),
             rounds=rounds,
-            batch_value=results.mean_loss.astype(state.batch_value.dtype),
+            batch_value=shared_results.mean_loss.astype(state.batch_value.dtype),
             bytes_up=rounds_as_float * bytes_per_worker.up * problem.workers.count,
             bytes_down=rounds_as_float * bytes_per_worker.down * problem.workers.count,
-            worker=new_memories.rule,
-            uplink=new_memories.uplink,
-            channel=new_memories.channel,
-            downlink=new_local_downlink if is_sliced else results.downlink_memory,
-            server=results.server_memory,
+            worker=new_worker_memories.rule,
+            uplink=new_worker_memories.uplink,
+            channel=new_worker_memories.channel,
+            downlink=new_local_downlink_memory if is_sliced else shared_results.downlink_memory,
+            server=shared_results.server_memory,
             # If workers may read stale models, the new model joins the history of models.
-            reads=None if self.reads is None else self.reads.push(state.reads, results.x),
+            reads=None if self.reads is None else self.reads.push(state.reads, shared_results.x),
         )
 
     def _step_on_device(self, problem: Sharded, local: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
@@ -439,12 +457,14 @@ class Round(Solver):
         data, worker_memories, local_downlink_memory = local
         broadcast, server_memory, shared_downlink_memory = shared
 
-        # A plain mean of gradients needs no single messages, and one backward pass can compute it.
+        # Shortcut: if the round only averages gradients, one backward pass over all workers' batches gives the mean.
+        # The workers' individual messages are then never formed.
         if self._averages_gradients and problem.can_pool(broadcast.x):
             x, new_server_memory, mean_loss = self._pooled_step(problem, broadcast, server_memory)
             results = _SharedResults(x, new_server_memory, downlink_memory=None, mean_loss=mean_loss)
             return (worker_memories, local_downlink_memory), results
 
+        # Encode and exchange the messages. `first_block` is the index of the first block that this device aggregates.
         payloads, new_worker_memories, losses = self._send_messages(problem, data, worker_memories, broadcast)
         received_payloads, all_losses, first_block = self._exchange_with_losses(problem, payloads, losses)
 
@@ -458,11 +478,13 @@ class Round(Solver):
             aggregates = _communicate_as_words(problem.workers.gather, aggregates, leading_axes=1)
 
         x, new_server_memory = self._update_model(aggregates, broadcast.x, server_memory)
-        new_local_memory, new_shared_memory = self._split_downlink_memory(new_downlink_memory)
+
+        # The downlink's memory goes into one of these two, and the other is None.
+        new_local_downlink_memory, new_shared_downlink_memory = self._split_downlink_memory(new_downlink_memory)
         results = _SharedResults(
-            x, new_server_memory, downlink_memory=new_shared_memory, mean_loss=self._mean_value(all_losses)
+            x, new_server_memory, downlink_memory=new_shared_downlink_memory, mean_loss=self._mean_value(all_losses)
         )
-        return (new_worker_memories, new_local_memory), results
+        return (new_worker_memories, new_local_downlink_memory), results
 
     def _exchange_with_losses(self, problem: Sharded, payloads: PyTree, losses: Array) -> tuple[PyTree, Array, Count]:
         """Exchange the payloads and the losses of this device's workers with the other devices.
@@ -510,31 +532,37 @@ class Round(Solver):
         """
         worker_rule = self.worker
 
-        def send(number_and_examples: PyTree, own_memories: PyTree, broadcast: _Broadcast) -> PyTree:
+        def send(id_and_examples: PyTree, own_memories: PyTree, broadcast: _Broadcast) -> PyTree:
             """Return one worker's pair (payload, loss), and its new memories."""
-            number, examples = number_and_examples
-            rule_memory, errors, channel_memory = own_memories
-            sample_key, codec_key, channel_key, read_key = _worker_keys(broadcast.key, number)
+            worker_id, examples = id_and_examples
+            rule_memory, old_compression_errors, channel_memory = own_memories
+            sample_key, codec_key, channel_key, read_key = _worker_keys(broadcast.key, worker_id)
 
-            # With stale reads, the worker computes its message at a random one of the last models.
+            # `self.reads` simulates stale reads: the worker gets a model drawn at random from the recent ones.
             x = broadcast.x if self.reads is None else self.reads.read(broadcast.old_models, read_key)
+
+            # The rule gets a key only if the problem draws random numbers, such as minibatches.
             message, new_rule_memory, loss = worker_rule.message(
                 problem, x, examples, rule_memory, broadcast.round, sample_key if problem.random else None
             )
 
-            # `errors` is what the compression has left out, if the uplink has error feedback. Errors in the padding of
-            # the last block are discarded.
-            payload, padded_errors = _encode_blocks(self.uplink, self._split_into_blocks(message), errors, codec_key)
-            new_errors = self._zero_padding(padded_errors, first_block=0, size=message.size)
+            # With error feedback, the encoder adds the old compression errors and returns the new ones. Errors in the
+            # padding of the last block are discarded.
+            payload, padded_errors = _encode_blocks(
+                self.uplink, self._split_into_blocks(message), old_compression_errors, codec_key
+            )
+            new_compression_errors = self._zero_padding(padded_errors, first_block=0, size=message.size)
 
             if self.channel is not None:  # The channel may lose, delay or corrupt each block.
                 block_keys = _split_key(channel_key, self.blocks)
                 payload, channel_memory = _map_blocks(self.channel.carry, payload, channel_memory, block_keys)
-            return (payload, loss), _WorkerMemories(rule=new_rule_memory, uplink=new_errors, channel=channel_memory)
+            return (payload, loss), _WorkerMemories(
+                rule=new_rule_memory, uplink=new_compression_errors, channel=channel_memory
+            )
 
         workers = problem.workers
-        numbers_and_data = workers.local_worker_ids(), data
-        (payloads, losses), new_memories = workers.map_with_memory(send, numbers_and_data, memories, broadcast)
+        ids_and_data = workers.local_worker_ids(), data
+        (payloads, losses), new_memories = workers.map_with_memory(send, ids_and_data, memories, broadcast)
         return payloads, new_memories, losses
 
     def _exchange(self, problem: Sharded, payloads: PyTree) -> tuple[PyTree, Count]:
@@ -555,8 +583,8 @@ class Round(Solver):
         """Aggregate the payloads of this device's blocks, and encode the results for the downlink.
 
         `payloads` has the leading axes (workers, blocks), and `first_block` is the number of its first block within the
-        whole message. `errors` is the memory of the downlink's error feedback, or None. Return the aggregates, stacked
-        by block and encoded if there is a downlink, and the new memory.
+        whole message. `errors` has the downlink's last compression errors, or is None without error feedback. Return
+        the aggregates, stacked by block and encoded if there is a downlink, and the new errors.
         """
         model = trees.flatten(broadcast.x)
 
@@ -566,12 +594,15 @@ class Round(Solver):
             model_blocks, key = model_and_key
             _, block_size = model_blocks.shape
             attack_key, codec_key = _server_keys(key, problem.workers.count, block_number)
+
+            # If an attack is simulated, it replaces the payloads of the malicious workers.
             received_payloads = self._apply_attack(honest_payloads, model_blocks, block_number, attack_key)
 
-            # The aggregator decodes and combines the payloads. Entries beyond the end of the model are then set to
-            # zero.
-            padded = self.aggregator.of_payloads(received_payloads, get_codec(self.uplink), block_size)
-            aggregate = self._zero_padding(padded.astype(model_blocks.dtype), first_block=block_number, size=model.size)
+            # Decode and combine the payloads. The last block may reach beyond the model, and that padding is set to 0.
+            padded_aggregate = self.aggregator.of_payloads(received_payloads, get_codec(self.uplink), block_size)
+            aggregate = self._zero_padding(
+                padded_aggregate.astype(model_blocks.dtype), first_block=block_number, size=model.size
+            )
             if self.downlink is None:
                 return aggregate, None
             encoded_aggregate, new_errors = _encode(self.downlink, aggregate, block_errors, codec_key)
@@ -581,10 +612,11 @@ class Round(Solver):
         if self.blocks == 1:
             return _call_on_single_block(aggregate_block, payloads, errors, shared)
 
-        # `workers.map_with_memory` maps over a leading axis, which here is that of the blocks.
+        # `workers.map_with_memory` maps over a leading axis, which here is that of the blocks. It calls
+        # `aggregate_block(block's inputs, block's errors, shared inputs)`.
         payloads_by_block = jax.tree.map(lambda a: jnp.moveaxis(a, 1, 0), payloads)
-        numbers = first_block + jnp.arange(jax.tree.leaves(payloads_by_block)[0].shape[0])
-        return problem.workers.map_with_memory(aggregate_block, (numbers, payloads_by_block), errors, shared)
+        block_numbers = first_block + jnp.arange(jax.tree.leaves(payloads_by_block)[0].shape[0])
+        return problem.workers.map_with_memory(aggregate_block, (block_numbers, payloads_by_block), errors, shared)
 
     def _apply_attack(
         self, payloads: PyTree, model_blocks: Float[Array, "B s"], block: Count, key: Array | None
@@ -602,11 +634,14 @@ class Round(Solver):
         codec = get_codec(self.uplink)
         block_size = model_blocks.shape[1]
 
-        # The attack sees all decoded messages, and this block of the model.
-        messages = jax.vmap(lambda payload: codec.decode(payload, block_size))(payloads)
+        # A payload is an encoded message. The attack sees all decoded messages, and also a `Place`: this block of the
+        # model, a random key, and the index of the block's first coordinate.
+        decoded_messages = jax.vmap(lambda payload: codec.decode(payload, block_size))(payloads)
         model_block = jax.lax.dynamic_index_in_dim(model_blocks, block, keepdims=False)
-        place = Place(model_block, key, first=block * block_size)
-        forged_messages = self.attack.messages(messages, place)[-byzantine_count:]
+        attack_context = Place(model_block, key, first=block * block_size)
+
+        # The attack returns a message for every worker. Keep only those of the Byzantine workers.
+        forged_messages = self.attack.messages(decoded_messages, attack_context)[-byzantine_count:]
 
         keys = _split_key(key, byzantine_count) if codec.random else None
         forged_payloads = jax.vmap(lambda message, key: codec.encode(message, key=key))(forged_messages, keys)
@@ -649,19 +684,24 @@ class Round(Solver):
         The messages are those of the round that starts from `state`; they are computed again with the same `key`.
         """
         assert isinstance(problem, Sharded)
-        local = problem.data, (state.worker, state.uplink, state.channel)
+
+        # Each device gets its workers' data and memories. All devices get the model, its history, the round and the
+        # key.
+        data_and_memories = problem.data, (state.worker, state.uplink, state.channel)
         broadcast = _Broadcast(state.x, state.reads, state.rounds, key)
         check_messages = problem.workers.run_on_devices(functools.partial(self._check_messages, problem))
-        _, are_finite = jax.jit(check_messages)(local, broadcast)
 
-        failed = np.flatnonzero(~np.asarray(are_finite))
-        if len(failed) == 0:
+        # The check has no result of its own for each device, only a shared flag for each worker.
+        _no_device_results, are_finite = jax.jit(check_messages)(data_and_memories, broadcast)
+
+        failed_workers = np.flatnonzero(~np.asarray(are_finite))
+        if len(failed_workers) == 0:
             return ""
-        if len(failed) == 1:
-            return f"{format_worker_list(failed)} sent a message that is not finite"
-        if len(failed) == problem.workers.count:
+        if len(failed_workers) == 1:
+            return f"{format_worker_list(failed_workers)} sent a message that is not finite"
+        if len(failed_workers) == problem.workers.count:
             return "all workers sent messages that are not finite"
-        return f"{format_worker_list(failed)} sent messages that are not finite"
+        return f"{format_worker_list(failed_workers)} sent messages that are not finite"
 
     def _check_messages(self, problem: Sharded, local: PyTree, broadcast: _Broadcast) -> tuple[None, Array]:
         """Send the messages of a round again, and find out which workers' messages arrive with finite values.

@@ -93,7 +93,11 @@ class Sharded(Problem):
         exact: bool = False,
         lower_bound: float | None = None,
     ):
-        """Check the arguments, and put each worker's data on its device."""
+        """Check the arguments, and put each worker's data on its device.
+
+        `exact` makes the results equal bit for bit on any number of devices. `lower_bound` is a known lower bound of
+        the loss.
+        """
         check_flag("exact", exact)
         if lower_bound is not None:
             check_finite_number("lower_bound", lower_bound)
@@ -102,12 +106,14 @@ class Sharded(Problem):
                 "loss", got=type(loss).__name__, expected="a callable loss(x, batch) -> per-example losses"
             )
 
+        # All arrays must have the same two leading axes, (workers, examples). So all workers have equally many
+        # examples.
         data = as_arrays(data)
-        shape = _common_leading_shape(data, axes=2)
-        if shape is None or 0 in shape:
+        leading_shape = _common_leading_shape(data, axes=2)
+        if leading_shape is None or 0 in leading_shape:
             expected = "arrays (workers, examples, …) that share both axes, of equal shards"
             raise InputError("data", got=_describe_leaves(data), expected=expected)
-        worker_count, example_count = shape
+        worker_count, example_count = leading_shape
         if batch_size is not None:
             check_count("batch_size", batch_size, 1)
             if batch_size > example_count:
@@ -120,7 +126,9 @@ class Sharded(Problem):
         self.declared_bound = lower_bound
         self.workers = Workers(worker_count, mesh, exact=exact)
         self.data = self.workers.put_on_devices(data)
-        self.rebuild = None  # `of_arrays` sets it to the function that rebuilds the user's model from its arrays
+
+        # If the model is split into arrays and other parts, a copy of the problem stores here how to reassemble it.
+        self.rebuild = None
 
     @property
     def random(self) -> bool:
@@ -398,15 +406,21 @@ class Sharded(Problem):
         With a key, each worker draws a minibatch. Without a key, each worker uses all its data.
         """
 
-        def ask_worker(worker: PyTree, shared: PyTree) -> PyTree:
-            number, examples = worker
-            x, key = shared
-            worker_key = None if key is None else jax.random.fold_in(key, number)
+        def ask_worker(id_and_examples: PyTree, x_and_key: PyTree) -> PyTree:
+            worker_id, examples = id_and_examples
+            x, key = x_and_key
+            worker_key = None if key is None else jax.random.fold_in(key, worker_id)
+
+            # `ask` computes one worker's loss and gradient.
             return self.ask(x, examples, worker_key)
 
-        def on_device(data: PyTree, shared: PyTree) -> tuple[None, PyTree]:
-            results = self.workers.map_workers(ask_worker, (self.workers.local_worker_ids(), data), shared)
-            return None, self.workers.mean(results)
+        # `run_on_devices` divides the data among the devices, and gives (x, key) to all. It expects a pair (results of
+        # this device, results equal on all devices). The mean over all workers is of the second kind.
+        def on_device(data: PyTree, x_and_key: PyTree) -> tuple[None, PyTree]:
+            losses_and_gradients = self.workers.map_workers(
+                ask_worker, (self.workers.local_worker_ids(), data), x_and_key
+            )
+            return None, self.workers.mean(losses_and_gradients)
 
         _, value_and_gradient = self.workers.run_on_devices(on_device)(self.data, (x, key))
         return value_and_gradient

@@ -64,25 +64,27 @@ def _list_merge_stage(n: int, run_length: int, gap: int) -> list[Comparison]:
 
 @functools.cache
 def _prune_network(n: int, ranks: frozenset[int], as_set: bool) -> tuple[tuple[int, int, bool, bool], ...]:
-    """Keep only those comparisons of the sorting network for n rows on which the output rows `ranks` depend.
+    """Drop the comparisons of a sorting network for n values that do not affect the output positions `ranks`.
 
-    Each is returned as (i, j, needs_min, needs_max). The flags say whether the minimum, which goes to row i, and the
-    maximum, which goes to row j, are used later. With `as_set` the entries of the ranks may come in any order, so that
-    final comparisons among them are dropped too.
+    A comparison (i, j) puts the smaller of two values at position i, and the larger at position j. Each kept comparison
+    is returned as (i, j, needs_min, needs_max), where the flags say which of its two results are used.
+
+    With `as_set`, the wanted values may end up in any order. A final comparison that could only swap two of them is
+    then dropped too.
     """
-    # Go backward through the network. `needed_rows` are those that the output depends on at this point, and
-    # `unordered_rows` are the output rows that no kept comparison touches afterward.
-    needed_rows = set(ranks)
-    unordered_rows = set(ranks) if as_set else set()
+    # Go from the last comparison to the first. A position is needed if the output depends on its current value. It is
+    # final if it is a wanted output that no later comparison uses, which matters only with `as_set`.
+    needed_positions = set(ranks)
+    final_positions = set(ranks) if as_set else set()
     comparisons = []
     for i, j in reversed(network(n)):
-        needs_min = i in needed_rows
-        needs_max = j in needed_rows
-        only_reorders = i in unordered_rows and j in unordered_rows
-        if (needs_min or needs_max) and not only_reorders:
+        needs_min = i in needed_positions
+        needs_max = j in needed_positions
+        only_swaps_outputs = i in final_positions and j in final_positions
+        if (needs_min or needs_max) and not only_swaps_outputs:
             comparisons.append((i, j, needs_min, needs_max))
-            needed_rows |= {i, j}
-            unordered_rows -= {i, j}
+            needed_positions |= {i, j}
+            final_positions -= {i, j}
     return tuple(reversed(comparisons))
 
 

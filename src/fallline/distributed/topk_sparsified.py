@@ -185,32 +185,26 @@ class DenseShadow(Solver):
         return self.solver.cause(problem, state.inner, key=key)
 
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> ShadowState:
-        """Start the sparse iterate `x` and the dense iterate `virtual` at the same point.
-
-        `inner` is the state of TopK SGD itself. The other fields are the measurements that `step` makes, and start at
-        0.
-        """
+        """Start TopK SGD and an uncompressed copy of its iterate at the same point, with all measurements at 0."""
         zero = jnp.zeros((), trees.real_dtype(x))
-        inner = self.solver.init(problem, x, key=key)
+        topk_state = self.solver.init(problem, x, key=key)
         return ShadowState(
             x=x,
             calls=Calls(),
             batch_value=zero,
-            virtual=x,
-            gap=zero,
-            identity_error=zero,
-            xi=zero,
-            left_out=zero,
-            lemma_ratio=zero,
-            inner=inner,
+            virtual=x,  # the uncompressed iterate
+            gap=zero,  # the distance between the two iterates
+            identity_error=zero,  # how far their difference is from the workers' mean stored error
+            xi=zero,  # the relative error from taking the top k on each worker, instead of on the mean
+            left_out=zero,  # the relative norm of a step outside its k largest entries
+            lemma_ratio=zero,  # the stored error divided by its bound in the convergence proof
+            inner=topk_state,
         )
 
     def step(self, problem: Problem, state: ShadowState, *, key: Array | None) -> ShadowState:
-        """Take a step of TopK SGD, move the dense iterate `virtual` by the same gradients, and compare the two.
+        """Take a step of TopK SGD, move an uncompressed copy of its iterate by the same gradients, and compare the two.
 
-        `inner` is the state of TopK SGD itself. `identity_error` checks that the gap between the iterates is the
-        workers' mean stored error. `xi`, `left_out` and `lemma_ratio` are quantities of the convergence proof, which
-        `_measure_assumptions` defines.
+        In the state, `inner` is the state of TopK SGD itself, and `virtual` is the uncompressed iterate.
         """
         assert isinstance(problem, Sharded)
         inner = self.solver.step(problem, state.inner, key=key)
@@ -221,12 +215,16 @@ class DenseShadow(Solver):
         old_error = _mean_stored_error(state.inner)
         new_error = _mean_stored_error(inner)
         gap = trees.flatten(inner.x) - trees.flatten(virtual)
+
+        # Measure three quantities of the convergence proof. `xi` is the relative error from taking the top k on each
+        # worker instead of on the mean. `left_out` is the relative norm of the step outside its top k entries.
+        # `lemma_ratio` is the new stored error divided by its proven bound.
         xi, left_out, lemma_ratio = self._measure_assumptions(old_error, new_error, trees.flatten(dense_step))
 
         calls_per_round = self.solver.worker.calls(problem)
         return ShadowState(
             x=inner.x,
-            calls=state.calls + calls_per_round + calls_per_round,  # the dense step computes the gradients again
+            calls=state.calls + calls_per_round + calls_per_round,  # Both steps compute the gradients.
             batch_value=inner.batch_value,
             virtual=virtual,
             gap=jnp.linalg.norm(gap),

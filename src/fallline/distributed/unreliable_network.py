@@ -110,19 +110,22 @@ class UnreliableNetwork(Replicated):
         assert isinstance(problem, Sharded) and key is not None
         workers = problem.workers
         averages_models = self.average == "models"
-        arrived = self._draw_arrivals(state, workers.count, key)
+        arrived = self._draw_arrivals(state, workers.count, key)  # which messages of this round are not lost
 
-        # `local` is divided among the devices by worker, and `shared` is common to all devices.
+        # `divided_inputs` is divided among the devices by worker, and `shared_inputs` is common to all devices.
         old_optimizer_states = state.inner
         template = state.x  # It gives the shapes that turn a flat vector into a model.
-        local = problem.data, state.replicas, old_optimizer_states
-        shared = template, evaluate_schedule(self.step_size, state.rounds), arrived, key
+        divided_inputs = problem.data, state.replicas, old_optimizer_states
+        shared_inputs = template, evaluate_schedule(self.step_size, state.rounds), arrived, key
 
-        def on_device(local: PyTree, shared: PyTree) -> tuple[PyTree, PyTree]:
+        def on_device(divided_inputs: PyTree, shared_inputs: PyTree) -> tuple[PyTree, PyTree]:
             """Update one device's workers. Return their models and optimizer states, and the mean of all models."""
-            data, models, optimizer_states = local
-            template, step_size, arrived, key = shared
+            data, models, optimizer_states = divided_inputs
+            template, step_size, arrived, key = shared_inputs
             compute_gradient = functools.partial(_stochastic_gradient, problem)
+
+            # Both maps call their function once per worker, with the worker's own inputs and then the common inputs.
+            # The second map also passes and collects each worker's optimizer state.
             worker_inputs = workers.local_worker_ids(), data, models
             own_gradients = workers.map_workers(compute_gradient, worker_inputs, (template, key))
             gradients = own_gradients if averages_models else self._average(workers, own_gradients, arrived)
@@ -133,7 +136,7 @@ class UnreliableNetwork(Replicated):
             new_models = self._average(workers, stepped_models, arrived) if averages_models else stepped_models
             return (new_models, new_optimizer_states), mean_model(workers.gather(new_models), template)
 
-        (models, optimizer_states), x = workers.run_on_devices(on_device)(local, shared)
+        (models, optimizer_states), x = workers.run_on_devices(on_device)(divided_inputs, shared_inputs)
 
         calls = state.calls + (ONE_MINIBATCH_CALL if problem.random else ONE_GRADIENT_CALL)
         return UnreliableState(x=x, calls=calls, replicas=models, rounds=state.rounds + 1, inner=optimizer_states)
@@ -250,8 +253,9 @@ def unreliable_network(
       parameters on one device, `minimize` chooses it by short trials.
     - `loss_rate`: p, the probability that a message is lost, in [0, 1). It may also be an array of the shape
       `(workers, workers)`, with a probability for each sender and receiver.
-    - `average`: what is averaged, by default the `"models"`. For comparison, the gradients can be averaged instead. A
-      worker who misses the mean then uses its own gradient with `"gradients"`, and zero with `"gradients or zero"`.
+    - `average`: what is averaged. The default is `"models"`, and the other two choices serve for comparison. With
+      `"gradients"`, a worker who misses the mean gradient uses its own gradient. With `"gradients or zero"`, such a
+      worker uses zero.
     - `blocks`: the number of blocks. The default is the number of workers, or of coordinates if these are fewer.
     - `optimizer`: a function from γ to an Optax optimizer.
 
@@ -273,7 +277,8 @@ def unreliable_network(
     [ 2. -1.]
     ```
     """
-    # `train` may choose settings from the data only if the user has given no step size and the optimizer is plain SGD.
+    # Name what `federated.train` may choose from the data, such as the step size. That is nothing if the user has given
+    # a step size, or an optimizer other than plain SGD. The solver stores the name as `measured`.
     is_plain_sgd = optimizer is optax.sgd
     tunable_settings = choose_tunable_settings(step_size, is_plain=is_plain_sgd)
     if step_size is None:
@@ -287,7 +292,7 @@ def unreliable_network(
     check_optimizer(optimizer)
     return UnreliableNetwork(
         step_size=step_size,
-        loss_rate=1.0 * rates,
+        loss_rate=1.0 * rates,  # converts integers to floats
         average=average,
         blocks=blocks,
         optimizer=optimizer,

@@ -126,18 +126,22 @@ class Workers(eqx.Module):
         stacked_memories: PyTree,
         shared: PyTree,
     ) -> tuple[PyTree, PyTree]:
-        """Call `work(entry, memory, shared) -> (result, memory)` for each entry along the leading axis of `stacked`.
+        """Call `work(entry, memory, shared) -> (result, new memory)` for each worker.
 
-        `stacked_memories` has the memories, stacked in the same way, and `shared` is the same for all calls. Return the
-        stacked results and the new memories. Small work runs under `vmap`. For large shared arrays, or with `exact`,
-        the entries take turns in a loop, which overwrites their memories one at a time.
+        `stacked` has each worker's entry along its leading axis, and `stacked_memories` has the state that each worker
+        keeps between calls. `shared` is the same for all workers.
+
+        The workers normally run together under `vmap`. They run one after another if the shared arrays are large, or if
+        `self.exact` demands results that are reproducible bit for bit.
+
+        Return the stacked results and the new memories.
         """
         if self.can_vectorize(shared):
             return jax.vmap(work, in_axes=(0, 0, None))(stacked, stacked_memories, shared)
 
-        def run_worker(carry: PyTree, item: PyTree) -> tuple[PyTree, PyTree]:
+        def run_worker(carry: PyTree, index_and_entry: PyTree) -> tuple[PyTree, PyTree]:
             memories, shared = carry
-            index, entry = item
+            index, entry = index_and_entry
             memory = jax.tree.map(lambda a: jax.lax.dynamic_index_in_dim(a, index, keepdims=False), memories)
 
             # The barriers keep the compiler from fusing a worker's code with its surroundings, which could change

@@ -67,14 +67,16 @@ def read_clients(
     **Raises:** `InputError` for data that are not finite, unless a server can leave out the clients who have them.
     """
     if has_loaders(clients):
-        # Outside the rounds, a sample of each loader's first batches stands in for the client's data.
+        # Only the training rounds read whole loaders. All other steps use `sample`, each loader's first batches.
         loaders = Loaders(clients, method, checkpoint)
         unsplit_data = training = loaders.sample
         testing = loaders.read_held_out(held_out)
+
+        # `client_rows` is the size of the largest batch in the sample.
         rows_per_batch = loaders.rows
 
         # Weights by size must come from the lengths of the loaders, since the samples are shorter.
-        weights_argument, remarks = loaders.resolve_weights(
+        weighting, remarks = loaders.resolve_weights(
             resolve_client_weights(method, weights), is_default=weights is None
         )
     else:
@@ -82,10 +84,11 @@ def read_clients(
         unsplit_data = clients
         training, testing = split_train_test(clients, DEFAULT_HELD_OUT_FRACTION if held_out is None else held_out)
         rows_per_batch = batch_size
-        weights_argument, remarks = weights, ()
+        weighting, remarks = weights, ()
 
-    are_finite = np.array([is_finite(rows) for rows in zip(training, testing, strict=True)])
-    client_weights = _compute_client_weights(method, weights_argument, training)
+    # Check each client's training rows and test rows together.
+    are_finite = np.array([is_finite(client_rows) for client_rows in zip(training, testing, strict=True)])
+    client_weights = _compute_client_weights(method, weighting, training)
 
     # A server can leave out clients whose data are not finite, as long as another client has a positive weight.
     can_leave_out = isinstance(method, Federation) and client_weights[are_finite].any()

@@ -89,47 +89,54 @@ def train_in_jax(
     run = _run_rounds(plan, problem, user_model, data, key, rounds=rounds, metrics=metrics, options=options)
 
     # The method turns the last state of the run into its answer: a common model, and possibly a model for each client.
-    raw_answer, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
-    shortfalls = _find_failure_reasons(plan, raw_answer, status, is_evaluated=is_evaluated)
+    answer_in_solver_variables, status = _finish_run(plan, run, key, trees.real_dtype(user_model.x))
+    failure_reasons = _find_failure_reasons(plan, answer_in_solver_variables, status, is_evaluated=is_evaluated)
 
     # The steps may have run in other variables, such as weights for standardized inputs. Map the models back.
-    variables = plan.conditioning.variables
-    answer = _to_model_variables(raw_answer, variables)
+    to_model_variables = plan.conditioning.variables
+    answer = _to_model_variables(answer_in_solver_variables, to_model_variables)
     models = _add_statistics(problem, user_model, answer, is_local=has_local_statistics)
 
     # Test the models, and look for problems in the data.
     evaluation = Evaluation.unknown(len(data.training))
     data_warnings = ()
     if is_evaluated:
-        advice = None if _handles_units(method, variables) else _SCALING_ADVICE
-        data_warnings = find_data_warnings(data.original, trees.real_dtype(user_model.x), advice, shortfalls, status)
+        advice = None if _handles_units(method, to_model_variables) else _SCALING_ADVICE
+        data_warnings = find_data_warnings(
+            data.original, trees.real_dtype(user_model.x), advice, failure_reasons, status
+        )
         evaluation = _test_models(user_model, data, models)
     loader_warnings = run.warnings if data.loaders else ()
 
     # `missed` counts for each client the requests to which it gave no finite reply.
     missed = np.asarray(answer.state.missed) if isinstance(method, Federation) else np.zeros(len(data.training), int)
-    left_out = report_excluded_clients(missed, data.is_finite, data.weights)
+    missed_by_excluded_client = report_excluded_clients(missed, data.is_finite, data.weights)
 
-    common = user_model.export(models.common, models.common_statistics)
+    common_model = user_model.export(models.common, models.common_statistics)
+
+    # Count the oracle calls that the method has made after its last round.
     finishing_calls = jax.tree.map(np.subtract, answer.state.calls, run.state.calls)
     return Trained(
-        x=_export_result_model(user_model, models, common),
-        common=common,
+        x=_export_result_model(user_model, models, common_model),
+        common=common_model,
         is_personal=models.personal is not None,
         losses=evaluation.final_losses,
         losses_before=evaluation.initial_losses,
+        # This flag says that the losses are on held-out rows, and not on training rows.
         is_tested=data.has_test_rows,
-        left_out=left_out,
+        left_out=missed_by_excluded_client,
         status=status,
         history=run.history | (metrics.columns(run.history["step"]) if metrics else {}),
         calls=plan.conditioning.calls + run.calls + finishing_calls,
         state=answer.state,
+        # The summary has three kinds of sentences: neutral remarks, reasons for a failure, and warnings.
         remarks=(*answer.remarks, *caveats, *plan.conditioning.remarks, *data.remarks),
-        shortfalls=shortfalls,
+        shortfalls=failure_reasons,
         doubts=(*answer.warnings, *data_warnings, *buffer_warnings, *loader_warnings),
         baseline=evaluation.baseline,
-        variables=variables,
+        variables=to_model_variables,
         is_evaluated=is_evaluated,
+        # This function returns the model of a given client.
         own_model=_make_client_exporter(user_model, models),
     )
 
@@ -184,7 +191,8 @@ def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options:
     """
     sample = draw_row_sample(problem, trees.real_dtype(x))
 
-    # The library's first release changed no variables. A run that resumes from its checkpoints must keep them too.
+    # `first_format` is None unless the run began with the checkpoint format of the library's first release. That
+    # release made no change of variables, so the resumed run must make none either.
     is_from_first_release = bool(first_format(options.get("checkpoint")))
     checkpoint_step_size = stored_step_size(options.get("checkpoint"))
     conditioning = condition_problem(
@@ -192,14 +200,17 @@ def _plan_run(problem: Clients, x: PyTree, method: Solver, rounds: int, options:
     )
 
     # Only a federated `Method` has further steps of preparation.
-    solver = conditioning.method
-    if not isinstance(solver, Method):
-        return _Plan(conditioning.problem, conditioning.start, solver, conditioning, sample)
-    if isinstance(solver, NetworkLasso) and is_from_first_release:
-        solver = dataclasses.replace(solver, preconditions=False)
-    prepared_problem, start, prepared_solver = solver.prepare_run(conditioning.problem, conditioning.start, rounds)
+    conditioned_solver = conditioning.method
+    if not isinstance(conditioned_solver, Method):
+        return _Plan(conditioning.problem, conditioning.start, conditioned_solver, conditioning, sample)
+    if isinstance(conditioned_solver, NetworkLasso) and is_from_first_release:
+        conditioned_solver = dataclasses.replace(conditioned_solver, preconditions=False)
+    prepared_problem, start, prepared_solver = conditioned_solver.prepare_run(
+        conditioning.problem, conditioning.start, rounds
+    )
 
-    # A private method must not look at the data, but it can choose a step size from the numbers of rows.
+    # A differentially private method must not look at the data. It can choose a step size from public figures, such as
+    # the numbers of rows.
     public_step_size = prepared_solver.public_step_size(conditioning.problem, start)
     if public_step_size is None:
         return _Plan(prepared_problem, start, prepared_solver, conditioning, sample)
@@ -228,7 +239,7 @@ def _run_rounds(
 
     The solver may work in preconditioned variables, such as weights for standardized inputs. The solution stays in
     these variables, but callbacks and metrics get the model in the user's form. The user's original `problem` serves
-    only to estimate the running statistics of that model.
+    only to estimate that model's running statistics, such as those of batch normalization.
     """
     solver = plan.solver
     to_model_variables: Callable[[PyTree], PyTree]
@@ -237,6 +248,7 @@ def _run_rounds(
         to_model_variables = solver.to_original_units
         has_statistics = False
     else:
+        # `variables` is a function from the preconditioned variables to the model's parameters.
         to_model_variables = plan.conditioning.variables
         has_statistics = user_model.statistics is not None
 
@@ -247,6 +259,8 @@ def _run_rounds(
     if data.loaders:  # The loop gets a stream instead, which reads new batches for each round.
         preconditioned_problem = plan.conditioning.problem
         loop_problem = data.loaders.make_stream_problem(preconditioned_problem)
+
+    # Within this block, the loop converts each iterate with both functions before callbacks and metrics see it.
     with using_point_transform(to_model_variables, export, metrics):
         return loop.run(
             loop_problem,
@@ -379,22 +393,29 @@ def _compute_final_losses(problem: Clients, models: _Models) -> np.ndarray:
 def _compute_losses(
     problem: Clients, start: tuple[PyTree, Statistics | None] | None, models: _Models
 ) -> Float[Array, "2 clients"]:
-    """Compute each client's loss at the initial model, and at the model that it now uses. Return them as two rows.
+    """Compute each client's loss before and after the training, and return them as two rows.
 
-    `start` is the pair of the initial parameters and running statistics. If it is None, the first row is 0. A client
-    now uses its personal model if there is one, or else the common one, with its own running statistics if it has any.
+    `start` is the pair of the initial parameters and running statistics. If `start` is None, the first row is 0.
     """
     if start is None:
-        before = jnp.zeros(problem.workers.count)
+        initial_losses = jnp.zeros(problem.workers.count)
     else:
         initial_x, initial_statistics = start
-        before = cast(Clients, problem.in_mode(statistics=initial_statistics)).values(initial_x)
+
+        # `in_mode` fixes the running statistics of the problem, and `values` gives the loss of each client.
+        initial_losses = cast(Clients, problem.in_mode(statistics=initial_statistics)).values(initial_x)
 
     if models.personal is not None:
-        after = problem.personal_values(models.personal, models.personal_statistics)
+        # Each client has its own parameters.
+        final_losses = problem.personal_values(models.personal, models.personal_statistics)
     elif models.personal_statistics is not None:
-        clients = problem.data, models.personal_statistics
-        after = jax.lax.map(lambda client: problem.local_value(models.common, *client), clients)
+        # The clients share the parameters, but each has its own running statistics.
+        data_and_statistics_by_client = problem.data, models.personal_statistics
+        final_losses = jax.lax.map(
+            lambda data_and_statistics: problem.local_value(models.common, *data_and_statistics),
+            data_and_statistics_by_client,
+        )
     else:
-        after = cast(Clients, problem.in_mode(statistics=models.common_statistics)).values(models.common)
-    return jnp.stack([before, after])
+        # The clients share both the parameters and the running statistics.
+        final_losses = cast(Clients, problem.in_mode(statistics=models.common_statistics)).values(models.common)
+    return jnp.stack([initial_losses, final_losses])

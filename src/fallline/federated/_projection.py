@@ -39,23 +39,24 @@ def _draw_sign_bytes(seed: Array, sign_count: int) -> Tensor:
 def _cut_into_matrices(tensors: list[PyTree], buckets: range) -> Iterator[tuple[Tensor, slice]]:
     """Cut tensors into small matrix views, in which all entries of a column belong to the same bucket.
 
-    The entries of all tensors are dealt to the `buckets` in turn. With 3 buckets, a tensor of 8 entries gives a 2 × 3
-    matrix for all buckets and a 1 × 2 matrix for the first two. The next tensor then begins at the third bucket.
+    Number the entries of all tensors consecutively. Entry j belongs to bucket j mod len(buckets). For example, with the
+    buckets a, b and c, a tensor of 8 entries is cut into two matrices: [[a, b, c], [a, b, c]] and [[a, b]]. The next
+    tensor begins at bucket c.
 
     Yield each matrix with the slice of the buckets for its columns.
     """
-    next_column = 0
+    next_bucket_index = 0
     for tensor in tensors:
         remaining = tensor.reshape(-1)
         max_entries = _CPU_PIECE_SIZE if tensor.is_cpu else _DEVICE_PIECE_SIZE
         while len(remaining):
-            rows, columns = _piece_shape(min(len(remaining), max_entries), len(buckets), next_column)
+            rows, columns = _piece_shape(min(len(remaining), max_entries), len(buckets), next_bucket_index)
             entry_count = rows * columns
-            first_bucket = buckets[next_column]
+            first_bucket = buckets[next_bucket_index]
             yield remaining[:entry_count].view(rows, columns), slice(first_bucket, first_bucket + columns)
 
             remaining = remaining[entry_count:]
-            next_column = (next_column + entry_count) % len(buckets)
+            next_bucket_index = (next_bucket_index + entry_count) % len(buckets)
 
 
 class Sketch(NamedTuple):
@@ -91,25 +92,30 @@ class Projection:
 
             demand = √(number of entries) · (norm of the block's change).
 
-        If the directions are sparse, a block gets at most as many directions as it has entries.
+        A dense direction covers its whole block. Sparse directions cover disjoint sets of entries, so a block gets at
+        most as many of them as it has entries.
 
         Return the number of directions of each block.
         """
         xp = norms.__array_namespace__()
         if len(self.sizes) == 1:
             return xp.full(1, self.count, xp.int32)
-        spare = self.count - len(self.sizes)
-        sizes = xp.array(self.sizes, norms.dtype)
-        capacities = xp.full_like(sizes, spare) if self.is_dense else xp.maximum(sizes - 1, 0)
+        spare_count = self.count - len(self.sizes)
+        block_sizes = xp.array(self.sizes, norms.dtype)
 
-        # A tiny positive demand lets unchanged blocks take the directions that no other block can use.
-        raw_demands = xp.sqrt(sizes) * xp.where(xp.isfinite(norms), norms, 0)
+        # A capacity is the most spare directions that a block can take besides its first direction.
+        capacities = xp.full_like(block_sizes, spare_count) if self.is_dense else xp.maximum(block_sizes - 1, 0)
+
+        # Scale the largest demand to 1. The added 1e-9 lets unchanged blocks take the directions that no other block
+        # can use.
+        raw_demands = xp.sqrt(block_sizes) * xp.where(xp.isfinite(norms), norms, 0)
         demands = raw_demands / xp.where(raw_demands.any(), raw_demands.max(), 1) + 1e-9
-        shares = _share_by_water_filling(spare, demands, capacities)
+        shares = _share_by_water_filling(spare_count, demands, capacities)
 
-        # Rounding the cumulative sums, rather than the shares, preserves the total.
+        # Rounding the cumulative sums, rather than the shares, preserves the total. Their differences are the blocks'
+        # spare directions, to which the first direction is added.
         cumulative_counts = xp.floor(xp.cumsum(shares) + 0.5).astype(xp.int32)
-        return 1 + xp.diff(xp.minimum(cumulative_counts, spare), prepend=xp.int32(0))
+        return 1 + xp.diff(xp.minimum(cumulative_counts, spare_count), prepend=xp.int32(0))
 
     def relative_errors(self, budget: Int[Array, " blocks"]) -> Float[Array, " blocks"]:
         """Compute each block's expected relative squared error, for entries of equal size."""
@@ -140,6 +146,7 @@ class Projection:
         Return the new model. The given model is not modified.
         """
         if not arrays.has_tensors(tree):
+            # JAX arrays are decoded by the module-level function.
             return _add_decoded(self, tree, sketches)
         if self.is_dense:  # Dense directions are decoded in JAX, even for PyTorch tensors.
             return arrays.cast_like(_add_decoded(self, arrays.to_numpy(tree), sketches), tree)
@@ -147,11 +154,13 @@ class Projection:
         # With sparse directions, each entry of a tensor changes by one coefficient times a random sign.
         device = jax.tree.leaves(tree)[0].device
         new_model = jax.tree.map(lambda tensor: tensor.clone(memory_format=import_torch().contiguous_format), tree)
-        for seed, budget, coefficients in zip(*sketches, strict=True):
+        for seed, directions_per_block, coefficients in zip(*sketches, strict=True):
             if not coefficients.any():  # The client of this sketch did not reply.
                 continue
             coefficient_tensor = as_tensor(np.asarray(coefficients, arrays.real_dtype(tree))).to(device)
-            for model_view, signs, coefficient_slice in self._signed_pieces(new_model, seed, budget):
+
+            # Each view is a piece of `new_model`, so `addcmul_` adds signs · coefficients to that model in place.
+            for model_view, signs, coefficient_slice in self._signed_pieces(new_model, seed, directions_per_block):
                 model_view.addcmul_(signs, coefficient_tensor[coefficient_slice].to(model_view))
         return new_model
 
@@ -229,27 +238,32 @@ def _assign_coordinates_to_sums(projection: Projection, budget: Array) -> Int[Ar
 
 
 @functools.partial(jax.jit, static_argnums=0)
-def _encode(projection: Projection, tree: PyTree, seed: Array, budget: Array) -> Array:
+def _encode(projection: Projection, tree: PyTree, seed: Array, coefficients_per_block: Array) -> Array:
     """Compress the model change `tree` to `projection.count` coefficients, in JAX.
 
-    With dense directions, the coefficients are scaled inner products with random vectors. With sparse directions, each
-    entry gets a random sign and is added to one coefficient. `budget` has the number of coefficients of each block of
-    the model, and `seed` determines the random numbers.
+    There are two kinds of compression:
+    - Dense: each coefficient is a scaled inner product of one block of the change with a random vector.
+    - Sparse: each entry of the change gets a random sign, and is added to one of the coefficients.
+
+    `seed` is the raw data of a random key.
     """
-    count = projection.count
-    vector = trees.flatten(tree)
+    coefficient_count = projection.count
+    flat_change = trees.flatten(tree)
     if projection.is_dense:
         block_boundaries = list(itertools.accumulate(projection.sizes[:-1]))
-        blocks = jnp.split(vector, block_boundaries)
-        return directions.encode(blocks, count, budget, jax.random.wrap_key_data(seed))
+        blocks = jnp.split(flat_change, block_boundaries)
+        return directions.encode(blocks, coefficient_count, coefficients_per_block, jax.random.wrap_key_data(seed))
 
-    signed = _apply_signs(vector, seed)
-    block_count = len(budget)
+    signed_entries = _apply_signs(flat_change, seed)
+    block_count = len(coefficients_per_block)
     if block_count > 1:
-        return jax.ops.segment_sum(signed, _assign_coordinates_to_sums(projection, budget), count)
+        return jax.ops.segment_sum(
+            signed_entries, _assign_coordinates_to_sums(projection, coefficients_per_block), coefficient_count
+        )
 
-    # With one block, entry j goes to coefficient j mod count. XLA sums the rows faster as a product with ones.
-    rows = jnp.pad(signed, (0, -len(signed) % count)).reshape(-1, count)
+    # With one block, entry j goes to coefficient j mod coefficient_count. So the coefficients are the column sums of a
+    # matrix, which XLA computes faster as a product with ones.
+    rows = jnp.pad(signed_entries, (0, -len(signed_entries) % coefficient_count)).reshape(-1, coefficient_count)
     return jnp.matmul(jnp.ones(len(rows), rows.dtype), rows, precision="highest")
 
 
@@ -274,22 +288,26 @@ def _share_by_water_filling(
 
 @functools.partial(jax.jit, static_argnums=0)
 def _add_decoded(projection: Projection, tree: PyTree, sketches: Sketch) -> PyTree:
-    """Decode stacked sketches in JAX, one after another, and return the model `tree` plus their changes.
+    """Decompress a stack of model changes in JAX, and return the model `tree` plus all these changes.
 
-    With dense directions a change is their combination. With sparse ones, each entry of the change is the coefficient
-    of the sum that it belongs to, times a random sign. `budget` has the number of directions of each block.
+    A sketch is one compressed change. It has a random seed and coefficients, which are divided among the blocks of the
+    model's parameters. There are two kinds of compression:
+    - Dense: each block of the change is a linear combination of random vectors, with these coefficients.
+    - Sparse: each entry of the change is assigned to one coefficient, and equals that coefficient times a random sign.
     """
 
-    def add_sketch(total: Array, sketch: Sketch) -> tuple[Array, None]:
-        seed, budget, coefficients = sketch
+    def add_sketch(flat_model: Array, sketch: Sketch) -> tuple[Array, None]:
+        seed, coefficients_per_block, coefficients = sketch
         if projection.is_dense:
-            blocks = directions.decode(coefficients, projection.sizes, budget, jax.random.wrap_key_data(seed))
+            blocks = directions.decode(
+                coefficients, projection.sizes, coefficients_per_block, jax.random.wrap_key_data(seed)
+            )
             change = jnp.concatenate(blocks)
-        elif len(budget) > 1:
-            change = _apply_signs(coefficients[_assign_coordinates_to_sums(projection, budget)], seed)
+        elif len(coefficients_per_block) > 1:
+            change = _apply_signs(coefficients[_assign_coordinates_to_sums(projection, coefficients_per_block)], seed)
         else:  # with a single block the coefficients simply repeat
-            change = _apply_signs(jnp.resize(coefficients, total.shape), seed)
-        return total + change.astype(total.dtype), None
+            change = _apply_signs(jnp.resize(coefficients, flat_model.shape), seed)
+        return flat_model + change.astype(flat_model.dtype), None
 
-    total, _ = jax.lax.scan(add_sketch, trees.flatten(tree), sketches)
-    return trees.unflatten(total, tree)
+    flat_model, _ = jax.lax.scan(add_sketch, trees.flatten(tree), sketches)
+    return trees.unflatten(flat_model, tree)

@@ -91,19 +91,20 @@ class Ferret(FedAvg):
     ) -> tuple[PyTree, PyTree]:
         """Collect the coefficients of the clients' mean change along shared random directions, and step along it.
 
-        Return the new model and the server's new memory.
+        `work` is the task that the clients run, and `server` is the server's memory. Return the new model and memory.
         """
-        # The model is divided into blocks. A block whose last change was larger gets more directions.
+        # The model is divided into blocks. A block whose last change was larger gets more directions. `budgets` divides
+        # the total number, `self.directions`, among the blocks.
         seed = jax.random.key_data(key) if self.redrawn else server.seed  # new directions, or those of the first round
         directions_per_block = budgets(server.norms, self.directions)
 
-        # `is_replayed` says that x does not travel, since the clients rebuild it from the server's updates.
+        # The task needs x. With `is_replayed`, x is not counted as sent, since real clients rebuild it from updates.
         replies = network.ask(work, (x, (seed, directions_per_block)), chosen, self.project, is_replayed=True)
         compressed_change, slope_and_curvature = replies.mean
         coefficients, block_norms = compressed_change
         step_size, running_means = self._choose_server_step(network, server, slope_and_curvature)
 
-        # Every client downloads this compact update, unless the round has failed for lack of replies.
+        # Every client downloads this compact update, unless the flag `was_answered` is false for lack of replies.
         update = Update(seed, directions_per_block, coefficients, jnp.asarray(step_size, coefficients.dtype))
         download_bytes = float(network.num_clients * count_bytes(update))
         network.count_download(network.was_answered * download_bytes)
@@ -113,7 +114,7 @@ class Ferret(FedAvg):
             seed=server.seed,
             norms=block_norms if self.blockwise else server.norms,
             velocity=velocity,
-            shape=running_means,  # the shape of the loss: its slope and its curvature
+            shape=running_means,  # running means of the loss's slope and curvature
             version=server.version + 1,
             update=update,
         )
@@ -158,21 +159,25 @@ class Ferret(FedAvg):
         The reply's message has the client's change and the array [slope, curvature], from which the server chooses its
         step size. The array is None if the user has set that step size.
 
-        `order` and `first` are an optional curriculum: step k draws only from the first `first[k]` examples of `order`.
+        For an optional curriculum, `order` ranks the examples, and `first[k]` is the number of top-ranked examples from
+        which step k draws.
         """
-        reply, y = super().train_locally(context, key, order, first)
+        reply, local_model = super().train_locally(context, key, order, first)
         if self.server_step_size is not None:
-            return reply._replace(message=(reply.message, None)), y
+            return reply._replace(message=(reply.message, None)), local_model
 
-        # Measure on the batch of the first local step, so that the slope has the same sampling noise as the change.
+        # Measure on the batch of the first local step, so that the slope has the same sampling noise as the change. The
+        # key is split as in the parent's `train_locally`, which reproduces that batch.
         client = context.client
         batch_key, noise_key = jax.random.split(key)
         batch_of_step = client.batches(self.max_local_steps(client.problem), batch_key, order, first)
         first_batch = batch_of_step(jnp.int32(0))
+
+        # The parent's message is a pair: the change as a list of blocks, and the norms of these blocks.
         change_blocks, _block_norms = reply.message
         slope_and_curvature = self.measure_slope_and_curvature(context, change_blocks, first_batch, noise_key)
         calls = reply.calls + Calls(local_gradient=_GRADIENTS_PER_PROBE)
-        return reply._replace(message=(reply.message, slope_and_curvature), calls=calls), y
+        return reply._replace(message=(reply.message, slope_and_curvature), calls=calls), local_model
 
     def measure_slope_and_curvature(
         self, context: ClientContext, blocks: list[Array], batch: Batch, key: Array
@@ -185,7 +190,11 @@ class Ferret(FedAvg):
             step size = slope / (slope + curvature).
         """
         x = context.x
+
+        # With the model, the server has sent how many random directions compress each block.
         _seed, directions_per_block = context.server_extras
+
+        # The noise is a random vector that imitates the compression error.
         noise = _simulate_compression_error(blocks, directions_per_block, key)
         max_step_size = self.max_server_step_size(x, trees.norm(noise))
 
@@ -195,7 +204,8 @@ class Ferret(FedAvg):
             value, gradient = context.client.gradient(point, batch)
             return value, jnp.vdot(trees.flatten(gradient), jnp.concatenate(blocks), precision="highest")
 
-        # The slope is taken at x, and the curvature is a central difference around x.
+        # Entries 0, 1 and 2 belong to x, to the point behind x and to the point ahead of x. The slope is taken at x,
+        # and the curvature is a central second difference.
         values, derivatives = jax.lax.map(value_and_derivative, jnp.array([0, -1, 1], noise.dtype))
         slope = -derivatives[0]
         curvature = (values[1] + values[2] - 2 * values[0]) / max_step_size**2

@@ -107,8 +107,9 @@ class TorchLoss:
         Running statistics are not included. The test is one forward pass on a few of the `rows`. The module is restored
         afterward.
         """
-        buffers = CarriedBuffers(self._module, self._buffers)
-        if not buffers.names:
+        # The tracker watches all floating buffers except the running statistics, which `self._buffers` names.
+        tracker = CarriedBuffers(self._module, self._buffers)
+        if not tracker.names:
             return []
 
         def take_first_rows(array: np.ndarray) -> np.ndarray:
@@ -116,20 +117,28 @@ class TorchLoss:
             return np.resize(array[:_PROBED_ROWS], (_PROBED_ROWS, *array.shape[1:]))
 
         batch = jax.tree.map(take_first_rows, rows)
-        start = self.initial_weights
+        initial_state = self.initial_weights
         rng = np.random.default_rng(0)
-        with TORCH_CALL_LOCK, self._borrow_module("training", start.buffers.arrays, seed=0), import_torch().no_grad():
+
+        # Put the module into training mode with its initial buffers. The lock keeps other threads away from it.
+        with (
+            TORCH_CALL_LOCK,
+            self._borrow_module("training", initial_state.buffers.arrays, seed=0),
+            import_torch().no_grad(),
+        ):
             # A buffer may be at a fixed point for the initial weights, like a converged power iteration.
             # Perturbed weights make such a buffer move.
             perturbed_weights = {}
-            for name, array in start.parameters.items():
+            for name, array in initial_state.parameters.items():
                 factors = rng.uniform(0.9, 1.1, array.shape).astype(array.dtype)
                 perturbed_weights[name] = self._to_tensor(np.asarray(array * factors), self._first_parameter.dtype)
-            self._losses(perturbed_weights, batch)
-            changes = buffers.read_changes(self._module)
 
-        changed_names = [buffers.names[index] for index in changes]
-        return [*changed_names, *sorted(buffers.resized_names)]
+            # The losses are not needed. The forward pass runs only so that it updates the buffers.
+            self._losses(perturbed_weights, batch)
+            changed_indices = tracker.read_changes(self._module)
+
+        changed_names = [tracker.names[index] for index in changed_indices]
+        return [*changed_names, *sorted(tracker.resized_names)]
 
     def __call__(self, weights: TorchWeights, batch: PyTree, key: Array | None = None) -> tuple[Array, Buffers]:
         """Compute the rows' losses and the new running statistics by a differentiable callback into PyTorch.
@@ -188,18 +197,21 @@ class TorchLoss:
         torch = import_torch()
         parameters, inputs = jax.tree.map(np.asarray, (parameters, inputs))
         statistics, batch, seed = inputs
-        arguments = jax.tree.leaves((parameters, inputs))
-        needs_gradient = cotangent is not None
-        forward_pass = self._take_stored_pass(arguments, needs_gradient=needs_gradient)
 
+        # If the last forward pass was stored with these same arrays, a backward pass reuses it. Otherwise it is None.
+        cache_key = jax.tree.leaves((parameters, inputs))
+        needs_gradient = cotangent is not None
+        forward_pass = self._take_stored_pass(cache_key, needs_gradient=needs_gradient)
+
+        # Put the module into the given `mode`, such as "training", with these statistics and this dropout seed.
         with self._borrow_module(mode, statistics, int(seed)), torch.set_grad_enabled(keeps_graph or needs_gradient):
             if forward_pass is None:
-                forward_pass = self._run_forward_pass(arguments, parameters, batch)
+                forward_pass = self._run_forward_pass(cache_key, parameters, batch)
             if cotangent is not None:
                 return self._run_backward_pass(forward_pass, cotangent)
 
-            if keeps_graph:  # The arguments are copied, since JAX may overwrite their memory.
-                self._last_pass = forward_pass._replace(arguments=[array.copy() for array in arguments])
+            if keeps_graph:  # Copy the arrays, since JAX may overwrite their memory.
+                self._last_pass = forward_pass._replace(arguments=[array.copy() for array in cache_key])
             new_statistics = {name: _as_float32(self._module.get_buffer(name)) for name in self._buffers}
             return _as_float32(forward_pass.losses), new_statistics
 

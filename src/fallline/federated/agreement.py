@@ -129,7 +129,12 @@ class Agreement:
         evaluate: bool | None = None,
         statistics: str = "averaged",
     ):
-        """Check the arguments as `train` does, and convert the model and the loss."""
+        """Check the arguments as `train` does, and convert the model and the loss.
+
+        **Arguments:**
+        - `evaluate`: whether the nodes report their losses. By default they do, unless the method is private.
+        - `statistics`: whether the running statistics of batch normalization are "averaged" or stay "local".
+        """
         if not isinstance(method, Federation):
             got = getattr(method, "name", trees.describe_array(method))
             raise InputError("method", got, expected="one with a server, such as fed_avg() or diff2()")
@@ -142,17 +147,19 @@ class Agreement:
             check_count("batch_size", batch_size, 1)
         check_fraction("held_out", held_out)
         if evaluate is None:
-            evaluate = not method.is_private  # its ε would not cover the losses
+            # Reported losses would leak information that the differential privacy guarantee does not cover.
+            evaluate = not method.is_private
         check_flag("evaluate", evaluate)
         check_choice("statistics", statistics, ("averaged", "local"))
 
-        # `for_deployment` gives the method in the form for real machines. `is_legacy_run` marks a run that continues a
-        # checkpoint of release 0.3.0 or earlier, for which the original arguments are kept.
+        # A method may run differently on separate machines than in a simulation.
         self.method = method.for_deployment()
         self.rounds = int(rounds)
         self.batch_size = batch_size
         self.is_evaluated = evaluate
         self.statistics = statistics
+
+        # `for_legacy_run` uses these two fields to resume a checkpoint of release 0.3.0 or earlier.
         self.is_legacy_run = False
         self._arguments = method, loss, x0
 

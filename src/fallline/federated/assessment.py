@@ -69,28 +69,33 @@ def find_failure_reasons(setup: ConditionedSetup, z: PyTree, sample: Sample, *, 
         search_direction = _whitened_gradient(setup, z, sample)
         problem = _subsample_large_data(problem, z)
 
-    value = float(_training_loss(problem, z, is_personal))
+    final_value = float(_training_loss(problem, z, is_personal))
     start_is_personal = False  # All clients start from one model.
     start_value = float(_training_loss(problem, setup.start, start_is_personal))
+
+    # With every input replaced by the mean input, the model predicts a constant.
     constant_problem = problem.with_mean_inputs()
     constant_value = None if constant_problem is None else float(_training_loss(constant_problem, z, is_personal))
 
-    # If the inputs say nothing about the targets, even the best model does not beat a constant prediction. So the model
-    # must beat that prediction only where no line search can test for a minimum.
+    # A constant prediction is a weak test: if the inputs say nothing about the targets, even the best model cannot beat
+    # it. So beating it is required only if the better test, the line search, is unavailable.
     must_beat_constant = search_direction is None
-    failures = explain_loss_failure(value, start_value, constant_value, must_gain=must_beat_constant)
+    failures = explain_loss_failure(final_value, start_value, constant_value, must_gain=must_beat_constant)
     if failures or search_direction is None:
         return failures
 
-    # The model is no minimum if the line search achieves a large part of the total possible decrease.
+    # The model is no minimum if the line search still lowers the loss notably. The tolerance is a fraction of the total
+    # decrease, measured from the constant prediction or else from the start.
     trial_values = _evaluate_along_line(problem, z, search_direction)
-    best_value = np.fmin.reduce([value, *trial_values])  # the minimum, ignoring NaN
-    if constant_value is None:  # The start may be very poor, so the tolerance on the decrease from there is tiny.
-        allowed_excess = _START_GAIN_TOLERANCE * (start_value - best_value)
+    best_value = np.fmin.reduce([final_value, *trial_values])  # the minimum, ignoring NaN
+    if constant_value is None:  # A poor start inflates the total decrease, so this fraction is tiny.
+        tolerated_decrease = _START_GAIN_TOLERANCE * (start_value - best_value)
     else:
-        allowed_excess = _gain_tolerance(setup.method, sample) * (constant_value - best_value)
-    if _is_clearly_above(value, best_value, allowed_excess):
-        return (f"no minimum: one step on all clients' data lowers the training loss {value:.4g} to {best_value:.4g}",)
+        tolerated_decrease = _gain_tolerance(setup.method, sample) * (constant_value - best_value)
+    if _is_clearly_above(final_value, best_value, tolerated_decrease):
+        return (
+            f"no minimum: one step on all clients' data lowers the training loss {final_value:.4g} to {best_value:.4g}",
+        )
     return ()
 
 
@@ -121,16 +126,17 @@ def _whitened_gradient(setup: ConditionedSetup, z: PyTree, sample: Sample) -> np
     if not is_small_model(setup.problem, z, sample):
         return None
 
-    differentiates = method.differentiates if isinstance(method, Method) else True
+    # For a derivative-free method, the gradients are estimated by finite differences.
+    uses_exact_gradients = method.differentiates if isinstance(method, Method) else True
     try:
-        whitening = find_whitening_basis(setup.problem, z, sample.pooled_batch, differentiates)
+        whitening = find_whitening_basis(setup.problem, z, sample.pooled_batch, uses_exact_gradients)
     except NO_DERIVATIVE_ERRORS:
         return None
     if whitening is None:
         return None
 
-    # The derivatives are in units of the loss. Dividing them by a typical loss leaves a step in the units of z.
-    basis, derivatives_along_basis, typical_loss, _ = whitening
+    # The basis vectors have the units of z. Their factors, derivative / typical loss, are dimensionless.
+    basis, derivatives_along_basis, typical_loss, _calls = whitening
     return basis @ derivatives_along_basis / typical_loss
 
 
@@ -159,8 +165,8 @@ def explain_loss_failure(
     """Check whether the final training loss shows that the training has failed.
 
     **Arguments:**
-    - `value`: the final loss. It must be finite.
-    - `start`: the initial loss. The final loss must not be clearly higher.
+    - `value`: the final loss. NaN or infinity is a failure.
+    - `start`: the initial loss. A clearly higher final loss is a failure.
     - `constant`: the loss of a constant prediction, or None if that is unknown.
     - `must_gain`: whether the final loss must be clearly below `constant`.
 
@@ -169,6 +175,7 @@ def explain_loss_failure(
     if not np.isfinite(value):
         return ("the training loss is not finite",)
 
+    # A start that is already good may get slightly worse: by a small fraction of its lead over the constant prediction.
     allowed_rise = 0 if constant is None else _GAIN_TOLERANCE * (constant - start)
     if _is_clearly_above(value, start, allowed_rise):
         return (f"the training loss rose from {start:.4g} to {value:.4g}: the step size may be too large",)

@@ -245,17 +245,20 @@ class Clients(Sharded):
         the last row.
         """
         row_count = self._row_count
-        has_dropout = self.draws
-        has_batch_normalization = has_running_statistics(self.rebuild)  # `rebuild` carries the model's flags.
+        has_dropout = self.draws  # whether the loss draws random numbers
+
+        # `rebuild` restores the model from its parameters, and knows whether that model has running statistics.
+        has_batch_normalization = has_running_statistics(self.rebuild)
         max_rows = _MAX_NETWORK_BLOCK_ROWS if has_dropout or has_batch_normalization else _MAX_BLOCK_ROWS
         if self.batch_size is not None:
+            # `rows_per_block` estimates how many rows of this model fit in memory.
             max_rows = min(max_rows, self.rows_per_block(x, self.rows))
         block_count = math.ceil(row_count / max_rows)
         padded_count = block_count * math.ceil(row_count / block_count)
         indices = jnp.arange(padded_count).reshape(block_count, -1)
 
         # The owner of a row is the number of clients who begin at or before that row, minus 1.
-        first_rows, _sizes = self.data  # where each client's examples lie within `self.rows`
+        first_rows, _sizes = self.data  # `data` has only each client's offset and length in `self.rows`.
         is_first_row = jnp.zeros(padded_count, jnp.int32).at[first_rows].set(1)
         owners = is_first_row.cumsum().reshape(block_count, -1) - 1
 

@@ -102,11 +102,18 @@ def draw_row_sample(problem: Clients, dtype: DTypeLike) -> Sample:
     rng = np.random.default_rng(0)
     candidates = np.flatnonzero(problem.weights)
     entries_per_row = sum(array.size // len(array) for array in jax.tree.leaves(problem.rows))
-    max_rows = int(np.clip(_MAX_SAMPLE_ENTRIES // entries_per_row, _MIN_ROWS_PER_CLIENT, _MAX_SAMPLE_ROWS))
 
-    # Each sampled client needs enough rows to reveal its curvature. That may limit the number of clients.
-    rows_per_client = min(problem.largest, max(_MIN_ROWS_PER_CLIENT, max_rows // len(candidates)))
-    chosen_clients = np.sort(rng.permutation(candidates)[: max_rows // rows_per_client])
+    # Limit the sample's total number of rows, and more tightly if the rows are wide.
+    max_total_rows = int(np.clip(_MAX_SAMPLE_ENTRIES // entries_per_row, _MIN_ROWS_PER_CLIENT, _MAX_SAMPLE_ROWS))
+
+    # Divide the allowed rows evenly among the clients, but give each at least a minimum, so that its curvature can be
+    # estimated. `problem.largest` is the row count of the largest client.
+    rows_per_client = min(problem.largest, max(_MIN_ROWS_PER_CLIENT, max_total_rows // len(candidates)))
+
+    # Choose as many random clients as the allowed rows suffice for.
+    chosen_clients = np.sort(rng.permutation(candidates)[: max_total_rows // rows_per_client])
+
+    # `problem.data` has each client's offset and length within `problem.rows`.
     all_first_rows, all_sizes = problem.data
     first_rows = np.asarray(all_first_rows)[chosen_clients]
     sizes = np.asarray(all_sizes)[chosen_clients]
@@ -122,9 +129,9 @@ def draw_row_sample(problem: Clients, dtype: DTypeLike) -> Sample:
     # Repeated rows get the weight 0.
     is_distinct = np.arange(rows_per_client) < sizes[:, None]
     row_weights = is_distinct / np.minimum(sizes, rows_per_client)[:, None]
-    batches = Batch(rows, cast(Array, row_weights.astype(dtype)))
+    stacked_batch = Batch(rows, cast(Array, row_weights.astype(dtype)))
     client_weights = np.asarray(problem.weights, np.float64)[chosen_clients]
-    return Sample(batches, client_weights / client_weights.sum())
+    return Sample(stacked_batch, client_weights / client_weights.sum())
 
 
 class ConditionedSetup(NamedTuple):
@@ -161,18 +168,23 @@ def condition_problem(
     if not isinstance(method, Method):  # Only the federated methods, a subclass of `Solver`, can be adapted.
         return setup
     is_torch = isinstance(problem.loss, TorchLoss)
+
+    # `rebuild` restores the model from its parameters, and knows whether that model has running statistics.
     has_batch_normalization = model_state.has_running_statistics(problem.rebuild)
     may_change_variables = not (keep_variables or is_torch or has_batch_normalization)
-    user_left_variables_open = method.measured == "variables"  # `measured` names what may be chosen from the data.
 
-    inherited = method.inherited_variables()
-    if inherited is not None:
-        # The method continues an earlier training. It must use the same variables, and start from the same model.
-        setup = _standardize(setup, inherited, sample, may_skip_conversion=False)
+    # `measured` says what the user has left for `train` to choose. "variables" includes a change of variables.
+    user_left_variables_open = method.measured == "variables"
+
+    earlier_variables = method.inherited_variables()
+    if earlier_variables is not None:
+        # The method continues an earlier training, so it must use that training's change of variables. The start is
+        # always converted to these variables, so that it remains the same model.
+        setup = _standardize(setup, earlier_variables, sample, may_skip_conversion=False)
     elif user_left_variables_open and may_change_variables:
         setup = _choose_variables(setup, method, sample)
 
-    # `default_step_size` is None if the user has chosen the step size.
+    # Tune the step size only if the method still has a default one. A user's choice makes that default None.
     if method.differentiates and not is_torch and method.default_step_size is not None:
         with contextlib.suppress(*NO_DERIVATIVE_ERRORS):
             setup = _choose_step_size(setup, method, sample, stored_step_size)
@@ -247,24 +259,27 @@ def _measure_first_layer(problem: Clients, x: PyTree, method: Method, sample: Sa
     layer = _find_layers(problem, x)[0]
     has_bias = layer.bias is not None
     dtype = trees.real_dtype(x)
-    columns = np.asarray(_first_layer_inputs(problem, x, sample.pooled_batch.rows))
-    if np.iscomplexobj(columns) or not np.isfinite(columns).all():
+    inputs_with_ones = np.asarray(_first_layer_inputs(problem, x, sample.pooled_batch.rows))
+    if np.iscomplexobj(inputs_with_ones) or not np.isfinite(inputs_with_ones).all():
         return None
 
     # With a bias, the last column consists of ones. Only a layer with a bias can absorb a shift of its inputs.
-    inputs = (columns[:, :-1] if has_bias else columns).astype(np.float64)
-    center = inputs.mean(axis=0) * has_bias
+    inputs = (inputs_with_ones[:, :-1] if has_bias else inputs_with_ones).astype(np.float64)
+    center = inputs.mean(axis=0) * has_bias  # 0 without a bias
     max_deviation = np.abs(inputs - center).max(axis=0)
-    varies = max_deviation > 4 * np.finfo(dtype).eps * np.abs(center)  # Rounding errors do not count.
+    varies = max_deviation > 4 * np.finfo(dtype).eps * np.abs(center)  # A few rounding errors do not count.
     if not varies.any():
         return None
 
-    # The scale is the root mean square deviation, with a floor that keeps rare values from becoming huge.
+    # The scale is the root mean square deviation. That is tiny for an input that is almost always 0, so a floor keeps
+    # every standardized value within ±`_MAX_STANDARDIZED_INPUT`.
     rms_deviation = np.sqrt(np.mean((inputs - center) ** 2, axis=0))
     scale_if_varying = np.maximum(rms_deviation, max_deviation / _MAX_STANDARDIZED_INPUT)
     scale_if_constant = np.maximum(np.abs(center), 1)
     scale = np.where(varies, scale_if_varying, scale_if_constant)
 
+    # Leave the inputs alone if they have similar ranges, a moderate size, and means near 0. The size does not matter to
+    # a scale-free method, which finds its own step size.
     are_uneven = max_deviation.max() > _MAX_INPUT_RANGE_RATIO * max_deviation[varies].min()
     have_usual_size = _is_scale_free(method) or _MIN_SCALE < scale[varies].max() < _MAX_SCALE
     are_centered = np.all(np.abs(center) <= _MAX_OFFSET * np.where(varies, scale, 1))
@@ -284,28 +299,30 @@ def _standardize(
     """Change to variables in which the first layer has standardized inputs.
 
     The initial weights are converted, so that the model computes the same function as before. But random initial
-    weights are already meant for standardized inputs. With `may_skip_conversion`, such weights keep their values.
+    weights are already meant for standardized inputs. With `may_skip_conversion`, such weights keep their values. They
+    are recognized by their loss on the `sample` of the data.
 
     The setup is returned unchanged if `variables` has no standardization.
     """
+    # The standardization maps the new variables to the model's parameters, so its inverse converts x.
     standardization = variables.standard
     if standardization is None:
         return setup
 
     x = setup.start
-    converted_x = standardization.inverse(x)  # the same model in the new variables
-    standardized = _change_variables(setup, variables, converted_x)
+    converted_x = standardization.inverse(x)  # the same model as x
+    new_setup = _change_variables(setup, variables, converted_x)
     remark = "the steps are those for standardized inputs of the first layer"
 
     # Weights that are all zero are no random initialization, so they are always converted.
-    first_layer_index = standardization.layer.weights
-    has_nonzero_weights = np.any(jax.tree.leaves(x)[first_layer_index])
+    first_weights_leaf_index = standardization.layer.weights
+    has_nonzero_weights = np.any(jax.tree.leaves(x)[first_weights_leaf_index])
     if may_skip_conversion and has_nonzero_weights:
-        standardized = standardized._replace(calls=standardized.calls + Calls(value=2))  # for comparing two losses
-        if _looks_untrained(standardized.problem, x, converted_x, sample):
-            standardized = standardized._replace(start=x)
+        new_setup = new_setup._replace(calls=new_setup.calls + Calls(value=2))  # for comparing two losses
+        if _looks_untrained(new_setup.problem, x, converted_x, sample):
+            new_setup = new_setup._replace(start=x)
             remark += ", and x0 is read as weights for standardized inputs"
-    return standardized._replace(remarks=(*standardized.remarks, remark))
+    return new_setup._replace(remarks=(*new_setup.remarks, remark))
 
 
 def _looks_untrained(problem: Clients, x: PyTree, converted_x: PyTree, sample: Sample) -> bool:
@@ -346,19 +363,23 @@ def find_whitening_basis(
 def _find_whitening_basis_by_differences(
     problem: Clients, x: PyTree, batch: Batch
 ) -> tuple[np.ndarray, np.ndarray, float, Calls] | None:
-    """Compute the result of `find_whitening_basis` from central differences, in two passes.
+    """Estimate a basis that whitens the examples' gradients, from two passes of central differences.
 
-    The first pass starts from a rough basis along the coordinate axes. The second pass refines the result of the first.
+    The first pass starts from a rough basis along the coordinate axes. The second pass refines the first pass's basis.
+
+    Return the basis vectors as columns, the derivatives of the mean loss along them, the root mean square of the
+    losses, and the oracle calls. Return None if the losses are 0, flat or not finite.
     """
     dtype = trees.real_dtype(x)
 
     def refine(basis: np.ndarray) -> tuple[np.ndarray, np.ndarray, float] | None:
-        """Take differences over a fraction of each basis vector, and whiten them."""
+        """Estimate the examples' derivatives along the basis vectors, and compute a better basis from them."""
         steps = _DIFFERENCE_STEP * basis
         losses, differences = compute_row_differences(problem, x, batch.rows, steps.astype(dtype))
         return _whiten_directions(steps, losses, differences, batch, dtype)
 
-    # The vectors of the rough basis are a fraction of the parameters' magnitudes.
+    # The rough basis vectors are a fraction of the parameters' magnitudes. As for any basis, `refine` then steps by a
+    # fraction of each vector.
     magnitudes = np.maximum(np.abs(np.asarray(trees.flatten(x))), 1)
     first_pass = refine(np.diag(_DIFFERENCE_STEP * magnitudes))
     if first_pass is None:
@@ -424,7 +445,7 @@ def _whiten(setup: ConditionedSetup, method: Method, sample: Sample) -> Conditio
     whitening = find_whitening_basis(setup.problem, x, batch, method.differentiates)
     if whitening is None:
         return setup
-    basis, _, root_mean_square_loss, calls = whitening
+    basis, _derivatives, typical_loss, calls = whitening
 
     is_loss_flat = False  # Only the Hessian can show that the loss has no notable curvature.
     if method.differentiates:
@@ -432,12 +453,17 @@ def _whiten(setup: ConditionedSetup, method: Method, sample: Sample) -> Conditio
         hessian_in_basis = basis.T @ hessian_times_basis
         if not np.isfinite(hessian_in_basis).all():
             return setup
-        basis, has_curvature = _rescale_by_hessian(basis, hessian_in_basis, root_mean_square_loss)
+
+        # The typical loss sets the scale below which a curvature counts as negligible.
+        basis, has_curvature = _rescale_by_hessian(basis, hessian_in_basis, typical_loss)
         is_loss_flat = not has_curvature
+
+        # Each basis vector has cost one Hessian-vector product.
         calls = calls + Calls(hvp=len(basis))
     setup_with_calls = setup._replace(calls=setup.calls + calls)
 
-    # A factor common to all variables is harmless if the loss is flat, or if the method finds its own step size.
+    # Keep the variables if the basis is nearly a multiple of the identity, with a factor of moderate size. Any factor
+    # will do if the loss is flat, or if the method finds its own step size.
     is_any_scale_fine = is_loss_flat or _is_scale_free(method)
     if _is_nearly_isotropic(basis, must_have_usual_scale=not is_any_scale_fine):
         return setup_with_calls

@@ -107,6 +107,8 @@ class FedCurricula(Federation):
         clients_per_round = self.base.sampled
         if self.client_order == "vanilla":
             chosen = network.sample_clients(clients_per_round, choice_key)
+
+            # `exchange` runs the local training, `self.work`, on the chosen clients, and updates the model.
             return self.base.exchange(network, self.work, chosen, x, server, exchange_key)
 
         def score_clients() -> Array:
@@ -114,13 +116,14 @@ class FedCurricula(Federation):
 
         assert self.rounds is not None and clients_per_round is not None
         ranking = _rank_indices(self.client_order, score_clients, network.num_clients, None, choice_key)
-        progress = network.round / self.rounds
+        progress = network.round / self.rounds  # the fraction of the rounds that is done
         admitted_count = self.count_admitted(progress, network.num_clients, clients_per_round)
 
-        # Each admitted client draws a number in [0, 1), and the lowest draws are chosen. The other clients get 2.
-        is_admitted = jnp.arange(network.num_clients) < admitted_count
-        draws = jnp.where(is_admitted, jax.random.uniform(choice_key, (network.num_clients,)), 2)
-        chosen = ranking[jnp.argsort(draws)[:clients_per_round]]
+        # Sample among the admitted ranks: each draws a number in [0, 1), and the lowest draws win. The other ranks get
+        # 2, so they never win. `ranking` maps the winning ranks to clients.
+        is_rank_admitted = jnp.arange(network.num_clients) < admitted_count
+        draws_by_rank = jnp.where(is_rank_admitted, jax.random.uniform(choice_key, (network.num_clients,)), 2)
+        chosen = ranking[jnp.argsort(draws_by_rank)[:clients_per_round]]
         return self.base.exchange(network, self.work, chosen, x, server, exchange_key)
 
     def score(self, client: Client, memory: PyTree, x: PyTree, key: Array) -> Reply:
@@ -143,14 +146,20 @@ class FedCurricula(Federation):
         admitted_counts = None
         if self.order != "vanilla":
             ranking = self._rank_examples(context, last_model, key)
+
+            # The array has room for the client with the most steps. The progress refers to this client's own steps.
             step_numbers = jnp.arange(self.base.max_local_steps(client.problem), dtype=float)
             progress = step_numbers / self.base.count_local_steps(client)
+
+            # Each step admits at least one batch of examples.
             admitted_counts = self.count_admitted(progress, client.size, client.problem.batch_size or 1)
 
         reply, local_model = self.base.train_locally(context, key, ranking, admitted_counts)
+
+        # Store the new local model only if the memory has a place for one.
         remembered_model = None if last_model is None else local_model
 
-        # The ranking has evaluated the client's loss once under each of the models that score the examples.
+        # `judges` lists the models that score the examples. The ranking has evaluated the loss once for each.
         scoring_models = self.judges
         scoring_calls = Calls(local_value=len(scoring_models))
         return reply._replace(memory=(reply.memory, remembered_model), calls=reply.calls + scoring_calls)

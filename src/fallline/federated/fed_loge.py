@@ -228,12 +228,16 @@ def _with_column_norms(head: Array, norms: Scalar) -> Array:
 def sparse_classifier(
     features: int, classes: int, sparsity: float = 0.6, norm: float = 1.0, *, steps: int = 10_000, key: Array | int = 0
 ) -> Float[Array, "features classes"]:
-    """Sparse weights for a fixed head: its columns have equal norms, and the widest angles between them.
+    """Build sparse weights for a last layer that is not trained, with equally long and widely spread columns.
 
-    From a random simplex, whose cosines are all −1/(C − 1), the fraction `sparsity` of the entries is set to 0. Then
-    `steps` steps of Adam on the others minimize Σ_c (‖m_c‖ − `norm`)² − mean_c (angle from m_c to the nearest column).
+    There is a column m_c for each of the C classes. The columns start as the vertices of a random regular simplex, so
+    the cosine between any two is −1/(C − 1). The fraction `sparsity` of the entries is then fixed at 0. Finally,
+    `steps` steps of Adam adjust the remaining entries to minimize
 
-    **Raises:** `InputError` for fewer features than classes, and where fewer than two weights a class would be left.
+        Σ_c (‖m_c‖ − norm)² − mean_c (angle from m_c to the nearest other column).
+
+    **Raises:** `InputError` if there are fewer features than classes, or if the sparsity would leave fewer than two
+    nonzero weights per class.
     """
     check_count("classes", classes, 2)
     check_count("features", features, classes)
@@ -246,6 +250,8 @@ def sparse_classifier(
             "sparsity", got=sparsity, expected=f"at most {1 - 2 / features:.3g}, which leaves 2 of {features} weights"
         )
     key = as_random_key(key, "sparse_classifier")
+
+    # Multiplying by 1.0 converts an integer norm to a float.
     return _fit_sparse_simplex((int(features), int(classes)), zero_count, 1.0 * norm, int(steps), key)
 
 

@@ -129,18 +129,19 @@ class Ferret(FedAvg):
         seed = xp.asarray(jax.random.key_data(key))
 
         # The norms of the last change decide how many random directions each block of the model gets. There is no
-        # change yet, so assume that all its entries are 1.
-        norms = xp.sqrt(xp.array(projection.sizes, dtype))
+        # change yet, so assume that all its entries are 1. `projection.sizes` has the number of entries of each block.
+        block_norms = xp.sqrt(xp.array(projection.sizes, dtype))
 
-        # An update is a stack of sketches, one for each set of directions in a round. The first update is all zeros.
-        template = Sketch(seed, projection.allocate_directions(norms), xp.zeros(projection.count, dtype))
+        # A sketch is a compressed change of the model, with `projection.count` coefficients. A round's update has one
+        # sketch if the clients share their directions, and otherwise one per client. It starts as zeros.
+        sketch_template = Sketch(seed, projection.allocate_directions(block_norms), xp.zeros(projection.count, dtype))
         sketch_count = self.count_sketches(problem)
-        zero_sketches = jax.tree.map(lambda a: xp.zeros((sketch_count, *a.shape), a.dtype), template)
+        zero_sketches = jax.tree.map(lambda leaf: xp.zeros((sketch_count, *leaf.shape), leaf.dtype), sketch_template)
         return Server(
             seed=seed,
-            norms=norms,
+            norms=block_norms,
             velocity=None if self.momentum is None else arrays.zeros_like(x),
-            shape=xp.zeros(2, dtype),  # the shape of the loss: running means of its slope and its curvature
+            shape=xp.zeros(2, dtype),  # running means of its slope and its curvature
             version=xp.int32(0),  # the number of updates so far
             known=xp.zeros(problem.workers.count, xp.int32),  # the version of the model that each client knows
             update=Update(sketches=zero_sketches, step_size=xp.zeros((), dtype)),
@@ -154,7 +155,7 @@ class Ferret(FedAvg):
         Each client sends a sketch, which holds the coefficients of its change along random directions. Unless the user
         has set the server's step size, each client also measures a slope and a curvature that determine this step size.
 
-        Return the new model and the server's new memory.
+        `work` is the task that the clients run, and `server` is the server's memory. Return the new model and memory.
         """
         xp = network.xp
         if self.shared:  # All clients use the same directions.
@@ -165,15 +166,18 @@ class Ferret(FedAvg):
             sketches, slope_and_curvature = _collect_client_sketches(network, work, chosen, x)
             block_norms = server.norms
 
-        old_running_means = server.shape  # the shape of the loss: its slope and its curvature
+        old_running_means = server.shape  # of the loss's slope and curvature
         step_size, running_means = self._choose_server_step(network, old_running_means, slope_and_curvature)
         update = Update(sketches, xp.asarray(step_size, sketches.coefficients.dtype))
+
+        # The chosen clients download what they have missed, which brings their copies of the model up to date.
         client_versions = self.sync_client_versions(network, chosen, x, server)
 
         # The server applies the update in the same way as the clients will.
         new_x, velocity = self.replay_update(x, server.velocity, update)
         return new_x, Server(
             seed=server.seed,
+            # The norms of the change's blocks decide how many directions each block gets in the next round.
             norms=block_norms,
             velocity=velocity,
             shape=running_means,
@@ -265,30 +269,38 @@ class Ferret(FedAvg):
     ) -> tuple[Reply, PyTree]:
         """Take a client's local steps and compress their change. Return the reply and the last local model.
 
-        The reply's message has the payload for the change, and the array [slope, curvature] from which the server
-        chooses its step size. The array is None if the user has set that step size.
+        The reply's message has the change in the form that is sent, and the array [slope, curvature] from which the
+        server chooses its step size. The array is None if the user has set that step size.
 
-        `order` and `first` are an optional curriculum: step k draws only from the first `first[k]` examples of `order`.
+        For an optional curriculum, `order` ranks the examples, and `first[k]` is the number of top-ranked examples from
+        which step k draws.
         """
-        reply, y = super().train_locally(context, key, order, first)
-        xp = arrays.small_array_namespace(y)
+        reply, local_model = super().train_locally(context, key, order, first)
+        xp = arrays.small_array_namespace(local_model)
         change = reply.message
+
+        # The model is compressed block by block. A block with a larger change gets more random directions.
         block_norms = self.make_projection(change).block_norms(change)
+
+        # Derive two independent seeds as plain integer arrays: for the compression, and for the measurement below.
         sketch_seed = xp.asarray(jax.random.key_data(fold_into_key(key, _SKETCH_KEY_TAG)))
         noise_seed = xp.asarray(jax.random.key_data(fold_into_key(key, _NOISE_KEY_TAG)))
-        payload, directions_per_block = self._make_payload(context, change, block_norms, sketch_seed)
+        change_message, directions_per_block = self._make_payload(context, change, block_norms, sketch_seed)
         if self.server_step_size is not None:
-            return reply._replace(message=(payload, None)), y
+            return reply._replace(message=(change_message, None)), local_model
 
-        # Measure on the batch of the first local step, so that the slope has the same sampling noise as the change.
+        # Measure on the batch of the first local step, so that the slope has the same sampling noise as the change. The
+        # key is split as in the parent's `train_locally`, which reproduces that batch.
         client = context.client
         batch_key, _ = split_keys(key, 2)
         batch_of_step = client.batches(self.max_local_steps(client.problem), batch_key, order, first)
         first_batch = batch_of_step(xp.int32(0))
-        slope_and_curvature, probe_calls = self._measure_if_due(
+        slope_and_curvature, measurement_calls = self._measure_if_due(
             context, change, block_norms, directions_per_block, first_batch, noise_seed
         )
-        return reply._replace(message=(payload, slope_and_curvature), calls=reply.calls + probe_calls), y
+        return reply._replace(
+            message=(change_message, slope_and_curvature), calls=reply.calls + measurement_calls
+        ), local_model
 
     def _make_payload(
         self, context: ClientContext, change: PyTree, block_norms: Array, new_seed: Array
@@ -318,18 +330,23 @@ class Ferret(FedAvg):
         batch: Batch,
         noise_seed: Array,
     ) -> tuple[Array, Calls]:
-        """Measure the loss's slope along a client's change, and its curvature along the error of the compression.
+        """Measure the loss's slope along a client's change, and the loss's curvature along the compression error.
 
         A large model is measured only every few rounds. In the other rounds both numbers are 0. The server uses only
         the ratio of their running means, which zeros do not change.
 
-        Return the array [slope, curvature] and the oracle calls.
+        **Arguments:**
+        - `block_norms`: the norm of the change in each block of the model.
+        - `directions_per_block`: the number of random directions to which each block is compressed.
+        - `noise_seed`: the seed of a random vector that imitates the compression error.
+
+        Return the array [slope, curvature] and the oracle calls, which are 0 without a measurement.
         """
         client = context.client
         xp = arrays.small_array_namespace(change)
         projection = self.make_projection(change)
 
-        # Averaging the independent sketches of a round divides their squared error by their number.
+        # The server averages several independent compressions, which divides the squared error by their number.
         relative_squared_errors = projection.relative_errors(directions_per_block) / self.count_sketches(client.problem)
         error_norms = block_norms * xp.sqrt(relative_squared_errors)
         change_norm = xp.linalg.norm(block_norms)
@@ -346,13 +363,14 @@ class Ferret(FedAvg):
     def measure_slope_and_curvature(
         self, context: ClientContext, change: PyTree, distance: Array, errors: Array, batch: Batch, seed: Array
     ) -> Array:
-        """Measure how fast the loss falls along a client's change, and the loss's curvature along the sketching noise.
+        """Measure how fast the loss falls along a client's change, and the loss's curvature along random noise.
 
-        The server takes the step size slope / (slope + curvature) from these two numbers.
+        The noise imitates the error of compressing the change. The server takes the step size slope / (slope +
+        curvature) from these two numbers.
 
         **Arguments:**
         - `distance`: the norm of the `change`.
-        - `errors`: the expected norm of the sketching noise in each block of the model.
+        - `errors`: the expected norm of that error in each block of the model's parameters.
         - `seed`: the seed of the random signs that simulate this noise.
 
         Return the array [slope, curvature].
@@ -360,7 +378,8 @@ class Ferret(FedAvg):
         x = context.x
         xp = arrays.small_array_namespace(x)
 
-        # Limit the server's step size, so that the noise of its step has a norm of at most `max_noise`.
+        # Limit the server's step size, so that the noise of its step has a norm of at most `max_noise`: twice the norm
+        # of the change, or a small fraction of the model's norm if that is more.
         noise_norm = xp.linalg.norm(errors)
         max_noise = xp.maximum(2 * distance, _SMALL_NOISE * arrays.norm(x))
         safe_noise_norm = noise_norm + (noise_norm == 0)  # A zero norm becomes 1.
@@ -373,7 +392,8 @@ class Ferret(FedAvg):
         center_loss = batch_loss(x)
         slope = (center_loss - batch_loss(arrays.add_scale(x, _SECANT_LENGTH, change))) / _SECANT_LENGTH
 
-        # The curvature is a central difference along the noise, at the largest step size.
+        # The curvature is a central difference along the noise, at the largest step size. `add_noise` adds to x a
+        # random vector with the given norm in each block. Both signs use the same vector.
         projection = self.make_projection(x)
         side_losses = sum(batch_loss(projection.add_noise(x, sign * max_step * errors, seed)) for sign in (-1, 1))
         measured_curvature = (side_losses - 2 * center_loss) / max_step**2
@@ -410,8 +430,8 @@ class Ferret(FedAvg):
 def _weight_sketches(network: Network, replies: AggregatedReplies, chosen: Array) -> tuple[Sketch, Array | None]:
     """Scale each chosen client's sketch by the client's weight, so that the sketches add up to the mean change.
 
-    Besides its sketch, a client may have sent the loss's slope along its change, and the loss's curvature along the
-    error of its sketch.
+    A sketch is a compressed change of the model. A client may also have sent two measurements of its loss: the slope
+    along its change, and the curvature along a simulated compression error.
 
     Return the scaled sketches, and the combined array [slope, curvature] or None if these were not measured.
     """
@@ -428,10 +448,11 @@ def _weight_sketches(network: Network, replies: AggregatedReplies, chosen: Array
     if measurements is None:
         return weighted_sketches, None
 
+    # Column 0 has the clients' slopes, and column 1 has their curvatures.
     slope = weights @ measurements[:, 0]
 
-    # The sketches have independent errors, so their curvatures add up with the squared weights. But each client has
-    # measured with an error whose variance was divided by the number of clients. That division is undone here.
+    # Independent errors combine with squared weights, and so do their curvatures. Each of the n clients has already
+    # divided its error's variance by n, as for equal weights. The factor n undoes that division.
     client_count = len(chosen)
     curvature_weights = client_count * weights**2
     curvature = curvature_weights @ measurements[:, 1]

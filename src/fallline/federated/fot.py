@@ -144,34 +144,40 @@ class FOT(FedAvg):
 
         Return the unchanged model and the new subspaces.
         """
-        sketches = network.ask(self.sketch, (x, server.bases)).mean
+        # Ask all clients to summarize each layer's inputs, and average their replies. `server` is the server's memory.
+        summaries_by_layer = network.ask(self.sketch, (x, server.bases)).mean
         threshold = network.xp.minimum(self.threshold + server.tasks * self.increment, 1)
         new_bases = []
         new_ranks = []
-        for basis, rank, sketch in zip(server.bases, server.ranks, sketches, strict=True):
-            projections, unprotected_energy, raw_energy, mean = sketch
+        for basis, rank, summary in zip(server.bases, server.ranks, summaries_by_layer, strict=True):
+            random_combinations, unprotected_energy, uncentered_energy, input_mean = summary
 
-            # If `self.centered` is set, the energy is measured about the mean of the inputs.
-            total_energy = raw_energy - self.centered * mean @ mean
-            moments = unprotected_energy, total_energy, mean
-            new_basis, new_rank = _extend_basis(basis, rank, projections, moments, threshold)
+            # If the flag `self.centered` is true, subtract ‖mean‖², which leaves the variance of the inputs.
+            total_energy = uncentered_energy - self.centered * input_mean @ input_mean
+            moments = unprotected_energy, total_energy, input_mean
+            new_basis, new_rank = _extend_basis(basis, rank, random_combinations, moments, threshold)
             new_bases.append(new_basis)
             new_ranks.append(new_rank)
         return x, Subspaces(new_bases, new_ranks, tasks=server.tasks + 1)
 
     def sketch(self, client: Client, memory: PyTree, message: PyTree, key: Array) -> Reply:
-        """Sketch a client's inputs to each layer, outside the protected subspace. This runs once, after the last round.
+        """Summarize a client's inputs to each layer. This runs once, after the last round.
 
-        `message` has the model and each layer's protected basis. The residual of an input is its part outside that
-        basis, and an energy is a sum of squares. For each layer the reply has random combinations of the residuals, the
-        energy of the residuals, the energy of the inputs, and the sum of the inputs. The last three are per data row.
+        `message` has the model and, for each layer, a basis of the input directions that earlier tasks protect. The
+        residual of an input is its component orthogonal to that basis.
+
+        For each layer, the reply has four parts:
+        - random linear combinations of the residuals, called projections;
+        - the sum of squares (energy) of the residuals, divided by the number of data rows;
+        - the energy of the inputs, divided likewise;
+        - the sum of the inputs, divided likewise.
         """
         x, bases = message
 
         def add_inputs(
             sums: _InputSums, layer: int, inputs: Array, inputs_per_row: float, call_number: Array
         ) -> PyTree:
-            """Add a matrix of inputs to the sums of the layer with the index `layer`."""
+            """Add a matrix of inputs to one layer's sums. `call_number` is unique, so each call gets its own key."""
             _, sketch_size = sums.projections.shape
             call_key = jax.random.fold_in(key, call_number)
             return optax.tree.add(sums, _sum_inputs(inputs, bases[layer], sketch_size, inputs_per_row, call_key))
@@ -182,8 +188,8 @@ class FOT(FedAvg):
         else:  # the client of a PyTorch module
             sums_by_layer, row_count = client.sum_layer_inputs(x, add_inputs, zeros)
 
-        # The server multiplies each reply by the client's weight w = n / N, for n of all N rows. The projections are
-        # divided by √(w n), so that the server adds those of all clients with the same factor 1 / √N.
+        # A client with n of all N rows has the weight w = n / N, by which the server multiplies its reply. After a
+        # division by √(w n), the projections of every client enter with the same factor w / √(w n) = 1 / √N.
         xp = arrays.small_array_namespace(x)
         weight = xp.asarray(client.problem.weights)[client.number]
         sketches = []
@@ -211,7 +217,8 @@ def _sum_layer_inputs(
     """Accumulate sums over the inputs of each layer on all of a client's rows. Return them and the number of rows.
 
     `add(layer_sums, layer_index, inputs, inputs_per_row, call_number)` adds a matrix of inputs to the sums of one
-    layer. A row gives several inputs to a convolution. `call_number` differs in each call, and can seed random numbers.
+    layer. `inputs_per_row` is 1 for a dense layer, but a convolution has an input for each patch of an image.
+    `call_number` differs in each call, and can seed random numbers.
     """
     problem = client.problem
     client_data = client.own
@@ -221,10 +228,12 @@ def _sum_layer_inputs(
 
     def inputs_of_row(index: Array) -> list[Array]:
         """Return each layer's inputs for one row, or zeros for an index beyond the client's last row."""
+        # Read a batch of one row. An index beyond the end reads the last row, whose inputs are then multiplied by 0.
         row = problem.rows_of(client_data, jnp.minimum(index, client.size - 1)[None])
         return [inputs * (index < client.size) for inputs in compute_layer_inputs(problem, x, row)]
 
     def add_block(block_index: Array, sums_by_layer: list[PyTree]) -> list[PyTree]:
+        # The rows are processed in blocks of equal size, so the last block may reach beyond the client's last row.
         inputs_by_layer = jax.vmap(inputs_of_row)(block_index * block_size + jnp.arange(block_size))
         new_sums = []
         for layer_index, inputs in enumerate(inputs_by_layer):
@@ -300,24 +309,26 @@ def _extend_basis(
 def _count_needed_vectors(
     singular_values: Array, moments: tuple[Array, Array, Array], threshold: Array, eps: float
 ) -> Array:
-    """Count the singular vectors that a basis needs in order to hold the fraction `threshold` of the inputs' energy.
+    """Count the singular vectors to add to a basis, so that it holds the fraction `threshold` of the inputs' energy.
+
+    The energy is the mean squared norm. The residual of an input is its component orthogonal to the basis.
 
     **Arguments:**
-    - `singular_values`: those of random combinations of the inputs' parts outside the basis, in descending order.
-    - `moments`: the energy (mean squared norm) outside the basis, the total energy, and the mean of the inputs.
+    - `singular_values`: the singular values of a random sketch of the residuals, in descending order.
+    - `moments`: the energy of the residuals, the total energy of the inputs, and the mean of the inputs.
     - `eps`: the machine epsilon of the basis.
     """
     xp = arrays.small_array_namespace(singular_values)  # NumPy for PyTorch tensors, and otherwise JAX
-    singular_values, (outside_energy, total_energy, mean) = arrays.to_numpy((singular_values, moments))
+    singular_values, (residual_energy, total_energy, mean) = arrays.to_numpy((singular_values, moments))
 
-    # The squared singular values give the proportions in which the outside energy is divided among the vectors. So
-    # entry k of `remaining_energies` is the energy that is still outside after k vectors have been added.
+    # The squared singular values give the proportions in which the residual energy is divided among the vectors. So
+    # entry k of `remaining_energies` is the residual energy after k vectors have been added.
     sum_of_squares = xp.sum(singular_values**2)
     tail_sums = xp.cumsum(singular_values[::-1] ** 2)[::-1]
-    safe_sum = sum_of_squares + (sum_of_squares == 0)  # 1 in place of 0
-    remaining_energies = outside_energy * tail_sums / safe_sum
+    safe_sum = sum_of_squares + (sum_of_squares == 0)  # This is 1 if the sum is 0, which avoids 0 / 0.
+    remaining_energies = residual_energy * tail_sums / safe_sum
 
-    # The total energy may be measured about the mean. Its rounding error then depends on the size of the mean too.
+    # If the inputs were centered, ‖mean‖² was subtracted from the total energy, and adds to its rounding error.
     rounding_error = eps * xp.maximum(total_energy, mean @ mean)
     allowed_energy = xp.maximum((1 - threshold) * total_energy, rounding_error)
     return xp.sum(remaining_energies > allowed_energy)
@@ -377,10 +388,10 @@ def fot(
     - `step_size`, `options`: as for `fed_avg`. If `train` rescales the model's variables for the first task, all later
       tasks use the same rescaling.
 
-    **Returns:** a method for `train`, or a solver of `Clients` for `minimize`.
+    **Returns:** a method for `train`. It also serves `minimize` as a solver for a `Clients` problem.
 
-    **Raises:** `InputError` for a number out of range; and when a run begins, for a model without layers, or with other
-    ones than in `after`.
+    **Raises:** `InputError` for a number out of range. When a run begins, also if the model has no layers, or if its
+    layers differ from those in `after`.
 
     **Example:** The second task uses both inputs. Training on it leaves the weight of the first task as it was.
 
@@ -397,7 +408,8 @@ def fot(
     [2. 0.] [ 2. -3.]
     ```
     """
-    # A given threshold refers to the inputs in their own units, so it forbids rescaling them.
+    # Rescaling the inputs would change the meaning of a user's threshold. So `with_units` tells `train` not to rescale
+    # if a threshold is given.
     fields = make_fed_avg_fields(step_size, options, with_units=(threshold,))
 
     # A large mean would hold nearly all the energy. So the default threshold applies to the centered inputs.
@@ -414,10 +426,11 @@ def fot(
 
     return FOT(
         **fields,
+        # Multiplying by 1.0 converts an integer to a float, and also works for a traced value.
         threshold=1.0 * threshold,
         increment=1.0 * increment,
         known=None if after is None else _read_subspaces(after),  # the directions that earlier tasks protect
-        variables=getattr(after, "variables", None),
+        variables=getattr(after, "variables", None),  # the rescaling of the earlier tasks
         sketch_size=sketch_size,
         centered=is_centered,
     )

@@ -118,18 +118,19 @@ class FZooS(Federation):
         features = self.shared_features(x, seed)
         adam = optax.adam(evaluate_schedule(self.step_size, client.round), eps=1e-16)
         template = x  # It gives the shapes that turn a flat vector into a model.
-        gamma = self.correction
-        extra_queries_per_step = self.active
+        gamma = self.correction  # γ in the formula
+        extra_queries_per_step = self.active  # the number of "active" queries, which explore near each iterate
 
         def step(t: Array, carry: PyTree) -> PyTree:
             y, adam_state, queries = carry
-            correction = jax.grad(lambda y: features(y) @ (mean_weights - memory.weights))(y)
-            gradient = self.fit_local_process(queries, y).gradient + gamma / (t + 1) * correction
+            correction_gradient = jax.grad(lambda y: features(y) @ (mean_weights - memory.weights))(y)
+            gradient = self.fit_local_process(queries, y).gradient + gamma / (t + 1) * correction_gradient
             update, adam_state = adam.update(gradient, adam_state)
             y = self.clip_to_box(y + update).astype(y.dtype)
             queries = self.query(client, template, queries, points=y[None])
 
-            # Further queries nearby sharpen the gradient of the next step, if there is one.
+            # Unless this is the last step, query more points near y, where the gradient is least certain. They improve
+            # the gradient of the next step.
             radius = _QUERY_RADIUS * self.scale
             step_key = jax.random.fold_in(key, t)
 
@@ -154,8 +155,8 @@ class FZooS(Federation):
         y, _, queries = jax.lax.fori_loop(0, self.local_steps, step, (y, adam.init(y), memory.queries))
 
         # The queries are a ring buffer, whose newest entry is the value at the last point.
-        query_count = queries.made
-        last_value = queries.values[(query_count - 1) % _MAX_QUERIES]
+        total_queries_made = queries.made
+        last_value = queries.values[(total_queries_made - 1) % _MAX_QUERIES]
         calls = Calls(local_value=self.local_steps + (self.local_steps - 1) * extra_queries_per_step)
         return Reply(y, Memory(queries, memory.weights, last=y), last_value, calls)
 
@@ -169,19 +170,31 @@ class FZooS(Federation):
         flat_x = trees.flatten(x)
         radius = self._choose_query_radius(flat_x, last_local_model=memory.last)
         queries_per_step = self.active
-        query_count = _QUERIES_AFTER_ROUND_FACTOR * queries_per_step
+        nearby_query_count = _QUERIES_AFTER_ROUND_FACTOR * queries_per_step
 
-        # Query the model itself, and then the random points around it at which the gradient is least certain.
+        # A query is one evaluation of the loss. Query x first. Then draw random candidates around x, and query those at
+        # which the gradient is least certain. Both calls return the extended history of evaluations.
         template = x  # It gives the shapes that turn a flat vector into a model.
-        queries_with_center = self.query(client, template, memory.queries, points=flat_x[None])
-        candidates = _CANDIDATES_PER_QUERY_AFTER_ROUND * query_count
-        queries = self.query_uncertain_points(
-            client, template, queries_with_center, flat_x, radius, count=query_count, candidates=candidates, key=key
+        history_with_x = self.query(client, template, memory.queries, points=flat_x[None])
+        candidate_count = _CANDIDATES_PER_QUERY_AFTER_ROUND * nearby_query_count
+        history = self.query_uncertain_points(
+            client,
+            template,
+            history_with_x,
+            flat_x,
+            radius,
+            count=nearby_query_count,
+            candidates=candidate_count,
+            key=key,
         )
 
-        weights = fit_feature_weights(queries, self.shared_features(x, seed))
-        new_memory = Memory(queries, weights, last=flat_x)
-        return Reply(message=weights, memory=new_memory, value=jnp.zeros(()), calls=Calls(local_value=1 + query_count))
+        weights = fit_feature_weights(history, self.shared_features(x, seed))
+        new_memory = Memory(history, weights, last=flat_x)
+
+        # This request reports no loss, so `value` is a placeholder.
+        return Reply(
+            message=weights, memory=new_memory, value=jnp.zeros(()), calls=Calls(local_value=1 + nearby_query_count)
+        )
 
     def _choose_query_radius(self, common_model: Array, last_local_model: Array) -> Array:
         """Return how far from the common model a client evaluates its loss: halfway to its last local model.

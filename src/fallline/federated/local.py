@@ -120,27 +120,28 @@ class FedAvg(Federation):
 
         **Arguments:**
         - `context`: the client, its memory, and what the server has sent.
-        - `order`: an optional permutation of the client's examples.
-        - `first`: an optional count for each step. Step k then draws only from the first `first[k]` examples of
-          `order`.
+        - `order`: an optional ranking of the client's examples, for a curriculum such as easy examples first.
+        - `first`: for each step, how many of the top-ranked examples the step may draw from. By default it uses all.
         """
         client = context.client
         batch_key, step_key = split_keys(key, 2)
 
         # Batches are prepared for the largest number of steps among the clients, so that their shapes agree.
+        # `batch_at(k)` gives the batch of step k.
         batch_at = client.batches(self.max_local_steps(client.problem), batch_key, order, first)
         steps = self.count_local_steps(client)
 
         def direction(local_model: PyTree, k: Array, key: Array) -> tuple[Array, PyTree]:
+            # This is a pair: the batch's loss, and the gradient that the optimizer gets.
             return self.local_direction(context, local_model, batch_at(k), key)
 
         start = self.local_start(context)
         step_size = evaluate_schedule(self.step_size, client.round)
-        local_model, mean_value = client.descend(direction, start, self.optimizer, step_size, steps, step_key)
+        local_model, mean_batch_loss = client.descend(direction, start, self.optimizer, step_size, steps, step_key)
 
         calls = jax.tree.map(lambda count: steps * count, self.calls_per_step(context.x))
         message, memory = self.make_client_message(context, local_model)
-        return Reply(message, memory, mean_value, calls), local_model
+        return Reply(message, memory, mean_batch_loss, calls), local_model
 
     def count_local_steps(self, client: Client) -> Int[Array, ""] | int:
         """Return the number of this client's local steps."""
@@ -299,9 +300,9 @@ def fed_avg(
       of `torch.optim`, a `functools.partial` of one, or a function `(parameters, lr)` that makes one. Its state is new
       in each round.
 
-    If you give neither η nor `optimizer`, `train` rescales the model's variables and chooses η from the data, so that
-    the units of the data do not matter. For a PyTorch module, `train` chooses η by short trials, even with an optimizer
-    of PyTorch. In all other cases the default is η = 0.1.
+    The default of η depends on the model. For a PyTorch module, `train` chooses η by short trials, even with an
+    optimizer of PyTorch. For other models with the default `optimizer`, `train` rescales the model's variables and
+    chooses η from the data, so that the units of the data do not matter. In all other cases the default is η = 0.1.
 
     **Raises:** `InputError` for a number out of range; and when a run begins, for more sampled clients than there are.
 
@@ -323,9 +324,12 @@ def fed_avg(
     """
     optimizer = read_optimizer(optimizer)
 
-    # Find which settings `train` may still choose from the data. The empty string stands for none.
+    # Name what `train` may still choose from the data: the step size, perhaps with a rescaling of the variables. The
+    # name is "" if the user's arguments leave nothing to choose.
     if isinstance(optimizer, TorchOptimizer):
         tunable_settings = "" if optimizer.has_user_learning_rate else choose_tunable_settings(step_size)
+
+        # A PyTorch optimizer may bring its own learning rate.
         step_size = optimizer.choose_rate(step_size)
     else:
         is_plain_sgd = optimizer is optax.sgd

@@ -83,18 +83,19 @@ class UserModel:
         self.is_torch = is_torch_module(x0)
         if self.is_torch:
             _check_method_suits_pytorch(method)
-            jax_loss = TorchLoss(x0, loss)
-            model = jax_loss.initial_weights
+            model_loss = TorchLoss(x0, loss)
+            model = model_loss.initial_weights
         else:
-            jax_loss, model = loss, x0
+            model_loss, model = loss, x0
         self.x, self.rebuild = model_state.split_model_state(model)
 
-        # A method without derivatives may have a loss in NumPy, if the model has neither a state nor dropout.
+        # A derivative-free method needs only values, so the user may have written the loss in NumPy. The wrapper below
+        # accepts both kinds of loss, but not a model with a state or dropout.
         is_derivative_free = isinstance(method, Method) and not method.differentiates
-        is_network = isinstance(self.rebuild, model_state.Rebuild)  # Only Flax and Equinox models get this class.
-        may_have_state_or_dropout = is_network or model_state.uses_randomness(jax_loss, self.rebuild)
-        allows_numpy = is_derivative_free and not may_have_state_or_dropout and callable(jax_loss)
-        self.loss: Any = _JaxOrNumpyLoss(jax_loss) if allows_numpy else jax_loss
+        is_flax_or_equinox = isinstance(self.rebuild, model_state.Rebuild)  # Other models get a plain function.
+        may_have_state_or_dropout = is_flax_or_equinox or model_state.uses_randomness(model_loss, self.rebuild)
+        may_be_numpy_loss = is_derivative_free and not may_have_state_or_dropout and callable(model_loss)
+        self.loss: Any = _JaxOrNumpyLoss(model_loss) if may_be_numpy_loss else model_loss
 
         has_statistics = model_state.has_running_statistics(self.rebuild)
         self.statistics = model_state.get_running_statistics(model) if has_statistics else None

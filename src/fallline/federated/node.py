@@ -51,13 +51,17 @@ def handle_message(
     handles the message. If the node has lost its state for the run, the answer is an error that says so.
 
     **Arguments:**
+    - `agreement`: the method, the model and the settings that the server and all nodes share.
     - `storage`: everything that the node keeps between messages. It is updated in place.
     - `use_model`: the user's function that receives the final model.
 
     **Raises:** `InputError` for data that are not finite, do not fit the loss, or have another number of rows than the
-    server says. A private method also raises it for a request that is repeated or older than the last answered one.
+    server says. With differential privacy, it is also raised for a request that is repeated or older than the last
+    answered one.
     """
     header = node_message.header
+
+    # Take this node's own copy of the settings, or their old form if the run began in an old release.
     agreement = _choose_agreement(agreement, header)
 
     # A message for a PyTorch module ends with the module's buffers. Take them off, and load them into the module.
@@ -66,9 +70,11 @@ def handle_message(
         node_message, buffer_values = node_message.split_buffers(user_model.buffers)
         user_model.buffers.values = buffer_values
 
-    # The site holds the node's data, and does all computations on them.
+    # The server lists the columns if this node's data have them in another order.
     if header.get("columns"):
         data = _reorder_columns(data, header["columns"])
+
+    # The site holds the data and computes on them. `_Node`, below, handles the protocol and the storage.
     site = ModuleSite(agreement, data) if isinstance(user_model, ModuleLoss) else Site(agreement, data)
 
     kind = header["kind"]
@@ -153,6 +159,8 @@ class _Node:
     ):
         """Restore the node's role in the run from its storage, in order to handle one message.
 
+        `agreement` has the settings that the server and all nodes share. `use_model` receives the final model.
+
         **Arguments:**
         - `site`: the object that holds the node's data, and computes on them.
         - `storage`: everything that the node keeps between messages.
@@ -167,11 +175,14 @@ class _Node:
         accepted_reply_count = header["taken"]
         self.memory_name = _memory_name(accepted_reply_count)
 
+        # At the start of the run, the node has stored its client number as "roster" and the settings as "facts".
         role = storage["roster"].header
         client_number, client_sizes = role["number"], role["sizes"]
         _check_row_count(site.size, client_number, client_sizes)
 
         server_settings = storage["facts"].header
+
+        # The header of a stored memory says how far the node's data loader had been read.
         loader_position = storage[self.memory_name].header if self.memory_name in storage else {}
         node_info = server_settings | loader_position | {"step_size": header.get("step_size")}
         self.party = site.join(client_number, client_sizes, node_info)  # It holds the prepared method and the problem.
@@ -183,16 +194,20 @@ class _Node:
         """
         header = node_message.header
 
-        # Some methods send compact updates instead of models. Applying these may need a state, such as a momentum.
-        log_template = self.party.update_log_template
-        sends_updates = log_template is not None
-        update_state_template = None if log_template is None else log_template.carried
+        # With some methods, the server later sends compact updates instead of models. For other methods the template is
+        # None. Applying updates may need a state such as a momentum, whose shapes are in `carried`.
+        update_template = self.party.update_log_template
+        server_sends_updates = update_template is not None
+        update_state_template = None if update_template is None else update_template.carried
+
+        # `unpack` needs the shapes. The initial model `agreement.x` supplies those of the model.
         model, update_state = node_message.unpack((self.agreement.x, update_state_template))
 
+        # The memory is the state that the method keeps on a client between rounds.
         is_memory_new = self.memory_name not in self.storage
         if is_memory_new:
             self.storage[self.memory_name] = self.site.initial_memory(model)
-        if sends_updates:  # The node keeps a replica of the model, to which it applies the updates.
+        if server_sends_updates:  # The node keeps a replica of the model, to which it applies the updates.
             self.storage["replica"] = NodeMessage.pack((model, update_state), version=header["version"])
 
         # A client that has replied before should have had a memory, unless the method remembers nothing.
@@ -210,16 +225,19 @@ class _Node:
     def ask(self, node_message: NodeMessage) -> NodeMessage:
         """Handle a message of the kind "ask": run its request on the node's data, and return the reply.
 
-        The client's new memory is stored. If the node cannot rebuild the server's model, the reply is an error.
+        The node stores its new memory, the state that it keeps between rounds. If the node cannot rebuild the server's
+        model, the reply is an error.
         """
         header = node_message.header
+
+        # The server sends only the request's number within the phase, "round" or "finish". Rebuild the request from it.
         phase, request_number = header["part"], header["request"]
         request_template = self.party.find_request(phase, request_number)
         if self.party.method.is_private:
             self._spend_privacy(header["round"], request_number)
 
-        # Some methods send only the updates since an earlier version of the model, which the node applies to its
-        # replica.
+        # The message has either the whole model, or the updates since the model's version `header["since"]`. The node
+        # applies updates to its replica, which is its stored copy of the server's model.
         has_whole_model = "since" not in header
         if has_whole_model:
             content = self._unpack_with_model(
@@ -228,6 +246,7 @@ class _Node:
         else:
             is_replica_too_old = self.storage["replica"].header["version"] < header["since"]
             if is_replica_too_old:
+                # Reply with a copy of the standard error for a lost state.
                 return NodeMessage(dict(_LOST_STATE_REPLY.header))
             content = self._unpack_with_updates(node_message, request_template.message)
 
@@ -284,23 +303,30 @@ class _Node:
     def end(self, node_message: NodeMessage) -> NodeMessage:
         """Hand the final model, or the node's personal one, to the user's `use_model`, and answer with its loss.
 
-        The letter has the common model, the server's memory and the averaged running statistics. The node estimates its
-        own statistics instead if it has a personal model, or if the run keeps them local.
+        The message has the common model, the server's memory and the averaged running statistics of batch
+        normalization. The node estimates its own statistics instead if it has a personal model, or if the run keeps
+        them local.
         """
         party = self.party
         user_model = self.agreement.user_model
-        model, server, statistics = node_message.unpack(
+
+        # The templates only supply the shapes for unpacking.
+        model, server_memory, running_statistics = node_message.unpack(
             (party.state_template.x, party.state_template.server, user_model.statistics)
         )
-        personal = self.site.personal_model(node_message.header["round"], self.storage[self.memory_name], model, server)
-        is_personal = personal is not None
-        if is_personal:
-            model = personal
-        if statistics is not None and (is_personal or self.agreement.statistics == "local"):
-            statistics = self.site.estimate_statistics(model)
 
-        self.use_model(user_model.export(model, statistics))
-        loss = self._report_loss(model, statistics)
+        # `site` computes on the node's data. It returns None if the method has no personal models.
+        personal_model = self.site.personal_model(
+            node_message.header["round"], self.storage[self.memory_name], model, server_memory
+        )
+        is_personal = personal_model is not None
+        if is_personal:
+            model = personal_model
+        if running_statistics is not None and (is_personal or self.agreement.statistics == "local"):
+            running_statistics = self.site.estimate_statistics(model)
+
+        self.use_model(user_model.export(model, running_statistics))
+        loss = self._report_loss(model, running_statistics)
         return NodeMessage({"loss": loss, "is_personal": is_personal, "has_loader": self.site.has_loader})
 
     def _forget_memories(self, before: int) -> None:

@@ -92,6 +92,8 @@ class Server:
     ):
         """Greet the nodes and number them as clients. Then start a new run, or resume the run of the checkpoint.
 
+        `agreement` has the method, the model and the settings that the server and all nodes share.
+
         **Arguments:**
         - `deliver_messages`: a function that sends a message to each of some nodes, and returns their answers.
         - `log_line`: a function that writes a line to the log.
@@ -106,7 +108,8 @@ class Server:
         self.patience = patience
         self.checkpoint = None if checkpoint is None else Checkpoint.of(checkpoint)
 
-        # The roster knows each client's node and size, and the form of the data.
+        # The roster records which node is which client. It refuses nodes whose settings differ from `terms`, or whose
+        # data do not suit the model. A resumed run passes the stored clients as `known`.
         stored_arrays, stored_header = self._load_checkpoint()  # The header is None for a new run.
         self.roster = Roster(
             terms=self.agreement.settings_fingerprint,
@@ -116,7 +119,7 @@ class Server:
             known=stored_header,
             suits_model=self._is_compatible_with_model,
         )
-        self.sizes = [size for _place, size in self.roster.client_identities]
+        self.sizes = [size for _sort_position, size in self.roster.client_identities]
 
         # Every node is told the model's layers, and whether all nodes know their numbers of rows.
         self.node_info = {name: self.roster.data_description.get(name) for name in ("layers", "has_sizes")}
@@ -133,10 +136,10 @@ class Server:
 
         # If a round fails, the reply counts are reset to this copy from the end of the last complete round.
         self.committed_reply_counts = list(self.accepted_reply_counts)
-        self.caveats = list[str]()
+        self.caveats = list[str]()  # the warnings for the result
         self.has_nonfinite_reply = False  # whether the present round has had one
         self.client_versions: dict[int, int] = {}  # the model's version that each started client is known to have
-        self.updates: dict[int, PyTree] = {}  # compact updates, by the version to which they apply
+        self.updates: dict[int, PyTree] = {}  # updates[v] turns version v of the model into version v + 1.
 
     def _resume(self, stored_arrays: Mapping[str, np.ndarray], header: Mapping[str, Any]) -> None:
         """Continue from the arrays and the header of a checkpoint."""
@@ -158,22 +161,25 @@ class Server:
 
     def _is_compatible_with_model(self, description: Mapping[str, PyTree]) -> bool:
         """Return whether a node's description of its data fits the loss and the model."""
-        agreement = self.agreement
+        run_settings = self.agreement
 
-        # A node with a PyTorch module lists the module's layers if the method needs them, and otherwise lists none.
-        if isinstance(agreement.user_model, ModuleLoss):
-            shapes = [parameter.shape for parameter in agreement.user_model.parameters.values()]
+        # For a PyTorch module, check the layers that the node lists. It must list them exactly if the method needs
+        # them, and they must match the shapes of the server's parameters.
+        if isinstance(run_settings.user_model, ModuleLoss):
+            shapes = [parameter.shape for parameter in run_settings.user_model.parameters.values()]
             layers = description["layers"] or ()
-            if bool(layers) != bool(agreement.method.needs_layers):
+            if bool(layers) != bool(run_settings.method.needs_layers):
                 return False
             return all(_fits_parameters(layer, shapes) for layer in layers)
 
-        # For a JAX model, trace the loss on one row of zeros in the shapes that the node has described.
+        # For a JAX model, trace the loss on one row of zeros in the shapes that the node has described as "form".
         try:
             zero_row = make_zero_row(description["form"])
-            problem_of_whole_model = Clients(agreement.loss, [zero_row])
-            problem_of_parameters = problem_of_whole_model.of_arrays(agreement.x, agreement.rebuild)
-            jax.eval_shape(problem_of_parameters.value, agreement.x)
+            problem = Clients(run_settings.loss, [zero_row])
+
+            # Make the loss a function of the parameter arrays x, from which `rebuild` restores the model.
+            problem_on_arrays = problem.of_arrays(run_settings.x, run_settings.rebuild)
+            jax.eval_shape(problem_on_arrays.value, run_settings.x)
         except Exception:  # the user's loss may fail in any way on data of another form
             return False
         return True
@@ -252,12 +258,13 @@ class Server:
         return None
 
     def _attempt_round(self) -> FederationState | None:
-        """Run one round and return the new state, or return None if no node answered and the caller should try again.
+        """Run one round and return the new state, or return None if no node answered.
 
-        A round in which nodes answered with non-finite numbers is returned too, so that the caller sees the divergence.
+        After None, the caller tries again. A differentially private method then goes on to the next round, and any
+        other method repeats this round. Non-finite replies count as answers, so that the caller sees the divergence.
         """
         is_private = self.agreement.method.is_private
-        if is_private:  # A resumed run must know that this round's privacy may have been spent.
+        if is_private:  # Record that the round has begun, so that a resumed run does not repeat it.
             self._save_checkpoint(begins_private_round=True)
         self.has_nonfinite_reply = False  # `_run_phase` sets this flag when it reads such a reply.
         new_state = self._run_phase("round")
@@ -267,9 +274,9 @@ class Server:
         if was_answered:
             return new_state
 
-        # Reset the counts of replies to their values after the last complete round.
+        # Forget the replies of this failed round. The committed counts are those after the last complete round.
         self.accepted_reply_counts = list(self.committed_reply_counts)
-        if is_private:  # Repeating the round would spend its privacy twice.
+        if is_private:  # Repeating the round would spend its privacy budget twice.
             self.state = _skip_round(self.state)
         return None
 
@@ -398,19 +405,19 @@ class Server:
             (self.state.x, update_state), kind="start", sizes=self.sizes, facts=self.node_info, version=self._version()
         )
 
-    def _send(self, node_messages: dict[int, NodeMessage]) -> dict[int, NodeMessage]:
+    def _send(self, messages_by_client: dict[int, NodeMessage]) -> dict[int, NodeMessage]:
         """Send each client's message to the client's node, and return the answers by client.
 
         Each message is extended by the server's records of the client, and by the buffers of a PyTorch module. A client
         whose node is missing or silent gets the answer `NO_ANSWER`.
         """
         messages_by_node = {}
-        for client, message in node_messages.items():
+        for client, message in messages_by_client.items():
             node = self.nodes[client]
             if node is None:
                 continue
             must_reorder_columns = node in self.roster.reordered_nodes
-            records = {
+            header_fields = {
                 "run": self.run_id,
                 "number": client,
                 "taken": self.accepted_reply_counts[client],  # the accepted replies so far
@@ -418,12 +425,14 @@ class Server:
                 "step_size": self.step_size,
                 "columns": self.roster.data_description["columns"] if must_reorder_columns else None,
             }
-            messages_by_node[node] = message._replace(header=message.header | records).with_buffers(self._buffers)
+            messages_by_node[node] = message._replace(header=message.header | header_fields).with_buffers(self._buffers)
 
-        answers: Mapping[int | None, NodeMessage] = (
+        # Each message also gets a flag for runs of an old release. A client without a node has the node None, which the
+        # key type admits for the lookup below.
+        answers_by_node: Mapping[int | None, NodeMessage] = (
             {**self._deliver_with_legacy_flag(messages_by_node)} if messages_by_node else {}
         )
-        return {client: answers.get(self.nodes[client], NO_ANSWER) for client in node_messages}
+        return {client: answers_by_node.get(self.nodes[client], NO_ANSWER) for client in messages_by_client}
 
     def _deliver_with_legacy_flag(self, node_messages: Mapping[int, NodeMessage]) -> Mapping[int, NodeMessage]:
         """Post letters by node, each marked with whether the run began in release 0.3.0 or earlier."""
@@ -452,25 +461,27 @@ class Server:
     def read_reply(
         self, client: int, node_message: NodeMessage, template: PyTree
     ) -> tuple[PyTree, BufferChanges] | None:
-        """Unpack a client's reply in the shapes of `template`, and the module's buffers that it has changed.
+        """Unpack a client's message into its reply and its changes to the buffers of a PyTorch module.
 
-        If they are unusable, log the reason and return None. That includes buffers with NaN, and sketches whose numbers
-        of directions do not add up.
+        `template` gives the shapes of the reply. If the message is unusable, log the reason and return None.
         """
-        changes: BufferChanges = {}
+        buffer_changes: BufferChanges = {}
         if isinstance(self.agreement.user_model, ModuleLoss):
             try:
-                node_message, changes = node_message.split_buffers(self.agreement.user_model.buffers)
+                node_message, buffer_changes = node_message.split_buffers(self.agreement.user_model.buffers)
             except ValueError:
                 self.log_excluded_client(client, "its buffers have other shapes")
                 return None
         reply = self.unpack_client_arrays(client, node_message, template)
         if reply is None:
             return None
-        if has_nan(changes) or not has_valid_budgets(reply):
+
+        # A reply of Ferret says how many random directions each block of the model got. Each of these budgets must be
+        # at least 1, and their sum must not exceed the number of coefficients in the reply.
+        if has_nan(buffer_changes) or not has_valid_budgets(reply):
             self.log_excluded_client(client, "its reply is malformed")
             return None
-        return reply, changes
+        return reply, buffer_changes
 
     # ---- the buffers of a module
 
@@ -517,31 +528,32 @@ class Server:
 
     def _build_result(self, ending: Ending, cause: str) -> Trained:
         """Finish the run, send the final model to all nodes, and build the result from the losses that they report."""
-        agreement = self.agreement
+        run_settings = self.agreement
         self._admit_nodes()
         self.state = self._run_phase("finish")  # A method may have a last phase after its rounds.
         state = self.state
         rounds = int(state.rounds)
         running_statistics = self._collect_statistics()
 
-        # Each node hands the final model to its user's code, and answers with its loss.
+        # Each node hands the final model to its user's code, and answers with its loss. `state.server` is the server's
+        # memory.
         final_message = NodeMessage.pack((state.x, state.server, running_statistics), kind="end", round=rounds)
         answers = self.send_to_clients(final_message)
         initial_losses = np.array(self.initial_losses, float)
         final_losses = self._read_final_losses(answers)
-        shortfalls = [cause] if cause else []
-        if agreement.is_evaluated and not _has_improved(initial_losses, final_losses):
-            shortfalls.append("the nodes report no lower loss than at the start")
+        failure_reasons = [cause] if cause else []
+        if run_settings.is_evaluated and not _has_improved(initial_losses, final_losses):
+            failure_reasons.append("the nodes report no lower loss than at the start")
 
-        statistics_mode = agreement.statistics
+        statistics_mode = run_settings.statistics
         nodes_used_own_statistics = running_statistics is not None and statistics_mode == "local"
         nodes_used_own_models = any(answer.header.get("is_personal") for answer in answers.values())
 
         # Test rows cannot be split off a data loader.
         has_loaders = any(answer.header.get("has_loader") for answer in answers.values())
-        has_test_rows = agreement.held_out > 0 and not has_loaders
+        has_test_rows = run_settings.held_out > 0 and not has_loaders
 
-        model = agreement.user_model.export(state.x, running_statistics)
+        model = run_settings.user_model.export(state.x, running_statistics)
         return Trained(
             x=model,
             common=model,
@@ -549,15 +561,17 @@ class Server:
             losses=final_losses,
             losses_before=initial_losses,
             is_tested=has_test_rows,
+            # List the clients that failed to answer requests, with the number of these requests.
             left_out={client: count for client, count in enumerate(state.missed.tolist()) if count},
             status=self._make_status(ending, cause, rounds),
             history=self.metrics.as_history(rounds),
             calls=state.calls,
             state=state,
+            # The summary has three kinds of sentences: neutral remarks, reasons for a failure, and warnings.
             remarks=self._list_remarks(are_losses_personal=nodes_used_own_models or nodes_used_own_statistics),
-            shortfalls=tuple(shortfalls),
+            shortfalls=tuple(failure_reasons),
             doubts=tuple(dict.fromkeys(self.caveats)),  # the run's warnings, without repetitions
-            is_evaluated=agreement.is_evaluated,
+            is_evaluated=run_settings.is_evaluated,  # whether the nodes have reported losses at all
         )
 
     def _make_status(self, ending: Ending, cause: str, rounds: int) -> Status:
@@ -578,18 +592,25 @@ class Server:
         return np.array([as_number(header.get("loss")) for header in headers], float)
 
     def _list_remarks(self, *, are_losses_personal: bool) -> tuple[str, ...]:
-        """Collect the sentences for the summary: on rejected nodes, the run's choices, the method and privacy."""
-        agreed = self.agreement
+        """Collect the sentences for the summary: on rejected nodes, the run's choices, the method and privacy.
+
+        `are_losses_personal` says that the nodes have reported the losses of their own models, not of the common model.
+        """
+        run_settings = self.agreement
         method = self.party.method
-        remarks = list(self.roster.refusals)
+        remarks = list(self.roster.refusals)  # why nodes were rejected
         if are_losses_personal:
             remarks.append("the losses are those of the clients' own models, which stay with them")
-        if self.step_size is not None:
+        if self.step_size is not None:  # The nodes have chosen it by short trial runs.
             remarks.append(f"the step size is {self.step_size:.3g}, by short trials")
-        if self.roster.reordered_nodes:
+        if self.roster.reordered_nodes:  # Some nodes had their columns in another order.
             remarks.append(f"the model takes the columns in the order {self.roster.data_description['columns']}")
         remarks += method.remarks(self.party.problem, self.state)
-        remarks += privacy_caveats(method, is_seeded=agreed.key is not None, is_evaluated=agreed.is_evaluated)
+
+        # A fixed seed and reported losses both weaken a privacy guarantee.
+        remarks += privacy_caveats(
+            method, is_seeded=run_settings.key is not None, is_evaluated=run_settings.is_evaluated
+        )
         return tuple(remarks)
 
     # ---- checkpoints
@@ -625,18 +646,23 @@ class Server:
             self.log_line(f"the checkpoint cannot be written ({error.strerror or error}); the run continues")
 
     def _make_checkpoint_header(self, *, begins_private_round: bool) -> dict[str, object]:
-        """Collect the server's bookkeeping for a checkpoint. The keys belong to the file format, and cannot change."""
+        """Collect the server's bookkeeping for a checkpoint. The keys belong to the file format, and cannot change.
+
+        `begins_private_round` says that a differentially private round is about to start. A resumed run must not repeat
+        that round, since its privacy budget may have been spent.
+        """
         began_after_release_0_3 = not self.agreement.is_legacy_run
         return {
             "kind": "federation",
             "identity": self._checkpoint_identity,  # the settings that a resumed run must share
-            "is_open": begins_private_round,  # whether a private round has begun and not yet ended
+            "is_open": begins_private_round,
             "run": self.run_id,
             "seats": self.roster.client_identities,  # each client's place in the order, and its number of rows
             "table": self.roster.data_description,  # the shapes and the columns of the data
             "taken": self.committed_reply_counts,  # the number of replies accepted from each client
             "before": self.initial_losses,  # each client's loss before the training
             "step_size": self.step_size,
+            # Without this flag, a resumed run uses the methods as release 0.3.0 had them.
             STAGED_HEADER_FIELD: began_after_release_0_3,
             "buffers": self._encode_buffers(),
             **self.metrics.as_header(),
@@ -645,24 +671,27 @@ class Server:
     def _load_checkpoint(self) -> tuple[dict[str, Any], dict[str, Any] | None]:
         """Read the arrays and the header of the latest checkpoint. The header is None if there is none.
 
-        For a run that began in release 0.3.0 or earlier, `self.agreement` is replaced by that release's agreement.
-        Raise an `InputError` if the checkpoint belongs to a run with other settings.
+        `self.agreement` holds the run's method and settings. If the run began in release 0.3.0 or earlier, they are
+        replaced by the form that they had in that release. Raise an `InputError` if the checkpoint belongs to a run
+        with other settings.
         """
         files = [] if self.checkpoint is None else self.checkpoint.files()
         if not files:
             return {}, None
         latest = files[-1]
         arrays, header = read_arrays(latest)
-        if not header.get(STAGED_HEADER_FIELD):  # only later releases set this flag
+        if not header.get(STAGED_HEADER_FIELD):  # This flag marks a run that began after release 0.3.0.
             self.agreement = self.agreement.for_legacy_run
 
         with reporting_damaged_file(latest):
-            differences = [
-                name for name, term in self._checkpoint_identity.items() if header["identity"].get(name) != term
+            differing_settings = [
+                name for name, setting in self._checkpoint_identity.items() if header["identity"].get(name) != setting
             ]
-        if differences:
+        if differing_settings:
             raise InputError(
-                "checkpoint", got=latest.parent, expected=f"a folder of the same run; it has another {differences[0]}"
+                "checkpoint",
+                got=latest.parent,
+                expected=f"a folder of the same run; it has another {differing_settings[0]}",
             )
         return arrays, header
 
@@ -708,20 +737,23 @@ class _RemoteNetwork(HostNetwork):
         - None in place of the clients' memories, which stay with the nodes.
         """
         server = self.server
-        message, reply_shapes = server.party.describe_exchange(self.phase, self.num_requests, request)
+
+        # Get the arrays to send, and the shapes of a reply. A reply is a triple (client's message, loss, calls).
+        outgoing_content, reply_shapes = server.party.describe_exchange(self.phase, self.num_requests, request)
         message_shapes, _loss_shape, _call_shapes = reply_shapes
 
+        # Some methods send compact updates instead of the model. For all other methods the log is None.
         update_log = self._get_update_log(request)
         accumulator = ReplyAccumulator(self, request, chosen)
-        build_message = self._make_message_builder(request, message, update_log)
-        answers = server.send_to_clients(build_message, accumulator.asked_clients)
+        build_message = self._make_message_builder(request, outgoing_content, update_log)
+        packed_replies = server.send_to_clients(build_message, accumulator.asked_clients)
 
         changed_buffers: dict[int, BufferChanges] = {}
-        for client, answer in sorted(answers.items()):
-            usable_answer = server.read_reply(client, answer, reply_shapes)
-            if usable_answer is None:
+        for client, packed_reply in sorted(packed_replies.items()):
+            unpacked_reply = server.read_reply(client, packed_reply, reply_shapes)
+            if unpacked_reply is None:  # The reply is unusable.
                 continue
-            (client_message, loss, calls), buffer_changes = usable_answer
+            (client_message, loss, calls), buffer_changes = unpacked_reply
             changed_buffers[client] = buffer_changes
             accumulator.add(client, client_message, loss)
             accumulator.calls += calls
@@ -771,9 +803,12 @@ class _RemoteNetwork(HostNetwork):
         still has them all. For other methods `log` is None.
         """
         server = self.server
+
+        # The request's random key is sent only if the user has seeded the run.
         key = None if server.agreement.key is None else jax.random.key_data(request.key).tolist()
 
-        # These are the header fields that all clients get. "part" is the phase of the method, "round" or "finish".
+        # `words` has the header fields that all clients get. The kind "ask" makes a node run the request, and "part" is
+        # the method's phase, "round" or "finish".
         words = {"kind": "ask", "part": self.phase, "request": self.num_requests, "round": int(self.round), "key": key}
 
         @functools.cache  # All clients that get the whole model share one packed message.
@@ -784,6 +819,8 @@ class _RemoteNetwork(HostNetwork):
             missed_updates = None if log is None else self._missed_updates(client, log)
             if missed_updates is None:
                 return letter_with_model()
+
+            # Leave out the model. `since` tells the client to which version of the model the updates apply.
             _model, other_content = message
             client_version = server.client_versions[client]
             update_count = len(missed_updates)

@@ -97,8 +97,11 @@ class Roster:
     ) -> list[int]:
         """Choose the most common description of the data that suits the model, and add it to `self.data_description`.
 
-        A description has the "form" of a node's rows and the "layers" of the model. Nodes that gave a more common but
-        unsuitable one are refused. Return all other nodes.
+        Each node has answered the server's greeting with a description: the shapes ("form") of its rows, and the
+        model's layers that it has found. The descriptions are tried from the most common to the rarest, until one suits
+        the model. The nodes that gave a rejected description are refused.
+
+        Return the nodes that were not refused.
         """
         descriptions = {
             node: {"form": greeting.get("form"), "layers": greeting.get("layers")}
@@ -109,6 +112,8 @@ class Roster:
             if suits_model(candidate):
                 self.data_description |= candidate
                 break
+
+            # Refuse all nodes that gave this description. Descriptions are compared as JSON texts.
             for node, description in list(descriptions.items()):
                 if json.dumps(description) == json.dumps(candidate):
                     self._refuse(node, "the data that it describes do not fit the model")
@@ -159,11 +164,11 @@ class Roster:
     def _greet(self, nodes: Sequence[int]) -> dict[int, _Greeting]:
         """Send `hello` to nodes, and return the answers of those that have the server's settings.
 
-        All other nodes are refused, including those that do not answer. A node that is silent for the first time gets a
-        second chance: it is not marked as greeted, so a later call greets it again.
+        All other nodes are refused for now. A refusal is final once the node is in `self._greeted`. A node that is
+        silent for the first time is not put there, so a later call greets it again.
         """
         answers = self._deliver_messages(dict.fromkeys(nodes, NodeMessage({"kind": "hello"}))) if nodes else {}
-        greetings = {}
+        accepted_headers = {}
         for node in nodes:
             is_first_silence = node not in answers and node not in self._silent
             if is_first_silence:
@@ -171,32 +176,41 @@ class Roster:
             else:
                 self._greeted.add(node)
 
-            greeting = answers.get(node, NO_ANSWER).header
-            fault = _find_disagreement(greeting, self._settings_fingerprint) or find_fault_in_greeting(greeting)
+            # A silent node gets the header of `NO_ANSWER`, which fails the checks.
+            answer_header = answers.get(node, NO_ANSWER).header
+            fault = _find_disagreement(answer_header, self._settings_fingerprint) or find_fault_in_greeting(
+                answer_header
+            )
             if fault:
                 self._refuse(node, fault)
             else:
-                greetings[node] = greeting
-        return greetings
+                accepted_headers[node] = answer_header
+        return accepted_headers
 
     def _check_columns(self, node: int, greeting: _Greeting) -> bool:
         """Return whether each table of a node has the run's columns, in any order. If not, refuse the node.
 
-        A node that has them in another order is added to `self.reordered_nodes`. Data without named columns always
-        pass.
+        `greeting` is the node's description of its data. A node with the right columns in another order is added to
+        `self.reordered_nodes`. Data without named columns always pass.
         """
         node_columns = greeting.get("columns")
         run_columns = self.data_description["columns"]
         if not node_columns or not run_columns or node_columns == run_columns:
             return True
 
-        # Both lists have the columns of all tables in turn, and `widths` tells where each table ends.
+        # Both lists have the columns of all tables in turn, and "widths" has each table's number of columns.
         boundaries = list(itertools.accumulate(greeting.get("widths", ()), initial=0))
-        tables = [slice(start, end) for start, end in itertools.pairwise(boundaries)]
-        have_same_names = (sorted(set(node_columns[table])) == sorted(run_columns[table]) for table in tables)
-        if boundaries[-1] == len(run_columns) and all(have_same_names):
+        table_slices = [slice(start, end) for start, end in itertools.pairwise(boundaries)]
+
+        # The `set` removes duplicates, so a table in which the node repeats a name does not match.
+        matches_by_table = (
+            sorted(set(node_columns[table_slice])) == sorted(run_columns[table_slice]) for table_slice in table_slices
+        )
+        if boundaries[-1] == len(run_columns) and all(matches_by_table):
             self.reordered_nodes.add(node)
             return True
+
+        # The reason for the refusal describes how the columns differ.
         self._refuse(node, _find_disagreement(greeting, {"columns": run_columns}))
         return False
 

@@ -102,7 +102,7 @@ class Loaders(Iterator[PyTree]):
         self._is_x64 = jax.config.read("jax_enable_x64")
         self._readers = list[BatchReader]()
 
-        first_batches = []
+        batch_lists_by_client = []
         for i, loader in enumerate(clients):
             name = f"clients[{i}]"
             if not is_loader(loader):
@@ -112,15 +112,15 @@ class Loaders(Iterator[PyTree]):
                 loader, convert, num_prefetched=0, tracks_position=checkpoint is not None, argument=name
             )
             self._readers.append(reader)
-            first_batches.append(self._peek_sample(name, reader))
+            batch_lists_by_client.append(self._peek_sample(name, reader))
 
-        largest_batch_size = max(count_examples(batch) for batches in first_batches for batch in batches)
+        largest_batch_size = max(count_examples(batch) for batches in batch_lists_by_client for batch in batches)
         self.rows = largest_batch_size
-        self.sample = [_concatenate(batches) for batches in first_batches]
-        self._batch_sizes = [count_examples(batches[0]) for batches in first_batches]
+        self.sample = [_concatenate(batches) for batches in batch_lists_by_client]
+        self._batch_sizes = [count_examples(batches[0]) for batches in batch_lists_by_client]
 
-        # `train` may choose settings such as the step size from the sample. A resumed run must then use the same
-        # sample, although its loaders shuffle anew.
+        # `measured` names the settings, such as the step size, that `train` may choose from the sample. If there are
+        # any, a resumed run must use the same sample, although its loaders shuffle anew.
         has_tunable_settings = bool(getattr(method, "measured", ""))
         if checkpoint is not None and has_tunable_settings:
             self.sample = _store_or_restore_sample(self.sample, Path(Checkpoint.of(checkpoint).folder) / _SAMPLE_FILE)
@@ -160,12 +160,13 @@ class Loaders(Iterator[PyTree]):
         return "equal", ("all clients have the same weight, since a loader has no length",)
 
     def read_held_out(self, held_out: float | Sequence[PyTree] | None) -> list[PyTree]:
-        """Convert the argument `held_out` of `train` to the test arrays of each client, reading any loaders to their
-        end.
+        """Convert the argument `held_out` of `train` to a list with each client's test arrays.
 
-        For None or 0 the arrays have no rows. Any other fraction is refused, since rows cannot be split off a loader.
+        `held_out` may list arrays or a loader for each client. A loader is read to its end. For None or 0, the test
+        arrays have no rows. Any other fraction is refused, since rows cannot be split off a loader.
         """
         if held_out is None or (np.isscalar(held_out) and held_out == 0):
+            # `self.sample` has a few rows of each client. Empty slices of them have the right columns and dtypes.
             return [take_rows(rows, slice(0)) for rows in self.sample]
         if not isinstance(held_out, list | tuple) or len(held_out) != len(self.sample):
             got = held_out if np.isscalar(held_out) else trees.describe_array(held_out)
@@ -174,14 +175,16 @@ class Loaders(Iterator[PyTree]):
             )
             raise InputError("held_out", got, expected)
 
-        testing = []
+        test_arrays_by_client = []
         for i, data in enumerate(held_out):
             name = f"held_out[{i}]"
+
+            # `count_items` gives 0 for a loader without a length, which might never end.
             if is_loader(data) and count_items(data) == 0:
                 raise InputError(name, got="a loader without a length", expected="arrays, or a loader with a length")
             batches = data if is_loader(data) else [data]
-            testing.append(_concatenate([self._convert_batch(name, batch) for batch in batches]))
-        return testing
+            test_arrays_by_client.append(_concatenate([self._convert_batch(name, batch) for batch in batches]))
+        return test_arrays_by_client
 
     def make_stream_problem(self, problem: Clients) -> Stream:
         """Return the problem for the loop, with the loss, the weights and the variables of `problem`."""

@@ -97,6 +97,7 @@ def fit_gaussian_process(queries: Queries, x: Array, nearest: int, length_scales
     differences of the other values from the reference value, divided by the range of the values. `noise` is the
     variance of a value in these units.
     """
+    # `is_used` is false for missing or non-finite evaluations. The reference replaces them, so they differ by 0.
     indices, is_used = _select_nearest_queries(queries, x, count=nearest)
     offsets = queries.points[indices] - x
     values = queries.values[indices]
@@ -105,17 +106,19 @@ def fit_gaussian_process(queries: Queries, x: Array, nearest: int, length_scales
     squared_norms = jnp.sum(offsets**2, axis=1)
     squared_distances = squared_norms[:, None] + squared_norms - 2 * offsets @ offsets.T
 
-    def fit(length: Array) -> tuple[Array, Process]:
+    def fit(length_scale: Array) -> tuple[Array, Process]:
         """Fit with one length scale. Return the negative log-likelihood, up to a constant, and the process."""
-        factor = _factor_covariance(squared_distances, length, is_used, noise, x.dtype, point_count=nearest)
+        cholesky_factor = _factor_covariance(
+            squared_distances, length_scale, is_used, noise, x.dtype, point_count=nearest
+        )
 
-        # The posterior mean is a weighted sum of kernel differences. Its gradient at x is the same sum of their
-        # gradients.
-        weights = cho_solve((factor, True), differences)
-        kernel_gradients = offsets * jnp.exp(-squared_norms / (2 * length**2))[:, None] / length**2
-        negative_log_likelihood = weights @ differences / 2 + jnp.sum(jnp.log(jnp.diag(factor)))
+        # With the kernel k and the reference point p₀, the posterior mean is Σ_i weight_i (k(x, p_i) − k(x, p₀)), up to
+        # a constant. Differentiating each kernel gives its gradient at x.
+        weights = cho_solve((cholesky_factor, True), differences)
+        kernel_gradients = offsets * jnp.exp(-squared_norms / (2 * length_scale**2))[:, None] / length_scale**2
+        negative_log_likelihood = weights @ differences / 2 + jnp.sum(jnp.log(jnp.diag(cholesky_factor)))
         gradient = value_range * weights @ (kernel_gradients[1:] - kernel_gradients[0])
-        return negative_log_likelihood, Process(gradient, length, offsets / length, factor)
+        return negative_log_likelihood, Process(gradient, length_scale, offsets / length_scale, cholesky_factor)
 
     negative_log_likelihoods, fits = jax.lax.map(fit, length_scales)
     best = jnp.nanargmin(negative_log_likelihoods)

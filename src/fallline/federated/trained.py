@@ -120,6 +120,8 @@ class Trained(Result):
         """Return the summary's lines on the clients' losses: their mean and the worst, and which clients have none."""
         if not self.is_evaluated:
             return ["no losses were computed: evaluate=True asks for them"]
+
+        # `is_tested` says that rows were held out for testing. `is_personal` says that each client has its own model.
         loss_name = "held-out loss" if self.is_tested else "training loss"
         if self.is_personal:
             loss_name += " of their own models"
@@ -133,10 +135,11 @@ class Trained(Result):
                 "no better than the initial point: the step size may be too large, or the data may not predict"
             )
 
-        untested = np.flatnonzero(np.isnan(self.losses))
-        if len(untested) > 0:
-            client_names = [f"client {client}" for client in untested[:_MAX_LISTED_CLIENTS]]
-            if len(untested) > _MAX_LISTED_CLIENTS:
+        # The mean and the worst loss skip clients whose loss is NaN. That includes clients without test rows.
+        clients_without_loss = np.flatnonzero(np.isnan(self.losses))
+        if len(clients_without_loss) > 0:
+            client_names = [f"client {client}" for client in clients_without_loss[:_MAX_LISTED_CLIENTS]]
+            if len(clients_without_loss) > _MAX_LISTED_CLIENTS:
                 client_names.append("…")
             lines.append(f"not in these figures, for a loss of NaN or no rows to test on: {', '.join(client_names)}")
         return lines

@@ -51,30 +51,32 @@ class Curve:
         return self.evaluate_at(p, x)
 
     def terms(self, p: np.ndarray) -> dict[str, Curve]:
-        """Split the model into the terms of its outermost sum, and return a curve for each, keyed by the term's text.
+        """Split the model at its outermost sum, and return {text of a term: this data set with that term as its model}.
 
-        `p` has all parameters of the fit. A Python function is first traced to a formula. If tracing fails, the whole
-        model is the only term.
+        For example, `a*exp(-x) + c` has the terms `a*exp(-x)` and `c`. `p` has all parameters of the fit. A Python
+        function is first traced to a formula. If tracing fails, the whole model is the only term.
         """
+        # `self.places` are the indices in `p` of this data set's parameters.
         model = self.model
         formula = model.formula or trace_formula(model.function, model.names, self.data.x, p[self.places])
         if formula is None:
             return {model.text: self}
 
+        # A term is evaluated from the names of the inputs, such as "x", followed by the names of the parameters.
         argument_names = (*input_names(self.data.x, model.names), *model.names)
 
         # A formula that was parsed from text stores its terms as (text, tree). For a traced formula, they are derived.
-        stored_terms = formula.terms
-        terms = stored_terms or [(format_tree(tree), tree) for tree in split_sum(formula.tree)]
+        parsed_terms = formula.terms
+        texts_and_trees = parsed_terms or [(format_tree(tree), tree) for tree in split_sum(formula.tree)]
 
-        curves = dict[str, Curve]()
-        for text, tree in terms:
+        curve_by_label = dict[str, Curve]()
+        for text, tree in texts_and_trees:
             # A repeated term gets its position in the sum as a suffix, as in "a*x (2)", so that the keys differ.
-            position = len(curves) + 1
-            label = f"{text} ({position})" if text in curves else text
+            position = len(curve_by_label) + 1
+            label = f"{text} ({position})" if text in curve_by_label else text
             term_model = dataclasses.replace(model, function=functools.partial(_evaluate_term, tree, argument_names))
-            curves[label] = dataclasses.replace(self, model=term_model)
-        return curves
+            curve_by_label[label] = dataclasses.replace(self, model=term_model)
+        return curve_by_label
 
     def judge_residuals(self, p: np.ndarray, num_parameters: int, residuals: np.ndarray) -> Judgment:
         """Judge the fit at `p` by the solver's `residuals`, given this data set's number of free parameters."""

@@ -57,25 +57,37 @@ def prove_global_minimum(fit: Fit, task: Task, seconds: float, progress: bool | 
     the proof is incomplete. The caller must enable float64.
     """
     start_time = time.perf_counter()
-    residuals = fit.curves[0].residuals
-    build_problem = functools.partial(_traced_problem, task, residuals, fit.values)
+
+    # `task` holds the user's model and options. `fit.curves[0]` is the only data set.
+    least_squares_problem = fit.curves[0].residuals
+    build_problem = functools.partial(_traced_problem, task, least_squares_problem, fit.values)
     solver = DefaultSolver(build_problem(), task.steps)
 
-    # The optimality gap counts as closed when it is a tiny fraction of the data's sum of squares.
-    data_squares = residuals.magnitude**2
+    # The optimality gap counts as closed when it is a tiny fraction of the data's sum of squares. The problem's
+    # `magnitude` is the norm of the weighted data.
+    data_squares = least_squares_problem.magnitude**2
     options = GlobalOptions(seconds, absolute_gap=_EXACT_FIT_FRACTION * data_squares, progress=progress)
     with suppress_divergence_warnings():
         local_minimum = solver.solve(fit.values)
-        solved, minima, proof = solve_globally(solver.problem, options, start_time, known_point=local_minimum)
+        global_minimum, minima, proof = solve_globally(solver.problem, options, start_time, known_point=local_minimum)
 
-    # The summary of the search for initial values no longer applies if the proof has led to a lower minimum.
-    is_same_minimum = solved.run.value >= fit.value * (1 - MIN_RELATIVE_DECREASE)
-    search = fit.search if is_same_minimum else Search()
-    result = Fit(solver, solved, search, curves=fit.curves, reader=task.reader, build_problem=build_problem, task=task)
-    result.solution = dataclasses.replace(result.solution, proof=proof, minima=minima)
+    # Compare the objective values. If the proof has found a lower minimum, the summary of the earlier search for
+    # initial values no longer applies, and is replaced by the default summary.
+    is_same_minimum = global_minimum.run.value >= fit.value * (1 - MIN_RELATIVE_DECREASE)
+    search_summary = fit.search if is_same_minimum else Search()
+    proved_fit = Fit(
+        solver,
+        global_minimum,
+        search_summary,
+        curves=fit.curves,
+        reader=task.reader,
+        build_problem=build_problem,
+        task=task,
+    )
+    proved_fit.solution = dataclasses.replace(proved_fit.solution, proof=proof, minima=minima)
     if not proof.is_complete:
-        result.warnings += (f"the minimum is not proved to be the lowest, since {proof.obstacle}",)
-    return result
+        proved_fit.warnings += (f"the minimum is not proved to be the lowest, since {proof.obstacle}",)
+    return proved_fit
 
 
 def _traced_problem(task: Task, residuals: Residuals, start: np.ndarray) -> HostProblem:

@@ -264,24 +264,29 @@ class _PatternTests:
     def __init__(self, series: ResidualSeries, min_variance: float, is_rough_fit: np.ndarray):
         """Test each row of residuals for correlation, a run of one sign (a bump), an oscillation, and a single spike.
 
-        The results are masks with an entry for each row. `is_suspect` marks at least weak evidence of a pattern, and
-        `is_poor` marks strong evidence.
+        Each row of `series` holds the residuals of one fit, sorted along an input and padded with zeros. The results
+        are masks with an entry for each row. `is_suspect` marks at least weak evidence of a pattern, and `is_poor`
+        marks strong evidence.
 
         **Arguments:**
         - `min_variance`: a lower bound on the variance of the noise.
-        - `is_rough_fit`: marks the fits that leave much of the variance of the data unexplained.
+        - `is_rough_fit`: marks the fits that leave much of the variance of the data unexplained. These fits get an
+          additional test for correlation.
         """
         self.series = series
+
+        # These are the numbers of residuals without the padding. The floor of 2 keeps the formulas defined for tiny
+        # rows, which are never marked anyway.
         lengths = np.maximum(series.lengths, 2)
-        values = _standardize(series, min_variance)
+        standardized = _standardize(series, min_variance)
 
         # Each test returns two masks: for weak evidence, and for strong evidence.
-        may_be_correlated, self.is_correlated = self._test_correlation(values, lengths, is_rough_fit)
-        may_have_bump, self.has_bump = self._test_bump(values, lengths)
-        may_have_wave, self.has_wave = self._test_oscillation(values, lengths)
-        has_spike = np.abs(values).max(axis=1) > _SUSPECT_SPIKE
+        may_be_correlated, self.is_correlated = self._test_correlation(standardized, lengths, is_rough_fit)
+        may_have_bump, self.has_bump = self._test_bump(standardized, lengths)
+        may_oscillate, self.has_wave = self._test_oscillation(standardized, lengths)
+        has_spike = np.abs(standardized).max(axis=1) > _SUSPECT_SPIKE
 
-        may_have_pattern = may_be_correlated | may_have_bump | may_have_wave | has_spike
+        may_have_pattern = may_be_correlated | may_have_bump | may_oscillate | has_spike
         self.is_suspect = may_have_pattern & (lengths >= _MIN_POINTS)
         self.is_poor = self.is_suspect & (self.is_correlated | self.has_bump | self.has_wave)
 
@@ -440,22 +445,26 @@ class ResidualChecks:
     def _test_patterns(self, is_inexact: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Look for patterns in the residuals of each fit, sorted along each input in turn.
 
-        `is_inexact` marks the fits whose residuals exceed floating-point errors.
-
-        Return the masks of the fits with at least weak evidence, and with strong evidence.
+        Return two masks over the fits: `is_suspect` for at least weak evidence of a pattern, and `is_poor` for strong
+        evidence. Only a fit that `is_inexact`, whose residuals exceed floating-point errors, can be poor.
         """
+        # A fit is rough if its sum of squared residuals is a large part of that of the best constant.
         is_rough_fit = self.model_squares > _MAX_UNEXPLAINED_FRACTION * self.constant_squares
-        testable = [series for series in self.series if series.values.shape[1] > 2]
-        self._patterns = [_PatternTests(series, self.min_variance, is_rough_fit) for series in testable]
-        may_have_pattern = np.asarray(np.any([pattern.is_suspect for pattern in self._patterns], axis=0))
-        has_pattern = is_inexact & np.any([pattern.is_poor for pattern in self._patterns], axis=0)
+
+        # Run the tests once for each input. One or two points cannot show a pattern.
+        testable_series = [series for series in self.series if series.values.shape[1] > 2]
+        self._patterns = [_PatternTests(series, self.min_variance, is_rough_fit) for series in testable_series]
+
+        # A fit is marked if the tests along any input mark it.
+        is_suspect = np.asarray(np.any([tests.is_suspect for tests in self._patterns], axis=0))
+        is_poor = is_inexact & np.any([tests.is_poor for tests in self._patterns], axis=0)
 
         # Rounded data leave a pattern that is no fault of the model.
         if self.data is not None:
-            for row in np.flatnonzero(has_pattern):
+            for row in np.flatnonzero(is_poor):
                 mean_square = self.model_squares[row] / self.point_counts[row]
-                has_pattern[row] = not _is_within_data_rounding(self.data[row], mean_square)
-        return may_have_pattern, has_pattern
+                is_poor[row] = not _is_within_data_rounding(self.data[row], mean_square)
+        return is_suspect, is_poor
 
     def _exceed_rounding_errors(self) -> np.ndarray:
         """Mark the fits whose residuals are more than rounding errors."""
@@ -503,31 +512,34 @@ def judge_fit_residuals(
 
     **Arguments:**
     - `num_parameters`: the number of free parameters.
-    - `predicted`: the model's values, or None. A Poisson fit and a fit with errors in x need them.
-    - `residuals`: the solver's weighted residuals, or None. They are needed without `predicted`, and with errors in x.
+    - `predicted`: the model's values. They may be None, except in a Poisson fit or a fit with errors in x.
+    - `residuals`: the solver's weighted residuals. They may be None if `predicted` is given and x has no errors.
     """
     is_poisson = problem.loss == "poisson"
     with np.errstate(all="ignore"):
-        # "Weighted" means divided by the errors. `y_residuals` are the weighted differences of model and data.
-        weighted_data, weighted_ones, y_residuals = _weighted_data_and_residuals(problem, predicted, residuals)
+        # For independent errors sigma, these are y / sigma, 1 / sigma, and (model − y) / sigma.
+        weighted_data, weights, y_residuals = _weighted_data_and_residuals(problem, predicted, residuals)
         if not np.isfinite(y_residuals).all():
             return Judgment(is_suspect=True, warnings=())
 
         # Under a robust loss, outliers are shrunk so that they count as they do in the fit.
-        tested_residuals = _apply_robust_loss(problem, y_residuals) if problem.is_robust else y_residuals
-        model_misfit, constant_misfit, data_size = _measure_misfits(
-            problem, predicted, weighted_data, weighted_ones, tested_residuals
+        robust_y_residuals = _apply_robust_loss(problem, y_residuals) if problem.is_robust else y_residuals
+        model_squares, constant_squares, data_squares = _measure_misfits(
+            problem, predicted, weighted_data, weights, robust_y_residuals
         )
-        chi2 = model_misfit if is_poisson else _sum_squares(y_residuals if residuals is None else residuals)
+
+        # For Poisson data, χ² is the deviance. Otherwise χ² comes from the solver's residuals if they are given, since
+        # these include any errors in x.
+        chi2 = model_squares if is_poisson else _sum_squares(y_residuals if residuals is None else residuals)
         has_absolute_errors = is_poisson or (problem.absolute_sigma and not problem.is_robust)
-        point_count = 2 * tested_residuals.size if np.iscomplexobj(tested_residuals) else tested_residuals.size
+        point_count = 2 * robust_y_residuals.size if np.iscomplexobj(robust_y_residuals) else robust_y_residuals.size
 
         # `ResidualChecks` tests a batch of fits, so each quantity gets a leading axis of length 1.
         checks = ResidualChecks(
-            series=sort_residuals(tested_residuals, _list_inputs_to_sort_by(problem)),
-            model_squares=np.array([model_misfit], float),
-            constant_squares=np.array([constant_misfit], float),
-            data_squares=np.array([data_size], float),
+            series=sort_residuals(robust_y_residuals, _list_inputs_to_sort_by(problem)),
+            model_squares=np.array([model_squares], float),
+            constant_squares=np.array([constant_squares], float),
+            data_squares=np.array([data_squares], float),
             point_counts=np.array([point_count], float),
             num_parameters=num_parameters,
             chi2=np.array([chi2]) if has_absolute_errors else None,
@@ -544,25 +556,27 @@ def _measure_misfits(
     weighted_ones: np.ndarray,
     model_residuals: np.ndarray,
 ) -> tuple[float, float, float]:
-    """Return the misfit of the model, the misfit of the best constant, and the size of the data for comparison.
+    """Return the misfit of the model, the misfit of the best constant, and the magnitude of the data.
 
-    These are usually sums of squares. For Poisson data, the misfits are deviances and the size is the total count.
-    `weighted_data` and `weighted_ones` are the data and the constant 1, both divided by the errors.
+    All three are usually sums of squares. For Poisson data, the misfits are deviances and the magnitude is the total
+    count. With the standard errors sigma, `weighted_data` is y / sigma, and `weighted_ones` is 1 / sigma.
     """
     if problem.loss == "poisson":
         # Deviances are used because Pearson's χ² has long tails at low counts.
-        counts = weighted_data / weighted_ones
+        counts = weighted_data / weighted_ones  # (y / sigma) / (1 / sigma) = y
         model_misfit = _compute_deviance(problem, predicted)
         constant_misfit = _compute_deviance(problem, np.mean(counts))
-        data_size = np.sum(np.asarray(problem.targets))
+        data_magnitude = np.sum(np.asarray(problem.targets))
     else:
         model_misfit = _sum_squares(model_residuals)
         constant_misfit = _sum_squares(_subtract_best_constant(problem, weighted_data, weighted_ones))
-        data_size = _sum_squares(weighted_data)
+        data_magnitude = _sum_squares(weighted_data)
 
-    if problem.sigma_x is not None:  # A fit with errors in x need not beat a constant in y alone.
-        return model_misfit, max(constant_misfit, model_misfit), data_size
-    return model_misfit, constant_misfit, data_size
+    # With errors in x, a good fit may be worse than a constant in y alone. So the constant's misfit is raised to at
+    # least the model's, which turns off the later warning that a constant fits better.
+    if problem.sigma_x is not None:
+        return model_misfit, max(constant_misfit, model_misfit), data_magnitude
+    return model_misfit, constant_misfit, data_magnitude
 
 
 def _sum_squares(values: np.ndarray) -> float:
@@ -590,9 +604,10 @@ def _list_inputs_to_sort_by(problem: Residuals) -> list[np.ndarray]:
 def _weighted_data_and_residuals(
     problem: Residuals, predicted: ArrayLike | None, residuals: np.ndarray | None
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return three flat vectors, each divided by the errors: the data, the constant 1, and the model minus the data.
+    """Return the flat vectors y / sigma, 1 / sigma and (model − y) / sigma, for data y with standard errors sigma.
 
-    The last is computed from the `predicted` values if there are any, or else taken from the solver's `residuals`.
+    The third is computed from the model's `predicted` values if they are given. Otherwise it is taken from the solver's
+    `residuals`. Correlated errors are also decorrelated.
     """
     targets = np.asarray(problem.targets)
     sigma = 1.0 if problem.sigma is None else problem.sigma
@@ -604,16 +619,18 @@ def _weighted_data_and_residuals(
         """Treat values as the fit does its residuals: divide by sigma, drop missing points, and decorrelate."""
         weighted = np.ravel(np.broadcast_to(values, targets.shape) / sigma)
         if problem.kept is not None:
-            weighted = weighted[problem.kept]
+            weighted = weighted[problem.kept]  # `kept` selects the points that are not missing
         return weighted if problem.whitener is None else np.asarray(problem.whitener) @ weighted
 
-    data = weigh(targets)
+    weighted_data = weigh(targets)
     if predicted is not None:
-        return data, weigh(1.0), weigh(predicted - targets)
+        return weighted_data, weigh(1.0), weigh(predicted - targets)
     assert residuals is not None
-    if len(residuals) != len(data):  # the solver lists the real parts, and then the imaginary parts
-        residuals = residuals[: len(data)] + 1j * residuals[len(data) :]
-    return data, weigh(1.0), residuals
+
+    # For complex data, the solver has twice as many residuals: the real parts, and then the imaginary parts.
+    if len(residuals) != len(weighted_data):
+        residuals = residuals[: len(weighted_data)] + 1j * residuals[len(weighted_data) :]
+    return weighted_data, weigh(1.0), residuals
 
 
 def _compute_deviance(problem: Residuals, means: ArrayLike | None) -> float:

@@ -117,14 +117,17 @@ def _encode_fit(fit: Fit) -> dict[str, object]:
     """
     # Private attributes are stored too, so `vars` is used. R² is a cached property, which `vars` may lack.
     attributes: dict[str, Any] = {**vars(fit), "r2": fit.r2}
+
+    # The task holds the options of the call of `fit`, such as bounds and constraints.
     task = attributes["_task"]
-    are_constraints_text = all(isinstance(constraint, str) for constraint in task.constraints)
+    has_only_text_constraints = all(isinstance(constraint, str) for constraint in task.constraints)
 
-    # The reader converts inputs for `predict`. Its origins, the dates that count as day 0, are stored as text.
-    reader = attributes["_reader"]
-    origins_as_text = {name: str(date) for name, date in reader.origins.items()}
+    # This object converts new inputs for `predict`. It turns dates into days since an "origin", one for each input.
+    input_converter = attributes["_reader"]
+    origins_as_text = {name: str(date) for name, date in input_converter.origins.items()}
 
-    # Named tuples are stored as ordinary tuples.
+    # These named tuples are stored as ordinary tuples: the summary of the search for initial values, and the result of
+    # the residual tests for each data set.
     search_summary = tuple(fit.search)
     residual_test_results = [tuple(judgment) for judgment in fit.judgments]
     return {
@@ -132,11 +135,11 @@ def _encode_fit(fit: Fit) -> dict[str, object]:
         "solution": dataclasses.replace(fit.solution, state=None, aux=None),
         "search": search_summary,
         "judgments": residual_test_results,
-        "reader": dataclasses.asdict(reader) | {"origins": origins_as_text},
+        "reader": dataclasses.asdict(input_converter) | {"origins": origins_as_text},
         "task": {
             "lower": task.lower,
             "upper": task.upper,
-            "constraints": task.constraints if are_constraints_text else None,  # Functions cannot be stored.
+            "constraints": task.constraints if has_only_text_constraints else None,  # Functions cannot be stored.
             "steps": task.steps,
         },
         "model": _encode_model(fit.curves[0], fit.values),
@@ -157,10 +160,10 @@ def _encode_model(curve: Curve, values: np.ndarray) -> dict[str, object]:
 
 
 def _encode_curve(curve: Curve, values: np.ndarray) -> dict[str, object]:
-    """Convert one data set of a fit to plain values that a file can hold.
+    """Convert one `Curve`, a data set together with its model, to plain values that a file can hold.
 
-    `values` are the fitted parameters of the whole fit. The model's predictions are stored too, so that `load` can
-    verify a function that the user supplies.
+    `values` are the parameters of the whole fit. A file holds no code, so the user may pass the model function to
+    `load` again. The model's predictions are stored so that `load` can check that it is the same function.
     """
 
     def unmask(array: np.ndarray) -> np.ndarray:
@@ -173,14 +176,14 @@ def _encode_curve(curve: Curve, values: np.ndarray) -> dict[str, object]:
         return label if type(label) in (bool, int, float, str) else str(label)
 
     # Masked entries become NaN, so the loaded data set must omit NaN.
-    data = curve.data
-    x, y, sigma, sigma_x = jax.tree.map(unmask, (data.x, data.y, data.sigma, data.sigma_x))
-    options = {**data.options, "nan_policy": "omit", "loss_scale": float(curve.residuals.loss_scale)}
+    data_set = curve.data
+    x, y, sigma, sigma_x = jax.tree.map(unmask, (data_set.x, data_set.y, data_set.sigma, data_set.sigma_x))
+    options = {**data_set.options, "nan_policy": "omit", "loss_scale": float(curve.residuals.loss_scale)}
     return {
         "data": (x, y, sigma, sigma_x, options),
-        "places": curve.places,
+        "places": curve.places,  # the indices in `values` of this data set's parameters
         "label": jax.tree.map(to_plain_label, curve.label),
-        "fitted": curve.evaluate_at(values, data.x),
+        "fitted": curve.evaluate_at(values, data_set.x),  # the model's predictions
     }
 
 
@@ -192,27 +195,32 @@ def _convert_leaves(tree: Any, leaf_type: type, convert: Callable[..., object]) 
 
 
 def _decode_model(fields: dict[str, Any]) -> Model:
-    """Rebuild a model from the formula in its stored `fields`.
+    """Rebuild a model from its stored `fields`.
 
-    A model that was saved without a formula gets a placeholder function, which raises an error when it is called.
+    "tree" is the formula's expression tree, and "terms" has a pair (text, tree) for each summand. "axis" is the axis
+    along which the data points lie in a matrix of inputs.
     """
-    names = fields["names"]
+    parameter_names = fields["names"]
     text = fields["text"]
+
+    # A model without a formula was saved without a tree. Its placeholder raises an error when it is called.
     if fields["tree"] is None:
         placeholder = functools.partial(_missing, text)
-        return Model(placeholder, names, text, axis=fields["axis"])
+        return Model(placeholder, parameter_names, text, axis=fields["axis"])
 
-    # The file holds the complex numbers of the expression tree as arrays.
+    # A complex number in a tree was stored as an array. Convert each such array back to `complex`.
     tree = _convert_leaves(fields["tree"], np.ndarray, complex)
     terms = _convert_leaves(tuple(fields["terms"]), np.ndarray, complex)
 
-    # Functions are looked up by name during evaluation, so the file may name only known functions.
+    # Functions are looked up by name during evaluation. So refuse a file that names an unknown function.
     used_operators = operators_in(tree).union(*(operators_in(term) for _, term in terms))
     require_content(used_operators <= _OPERATORS, "the functions of a formula")
 
     formula = Formula(text, tree, names_in(tree), terms)
-    function = functools.partial(_evaluated, formula, names)
-    return Model(function, names, text, formula, axis=fields["axis"])
+
+    # This function computes the formula from the inputs and the parameters.
+    function = functools.partial(_evaluated, formula, parameter_names)
+    return Model(function, parameter_names, text, formula, axis=fields["axis"])
 
 
 # A loaded fit that is pickled refers to the next three functions by their names.
@@ -235,18 +243,22 @@ def _without_constraints() -> NoReturn:
 
 def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
     """Rebuild a fit from its model and from the `fields` that `_encode_fit` has written, without running the solver."""
-    # The reader converts inputs for `predict`. Its origins, the dates that count as day 0, were stored as text.
-    origins = {name: np.datetime64(date) for name, date in fields["reader"]["origins"].items()}
-    reader_fields = fields["reader"] | {"origins": origins}
-    reader = Reader(**reader_fields)
+    # Rebuild the object that converts new inputs for `predict`. It turns dates into days since a first date, the
+    # "origin", which was stored as text.
+    day_zero_by_input = {name: np.datetime64(date) for name, date in fields["reader"]["origins"].items()}
+    reader_fields = fields["reader"] | {"origins": day_zero_by_input}
+    input_converter = Reader(**reader_fields)
     solution = fields["solution"]
     unconverted_attributes = fields["plain"]
+
+    # Each `Curve` is a data set together with its model.
     curves = _decode_curves(fields, model)
 
-    # Each data set gets its fitted parameters as its initial values.
+    # The task holds the options of the fit. Its initial values become the fitted values, with one row for each data
+    # set. `curve.places` are the indices of a data set's parameters in the vector of all parameters.
     fitted_values = unconverted_attributes["values"]
     parameter_indices_by_data_set = np.array([curve.places for curve in curves])
-    task = Task(model, fitted_values[parameter_indices_by_data_set], reader=reader, **fields["task"])
+    task = Task(model, fitted_values[parameter_indices_by_data_set], reader=input_converter, **fields["task"])
 
     # The constructor needs a solver's run, so the attributes are set directly. The solver's problem is rebuilt only
     # when bands or intervals ask for it.
@@ -255,14 +267,14 @@ def _decode_fit(fields: dict[str, Any], model: Model) -> Fit:
         {name: unconverted_attributes[name] for name in _PLAIN_ATTRIBUTES},
         solution=solution,
         curves=curves,
-        origins=origins,
+        origins=day_zero_by_input,
         status=solution.status,
         certificate=solution.certificate,
         uncertainty=solution.uncertainty,
-        search=Search(*fields["search"]),
-        judgments=[Judgment(*judgment) for judgment in fields["judgments"]],
+        search=Search(*fields["search"]),  # the summary of the search for initial values
+        judgments=[Judgment(*judgment) for judgment in fields["judgments"]],  # the results of the residual tests
         _task=task,
-        _reader=reader,
+        _reader=input_converter,
         _build_problem=_make_problem_builder(fields, task, curves),
     )
     return fit

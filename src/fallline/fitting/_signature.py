@@ -242,23 +242,27 @@ def _needs_integer(function: Function, inputs: PyTree, parameters: list[Paramete
         positional = [keywords.pop(entry.name) for entry in parameters if entry.kind is Parameter.POSITIONAL_ONLY]
         return try_limited_call(lambda: function(inputs, *positional, **keywords))
 
-    # Both non-integer values round to the default. The probe is a float that sets `is_discrete` if it is converted to
-    # an integer or a truth value, hashed, or compared for equality.
-    probe = _ProbeFloat(argument.default + 0.25)
-    at_integer = evaluate_at(argument.default)
-    at_probe = evaluate_at(probe)
-    at_fraction = evaluate_at(argument.default + 0.375)
-    if at_integer is None:  # The model fails for another reason.
+    # Call the model at the default, and at two different non-integers that both round to the default. The first is a
+    # special float. It sets its flag `is_discrete` if the model converts it to an integer or a truth value, hashes it,
+    # or compares it for equality.
+    spying_float = _ProbeFloat(argument.default + 0.25)
+    values_at_default = evaluate_at(argument.default)
+    values_at_first_fraction = evaluate_at(spying_float)
+    values_at_second_fraction = evaluate_at(argument.default + 0.375)
+    if values_at_default is None:  # The model fails for another reason.
         return False
-    if at_probe is None or at_fraction is None:  # The model refuses a non-integer.
+    if values_at_first_fraction is None or values_at_second_fraction is None:  # The model refuses a non-integer.
         return True
-    if np.isnan(at_fraction).sum() > np.isnan(at_integer).sum():  # A fractional power of a negative number gives NaN.
+    if (
+        np.isnan(values_at_second_fraction).sum() > np.isnan(values_at_default).sum()
+    ):  # A fractional power of a negative number gives NaN.
         return True
-    if not probe.is_discrete:
+    if not spying_float.is_discrete:  # The model has used the argument as an ordinary real number.
         return False
 
-    # A test such as `if a == 0` also sets `is_discrete`. So the model must also ignore the fractional part.
-    return np.array_equal(at_probe, at_fraction, equal_nan=True)
+    # The flag alone is no proof, since a test such as `if a == 0` sets it too. A model that really uses only the
+    # integer part gives equal values for the two non-integers.
+    return np.array_equal(values_at_first_fraction, values_at_second_fraction, equal_nan=True)
 
 
 def _count_star_arguments(function: Function, inputs: PyTree) -> int:

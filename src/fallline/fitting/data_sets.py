@@ -229,23 +229,32 @@ def read_fit_arguments(
     if isinstance(model, str | Formula):
         # A formula takes its inputs from a table by name. If there is no table, x and y make up a new one.
         table = _make_table(x, y) if data is None else data
-        given_y = "y" if data is None else y
+
+        # In a table that was made from x and y, the column of measured values is named "y".
+        y_or_column_name = "y" if data is None else y
         reserved_columns = [name for name in (sigma, sigma_x, by) if isinstance(name, str)]
-        formula, targets, target_errors = _resolve_equation(
-            model, table, given_y, sigma, reserved_columns, declared_names
+
+        # Split an equation such as `log(y) = a*x` into the model's formula and the values to fit, with their sigma.
+        formula, targets, target_sigma = _resolve_equation(
+            model, table, y_or_column_name, sigma, reserved_columns, declared_names
         )
-        fitted_model, reader = _read_formula(formula, table, targets, p0, reserved_columns, declared_names)
-        data_set = _read_data(reader, x=table, y=targets, sigma=target_errors, sigma_x=sigma_x, table=table)
+
+        # Identify the formula's parameters and inputs. Then read the data, with the whole table as the input x.
+        model_to_fit, reader = _read_formula(formula, table, targets, p0, reserved_columns, declared_names)
+        data_set = _read_data(reader, x=table, y=targets, sigma=target_sigma, sigma_x=sigma_x, table=table)
     else:
         if x is None or y is None:
             raise InputError(
                 "x" if x is None else "y", got=None, expected="an array, or the name of a column together with data="
             )
-        fitted_model, reader, inputs = _read_function(model, x, p0, data, declared_names)
+
+        # Identify the function's parameters from its signature, and then read the data.
+        model_to_fit, reader, inputs = _read_function(model, x, p0, data, declared_names)
         data_set = _read_data(reader, x=inputs, y=y, sigma=sigma, sigma_x=sigma_x, table=data)
 
-    _check_real_formula(fitted_model, data_set)
-    return _match_shapes(fitted_model, data_set, reader), data_set, reader
+    # Refuse a formula with complex values for real data, and check the length of y against the inputs.
+    _check_real_formula(model_to_fit, data_set)
+    return _match_shapes(model_to_fit, data_set, reader), data_set, reader
 
 
 def _check_is_table(data: Columns) -> None:
@@ -289,19 +298,21 @@ def _make_table(x: PyTree, y: ArrayLike | None) -> dict[str, PyTree]:
 
 
 def _read_left_side(left_side: Formula, table: Columns, sigma: ArrayLike | None) -> tuple[ArrayLike, ArrayLike | None]:
-    """Return the measured values y and their errors for the left side of an equation, a formula of the table's columns.
+    """Return the values to fit and their standard errors, for the left side of an equation.
 
-    For a plain column, these are its name and `sigma` as it is. An expression such as log(y) is evaluated, and the
-    errors `sigma` of its column are propagated to first order: they are multiplied by |f′(y)|, and a covariance matrix
-    by f′(yᵢ) f′(yⱼ).
+    The left side is a formula f of the table's columns, such as log(y). The errors `sigma` of its column y are
+    propagated to first order: they are multiplied by |f′(y)|, and a covariance matrix by f′(yᵢ) f′(yⱼ).
+
+    If the left side is only a column's name, return that name in place of the values, and `sigma` unchanged.
     """
+    # The expression tree of a bare name is just a string.
     if isinstance(left_side.tree, str) and left_side.text in _index_columns(table):
         return left_side.text, sigma
     with np.errstate(all="ignore"):
         columns = {name: _to_float64(name, _look_up_column("model", name, table)) for name in left_side.names}
-        y = left_side(columns, np)
+        transformed_values = left_side(columns, np)
     if sigma is None:
-        return y, None
+        return transformed_values, None
 
     column_sigma = _to_float64("sigma", _look_up_column("sigma", sigma, table))
     if len(columns) != 1:
@@ -311,7 +322,9 @@ def _read_left_side(left_side: Formula, table: Columns, sigma: ArrayLike | None)
     (column,) = columns.values()
     derivatives = differentiate_left_side(left_side, np.ma.filled(column, np.nan))
     is_covariance_matrix = np.ndim(column_sigma) == 2
-    return y, column_sigma * (np.outer(derivatives, derivatives) if is_covariance_matrix else np.abs(derivatives))
+    return transformed_values, column_sigma * (
+        np.outer(derivatives, derivatives) if is_covariance_matrix else np.abs(derivatives)
+    )
 
 
 def differentiate_left_side(left_side: Formula, values: np.ndarray) -> np.ndarray:

@@ -41,23 +41,27 @@ def parse_equation(
     text = unicodedata.normalize("NFC", text)
     left_text, right_text = _split_at_equals(text, columns)
     model = parse_formula(right_text, columns, parameters)
+
+    # The target is None if there is no left side and no column remains to be fitted. That error is raised last.
     target = _parse_left_side(left_text, columns) or _choose_default_target(model, columns, reserved_columns)
 
-    # Collect the columns that the user may have meant as inputs. The target's columns are excluded, unless the target
-    # is only a guess: it was chosen by default for a model that uses no column.
+    # A default target is only a guess if the model uses no column: the user may have misspelled that very column.
     uses_column = any(name in columns for name in model.names)
-    is_target_reliable = bool(left_text) or uses_column
-    target_columns = target.names if target and is_target_reliable else ()
-    possible_inputs = _map_spellings_to_inputs(columns, excluded=(*target_columns, *reserved_columns))
+    is_target_certain = bool(left_text) or uses_column
+
+    # To detect typing errors, map each accepted spelling of a possible input column to the column's name. Reserved
+    # columns are no inputs, and neither are the columns of a target that is certain.
+    target_columns = target.names if target and is_target_certain else ()
+    input_by_spelling = _map_spellings_to_inputs(columns, excluded=(*target_columns, *reserved_columns))
 
     # A name that is neither a column nor declared may be a misspelled input.
     non_column_names = [name for name in model.names if name not in columns]
     for name in non_column_names:
         if name not in parameters:
-            _check_spelling(name, model, possible_inputs)
+            _check_spelling(name, model, input_by_spelling)
 
     if not uses_column:
-        _check_constant_model(text, model, columns, possible_inputs, has_left_side=bool(left_text))
+        _check_constant_model(text, model, columns, input_by_spelling, has_left_side=bool(left_text))
     if not non_column_names:
         expected = f"a name that is no column ({_format_column_list(columns)})"
         raise InputError(FORMULA_ARGUMENT, got=f"{text!r} without a parameter", expected=expected)

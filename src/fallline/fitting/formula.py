@@ -61,21 +61,24 @@ class Formula:
         """
         unknown_names = [name for name in self.names if name not in known_names]
 
-        # During the analysis, each symbol has a base unit of its own. The empty name stands for the formula's value.
+        # During the analysis, a unit is a longer vector: it has an exponent for every symbol, even an unknown one. So
+        # each symbol starts as a one-hot vector. The name "" stands for y.
         value_symbol = ""
         index_by_symbol = {name: index for index, name in enumerate([*unknown_names, *known_names, value_symbol])}
-        base_units = {name: np.eye(len(index_by_symbol))[index] for name, index in index_by_symbol.items()}
+        one_hot_by_symbol = {name: np.eye(len(index_by_symbol))[index] for name, index in index_by_symbol.items()}
 
-        # Walking the tree appends the unit of each quantity that must be dimensionless, such as the argument of `exp`.
-        dimensionless_units: list[np.ndarray] = []
-        formula_unit = _derive_unit(self.tree, base_units, dimensionless_units)
-        dimensionless_units.append(formula_unit - base_units[value_symbol])
+        # Each condition is a product of symbols that must be dimensionless, such as b·x in exp(-b*x). Walking the tree
+        # appends these conditions. The last condition is formula / y.
+        conditions: list[np.ndarray] = []
+        formula_unit = _derive_unit(self.tree, one_hot_by_symbol, conditions)
+        conditions.append(formula_unit - one_hot_by_symbol[value_symbol])
 
-        # These conditions are linear equations, which may be contradictory or too few. So least squares solves
-        #     unknown_columns · (−exponents) = known_columns.
-        matrix = np.array(dimensionless_units)
-        unknown_columns = matrix[:, : len(unknown_names)]
-        known_columns = matrix[:, len(unknown_names) :]
+        # Each row is a condition. Inserting the unknown units, the rows of `exponents`, must make every row vanish:
+        # unknown_columns · exponents + known_columns = 0. These equations may be contradictory or too few, so least
+        # squares solves them, for −exponents.
+        condition_matrix = np.array(conditions)
+        unknown_columns = condition_matrix[:, : len(unknown_names)]
+        known_columns = condition_matrix[:, len(unknown_names) :]
         negated_exponents, *_ = np.linalg.lstsq(unknown_columns, known_columns, rcond=1e-9)
         exponents = np.round(-negated_exponents, decimals=2)  # Rounding makes whole exponents exact.
         return dict(zip(unknown_names, exponents, strict=True))
@@ -133,42 +136,45 @@ def _find_nonlinear_pairs(tree: Tree) -> tuple[set[str], set[frozenset[str]]]:
 def _derive_unit(tree: Tree, unit_by_name: Mapping[str, np.ndarray], rules: list[np.ndarray]) -> np.ndarray:
     """Derive the unit of a formula's tree, as a vector of powers of the units of its names.
 
-    Multiplying two quantities adds their vectors. Each unit that must cancel, such as that of an exponent or the ratio
-    of two summands, is appended to `rules`, in place.
+    Multiplying two quantities adds their vectors. Some quantities must be dimensionless, such as an exponent or the
+    ratio of two summands. Their vectors are appended to `rules`, in place. The caller then solves for units that make
+    all these vectors 0, by least squares.
     """
     dimensionless = np.zeros(len(unit_by_name))
     if not isinstance(tree, tuple):
         return unit_by_name[tree] if isinstance(tree, str) else dimensionless
 
     operator, *operands = tree
-    units = [_derive_unit(operand, unit_by_name, rules) for operand in operands]
+    operand_units = [_derive_unit(operand, unit_by_name, rules) for operand in operands]
     match operator:
         case "+" | "-" | "maximum" | "minimum" | "hypot":
-            rules.append(units[0] - units[1])
-            return units[0]
+            rules.append(operand_units[0] - operand_units[1])
+            return operand_units[0]
         case "*":
-            return units[0] + units[1]
+            return operand_units[0] + operand_units[1]
         case "/":
-            return units[0] - units[1]
+            return operand_units[0] - operand_units[1]
         case "sqrt":
-            return units[0] / 2
+            return operand_units[0] / 2
         case "cbrt":
-            return units[0] / 3
+            return operand_units[0] / 3
         case "abs" | "real" | "imag" | "radians" | "degrees":
-            return units[0]
+            return operand_units[0]
         case "^" if isinstance(operands[1], int | float):
-            return units[0] * operands[1]
+            return operand_units[0] * operands[1]
         case "^" | "log" | "log10" | "log2":
-            # The base or argument should have no unit, but other rules may overrule that: in a logarithm, another
-            # unit only adds a constant. An exponent must have none.
-            rules.append(_WEAK_RULE_WEIGHT * units[0])
-            rules += units[1:]
+            # The base or argument should be dimensionless, but it need not be: in log(x), the unit of x only adds a
+            # constant. So this rule gets a small weight in the least-squares solution.
+            rules.append(_WEAK_RULE_WEIGHT * operand_units[0])
+
+            # The exponent of a power must be dimensionless.
+            rules += operand_units[1:]
         case "arctan2":
-            rules.append(units[0] - units[1])
+            rules.append(operand_units[0] - operand_units[1])
         case "sign" | "heaviside" | "angle":  # their argument may have any unit
             pass
         case _:  # exp, sin and the like need arguments without a unit
-            rules += units
+            rules += operand_units
     return dimensionless
 
 

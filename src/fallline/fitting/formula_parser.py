@@ -70,13 +70,15 @@ class _Parser:
         self.names: list[str] = []
         self.undeclared_names: list[str] = []
 
-        # For each power such as `e^(-x)` with an undeclared `e`, the exponent is kept. It helps to decide what e means.
+        # This collects the exponent of each power such as `e^(-x)` with an undeclared `e`. After a first parse, it
+        # shows whether `e` occurs only as a base, and hence how to set `e_is_constant`.
         self.exponents_of_e: list[Tree] = []
 
-        # Each finished sum stores its terms here as (text, tree). The outermost sum finishes last.
+        # Each finished sum overwrites this list with its terms, as (text, tree). In the end it holds the outermost sum.
         self.terms: list[tuple[str, Tree]] = []
 
-        # This is the position after an exponent such as the 2 in `a^2x`, where a further factor would be ambiguous.
+        # `a^2x` may mean (a^2)*x or a^(2*x). The token position after an exponent such as this 2 is stored here, so
+        # that a factor at that position can be refused.
         self.unclear_exponent_end = _NO_POSITION
 
     @property

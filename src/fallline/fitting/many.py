@@ -254,36 +254,42 @@ def fit_many(task: Task, data_sets: Grouped | Stack, mesh: jax.sharding.Mesh | N
     fits = Fits(task, data_sets)
     is_compiling_worthwhile = len(data_sets) >= _MIN_BATCH_SIZE or mesh is not None
     candidate_starts = _find_candidate_starts(task, data_sets) if is_compiling_worthwhile else None
-    fitter = None
+    compiled_fitter = None
     if candidate_starts is not None:
         example_start = candidate_starts[0]  # Tracing needs one vector of parameters.
-        fitter = _trace_batch(task, data_sets, example_start, mesh)
+        compiled_fitter = _trace_batch(task, data_sets, example_start, mesh)
 
     is_suspect = np.zeros(len(data_sets), bool)
     finished_count = 0
 
-    def show_progress() -> ProgressView:
+    # The loop's display calls this function to read the current count.
+    def get_progress() -> ProgressView:
         return ProgressView(finished_count)
 
-    with HostLoop("fits", len(data_sets), show_progress, display_options={"progress": progress}) as loop:
-        must_stop = loop.report_and_check_stop
-        for indices in _split_into_blocks(data_sets):  # Each block of data sets fits in memory.
-            unsolved = indices
-            if fitter is not None and candidate_starts is not None and not must_stop():
+    with HostLoop("fits", len(data_sets), get_progress, display_options={"progress": progress}) as loop:
+        report_and_check_stop = loop.report_and_check_stop
+        for block_indices in _split_into_blocks(data_sets):  # Each block of data sets fits in memory.
+            unsolved_indices = block_indices
+            if compiled_fitter is not None and candidate_starts is not None and not report_and_check_stop():
+                # Fit the block in compiled code. This returns the data sets that are still unsolved, and the block's
+                # entries of `is_suspect`.
                 with np.errstate(all="ignore"):
-                    unsolved, is_suspect[indices] = _fit_in_batch(fits, fitter, data_sets, indices, candidate_starts)
-                finished_count += len(indices) - len(unsolved)
+                    unsolved_indices, is_suspect[block_indices] = _fit_in_batch(
+                        fits, compiled_fitter, data_sets, block_indices, candidate_starts
+                    )
+                finished_count += len(block_indices) - len(unsolved_indices)
 
-            for index in unsolved.tolist():
-                if must_stop():
+            # Fit the remaining data sets one by one. `_fit_one_data_set` records an error as a status.
+            for index in unsolved_indices.tolist():
+                if report_and_check_stop():
                     stop_reason = loop.stop_reason or Ending.INTERRUPTED
                     fits.status[index] = stop_reason.name.lower()
                 else:
                     _fit_one_data_set(fits, task.for_data_set(index), data_sets, index)
                     finished_count += 1
-        _search_suspects(fits, task, data_sets, np.flatnonzero(is_suspect), must_stop)
+        _search_suspects(fits, task, data_sets, np.flatnonzero(is_suspect), report_and_check_stop)
 
-    # If every data set has failed, the call itself is wrong. The first fit is then repeated to raise its error.
+    # If every data set has failed, the call itself is wrong. Repeat the first fit with `fit_one`, which raises.
     if np.all(fits.status == "bad input"):
         fit_one(task.for_data_set(0), data_sets[0])
     _reshape_results(fits, data_sets.shape)
@@ -362,23 +368,27 @@ def evenly_spaced_indices(count: int, sample_size: int) -> list[int]:
 
 
 def _find_candidate_starts(task: Task, data_sets: Grouped | Stack) -> np.ndarray | None:
-    """Return candidate initial values as rows, from which each data set of a batch will take the best.
+    """Return rows of candidate initial values, which fill in the values that the user has not given (NaN).
 
-    If the user has given all initial values, the only row is that of the first data set. Otherwise the rows are the
-    best minima that a search finds for a few evenly spread data sets. Return None if it finds none.
+    The rows are the best minima that a search finds for a few evenly spread data sets. Each data set of a batch later
+    takes the row that suits it best. Return None if the search finds no minimum.
     """
+    # If no value is missing, each data set keeps its own initial values. One row is still needed, to trace the model.
     if not np.isnan(task.start).any():
         return task.for_data_set(0).start[None]
     minima = []
     for index in evenly_spaced_indices(len(data_sets), _NUM_SEARCHED_SETS):
-        member = task.for_data_set(index)
+        single_set_task = task.for_data_set(index)
         try:
-            groups = search_minima_in_groups(member, data_sets[index].build_residual_problem(task.model), member.start)
+            points_by_minimum = search_minima_in_groups(
+                single_set_task, data_sets[index].build_residual_problem(task.model), single_set_task.start
+            )
         except InputError:  # this data set will report its error when it is fitted
             continue
-        if groups:
-            # The search returns groups of points, the best group first, and in it the preferred point first.
-            best_point = groups[0][0]
+        if points_by_minimum:
+            # Each entry holds the parameter vectors that reach one minimum. The lowest minimum comes first, and its
+            # simplest vector comes first.
+            best_point = points_by_minimum[0][0]
             minima.append(best_point)
     return np.array(minima) if minima else None
 
@@ -388,9 +398,12 @@ def _trace_batch(
 ) -> BatchFitter | None:
     """Trace the model for a compiled batch of fits, at the parameters `start`. Return None if no batch is possible.
 
-    The trace needs one example, which is the longest data set with harmless numbers in the place of its values.
+    Tracing needs one example of a data set. It is made from the longest data set. `data_sets` comes either from
+    grouping one table (`Grouped`), or from the rows of an array (`Stack`).
     """
     longest = data_sets[int(np.argmax(data_sets.lengths))]
+
+    # A batch stores each data set as one row, so y must be a vector.
     if longest.y.ndim != 1:
         return None
 
@@ -399,16 +412,17 @@ def _trace_batch(
         values = fill_masked(array)
         return np.where(np.isfinite(values), values, np.ones(np.shape(array)))
 
-    # Only the shapes of y and sigma matter. Ones in their place cannot be refused as bad data.
+    # Only the shapes of y and sigma matter for tracing. They are replaced by ones, since the real values might fail the
+    # input checks.
     y, sigma = jax.tree.map(lambda array: np.ones(np.shape(array)), (longest.y, longest.sigma))
-    stand_in = dataclasses.replace(longest, x=jax.tree.map(fill_gaps, longest.x), y=y, sigma=sigma)
+    example = dataclasses.replace(longest, x=jax.tree.map(fill_gaps, longest.x), y=y, sigma=sigma)
 
     # Unequal lengths and missing inputs are filled with dummy points, which requires a model that treats each point
-    # alone.
+    # alone. `whole` is the table before it was split into groups.
     needs_padding = np.ptp(data_sets.lengths) > 0 or (
         isinstance(data_sets, Grouped) and _has_missing_inputs(data_sets.whole.x)
     )
-    return make_batch_fitter(task, stand_in, start, mesh, has_padding=bool(needs_padding))
+    return make_batch_fitter(task, example, start, mesh, has_padding=bool(needs_padding))
 
 
 def _has_missing_inputs(x: PyTree) -> bool:
@@ -425,43 +439,50 @@ def _fit_in_batch(
 
     Return the indices of the unsolved data sets, and a mask over `indices` of the fits that may have a better minimum.
     """
-    # The block holds these data sets as the rows of padded arrays.
-    stacked_data, is_real_point = data_sets.take_as_rows(indices)
-    block, has_usable_data = _make_block(stacked_data, is_real_point)
+    # Put these data sets into the rows of padded arrays, and clean the arrays for the solver. Row i of the block is the
+    # data set `indices[i]` of `fits`.
+    raw_rows, is_real_point = data_sets.take_as_rows(indices)
+    block, has_usable_data = _make_block(raw_rows, is_real_point)
     results = _solve_block(fitter, block, indices, candidate_starts)
 
     point_counts, degrees_of_freedom = _count_points_and_freedom(block, results)
     is_solved = results.is_minimum & has_usable_data & (degrees_of_freedom > 0)
     reduced_chi2 = results.chi2 / degrees_of_freedom
+
+    # R² compares the sum of squared residuals of the model with that of a constant.
     total_squares = _compute_total_squares(block)
-    residual_squares = _compute_model_squares(fitter, block, results)
-    r2 = 1 - residual_squares / total_squares
+    model_squares = _compute_model_squares(fitter, block, results)
+    r2 = 1 - model_squares / total_squares
 
     # Store the solved fits. Unless the errors are absolute, the covariance is scaled by the reduced χ².
-    has_absolute_errors = stacked_data.options["absolute_sigma"] or stacked_data.options["loss"] == "poisson"
+    has_absolute_errors = raw_rows.options["absolute_sigma"] or raw_rows.options["loss"] == "poisson"
     noise_variance = 1.0 if has_absolute_errors else reduced_chi2[is_solved, None, None]
-    solved = indices[is_solved]
-    fits.values[solved] = results.parameters[is_solved]
-    fits.covariance[solved] = results.inverse_curvature[is_solved] * noise_variance
-    fits.chi2[solved] = results.chi2[is_solved]
-    fits.r2[solved] = r2[is_solved]
-    fits.points[solved] = point_counts[is_solved]
-    fits.omitted[solved] = (data_sets.lengths[indices] - point_counts)[is_solved]
-    fits.status[solved] = "converged"
-    fits.verdict[solved] = Verdict.LOCAL_MINIMUM
+    solved_in_fits = indices[is_solved]
+    fits.values[solved_in_fits] = results.parameters[is_solved]
+    fits.covariance[solved_in_fits] = results.inverse_curvature[is_solved] * noise_variance
+    fits.chi2[solved_in_fits] = results.chi2[is_solved]
+    fits.r2[solved_in_fits] = r2[is_solved]
+    fits.points[solved_in_fits] = point_counts[is_solved]
+    fits.omitted[solved_in_fits] = (data_sets.lengths[indices] - point_counts)[is_solved]
+    fits.status[solved_in_fits] = "converged"
+    fits.verdict[solved_in_fits] = Verdict.LOCAL_MINIMUM
 
     # Test the residuals of the solved fits, a chunk of rows at a time, and store any warnings.
-    fails_test = np.zeros(len(indices), bool)
-    solved_rows = np.flatnonzero(is_solved)
-    for rows, checks in _check_residuals(fitter, block, results, solved_rows, point_counts, total_squares):
-        fails_test[rows] = checks.is_suspect
-        _store_warnings(fits, data_sets, indices[rows], checks)
+    has_suspect_residuals = np.zeros(len(indices), bool)
+    solved_in_block = np.flatnonzero(is_solved)
+    for chunk_in_block, checks in _check_residuals(
+        fitter, block, results, solved_in_block, point_counts, total_squares
+    ):
+        has_suspect_residuals[chunk_in_block] = checks.is_suspect
+        _store_warnings(fits, data_sets, indices[chunk_in_block], checks)
 
     unsolved = indices[~is_solved]
     if fitter.task.is_local or not is_solved.any():  # A local task asks for no search beyond the nearest minimum.
         return unsolved, np.zeros(len(indices), bool)
+
+    # A fit whose reduced χ² is far above the median of the block may be at a poor local minimum.
     has_high_chi2 = is_solved & (reduced_chi2 > _SUSPECT_CHI2_RATIO * np.median(reduced_chi2[is_solved]))
-    return unsolved, has_high_chi2 | fails_test
+    return unsolved, has_high_chi2 | has_suspect_residuals
 
 
 def _solve_block(
@@ -636,40 +657,43 @@ def _compute_null_deviance(block: DataBlock, rows: np.ndarray, point_counts: np.
 def _make_block(data: DataSet, is_real_point: np.ndarray | None) -> tuple[DataBlock, np.ndarray]:
     """Turn data sets that are stored as rows into a `DataBlock` of finite floats, for a compiled batch of fits.
 
-    `is_real_point` is False for the padding of short rows. It is None if no row is padded.
+    Each row is one data set. `is_real_point` is True for data, and False for the padding of short rows. It is None if
+    no row is padded.
 
     Return the block, and a flag for each row that says whether its data are valid. In the block, padding and missing
     points have the weight 0.
     """
 
-    def to_floats(array: np.ndarray) -> np.ndarray:
+    def to_floats(as_floats: np.ndarray) -> np.ndarray:
         """Convert an array to floats with NaN for its masked entries, without a needless copy."""
-        return np.ma.filled(array, np.nan) if array.dtype.kind == "f" else fill_masked(array)
+        return np.ma.filled(as_floats, np.nan) if as_floats.dtype.kind == "f" else fill_masked(as_floats)
 
     originals = (data.x, data.y, data.sigma)
     x, y, sigma = jax.tree.map(to_floats, originals)
 
-    # A point is left out if its x, y or sigma is not finite. `weights` stays None while all points count.
-    weights = is_real_point
-    is_valid_row = np.ones(len(y), bool)
-    for array, original in zip(jax.tree.leaves((x, y, sigma)), jax.tree.leaves(originals), strict=True):
-        if np.isfinite(np.sum(array)):  # A finite sum shows cheaply that all entries are finite.
+    # Go through the arrays x, y and sigma. A point is left out if any of them is not finite there. The mask
+    # `is_point_used` stays None as long as all points are used.
+    is_point_used = is_real_point
+    is_valid_data_set = np.ones(len(y), bool)
+    for as_floats, original in zip(jax.tree.leaves((x, y, sigma)), jax.tree.leaves(originals), strict=True):
+        if np.isfinite(np.sum(as_floats)):  # A finite sum shows cheaply that all entries are finite.
             continue
-        is_finite = np.broadcast_to(np.isfinite(array), y.shape)
-        weights = is_finite if weights is None else weights & is_finite
+        is_finite = np.broadcast_to(np.isfinite(as_floats), y.shape)
+        is_point_used = is_finite if is_point_used is None else is_point_used & is_finite
 
-        # Gaps in a NumPy masked array are always allowed. Any other NaN needs the policy "omit".
+        # A masked entry of a NumPy masked array is always allowed. Any other NaN makes its data set invalid, unless the
+        # policy is "omit".
         if data.options["nan_policy"] != "omit":
-            is_valid_row &= (is_finite | np.ma.getmaskarray(original)).all(axis=1)
-    if weights is not None:
+            is_valid_data_set &= (is_finite | np.ma.getmaskarray(original)).all(axis=1)
+    if is_point_used is not None:
         x, y, sigma = jax.tree.map(_fill_gaps_with_median, (x, y, sigma))
 
-    # Errors must be positive, and Poisson counts must not be negative.
+    # The standard errors sigma must be positive, and Poisson counts must not be negative.
     if sigma is not None:
-        is_valid_row &= np.all(np.broadcast_to(sigma > 0, y.shape), axis=1)
+        is_valid_data_set &= np.all(np.broadcast_to(sigma > 0, y.shape), axis=1)
     if data.options["loss"] == "poisson":
-        is_valid_row &= np.all(y >= 0, axis=1)
-    return DataBlock(x, y, sigma, weights=weights), is_valid_row
+        is_valid_data_set &= np.all(y >= 0, axis=1)
+    return DataBlock(x, y, sigma, weights=is_point_used), is_valid_data_set
 
 
 def _fill_gaps_with_median(array: np.ndarray) -> np.ndarray:

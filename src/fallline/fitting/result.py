@@ -121,7 +121,7 @@ class Fit(Result):
         **Arguments:**
         - `search`: a summary of the search for initial values.
         - `curves`: the data sets, each with its model.
-        - `reader`: converts new inputs for `predict`.
+        - `reader`, `task`: the converter of new inputs for `predict`, and the model and options of the call of `fit`.
         - `units`: the scales of the parameters. The solver's variables are the parameters divided by these scales.
         - `build_problem`: rebuilds the solver's problem after unpickling.
         """
@@ -130,24 +130,27 @@ class Fit(Result):
         self._reader = reader
         self._task = task
         self.curves = curves
+
+        # `search.others` has the other local minima that the search has found. Convert them to the user's units.
         other_minima = [x * units for x in search.others]
         self.search = search._replace(others=other_minima)
         self.origins = reader.origins  # For each input of dates, this has the date that counts as day 0.
 
-        run = solved.run
+        solver_run = solved.run
         self.names = solver.problem.names
-        self.values = run.x * units  # These are the fitted parameters.
-        self.value = run.value  # This is the objective at the minimum.
+        self.values = solver_run.x * units  # These are the fitted parameters.
+        self.value = solver_run.value  # This is the objective at the minimum.
 
-        # The private attributes stay in the solver's scaled variables. Their names are part of the file format.
-        scaled_solution = mark_if_stopped(build_solution(solver, solved))
-        self._x = run.x
+        # Build the `Solution`. If a time limit or Ctrl-C has stopped the call, its status says so. The private
+        # attributes below stay in the solver's scaled variables, and their names are part of the file format.
+        solution_in_solver_units = mark_if_stopped(build_solution(solver, solved))
+        self._x = solver_run.x
         self._units = units * np.ones(len(self._x))
-        self._sure = scaled_solution.uncertainty
-        self._multipliers = run.multipliers
+        self._sure = solution_in_solver_units.uncertainty  # The uncertainty in the solver's variables.
+        self._multipliers = solver_run.multipliers
 
         # The public attributes are in the user's units.
-        self.solution = _rescale_solution(scaled_solution, self._x, self._units)
+        self.solution = _rescale_solution(solution_in_solver_units, self._x, self._units)
         self.status: Status = self.solution.status
         self.certificate: Certificate | None = self.solution.certificate
         self.uncertainty: Uncertainty | None = self.solution.uncertainty
@@ -156,17 +159,21 @@ class Fit(Result):
 
     def _record_statistics(self, solved: Solved) -> None:
         """Set χ², the numbers of points and of degrees of freedom, and the judgment of each data set's residuals."""
-        # The solver's residuals are (model − data) / sigma. The public residuals have the opposite sign.
+        # The objective is the sum of squares of a vector function. Its `values` are the residuals (model − data) /
+        # sigma. The public residuals have the opposite sign.
         residuals = self._problem.objective.function.values(self._x)
         point_count = len(residuals)
         self.weighted_residuals = -residuals
         self.chi2 = float(residuals @ residuals)
         self.points = point_count
 
-        problems = [curve.residuals for curve in self.curves]  # Each data set has its own least-squares problem.
-        self.omitted = sum(problem.omitted for problem in problems)
-        first_problem = problems[0]  # All data sets have the same loss.
+        # `curve.residuals` is not an array, but the least-squares problem of one data set.
+        data_set_problems = [curve.residuals for curve in self.curves]
+        self.omitted = sum(problem.omitted for problem in data_set_problems)  # The number of missing points.
+        first_problem = data_set_problems[0]  # All data sets have the same loss.
         self.loss_scale = float(first_problem.loss_scale) if first_problem.is_robust else None
+
+        # Absolute errors are taken as they are. Other errors are rescaled by the reduced χ².
         has_absolute_errors = first_problem.absolute_sigma or first_problem.loss == "poisson"
         self._is_absolute = has_absolute_errors
 
@@ -339,17 +346,18 @@ class Fit(Result):
         uncertainty = self._require_uncertainty()
         problem = self._problem
 
-        # A parameter at a bound has the standard error NaN. If only the fixed parameters lack one, no bound is active.
+        # The standard error is NaN for a fixed parameter, and for a parameter at a bound. So if every adjustable
+        # parameter has a standard error, no bound is active, and there is nothing to correct.
         has_standard_error = ~np.isnan(uncertainty.standard_errors)
         is_adjustable = problem.lower < problem.upper
         if np.array_equal(has_standard_error, is_adjustable):
             return uncertainty
 
-        # Invert the Gauss–Newton matrix JᵀJ again. With `may_be_held=False`, no bound counts as active.
+        # Invert the Gauss–Newton matrix JᵀJ again. With `may_be_held=False`, no parameter is held at its bound.
         with jax.enable_x64(True), np.errstate(all="ignore"):
             multipliers = self._multipliers
             if problem.constraints is not None and multipliers is None:
-                constraint_count = len(problem.constraints.least)
+                constraint_count = len(problem.constraints.least)  # `least` has each constraint's lower limit.
                 multipliers = np.zeros(constraint_count)
             active_set = ActiveSetModel(problem, self._x, multipliers, may_be_held=False)
             inverse = invert_curvature(active_set, uses_gauss_newton=True) if active_set.is_finite else None
@@ -361,7 +369,7 @@ class Fit(Result):
         covariance = np.full((count, count), np.nan)
         covariance[np.ix_(active_set.is_free, active_set.is_free)] = dense(inverse.matrix) * self._noise_variance
 
-        # Embed the directions in which the objective is flat, so that the data do not determine the parameters.
+        # Along a flat direction the objective does not change. Embed these directions among all parameters too.
         flat_directions = None
         if len(inverse.flat_directions):
             flat_directions = np.zeros((len(inverse.flat_directions), count))

@@ -87,13 +87,14 @@ class _GlobalProblem:
         """Run the default solver on all data sets together, from a row of initial values for each data set."""
         task = self.task
 
-        # `joined` builds one least-squares problem from all data sets. The result keeps this builder, so that it can
-        # rebuild the problem after unpickling.
+        # The function `joined` builds one least-squares problem from `curves`, the data sets with their models.
+        # `copy_counts` says how often each model parameter occurs in it: once if shared, and else once for each data
+        # set. The result keeps this builder, so that it can rebuild the problem after unpickling.
         build_problem = functools.partial(joined, task, self.curves, starts, self.copy_counts, self.names)
         problem = build_problem()
-        initial_point = problem.like  # This vector has the parameters of all data sets.
+        initial_point = problem.like  # `joined` has stored the initial values of all data sets here.
 
-        # There must be at least as many data points as free parameters.
+        # There must be at least as many data points as free parameters. Evaluate the residuals to count the points.
         initial_residuals = problem.objective.function.values(initial_point)
         point_count = len(initial_residuals)
         free_count = np.count_nonzero(problem.lower < problem.upper)
@@ -102,8 +103,8 @@ class _GlobalProblem:
             raise InputError("y", got=f"{point_count} numbers", expected=expected)
 
         solver = DefaultSolver(problem, task.steps, RunOptions(progress=self.progress))
-        solved = solver.solve(initial_point)
-        return Fit(solver, solved, curves=self.curves, reader=task.reader, build_problem=build_problem, task=task)
+        finished_run = solver.solve(initial_point)
+        return Fit(solver, finished_run, curves=self.curves, reader=task.reader, build_problem=build_problem, task=task)
 
     def try_to_improve(self, fit: Fit, starts: np.ndarray) -> Fit:
         """Fit from other starts, and return the result if it is better than `fit`, or else `fit`."""
@@ -116,18 +117,22 @@ def _fit_at_fixed_scale(
 ) -> Fit:
     """Fit all data sets together, with the parameters `shared_names` in common.
 
-    If the loss is robust, `data_sets` already holds its scale. A `previous` fit at another scale only needs to be
-    continued. Otherwise missing initial values are searched for, and a poor fit is followed by further searches.
-    """
-    # A fixed parameter has the same value in all data sets, so it counts as shared.
-    is_fixed = task.lower == task.upper
-    is_shared = np.isin(task.model.names, list(shared_names)) | is_fixed
-    problem = _GlobalProblem(task, data_sets, is_shared, progress)
-    if previous is not None:
-        return problem.fit_from(_parameters_by_data_set(previous))
+    A robust loss has a scale, the size of residual at which outliers begin. This function does not estimate that scale,
+    but uses the one in the options of `data_sets`.
 
-    data_set_problems = [curve.residuals for curve in problem.curves]
-    fit = problem.fit_from(_find_starts(task, data_set_problems, is_shared))
+    A `previous` fit at another scale only needs to be continued. Otherwise missing initial values are searched for, and
+    a poor fit is followed by further searches.
+    """
+    # A parameter with equal bounds has the same value in all data sets, so it counts as shared.
+    has_equal_bounds = task.lower == task.upper
+    is_shared = np.isin(task.model.names, list(shared_names)) | has_equal_bounds
+    global_problem = _GlobalProblem(task, data_sets, is_shared, progress)
+    if previous is not None:
+        return global_problem.fit_from(_parameters_by_data_set(previous))
+
+    # `curve.residuals` is the least-squares problem of one data set.
+    data_set_problems = [curve.residuals for curve in global_problem.curves]
+    fit = global_problem.fit_from(_find_starts(task, data_set_problems, is_shared))
 
     wants_nearest_minimum = task.is_local
     if wants_nearest_minimum or current_stop_reason() or fit.status.ending is Ending.STEP_LIMIT:
@@ -138,11 +143,11 @@ def _fit_at_fixed_scale(
     has_initial_values = not np.isnan(task.start[..., is_free]).all()
     if has_initial_values and _is_fit_suspect(fit):
         unguided_task = dataclasses.replace(task, start=np.where(is_free, np.nan, task.lower))
-        fit = problem.try_to_improve(fit, _find_starts(unguided_task, data_set_problems, is_shared))
+        fit = global_problem.try_to_improve(fit, _find_starts(unguided_task, data_set_problems, is_shared))
 
     # Single data sets may still be at a poor minimum of their own parameters.
     better_starts = _search_suspect_sets(task, fit, is_shared)
-    return fit if better_starts is None else problem.try_to_improve(fit, better_starts)
+    return fit if better_starts is None else global_problem.try_to_improve(fit, better_starts)
 
 
 def _parameters_by_data_set(fit: Fit) -> np.ndarray:
@@ -164,10 +169,13 @@ def _search_suspect_sets(task: Task, fit: Fit, is_shared: np.ndarray) -> np.ndar
 
     Return a row of initial values for each data set, or None if no search has brought a gain.
     """
-    starts = _parameters_by_data_set(fit)
-    if is_shared.all() or not np.isfinite(starts).all():
+    values_by_data_set = _parameters_by_data_set(fit)
+    if is_shared.all() or not np.isfinite(values_by_data_set).all():
         return None
-    held_task = task.for_data_set(0).with_fixed_parameters(is_shared, starts[0])
+
+    # One task serves all data sets, since they have the same model, bounds and shared values. Only their initial values
+    # differ, and the search does not use those.
+    task_with_shared_fixed = task.for_data_set(0).with_fixed_parameters(is_shared, values_by_data_set[0])
 
     has_any_gain = False
     searches_without_gain = 0
@@ -177,19 +185,24 @@ def _search_suspect_sets(task: Task, fit: Fit, is_shared: np.ndarray) -> np.ndar
         if not judgment.is_suspect:
             continue
 
-        all_unknown = np.full(len(is_shared), np.nan)
-        best_point = _search_best_point(held_task, curve.residuals, all_unknown, hint=starts[index])
+        # NaN asks for a search of each parameter, and the fitted values serve as a point to improve on.
+        # `curve.residuals` is this data set's least-squares problem.
+        no_initial_values = np.full(len(is_shared), np.nan)
+        best_point = _search_best_point(
+            task_with_shared_fixed, curve.residuals, no_initial_values, hint=values_by_data_set[index]
+        )
 
         # `curve.places` are the indices of this data set's parameters in the joint vector.
         new_values = fit.values.copy()
-        new_values[curve.places] = starts[index] if best_point is None else best_point
+        new_values[curve.places] = values_by_data_set[index] if best_point is None else best_point
         if curve.sum_of_squares(new_values) < _MAX_IMPROVED_CHI2_RATIO * curve.sum_of_squares(fit.values):
-            starts[index] = new_values[curve.places]
+            # The better values replace this data set's fitted values in the result.
+            values_by_data_set[index] = new_values[curve.places]
             has_any_gain = True
             searches_without_gain = 0
         else:
             searches_without_gain += 1
-    return starts if has_any_gain else None
+    return values_by_data_set if has_any_gain else None
 
 
 def _search_best_point(
@@ -210,27 +223,29 @@ def _find_starts(task: Task, problems: list[Residuals], is_shared: np.ndarray) -
     """
     user_starts = np.array([task.for_data_set(index).start for index in range(len(problems))])
     user_starts[:, is_shared] = user_starts[0, is_shared]
-    is_missing = np.isnan(user_starts)
-    if not is_missing.any():
+    is_not_given = np.isnan(user_starts)
+    if not is_not_given.any():
         return user_starts
 
-    # A few data sets are fitted separately. If there are too many to search each, their median fills all gaps.
-    median = _find_median_minimum(task, problems, user_starts)
+    # Fit a few data sets separately, and take the median of each parameter over these fits. The medians fill in the
+    # missing shared values. If there are too many data sets to search each, they fill in all missing values.
+    median_parameters = _find_median_minimum(task, problems, user_starts)
     if len(problems) > _MAX_SEARCHED_SETS:
-        starts = np.where(is_missing, median, user_starts)
+        starts = np.where(is_not_given, median_parameters, user_starts)
     else:
-        starts = np.where(is_missing & is_shared, median, user_starts)
+        starts = np.where(is_not_given & is_shared, median_parameters, user_starts)
 
-    # Any remaining gaps are searched for in each data set, with the shared parameters held at their common values.
-    first_row = starts[0].copy()
+    # Search each data set for the values that are still missing. The shared parameters, which are now equal in all
+    # rows, are held fixed.
+    row_with_shared_values = starts[0].copy()
     for index, problem in enumerate(problems):
-        is_gap = np.isnan(starts[index])
-        if not is_gap.any():
+        is_still_missing = np.isnan(starts[index])
+        if not is_still_missing.any():
             continue
-        held_task = task.for_data_set(index).with_fixed_parameters(is_shared, first_row)
-        best_point = _search_best_point(held_task, problem, starts[index])
+        task_with_shared_fixed = task.for_data_set(index).with_fixed_parameters(is_shared, row_with_shared_values)
+        best_point = _search_best_point(task_with_shared_fixed, problem, starts[index])
         if best_point is None:  # The search has failed, so the median must do.
-            starts[index] = np.where(is_gap, median, starts[index])
+            starts[index] = np.where(is_still_missing, median_parameters, starts[index])
         else:
             starts[index] = best_point
     return starts
@@ -253,11 +268,16 @@ def joined(
 ) -> HostProblem:
     """Join the data sets of a global fit into one least-squares problem in all parameters, which have these `names`.
 
-    The joint vector lists the copies of each model parameter in a row. For a shared a and a separate b in two data
-    sets, the vector is (a, b₁, b₂), and `copy_counts` is (1, 2). `starts` has the initial values of each data set.
+    A shared parameter occurs once in the joint vector, and any other parameter once for each data set. For a shared a
+    and a separate b in two data sets, the vector is (a, b₁, b₂), and `copy_counts` is (1, 2).
+
+    `curves` are the data sets with their models, and `starts` has the initial values of each data set.
     """
-    subproblems = [hosted_fit(task, curve.residuals, start) for curve, start in zip(curves, starts, strict=True)]
-    joint_indices = [curve.places for curve in curves]  # These locate each data set's parameters in the joint vector.
+    # `hosted_fit` builds the solver's least-squares problem for one data set.
+    subproblems = [hosted_fit(task, data_set.residuals, start) for data_set, start in zip(curves, starts, strict=True)]
+
+    # `places` locates each data set's parameters in the joint vector.
+    joint_indices = [data_set.places for data_set in curves]
     joint_start = np.empty(len(names))
     for indices, start in zip(joint_indices, starts, strict=True):
         joint_start[indices] = start
@@ -276,7 +296,7 @@ def joined(
         np.repeat(task.upper, copy_counts),
         joint_start,
         _join_constraints(subproblems, joint_indices),
-        lower_bound=0.0,
+        lower_bound=0.0,  # This bounds the objective, a sum of squares, and not the parameters.
         statistics=subproblems[0].statistics,  # All data sets derive their standard errors in the same way.
         given_names=names,
     )

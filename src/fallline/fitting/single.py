@@ -146,16 +146,18 @@ def search_minima_in_groups(
     """Search for minima of a fit, and return the points that were reached in groups of equal value, the best first.
 
     **Arguments:**
-    - `residuals`: the least-squares problem.
+    - `task`, `residuals`: the model with its bounds, and the least-squares problem of the data set.
     - `initial_values`: NaN for the parameters that are to be searched for.
     - `hint`: a point to improve on.
 
-    Each group is an array with a row of parameters for each point. In the first few groups, the first row is the
-    simplest, with small magnitudes and the user's signs if possible. The list is empty if the model was never finite.
+    Each group is an array whose rows are parameter vectors that fit equally well. The first few groups are sorted so
+    that the vector with the smallest magnitudes comes first. That vector also gets the signs of the user's initial
+    values, where this leaves the curve unchanged. The list is empty if the model was never finite.
     """
     try:
         minima = search_initial_values(task.model, residuals, initial_values, task.lower, task.upper, hint)
     except TimeoutError as timeout:  # Every trial call of the model has taken too long.
+        # The text of `timeout` says how the calls were cut short. The advice is to pass initial values `p0`.
         got = f"{task.model.text!r}, which gives {timeout} wherever it starts"
         raise InputError("model", got, expected="starts p0 at which it returns sooner") from None
     except Exception:
@@ -234,28 +236,32 @@ def fit_one(task: Task, data: DataSet, progress: bool | str = False) -> Fit:
 def _fit_at_fixed_scale(task: Task, data: DataSet, progress: bool | str) -> Fit:
     """Fit one data set, after searching for any initial values that are missing (NaN).
 
-    If the loss is robust, `data` already holds its scale.
+    A robust loss has a scale, the size of residual at which outliers begin. This function does not estimate that scale,
+    but uses the one in the options of `data`.
     """
-    # A fixed parameter has equal bounds, and starts there.
+    # A parameter with equal bounds is not fitted, and starts at that value.
     is_free = task.lower < task.upper
     start = np.where(is_free, task.start, task.lower)
     options = RunOptions(progress=progress)
+
+    # A `Curve` is a data set with its model. `places` says which parameters of the fit it uses, here all of them.
     all_parameter_indices = np.arange(len(start))
     curve = Curve(task.model, data, data.build_residual_problem(task.model), places=all_parameter_indices)
     if not np.isnan(start).any():
         return _fit_from_start(task, curve, start, options)
 
     # The search returns None if the model was not finite at any point that it tried.
-    result = _fit_by_search(task, curve, start, options)
+    fit = _fit_by_search(task, curve, start, options)
 
-    # The user's initial values may have misled the search. A local task, however, must stay near these values.
+    # The user's initial values may have misled the search, so a poor fit is searched again without them. But if the
+    # user asks only for the nearest minimum (`is_local`), the fit must stay near these values.
     has_initial_values = not np.isnan(start[is_free]).all()
     if has_initial_values and not task.is_local and not current_stop_reason():
-        result = _search_again_if_poor(task, curve, options, first_fit=result)
+        fit = _search_again_if_poor(task, curve, options, first_fit=fit)
 
-    if result is None:
+    if fit is None:
         raise task.undefined_model_error()
-    return result
+    return fit
 
 
 def _search_again_if_poor(task: Task, curve: Curve, options: RunOptions, first_fit: Fit | None) -> Fit | None:
@@ -280,33 +286,36 @@ def _fit_from_start(task: Task, curve: Curve, start: np.ndarray, options: RunOpt
 
     The fit from the user's values is preferred unless the search does clearly better.
     """
-    # Make a short run. The solver's variables are the parameters divided by their units.
+    # Make a short run. The solver's variables are the parameters divided by their typical magnitudes, `units`.
     fitter = _LocalFit(task, curve, start, options)
     short_run = fitter.solver.run_algorithm(start / fitter.units, min(task.steps, _ROUGH_RUN_STEPS))
     has_converged = short_run.status.ending is Ending.CONVERGED
-    run = fitter.restore_signs(short_run)  # A parameter such as a width may have crossed 0 without changing the curve.
+
+    # A parameter such as a width may have changed its sign without changing the curve. Flip it back.
+    run_from_user_start = fitter.restore_signs(short_run)
 
     wants_nearest_minimum = task.is_local
-    if wants_nearest_minimum or current_stop_reason() or run.steps >= task.steps:
-        return fitter.finish_and_certify(run)
+    if wants_nearest_minimum or current_stop_reason() or run_from_user_start.steps >= task.steps:
+        return fitter.finish_and_certify(run_from_user_start)
 
     def search_all_parameters() -> Fit | None:
-        """Search without initial values, with the end of the run as a point to improve on."""
-        hint = run.x * fitter.units if np.isfinite(run.value) else None
+        """Search for all parameters (NaN marks each as unknown), with the end of the run as a point to improve on."""
+        hint = run_from_user_start.x * fitter.units if np.isfinite(run_from_user_start.value) else None
         return _fit_by_search(task, curve, np.full(len(start), np.nan), options, hint)
 
-    looks_good = has_converged and not fitter.has_suspect_residuals(run)
+    looks_good = has_converged and not fitter.has_suspect_residuals(run_from_user_start)
     if looks_good or _is_linear_in_parameters(curve):
-        # The run is probably at the best minimum. So it is finished first, and the search is only a fallback.
-        user_fit = fitter.finish_and_certify(run)
+        # The run is probably at the best minimum. So finish it first, and search only if the finished fit is doubtful.
+        user_fit = fitter.finish_and_certify(run_from_user_start)
         searched_fit = search_all_parameters() if _is_fit_suspect(user_fit) else None
     else:
         # Finishing a poor run may take longer than the search. So the search comes first, and may win outright.
         searched_fit = search_all_parameters()
-        if searched_fit is not None and _beats_run(searched_fit, run, has_converged):
+        if searched_fit is not None and _beats_run(searched_fit, run_from_user_start, has_converged):
             return searched_fit
-        user_fit = fitter.finish_and_certify(run)
+        user_fit = fitter.finish_and_certify(run_from_user_start)
 
+    # Both fits are now finished. The searched fit wins only if it is clearly better.
     if searched_fit is not None and should_replace_fit(searched_fit, user_fit):
         return searched_fit
     return user_fit
@@ -345,29 +354,32 @@ def _estimate_chance_gain(fit: Fit) -> float:
 def should_replace_fit(searched_fit: Fit, fit_from_start: Fit) -> bool:
     """Return whether the fit that a search has found should replace the fit from the user's initial values.
 
-    The user's fit is favored, since the user may know the position of a peak that is too weak to be seen. So the
-    searched fit must usually gain more than a search would gain on pure noise. A smaller gain suffices if the user's
-    fit has failed or has warnings.
+    The user's fit is favored, since the user may know the position of a peak that is too weak to be seen. A search also
+    lowers the objective a little by fitting mere noise. So the searched fit must usually win by more than this chance
+    gain. A smaller gain suffices if the user's fit has failed or has warnings.
     """
     if searched_fit.status.ending is Ending.INFEASIBLE:
         return False
     is_infeasible = fit_from_start.status.ending is Ending.INFEASIBLE
     user_value = np.inf if is_infeasible else np.nan_to_num(fit_from_start.value, nan=np.inf)
 
-    # Values that differ by less than the fraction `MIN_RELATIVE_DECREASE` are a tie. Success against failure breaks it.
+    # If only the searched fit has succeeded, it wins even with an equal objective value.
     if searched_fit.success and not fit_from_start.success:
-        highest_tie = user_value * (1 + MIN_RELATIVE_DECREASE)
-        return bool(searched_fit.value < highest_tie)
-    lowest_tie = user_value * (1 - MIN_RELATIVE_DECREASE)
-    if not fit_from_start.success:
-        return bool(searched_fit.value < lowest_tie)
+        slightly_above_user_value = user_value * (1 + MIN_RELATIVE_DECREASE)
+        return bool(searched_fit.value < slightly_above_user_value)
+    slightly_below_user_value = user_value * (1 - MIN_RELATIVE_DECREASE)
 
-    # Warnings about the residuals count only if the searched fit has none. Otherwise the searched fit may be no real
-    # improvement, but only the same curve at an aliased frequency.
+    # If both fits have failed, the searched fit needs a lower objective value.
+    if not fit_from_start.success:
+        return bool(searched_fit.value < slightly_below_user_value)
+
+    # Any gain suffices if the user's fit has warnings from the solver, or if only the user's fit has warnings about its
+    # residuals. If both fits have such warnings, the search may merely have found the same poor curve with other
+    # parameters, such as an aliased frequency.
     has_solver_warnings = bool(fit_from_start.solution.warnings)
     has_worse_residuals = _has_residual_warnings(fit_from_start) and not _has_residual_warnings(searched_fit)
     required_gain = 0 if has_solver_warnings or has_worse_residuals else _estimate_chance_gain(searched_fit)
-    return bool(searched_fit.value < lowest_tie - required_gain)
+    return bool(searched_fit.value < slightly_below_user_value - required_gain)
 
 
 def _has_residual_warnings(fit: Fit) -> bool:
@@ -382,11 +394,12 @@ def _fit_by_search(
 
     `hint` is a point for the search to improve on. Return None if the model was not finite at any point tried.
     """
-    # Each group holds points of equal objective value, and the best group comes first.
-    groups = search_minima_in_groups(task, curve.residuals, start, hint)
-    if not groups:
+    # `curve.residuals` is the least-squares problem. For each minimum that it finds, the search returns the parameter
+    # vectors that have reached it. The lowest minimum comes first.
+    points_by_minimum = search_minima_in_groups(task, curve.residuals, start, hint)
+    if not points_by_minimum:
         return None
-    best_point = groups[0][0]
+    best_point = points_by_minimum[0][0]
     fitter = _LocalFit(task, curve, best_point, options)
 
     # With many parameters, runs are slow, so the solver starts only from the best minimum. The search ignores
@@ -395,16 +408,18 @@ def _fit_by_search(
     must_save_time = has_many_parameters and not task.constraints
     run_count = 1 if must_save_time else _MAX_CANDIDATES
 
-    # The search ends near a minimum, so a long run means that a term of the model diverges. A lower step limit cuts
-    # such a run short, unless the user has set the limit.
+    # The solver starts near a minimum, so it should need few steps. A long run means that the parameters of some term
+    # drift without end. A lower step limit cuts such a run short, unless the user has set the limit.
     solver = fitter.solver
     if must_save_time and task.steps == DEFAULT_STEPS:
         solver = dataclasses.replace(solver, steps=_LARGE_FIT_STEPS)
 
     # The solver's variables are the parameters divided by their typical magnitudes, `units`.
-    scaled_groups = [group / fitter.units for group in groups]
-    solved, summary = _finish_best_start(solver, scaled_groups, run_count)
-    return fitter.make_result(solved, summary)
+    scaled_points_by_minimum = [points / fitter.units for points in points_by_minimum]
+
+    # Make short runs from the best `run_count` minima, and continue the best run until it converges.
+    best_run, search_summary = _finish_best_start(solver, scaled_points_by_minimum, run_count)
+    return fitter.make_result(best_run, search_summary)
 
 
 def _finish_best_start(solver: DefaultSolver, start_groups: list[np.ndarray], count: int) -> tuple[Solved, Search]:

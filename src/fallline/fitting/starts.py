@@ -150,20 +150,27 @@ class _InitialValueSearch:
 
         # Calls at some random points measure the model's cost, which sets the budget of the search.
         trial_points = self.sampler.draw(self.all_indices, _NUM_TRIAL_POINTS)
-        self.base_point = trial_points[0]  # This point supplies the parameters that a later draw does not vary.
+
+        # A later draw may vary only some parameters. The other parameters then come from this point.
+        self.base_point = trial_points[0]
         evaluator = ResidualEvaluator(problem, trial_points if hint is None else np.vstack([hint, trial_points]))
         self._set_budget(evaluator)
 
-        # Find the peaks and frequencies of the data. Then pose the fit twice: on all data, and on a cheaper sample.
-        weighted_data, robust_root_weights = _weigh_data(problem, evaluator)
+        # Find peaks and sine waves ("features") in the data along their input x. `root_weights` are the square roots of
+        # the initial weights for a robust loss.
+        weighted_data, root_weights = _weigh_data(problem, evaluator)
         self.features = find_features(weighted_data, evaluator.x)
-        full_projection = self._build_projection(evaluator, robust_root_weights, lower, upper)
-        sample_projection = self._subsample_near_peaks(full_projection, num_residuals=len(weighted_data))
 
-        # Variable projection solves for the linear parameters. Only nonlinear ones without an initial value are drawn.
-        linear_indices = self._find_linear_parameters(model, formula, sample_projection.evaluator, trial_points)
-        self.full_projection = full_projection.with_linear_indices(linear_indices)
-        self.sample_projection = sample_projection.with_linear_indices(linear_indices)
+        # Set up the fit as a `VariableProjection`, once on all data and once on a cheaper sample of the data.
+        problem_on_all_data = self._build_projection(evaluator, root_weights, lower, upper)
+        problem_on_sample = self._subsample_near_peaks(problem_on_all_data, num_residuals=len(weighted_data))
+
+        # Use the sample to find the parameters in which the model is linear. Both projections then solve for them.
+        linear_indices = self._find_linear_parameters(model, formula, problem_on_sample.evaluator, trial_points)
+        self.full_projection = problem_on_all_data.with_linear_indices(linear_indices)
+        self.sample_projection = problem_on_sample.with_linear_indices(linear_indices)
+
+        # The other free parameters are nonlinear. Those without an initial value are unknown, and must be drawn.
         self.nonlinear_indices = [i for i in self.free_indices if i not in linear_indices]
         self.unknown_indices = [i for i in self.nonlinear_indices if np.isnan(initial_values[i])]
 
@@ -220,8 +227,11 @@ class _InitialValueSearch:
         monitor = self.full_projection.evaluator.monitor
         with monitor.until_stopped():
             if self.hint is not None:  # The caller has suggested a point to improve on.
+                # `_refine` runs a local optimization from each row, so `[None]` makes a matrix of one row.
                 self._refine(self.hint[None])
 
+            # Linear parameters are solved for, and need no initial values. So a random search is needed only if some
+            # nonlinear parameter has no initial value.
             lacks_nonlinear_initial_values = bool(self.unknown_indices)
             if lacks_nonlinear_initial_values:
                 self._run_stages()
@@ -231,29 +241,35 @@ class _InitialValueSearch:
         if monitor.was_stopped:
             self.candidates.append(Candidate(monitor.best_point, monitor.best_value))
 
-        finite = [candidate for candidate in self.candidates if np.isfinite(candidate.value)]
-        finite.sort(key=lambda candidate: candidate.value)
+        finite_candidates = [candidate for candidate in self.candidates if np.isfinite(candidate.value)]
+        finite_candidates.sort(key=lambda candidate: candidate.value)
         parameter_count = len(self.base_point)
-        points = np.array([candidate.point for candidate in finite]).reshape(len(finite), parameter_count)
-        return FoundMinima(points, values=np.array([candidate.value for candidate in finite]))
+        points = np.array([candidate.point for candidate in finite_candidates]).reshape(
+            len(finite_candidates), parameter_count
+        )
+        return FoundMinima(points, values=np.array([candidate.value for candidate in finite_candidates]))
 
     def _run_stages(self) -> None:
         """Run the stages of the search, each of which adds the minima that it finds to `candidates`."""
-        # Stage 1: if the model is a sum, such as of several peaks, matching pursuit fits its terms one by one.
+        # Stage 1: if the model is a sum, such as of several peaks, matching pursuit fits ("places") its terms one by
+        # one.
         pursuit = self._prepare_pursuit()
         if pursuit is not None:
             self._place_terms(pursuit, self.base_point, pursuit.terms)
 
-        # Stage 2: draw all parameters at once. The pursuit alone serves a large sum whose terms have linear factors.
-        have_all_terms_linear_factors = pursuit is not None and all(term.amplitude_indices for term in pursuit.terms)
-        is_pursuit_enough = have_all_terms_linear_factors and len(self.nonlinear_indices) > _MAX_JOINT_PARAMETERS
+        # Stage 2: draw all parameters at once. This is skipped for a sum with many nonlinear parameters in which each
+        # term has an amplitude (a linear factor), since stage 1 suits such a sum better.
+        has_each_term_an_amplitude = pursuit is not None and all(term.amplitude_indices for term in pursuit.terms)
+        is_pursuit_enough = has_each_term_an_amplitude and len(self.nonlinear_indices) > _MAX_JOINT_PARAMETERS
         if not is_pursuit_enough:
+            # A fit is "suspect" if its residuals show a pattern.
             has_good_fit = pursuit is not None and not self._is_best_suspect()
             self._search_all_parameters(has_good_fit)
 
         # Stage 3: repeat both methods while the residuals of the best fit look poor.
         self._retry_while_suspect(pursuit)
         if pursuit is not None:
+            # Add the pursuit's results to `candidates`, and refine the best point accurately.
             self._finish_pursuit(pursuit)
 
     def _search_all_parameters(self, has_good_fit: bool) -> None:
@@ -307,24 +323,26 @@ class _InitialValueSearch:
             attempts_without_gain += 1
 
     def _make_attempt(self, attempt: int, pursuit: MatchingPursuit | None) -> None:
-        """Try one more strategy to find a lower minimum, and add the results to `candidates`.
+        """Make one more attempt to find a lower minimum, and add the results to `candidates`.
 
-        The number `attempt` selects the strategy. `pursuit` fits the terms of a sum, and is None for any other model.
+        `pursuit` fits the terms of a sum, and is None for any other model. For a sum, three of every four attempts
+        refit some of its terms. All other attempts search over all parameters: by a global optimizer if the number
+        `attempt` is in `_BOX_SEARCH_ATTEMPTS`, and otherwise from random starts.
         """
-        # For a sum, three of every four attempts search again for some of its terms.
-        strategy = ("widest terms", "two terms", "all terms", "all parameters")[attempt % 4]
-        if pursuit is not None and strategy != "all parameters":
+        strategy_for_sum = ("widest terms", "two terms", "all terms", "all parameters")[attempt % 4]
+        if pursuit is not None and strategy_for_sum != "all parameters":
             best_point = self._best_candidate().point
             shuffled_terms = [pursuit.terms[i] for i in self.random.permutation(len(pursuit.terms))]
-            if strategy == "widest terms":
-                terms = pursuit.find_widest_terms(best_point)
-            elif strategy == "two terms":
-                terms = shuffled_terms[:2]
+            if strategy_for_sum == "widest terms":
+                # The two terms that spread over the most data points may be standing in for each other.
+                terms_to_refit = pursuit.find_widest_terms(best_point)
+            elif strategy_for_sum == "two terms":
+                terms_to_refit = shuffled_terms[:2]
             else:
-                terms = shuffled_terms
-            self._place_terms(pursuit, best_point, terms)
+                terms_to_refit = shuffled_terms
+            self._place_terms(pursuit, best_point, terms_to_refit)
         elif attempt in _BOX_SEARCH_ATTEMPTS:
-            # A few attempts run a global optimizer over the plausible range of each parameter.
+            # Run a global optimizer over the plausible range of each parameter, and refine its results.
             self._refine(self._search_quantile_box())
         else:
             # The other attempts draw random starts, some with extreme magnitudes. An expensive model refines only as
@@ -342,20 +360,23 @@ class _InitialValueSearch:
         Return None if the model has fewer than two terms, or is too expensive. Otherwise this also replaces
         `base_point`, which supplies the parameters of the terms that are not fitted yet.
         """
-        # The costlier the model, the smaller is its share of the usual random draws. The costliest get the minimum.
+        # `draw_fraction` scales the number of random draws down for a costly model. It is at its floor for the
+        # costliest.
         is_too_expensive = self.draw_fraction <= _MIN_DRAW_FRACTION
         if len(self.nonlinear_indices) < 2 or is_too_expensive:
             return None
 
-        # The terms are detected from the model's values at random parameters. A few data points suffice for that.
+        # The terms are detected from the model's values at random parameters. A few data points suffice for that, so
+        # the fitting problem on the sample of the data is reduced to still fewer points.
         random_parameters = self._draw_trials_for_terms()
         few_point_evaluator = self.sample_projection.evaluator.thin_out()
-        few_point_projection = dataclasses.replace(self.sample_projection, evaluator=few_point_evaluator)
-        terms = find_terms(few_point_projection, random_parameters, self.nonlinear_indices)
+        problem_on_few_points = dataclasses.replace(self.sample_projection, evaluator=few_point_evaluator)
+        terms = find_terms(problem_on_few_points, random_parameters, self.nonlinear_indices)
         if len(terms) < 2:
             return None
 
-        # A term that is not yet fitted has the amplitude 0. The term must still be finite, since 0 · NaN is NaN.
+        # The pursuit switches a term off by setting its amplitude to 0. That works only if the term is finite, since 0
+        # · NaN is NaN. So start from a point at which the model is finite.
         self.base_point = self._draw_finite_point()
         return MatchingPursuit(self.full_projection, self.sampler, terms)  # The pursuit works on all data points.
 

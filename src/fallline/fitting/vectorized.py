@@ -100,24 +100,29 @@ def _compute_curvature_along_step(
     The result is 0 if the remainder is lost in rounding errors. `point_and_step` holds p followed by v. `static` and
     `constants` together define the traced model.
     """
-    p, step = jnp.split(point_and_step, 2)
+    p, v = jnp.split(point_and_step, 2)
     compute_residuals = functools.partial(_compute_residuals, static, constants, data)
     r, jvp = jax.linearize(compute_residuals, p)
     jacobian_columns = [jvp(unit_vector) for unit_vector in np.eye(len(p))]
-    linear_change = jvp(GEODESIC_PROBE_FRACTION * step)
-    remainder = compute_residuals(p + GEODESIC_PROBE_FRACTION * step) - r - linear_change
+    linear_change = jvp(GEODESIC_PROBE_FRACTION * v)
+    remainder = compute_residuals(p + GEODESIC_PROBE_FRACTION * v) - r - linear_change
 
     # The rounding errors of r are about ε · √(r² + Σⱼ (Jⱼ pⱼ)²).
-    squared_parameter_effects = sum(column**2 * value**2 for column, value in zip(jacobian_columns, p, strict=True))
-    norm_terms = [remainder**2, linear_change**2, squared_parameter_effects + r**2]
-    dot_product_terms = [remainder * column for column in jacobian_columns]
+    sum_of_squared_jp = sum(column**2 * value**2 for column, value in zip(jacobian_columns, p, strict=True))
+
+    # These are the summands of three squared norms, and of one dot product for each column of J.
+    summands_of_norms = [remainder**2, linear_change**2, sum_of_squared_jp + r**2]
+    summands_of_dot_products = [remainder * column for column in jacobian_columns]
 
     # All sums over the data points are taken in one reduction, and are then separated again.
-    sums = _sum_each([*norm_terms, *dot_product_terms])
-    squared_norms = sums[: len(norm_terms)]
-    jt_remainder = sums[len(norm_terms) :]  # This is Jᵀ · remainder.
+    sums = _sum_each([*summands_of_norms, *summands_of_dot_products])
+    squared_norms = sums[: len(summands_of_norms)]
+    jt_remainder = sums[len(summands_of_norms) :]  # This is Jᵀ · remainder.
 
     remainder_norm, linear_norm, rounding_scale = jnp.sqrt(squared_norms)
+
+    # The remainder counts as noise if rounding errors explain it, or if it is negligible beside the linear change h J
+    # v.
     noise_level = _ROUNDING_ERROR_FACTOR * _EPS * rounding_scale + _MIN_RELATIVE_REMAINDER * linear_norm
     return jnp.where(remainder_norm > noise_level, 2 / GEODESIC_PROBE_FRACTION**2 * jt_remainder, 0)
 
@@ -170,31 +175,37 @@ class BatchFitter:
     mesh: jax.sharding.Mesh | None
 
     def map_over_data_sets(self, function: _Kernel, block: DataBlock, indices: np.ndarray, p: np.ndarray) -> np.ndarray:
-        """Evaluate `function` for the data sets of a block with the ascending `indices`, each at its row of `p`.
+        """Evaluate `function` for the data sets of a block with the ascending `indices`.
 
-        `function(static, constants, data, parameters)` computes an array for one data set. It is compiled, and
-        vectorized over many data sets. Return its arrays stacked on a leading axis.
+        `p` has a row of parameters for each of these data sets. `function(structure, arrays, data, parameters)`
+        computes an array for one data set, where the first two arguments describe the model. Return the stacked
+        results.
         """
-        # For `jit`, the problem is split into its arrays (`constants`) and everything else (`static`).
+        # Remove the example data set, with its selection `kept` of valid points. For `jit`, split the rest of the
+        # problem into its arrays and its structure.
         problem_without_data = self.problem.replaced(inputs=None, targets=None, sigma=None, kept=None)
-        constants, static = StaticPart.split(problem_without_data)
+        problem_arrays, problem_structure = StaticPart.split(problem_without_data)
 
-        # All calls take the same number of data sets, so that they share one compilation. `resize` pads the last call
-        # with repetitions, which are cut off at the end.
-        call_size = self._choose_rows_per_call(block)
+        # Each data set is one row of the block. All calls take the same number of rows, so that they share one
+        # compilation. `resize` pads the last call with repetitions, which are cut off at the end.
+        data_sets_per_call = self._choose_rows_per_call(block)
         results = []
-        for start in range(0, len(indices), call_size):
-            end = start + call_size
-            call_indices = np.resize(indices[start:end], call_size)
-            parameters = np.resize(p[start:end], (call_size, *p.shape[1:]))
+        for start in range(0, len(indices), data_sets_per_call):
+            end = start + data_sets_per_call
+            call_indices = np.resize(indices[start:end], data_sets_per_call)
+            parameters = np.resize(p[start:end], (data_sets_per_call, *p.shape[1:]))
 
             # Consecutive data sets are selected by a slice, which needs no copy.
             first, last = call_indices[0], call_indices[-1]
             is_padded = end > len(indices)
-            are_consecutive = not is_padded and last - first + 1 == call_size
+            are_consecutive = not is_padded and last - first + 1 == data_sets_per_call
             data = self._select_rows(block, slice(first, last + 1) if are_consecutive else call_indices)
             parameters_on_devices = self._shard(parameters)
-            results.append(_map_over_data_sets(function, static, constants, data, parameters_on_devices))
+
+            # This module-level function is the compiled and vectorized call of `function`.
+            results.append(
+                _map_over_data_sets(function, problem_structure, problem_arrays, data, parameters_on_devices)
+            )
         return np.concatenate(results)[: len(indices)]
 
     def _choose_rows_per_call(self, block: DataBlock) -> int:
@@ -236,13 +247,14 @@ class BatchFitter:
         return self._polish_and_certify(block, x, normal)
 
     def _polish_and_certify(self, block: DataBlock, x: np.ndarray, normal_equations: NormalEquations) -> BatchResults:
-        """Take one Newton step from each row of parameters `x`, and certify which of the fits are at a minimum.
+        """Take one Newton step for each data set of the block, and certify which of the fits are at a minimum.
+
+        `x` has a row of parameters for each data set. `normal_equations` has the objective ½‖r‖², its gradient and JᵀJ
+        (`gram`) at x.
 
         A minimum is certified if the step is tiny, and the exact Hessian is positive definite, well conditioned, and
-        hardly changes along the step. Only certified fits keep the step. `normal_equations` has the objective ½‖r‖²,
-        its gradient and JᵀJ (`gram`) at x, for each data set of the block.
-
-        In the result, the inverse curvature is NaN for parameters that are fixed or at a bound.
+        hardly changes along the step. The result has x + step for a certified fit, and x for any other fit. Its inverse
+        curvature is NaN for parameters that are fixed or at a bound.
         """
         # The free variables are scaled so that JᵀJ has a unit diagonal. All other variables get the scale 0.
         is_free = self._find_free_parameters(x, normal_equations.gradient)
@@ -250,36 +262,44 @@ class BatchFitter:
         column_norms = np.sqrt(np.where(is_free, gram_diagonal, 1))
         scales = np.where(is_free, 1 / column_norms, 0.0)
 
-        hessian = _scale_and_decouple(self._compute_hessians(block, x), scales, is_free)
+        # `_scale_and_decouple` scales the rows and columns, and puts a 1 on the diagonal for each variable that is not
+        # free, so that the matrix stays invertible.
+        scaled_hessian = _scale_and_decouple(self._compute_hessians(block, x), scales, is_free)
         scaled_gradient = normal_equations.gradient * scales
-        scaled_step, inverse_hessian, predicted_decrease = self._solve_newton_systems(hessian, scaled_gradient)
+        scaled_step, scaled_inverse_hessian, predicted_decrease = self._solve_newton_systems(
+            scaled_hessian, scaled_gradient
+        )
         step = scaled_step * scales
         new_x = np.clip(x + step, self.task.lower, self.task.upper)
 
         # The change of the Hessian along the step is measured as √|tr M²|, with M = H⁻¹ (H_new − H).
         finite_new_x = np.where(np.isfinite(new_x), new_x, x)
-        new_hessian = _scale_and_decouple(self._compute_hessians(block, finite_new_x), scales, is_free)
-        relative_change = inverse_hessian @ (new_hessian - hessian)
-        change_norm = np.sqrt(np.abs(np.einsum("kij,kji->k", relative_change, relative_change)))
+        new_scaled_hessian = _scale_and_decouple(self._compute_hessians(block, finite_new_x), scales, is_free)
+        relative_change = scaled_inverse_hessian @ (new_scaled_hessian - scaled_hessian)
+        hessian_change_norm = np.sqrt(np.abs(np.einsum("kij,kji->k", relative_change, relative_change)))
         is_minimum = is_nondegenerate_minimum(
-            x, normal_equations.value, step, predicted_decrease, change_norm, default_tolerance(_EPS)
+            x, normal_equations.value, step, predicted_decrease, hessian_change_norm, default_tolerance(_EPS)
         )
 
         # In the scaled variables, the trace of the inverse estimates the condition number.
-        is_minimum &= np.einsum("kii->k", inverse_hessian) <= _MAX_CONDITION
+        is_minimum &= np.einsum("kii->k", scaled_inverse_hessian) <= _MAX_CONDITION
 
         # Standard errors come from the exact Hessian for Poisson data, and from JᵀJ otherwise.
         if self.problem.loss == "poisson":
-            inverse = inverse_hessian
+            scaled_covariance = scaled_inverse_hessian
         else:
             scaled_gram = _scale_and_decouple(normal_equations.gram, scales, is_free)
-            inverse = solve_positive_definite(scaled_gram, np.broadcast_to(np.eye(x.shape[1]), scaled_gram.shape))
+            scaled_covariance = solve_positive_definite(
+                scaled_gram, np.broadcast_to(np.eye(x.shape[1]), scaled_gram.shape)
+            )
 
         achieved_decrease = predicted_decrease * is_minimum  # The factor is 0 for a fit that does not keep the step.
+
+        # `_outer_by_row` forms the outer product of each row with itself. Multiplying by it undoes the scaling.
         return BatchResults(
             parameters=np.where(is_minimum[:, None], new_x, x),
             chi2=2 * (normal_equations.value - achieved_decrease),
-            inverse_curvature=np.where(_outer_by_row(is_free), inverse * _outer_by_row(scales), np.nan),
+            inverse_curvature=np.where(_outer_by_row(is_free), scaled_covariance * _outer_by_row(scales), np.nan),
             is_minimum=is_minimum,
         )
 
@@ -362,19 +382,20 @@ def _trace_residuals(task: Task, data_set: DataSet, start: np.ndarray) -> Residu
     # If JAX cannot trace the function as it is, try again with its calls of NumPy redirected to `jax.numpy`.
     for function in (task.model.function, redirect_numpy_to_jax(task.model.function)):
         try:
-            problem = data_set.build_residual_problem(dataclasses.replace(task.model, function=function))
+            original_problem = data_set.build_residual_problem(dataclasses.replace(task.model, function=function))
 
-            # A batch passes all inputs as floats, so no input is marked as having been an integer.
-            float_problem = problem.replaced(integers=())
+            # `integers` flags the inputs that the user gave as integers. A batch passes only floats, so it is cleared.
+            float_problem = original_problem.replaced(integers=())
 
-            # `of_arrays` traces the model. The parameters are a plain vector, which needs no rebuilding.
+            # `of_arrays` traces the model at `start`. `rebuild` would restore the structure of the user's parameters,
+            # but here they are a plain vector.
             traced_problem = float_problem.of_arrays(start, rebuild=lambda parameters: parameters)
         except InputError:
             continue
 
         # Compare the original and the traced model at the initial values.
         with np.errstate(all="ignore"):
-            original_values = task.model(start, problem.inputs)
+            original_values = task.model(start, original_problem.inputs)
             traced_values = traced_problem.predicted(start, traced_problem.inputs)
             is_faithful = np.allclose(traced_values, original_values, rtol=_TRACING_TOLERANCE, atol=0, equal_nan=True)
         return traced_problem if is_faithful else None

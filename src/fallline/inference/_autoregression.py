@@ -101,32 +101,35 @@ class Autoregression(NamedTuple):
     def predict(self, steps: int, betas: np.ndarray, sigmas: np.ndarray) -> tuple[Futures, Futures]:
         """Forecast the next `steps` values, both for random draws of the parameters and for their estimate.
 
-        `betas` has the coefficients β of each draw as a row, and `sigmas` has the noise level σ of each draw. A
-        forecast consists of the means of the next values and their impulse response to one shock.
+        `betas` has the coefficients β of each draw as a row, and the column `sigmas` has the noise level σ of each
+        draw. A forecast (`Futures`) holds the means of the next values, and the change of these values after one shock
+        of size σ.
 
         Return the forecasts of the draws that do not explode, and the forecast of the estimate.
         """
         # Row 0 is the estimate, and the other rows are the draws.
         all_betas = np.vstack([self.fit.beta, betas])
         all_sigmas = np.vstack([self.fit.sigma, sigmas])
-        lag_coefficients = all_betas[:, self.phi_slice]
+        lag_coefficients = all_betas[:, self.phi_slice]  # the part of β that multiplies past values
         order = self.lags[-1]
         with np.errstate(over="ignore", invalid="ignore"):
             # The means continue the series without noise, driven by the constant, the trend and the season.
-            forcing = self.deterministic_part(all_betas, len(self.y) + np.arange(steps))
-            means = _simulate_recurrence(self.y[-order:], self.lags, lag_coefficients, forcing)
+            trend_and_season = self.deterministic_part(all_betas, len(self.y) + np.arange(steps))
+            means = _simulate_recurrence(self.y[-order:], self.lags, lag_coefficients, trend_and_season)
 
-            # The responses continue a series of zeros after a shock of the size σ in the first step.
+            # Each row is (σ, 0, 0, …). The responses continue a series of zeros with this noise.
             single_shock = all_sigmas * (np.arange(steps) == 0)
             responses = _simulate_recurrence(np.zeros(order), self.lags, lag_coefficients, single_shock)
 
             # Keep the draws in which a shock does not grow far more than under the estimate.
             shock_growth = np.abs(responses / all_sigmas).max(axis=1)
             max_growth = min(_MAX_RELATIVE_GROWTH * shock_growth[0], 1e50)  # Squares of responses must stay finite.
-            stable_rows = 1 + np.flatnonzero(shock_growth[1:] <= max_growth)
-        if len(stable_rows) == 0:
+
+            # Skip row 0, and add 1 to get back to the row numbers.
+            stable_draw_rows = 1 + np.flatnonzero(shock_growth[1:] <= max_growth)
+        if len(stable_draw_rows) == 0:
             raise InputError("steps", got=steps, expected="fewer: all samples of the autoregression explode")
-        return Futures(means[stable_rows], responses[stable_rows]), Futures(means[:1], responses[:1])
+        return Futures(means[stable_draw_rows], responses[stable_draw_rows]), Futures(means[:1], responses[:1])
 
 
 def fit_autoregression(y: Series, lags: Lags, terms: Terms) -> Autoregression:

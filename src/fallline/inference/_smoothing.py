@@ -232,18 +232,19 @@ def compute_model_posterior(
     **Arguments:**
     - `trend`: whether the models have a trend, or None to try both.
     - `periods`: the periods of the seasons to try, where 1 stands for no season.
-    - `is_season_given`: whether the user has specified the season. If so, models that omit it are not tried.
+    - `is_season_given`: whether the user has specified the season. If not, a seasonal effect of 0 is tried too.
     """
     models = []
     log_posteriors = []
     for period in periods:
+        # For this period, try seasons whose amplitude grows more or less strongly with the series' local mean.
         period_models, period_log_posteriors = _search_season_growth(y, trend, period, is_season_given)
         models += period_models
         log_posteriors += period_log_posteriors
     weights = scipy.special.softmax(np.concatenate(log_posteriors))
 
-    # The forgetting factor makes old residuals count less in the estimate of the noise. It is chosen with the best
-    # model, and stored in the field `memory` of all models.
+    # The forgetting factor makes old residuals count less in the estimate of the noise. It is chosen from the residuals
+    # of the best model, which need no forecast steps. Every model stores it in the field `memory`.
     best_model = models[int(np.argmax(weights))]
     forgetting_factor = _choose_forgetting_factor(_fit_model(y, best_model, steps=0).residuals)
     return [model._replace(memory=forgetting_factor) for model in models], weights
@@ -252,14 +253,18 @@ def compute_model_posterior(
 def _search_season_growth(
     y: Series, trend: bool | None, period: int, is_season_given: bool
 ) -> tuple[list[Smoothing], list[np.ndarray]]:
-    """List models of the series y in which the amplitude of the season increases with the level of the series.
+    """List models of the series y whose seasonal amplitude grows with the series' level (its local mean).
 
-    The amplitude ratio is the amplitude at the highest level divided by the amplitude at the lowest level. Larger and
-    larger ratios are tried until the evidence has clearly passed its maximum. The arguments restrict the models as in
-    `compute_model_posterior`.
+    Let the amplitude ratio be the amplitude at the highest level divided by that at the lowest level. Increasing ratios
+    are tried until the evidence of a ratio, summed over its models, has clearly passed its maximum.
+
+    **Arguments:**
+    - `trend`: whether the models have a trend, or None to try both.
+    - `is_season_given`: whether the user has specified the season. If not, a seasonal effect of 0 is tried too.
 
     Return the models, and for each ratio an array with the unnormalized log posteriors of its models.
     """
+    # The slope below is divided by the range of the levels. The floor keeps it moderate if the level hardly varies.
     level_range = max(np.ptp(_local_levels(y, period)), y.std())
     models = []
     log_posteriors_by_ratio = []
@@ -322,31 +327,34 @@ def _compute_student_log_density(
 def _compute_model_evidences(
     y: Series, trend: bool | None, period: int, is_season_given: bool, growth: float
 ) -> tuple[list[Smoothing], np.ndarray]:
-    """List the regression models with a given season, and compute their log evidences plus their log priors.
+    """List regression models with a given season, and compute their unnormalized log posteriors.
 
-    The season has the given `period`, and its amplitude rises with the level of the series at the slope `growth`.
-    The models form a grid. Each row is an ARMA model of the errors. Each column is a pair of prior scales (standard
-    deviations), one for the trend and one for the season. Models with a negligible posterior are left out.
+    The season has the given `period`. Its amplitude is a linear function of the series' local mean, with the slope
+    `growth`.
+
+    The models form a grid. Each row is an ARMA model of the errors. Each column is a pair of prior standard deviations,
+    one for the trend and one for the season. Models with a negligible posterior are left out.
     """
-    scale_pairs, log_scale_weights = _list_prior_scales(trend, period, is_season_given)
+    deviation_pairs, log_pair_priors = _list_prior_scales(trend, period, is_season_given)
 
-    # Expand each pair into one prior scale for each coefficient of the regression.
-    coefficient_scales = np.array([_prior_deviations(*pair, period) for pair in scale_pairs])
+    # Expand each pair into one prior standard deviation for each coefficient of the regression.
+    coefficient_deviations = np.array([_prior_deviations(*pair, period) for pair in deviation_pairs])
     error_models = _list_error_models(period)
-    log_priors = np.log([model.prior_weight for model in error_models])[:, None] + log_scale_weights
+    log_priors = np.log([model.prior_weight for model in error_models])[:, None] + log_pair_priors
 
-    log_posteriors = _compute_log_marginal_likelihoods(y, error_models, coefficient_scales, period, growth)
+    # log posterior = log marginal likelihood + normalized log prior.
+    log_posteriors = _compute_log_marginal_likelihoods(y, error_models, coefficient_deviations, period, growth)
     log_posteriors += log_priors - scipy.special.logsumexp(log_priors)
 
     is_plausible = log_posteriors >= log_posteriors.max() - _NEGLIGIBLE_LOG_EVIDENCE
     models = []
     for row, column in np.argwhere(is_plausible).tolist():
-        trend_scale, season_scale = scale_pairs[column]
+        trend_deviation, season_deviation = deviation_pairs[column]
         model = Smoothing(
             a=error_models[row].ar_polynomial,
             m=error_models[row].ma_polynomial,
-            trend_size=trend_scale,
-            season_size=season_scale,
+            trend_size=trend_deviation,
+            season_size=season_deviation,
             period=period,
             growth=growth,
         )
@@ -360,8 +368,8 @@ def _compute_log_marginal_likelihoods(
     """Compute the log marginal likelihood of a regression of y on a trend and a season, up to a constant.
 
     The result has a row for each ARMA process in `error_models`. It has a column for each row of `prior_deviations`,
-    which holds the prior standard deviations of the coefficients. The season has the given `period`, and its
-    amplitude rises with the level of the series at the slope `growth`.
+    which holds the prior standard deviations of the coefficients. The season has the given `period`, and its amplitude
+    is a linear function of the series' local mean, with the slope `growth`.
     """
     amplitudes = _compute_season_amplitudes(y, period, growth)
 
@@ -377,10 +385,13 @@ def _compute_log_marginal_likelihoods(
         )
         grams.append(whitened.T @ whitened)
 
-    # The last diagonal entry of a Cholesky factor is the norm of the regression's penalized residuals. The product
-    # of the other diagonal entries is the square root of the determinant of the posterior precision.
-    grams_by_model = np.array(grams)[:, None]  # The new axis broadcasts over the priors.
+    # `_factor_ridge_systems` multiplies the regressors by their prior deviations, so that the prior is N(0, I) and has
+    # the determinant 1. It adds that I to the regressors' block of the Gram matrix, and returns the Cholesky factor.
+    grams_by_model = np.array(grams)[:, None]
     cholesky_factors = _factor_ridge_systems(grams_by_model, prior_deviations)
+
+    # y is the last column. So the last diagonal entry is the norm of the penalized residuals. The product of the other
+    # diagonal entries is the square root of the determinant of the posterior precision.
     log_diagonals = np.log(np.diagonal(cholesky_factors, axis1=-2, axis2=-1))
     half_log_determinants = log_diagonals[..., :-1].sum(axis=-1)
     log_residual_norms = log_diagonals[..., -1]
@@ -446,31 +457,37 @@ def _fit_model(y: Series, model: Smoothing, steps: int) -> _RidgeFit:
     The fit is a ridge regression of the standardized series on a constant, the time and the season.
     """
     n = len(y)
+
+    # The season's amplitude is a linear function of the series' local mean, with the slope `model.growth`.
     season_amplitudes = _compute_season_amplitudes(y, model.period, model.growth, steps)
     design = _build_design_matrix(season_amplitudes, model.period)
 
     # The model takes the variance of the noise to be proportional to the season's amplitude.
     noise_scales = np.sqrt(season_amplitudes)
 
-    # Inverting the ARMA filter and dividing by the scale of the noise makes the errors white.
+    # Inverting the ARMA filter makes the errors uncorrelated.
     ar_polynomial, ma_polynomial = model.a, model.m
     regressors_and_y = np.column_stack([design[:n], _standardize(y)])
-    innovations = scipy.signal.lfilter(ar_polynomial, ma_polynomial, regressors_and_y, axis=0)
-    whitened = innovations / noise_scales[:n, None]
+    filtered_columns = scipy.signal.lfilter(ar_polynomial, ma_polynomial, regressors_and_y, axis=0)
 
-    # With the regressors scaled by their prior deviations, the normal equations of the ridge regression are LLᵀu = Lc.
-    # The Cholesky factor of the system that includes y has L as its leading block, and c in its last row.
+    # Dividing by the scale of the noise gives them equal variances.
+    whitened = filtered_columns / noise_scales[:n, None]
+
+    # `trend_size` and `season_size` are the prior standard deviations of the coefficients.
     prior_deviations = _prior_deviations(model.trend_size, model.season_size, model.period)
+
+    # Let X be the regressors times their prior deviations. The ridge regression is (XᵀX + I) u = Xᵀy. With y as an
+    # extra column, the Cholesky factor is [[L, 0], [cᵀ, ρ]], where LLᵀ = XᵀX + I and Lc = Xᵀy. So u solves Lᵀu = c.
     cholesky_factor = _factor_ridge_systems(whitened.T @ whitened, prior_deviations)
     L, c = cholesky_factor[:-1, :-1], cholesky_factor[-1, :-1]
-    u = np.linalg.solve(L.T, c)
-    beta = u * prior_deviations
+    scaled_beta = np.linalg.solve(L.T, c)
+    beta = scaled_beta * prior_deviations
 
     whitened_regressors, whitened_y = whitened[:, :-1], whitened[:, -1]
     return _RidgeFit(
         noise=noise_scales,
         design=design,
-        innovations=innovations,
+        innovations=filtered_columns,
         cholesky_factor=cholesky_factor,
         prior_deviations=prior_deviations,
         residuals=whitened_y - whitened_regressors @ beta,
@@ -525,19 +542,23 @@ def _draw_parameters(
 ) -> tuple[Float[np.ndarray, "1+draws k"], Float[np.ndarray, " 1+draws"]]:
     """Draw the coefficients β and the noise level σ of a ridge regression from their posterior.
 
-    For σ, a residual counts less by the factor `forgetting_factor` for each step of its age.
+    In the estimate of σ, a residual from k steps ago has the weight `forgetting_factor` ** k.
 
     Return the β and the σ, each with 1 + `num_draws` rows. Row 0 is the point estimate, and the other rows are draws.
     """
-    # The fit holds the Cholesky factor [[L, 0], [cᵀ, ρ]] of the penalized Gram matrix of [regressors, y]. LLᵀ is the
-    # posterior precision for σ = 1, and ρ is the norm of the residuals including the penalty.
+    # The Cholesky factor of the penalized Gram matrix of [regressors, y] has three blocks:
+    # - L, the leading block. LLᵀ is the posterior precision for σ = 1.
+    # - c, the last row without its last entry. The estimate solves Lᵀβ = c.
+    # - ρ, the last entry. It is the norm of the residuals including the penalty.
     L, c, rho = fit.cholesky_factor[:-1, :-1], fit.cholesky_factor[-1, :-1], fit.cholesky_factor[-1, -1]
 
-    # Without forgetting there are n − 1 degrees of freedom. Forgetting shrinks them and ρ² in proportion.
+    # The n − 1 degrees of freedom are multiplied by the mean weight.
     n = len(fit.residuals)
-    weights = forgetting_factor ** np.arange(n)[::-1]
-    degrees_of_freedom = weights.sum() * (n - 1) / n
-    kept_fraction_of_squares = weights @ fit.residuals**2 / (fit.residuals @ fit.residuals)
+    age_weights = forgetting_factor ** np.arange(n)[::-1]
+    degrees_of_freedom = age_weights.sum() * (n - 1) / n
+
+    # ρ² is multiplied by Σ w r² / Σ r², for the weights w and the residuals r.
+    kept_fraction_of_squares = age_weights @ fit.residuals**2 / (fit.residuals @ fit.residuals)
     discounted_norm = rho * np.sqrt(kept_fraction_of_squares)
 
     # A draw of σ is the discounted norm over the root of a χ² variable. The point estimate uses the mean of χ².
@@ -546,8 +567,8 @@ def _draw_parameters(
     sigmas = discounted_norm / np.sqrt(chi_squares)
 
     # In units of the prior deviations, a draw of β solves Lᵀβ = c + σξ for a standard normal ξ. The estimate has ξ = 0.
-    size = len(fit.prior_deviations)
-    normals = np.vstack([np.zeros(size), rng.standard_normal((num_draws, size))])
+    coefficient_count = len(fit.prior_deviations)
+    normals = np.vstack([np.zeros(coefficient_count), rng.standard_normal((num_draws, coefficient_count))])
     right_sides = c + sigmas[:, None] * normals
     betas = np.linalg.solve(L.T, right_sides.T).T * fit.prior_deviations
     return betas, sigmas

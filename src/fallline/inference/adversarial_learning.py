@@ -196,10 +196,10 @@ def symmetric_vae(
 
     **Arguments:**
     - `likelihood`: the weight λ of the log likelihoods of the reconstructions. A larger weight gives closer
-      reconstructions, and standard deviations that are too small. Take 0 to estimate the standard deviations: in a
-      linear model even 0.1 drives the smallest one to 0.
-    - `decoder`, `encoder`: your own modules, which map their input to the mean of the Gaussian. Unlike in `alice`, they
-      receive no random numbers.
+      reconstructions, and standard deviations that are too small. If you need accurate standard deviations, use λ = 0.
+      In a linear model, even λ = 0.1 drives the smallest standard deviation to 0.
+    - `decoder`, `encoder`: your own modules, which map their input to the mean of the Gaussian. Unlike in the related
+      method `alice`, they receive no random numbers.
     - `x`, `latent`: the samples, and the size of a latent vector.
     - `width`, `hidden`: the default networks have `hidden` hidden layers, each of `width` ReLUs.
     - `key`: the PRNG key or seed for all random choices.
@@ -210,21 +210,30 @@ def symmetric_vae(
     """
     samples, sample_size, latent_size, network_factory = _read_shared_arguments(x, latent, width, hidden, key)
     check_nonnegative("likelihood", likelihood)
-    decoding = Gaussian(
+    gaussian_decoder = Gaussian(
         network=network_factory.make_dense_network("decoder", decoder, latent_size, sample_size),
         log_spread=np.full(sample_size, _INITIAL_LOG_DEVIATION, samples.dtype),
     )
-    encoding = Gaussian(
+    gaussian_encoder = Gaussian(
         network=network_factory.make_dense_network("encoder", encoder, sample_size, latent_size),
         log_spread=np.full(latent_size, _INITIAL_LOG_DEVIATION, samples.dtype),
     )
 
-    # The likelihood is an "explicit" term: it is computed by a formula, and needs no critic.
+    # The likelihood is an "explicit" term: it is computed by a formula. So it has no critic, and no critic inputs.
     terms = {"likelihood": _ExtraLossTerm(form="explicit", weight=likelihood, num_critic_inputs=0)}
     training = {"critic_steps": 5, "generator_steps": 1, **training}
+
+    # This method uses no supervised pairs (x, z).
     no_known_pairs = None
     return _train_adversarially(
-        samples, latent_size, network_factory, (decoding, encoding), "symmetric-kl", terms, no_known_pairs, **training
+        samples,
+        latent_size,
+        network_factory,
+        (gaussian_decoder, gaussian_encoder),
+        "symmetric-kl",
+        terms,
+        no_known_pairs,
+        **training,
     )
 
 

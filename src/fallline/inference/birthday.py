@@ -216,18 +216,23 @@ def _calibrate_duplicate_threshold(real: np.ndarray, quantile: float) -> tuple[f
     if len(real) < _MIN_REAL_SAMPLES:
         expected = f"at least {_MIN_REAL_SAMPLES}, to tell how close real ones come"
         raise InputError("real", got=f"{len(real)} different samples", expected=expected)
+
+    # The diagonal of this symmetric matrix is infinite, so a sample is not its own neighbor.
     distances = _pairwise_distances(real)
     neighbor_distances = np.sort(distances.min(axis=1))
 
-    # The real samples may have near-duplicates too. If the sorted distances jump by a factor of 2 within their lowest
-    # tenth, leave out the distances before the last such jump.
+    # Near-duplicates among the real samples would make the threshold too small. They show as a gap in the lowest tenth
+    # of the sorted distances: one distance is over twice the previous one. Use only the distances above the last gap.
     is_jump = neighbor_distances[1:] > 2 * neighbor_distances[:-1]
-    jumps = np.flatnonzero(is_jump[: len(real) // 10])
-    first_kept = jumps[-1] + 1 if len(jumps) > 0 else 0
+    jump_positions = np.flatnonzero(is_jump[: len(real) // 10])
+    first_kept = jump_positions[-1] + 1 if len(jump_positions) > 0 else 0
     threshold = _DUPLICATE_FRACTION * float(np.quantile(neighbor_distances[first_kept:], quantile))
 
-    collisions = int(np.sum(distances < threshold)) // 2
-    _, highest_rate = _collision_rate_interval(collisions, math.comb(len(real), 2), variance=0.0)
+    # Each pair appears twice in the matrix.
+    close_pair_count = int(np.sum(distances < threshold)) // 2
+
+    # `variance=0` gives the plain Poisson interval, without widening it for overdispersion.
+    _, highest_rate = _collision_rate_interval(close_pair_count, math.comb(len(real), 2), variance=0.0)
     return threshold, highest_rate
 
 

@@ -54,28 +54,30 @@ def compute_trend_p_value(fit_without_trend: Regression, fit_with_trend: Regress
 def find_season_in_residuals(fit: Regression) -> int | None:
     """Find the period of a season in the residuals of a fit, or return None if there is no significant one.
 
-    The phase of a time is its remainder modulo the period. Among the periods that the series has at least three times,
-    the best by the Bayesian information criterion is chosen, and then checked by an F test. `fit.freedom` is the
-    residuals' degrees of freedom.
+    A period is a candidate if it is at most a third of the residuals' degrees of freedom, `fit.freedom`. The best
+    candidate by the Bayesian information criterion (BIC) is then checked by an F test.
     """
     count = len(fit.residuals)
     residuals = fit.residuals / np.linalg.norm(fit.residuals)
 
-    # For each period, compute the fraction of the sum of squares that the means of its phases leave unexplained.
+    # For each period, fit a mean to each phase (time modulo period). The residuals have the norm 1.
     unexplained = {}
     for period in range(2, min(fit.freedom // 3, _MAX_SEASON_PERIOD) + 1):
         phases = np.arange(count) % period
+
+        # The means explain Σ (sum of a phase)² / (size of that phase). The floor 1e-300 keeps the logarithm finite.
         explained = np.sum(np.bincount(phases, residuals) ** 2 / np.bincount(phases))
         unexplained[period] = max(1 - explained, 1e-300)
     if not unexplained:
         return None
 
+    # Minimize BIC = n log(unexplained fraction) + period · log n.
     best_period = min(unexplained, key=lambda period: count * np.log(unexplained[period]) + period * np.log(count))
 
     # A season adds period − 1 coefficients. `fdtrc` is the upper tail of the F distribution.
-    remaining_freedom = fit.freedom - best_period + 1
-    f_statistic = max(1 / unexplained[best_period] - 1, 0) * remaining_freedom / (best_period - 1)
-    p_value = scipy.special.fdtrc(best_period - 1, remaining_freedom, f_statistic)
+    remaining_degrees_of_freedom = fit.freedom - best_period + 1
+    f_statistic = max(1 / unexplained[best_period] - 1, 0) * remaining_degrees_of_freedom / (best_period - 1)
+    p_value = scipy.special.fdtrc(best_period - 1, remaining_degrees_of_freedom, f_statistic)
     return best_period if p_value < _SEASON_P_VALUE else None
 
 

@@ -266,15 +266,18 @@ class ProgramRun:
             vars(self).update(previous)
 
     def repeat_for_particles(self, program: Callable[[], PyTree], particles: int) -> PyTree:
-        """Run `program` independently `particles` times, and stack the results on a leading axis.
+        """Evaluate `program` independently `particles` times, and stack the results on a leading axis.
 
-        The draws that the particles record in `choices` are stacked in the same way, and added to those of this run.
+        Each evaluation is called a particle. The particles' random draws are stacked too, and added to `self.choices`.
         """
 
         def run_particle(key: Array, index: Array) -> tuple[PyTree, dict[int, Choice]]:
             """Run the program for one particle. Return its result, and only the choices that this particle made."""
-            nested_indices = (*self.particle, index)  # Calls can be nested, and each level adds an index.
+            # `self.particle` is the tuple of the enclosing particles' indices, since calls can be nested.
+            nested_indices = (*self.particle, index)
             particle_choices: dict[int, Choice] = {}
+
+            # Each particle gets its own copy of the recorded site values, so that all particles can use the same names.
             with self.override_fields(
                 key=key, particle=nested_indices, values=dict(self.values), choices=particle_choices
             ):
@@ -283,8 +286,8 @@ class ProgramRun:
         keys = jax.random.split(self._next_key(), particles)
         indices = jnp.arange(particles)
 
-        # A preliminary run only collects the parameters. Parameters that are created inside `vmap` cannot be used
-        # outside it, so such a run evaluates one particle and copies the result.
+        # `finds_parameters` is set in a first pass that only collects the parameters. Parameters that are created
+        # inside `vmap` cannot be used outside it, so that pass evaluates one particle and copies the result.
         if self.finds_parameters:
             first_particle = run_particle(keys[0], indices[0])
             results, choices = jax.tree.map(lambda leaf: jnp.repeat(leaf[None], particles, 0), first_particle)
@@ -299,14 +302,16 @@ class ProgramRun:
         return jax.random.fold_in(self._root_key if is_shared else self.key, self._key_count)
 
     def _process_site(self, site: Site) -> None:
-        """Handle one statement of the program, by changing NumPyro's message `site` in place."""
+        """Handle one NumPyro site, such as a `sample` or a `plate`, by changing its dictionary `site` in place."""
         if site["type"] == "sample":
             self._process_sample(site)
         elif site["type"] == "plate":
             self._process_plate(site)
         elif site["type"] in ("prng_key", "control_flow"):
-            # These statements need a key. A `scan` or `cond` may also have given values for the sites inside it.
+            # These sites need a random key.
             site["kwargs"]["rng_key"] = self._next_key()
+
+            # A `scan` or `cond` can carry preset values for the sample sites in its body. Remember those sites.
             self._substituted_sites = _find_substituted_sites(site)
         elif site["type"] == "mutable":
             raise InputError(
@@ -370,17 +375,21 @@ class ProgramRun:
         site_strategy = self.strategies.get(site["name"], default_strategy)
         _check_strategy(site["name"], site_strategy.name, distribution)
 
-        # Each draw takes a new key, so the counter of keys identifies the draw in every run of the program.
+        # `_next_key` also increments `_key_count`. So this count identifies the draw in every run of the program.
         key = self._next_key()
         draw_number = self._key_count
 
-        # To reduce the variance, a strategy may ask for the mean over several runs that repeat this draw.
+        # `average=k` asks to run the program k times from this draw on, and to average the results for a lower
+        # variance.
         repetition_count = site_strategy.average
         if repetition_count > 1:
+            # Tell the caller how many runs this draw needs.
             self.repetitions_by_draw[draw_number] = repetition_count
 
-            # Each repetition needs different keys, both for this draw and for all later draws.
+            # The caller has put the index of the current run, from 0 to k − 1, into `self.repetitions`.
             current_repetition = self.repetitions.get(draw_number, 0)
+
+            # Derive new keys from this index: one for this draw, and one as the source of all later keys.
             repetition_key = jax.random.fold_in(key, current_repetition)
             key_for_later_draws, key = jax.random.split(repetition_key)
             self.key = key_for_later_draws
@@ -402,18 +411,23 @@ class ProgramRun:
         Return the value of the draw, after any such change.
         """
         distribution = _base_distribution(site["fn"])
+
+        # List the values that an entry may take instead. For a measure-valued derivative, each has a weight in the
+        # gradient.
         alternatives, derivative_weights = self._list_alternative_values(site_strategy.name, distribution, value)
         if draw_number in self.overrides:
+            # `self.particle` indexes the current particle. `_select_options` substitutes the chosen alternatives.
             alternative_indices = self.overrides[draw_number][self.particle]
             value = self._select_options(value, alternatives, alternative_indices, distribution.event_dim)
 
-        # `to_event` turns batch axes into event axes. The base distribution keeps these axes in its log probability,
-        # to the right of the plates' axes.
+        # The base distribution has no `to_event` wrapper. So its log probability has extra trailing axes, which the
+        # wrapper would sum over. The plates' axes lie to the left of these.
         reinterpreted_axis_count = site["fn"].event_dim - distribution.event_dim
         plates = list_site_plates(site, inner_axes=reinterpreted_axis_count)
         log_probability = Term(jnp.asarray(distribution.log_prob(value)), plates)
 
-        # Only the score-function estimator has a control variate. It equals 0, and changes only the gradient.
+        # The score-function estimator subtracts a baseline b to reduce the variance. Applied to the result 0,
+        # `score_surrogate` gives just that correction: a term with the value 0 and the gradient −b ∇log p.
         control = None
         if site_strategy.name == "reinforce":
             baseline = self._evaluate_baseline(site["name"], site_strategy)
@@ -422,7 +436,7 @@ class ProgramRun:
         self.choices[draw_number] = Choice(
             site=site["name"],
             strategy=site_strategy.name,
-            options=len(alternatives),
+            options=len(alternatives),  # the number of alternatives
             log_probability=log_probability,
             control=control,
             weights=tuple(derivative_weights),

@@ -90,15 +90,15 @@ def confidence_distributions(
     **Arguments:**
     - `y`: the sample, of shape (n,), or many samples, of shape (…, n).
     - `family`: `"normal"`, `"exponential"` (waiting times), `"uniform"` (from 0), `"poisson"` or `"binomial"`.
-    - `futures`: how many future observations to predict. If given, the result gets a last axis of this length. Use
+    - `futures`: the number of future observations to predict. If given, the result gets a last axis of this length. Use
       `total` on the result for the sum of these observations, or `rvs` for joint samples.
     - `sigma`: the standard deviation of normal observations, if it is known.
     - `trials`: the number of trials behind each binomial count; 1 by default.
     - `draws`, `key`: the number of random draws of the parameter, and their key or seed. Only `total` and `rvs` use
       the draws. Everything else has a closed form.
 
-    **Returns:** a `Predictive` of shape (…) or (…, futures). A warning says so if a single sample is plainly not of its
-    family, or not independent.
+    **Returns:** a `Predictive` of shape (…) or (…, futures). If `y` is a single sample, there is a warning when its
+    values clearly do not fit `family` or are not independent.
 
     **Raises:** `InputError` for observations that the family cannot have, or for a sample from which no scale can
     be estimated.
@@ -125,18 +125,22 @@ def confidence_distributions(
     # Each sample in y gets `draws` random values of the unknown parameter.
     rng = generator(key, "confidence_distributions")
     draws_shape = (int(draws), *y.shape[:-1])
+
+    # The result has three distributions of the next observation:
+    # - one at each drawn parameter;
+    # - `exact`, the mixture over the parameter in closed form;
+    # - `plug_in`, which treats the estimated parameter as the true one, and is kept for comparison.
     distributions = _PREDICTOR_BY_FAMILY[family](y, rng, draws_shape, **known_parameters)
     if y.ndim == 1:
         _warn_if_family_rejected(y, family, distributions.plug_in, rng)
     if futures is not None:
+        # Give each of the three a last axis of length `futures`.
         distributions = _NextObservationDistributions(
             *(_repeat_parameters(distribution, int(futures)) for distribution in distributions)
         )
 
-    # The prediction is the mixture of the distributions at the drawn parameters, and has a closed form. The plug-in
-    # prediction treats the estimated parameter as exact, and is kept for comparison.
-    at_drawn_parameters, closed_form, at_estimate = distributions
-    return Predictive(at_drawn_parameters, exact=closed_form, plug_in=Predictive(at_estimate))
+    at_drawn_parameters, exact, plug_in = distributions
+    return Predictive(at_drawn_parameters, exact=exact, plug_in=Predictive(plug_in))
 
 
 def _read_known_parameters(family: str, *, sigma: float | None, trials: int | None) -> dict[str, float]:

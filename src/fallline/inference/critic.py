@@ -180,19 +180,19 @@ class Turns(Solver):
         # The learning rate is constant in the first half of the steps, and then falls linearly to 0.
         learning_rate = self.learning_rate * jnp.minimum(1, 2 * (1 - state.count / self.steps))
 
-        weights, adam_states, total_loss = self._play_round(problem, state, learning_rate, key)
+        weights, adam_moments, batch_loss = self._play_round(problem, state, learning_rate, key)
 
         count = state.count + 1
         calls = Calls(minibatch=sum(self.turns))
 
-        # For early stopping, the state holds the lowest validation loss so far, and the last weights that came close to
-        # that loss. Both are None if the game has no validation rows.
-        best_weights, best_loss = state.kept, state.least
-        if best_loss is not None:
+        # Early stopping tracks the least validation loss so far. It keeps the latest weights whose validation loss was
+        # nearly that low. Both are None if the game has no validation rows.
+        kept_weights, least_validation_loss = state.kept, state.least
+        if least_validation_loss is not None:
             # Counting from the end makes sure that the last step is validated.
             is_validation_due = (self.steps - count) % _STEPS_BETWEEN_VALIDATIONS == 0
-            previous_best = (best_weights, best_loss)
-            best_weights, best_loss = jax.lax.cond(
+            previous_best = (kept_weights, least_validation_loss)
+            kept_weights, least_validation_loss = jax.lax.cond(
                 is_validation_due, lambda: _validate_and_keep_best(problem, weights, state), lambda: previous_best
             )
             validation_count = is_validation_due.astype(jnp.int32)
@@ -201,11 +201,11 @@ class Turns(Solver):
         return TurnsState(
             x=weights,
             calls=state.calls + calls,
-            moments=tuple(adam_states),
+            moments=tuple(adam_moments),
             count=count,
-            kept=best_weights,
-            least=best_loss,
-            batch_value=total_loss,
+            kept=kept_weights,
+            least=least_validation_loss,
+            batch_value=batch_loss,
         )
 
     def _play_round(

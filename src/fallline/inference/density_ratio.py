@@ -172,14 +172,18 @@ class NetworkFactory:
     def make_critic(self, user_network: str | PyTree, num_inputs: int) -> PyTree:
         """Return a critic that maps `num_inputs` numbers to a scalar.
 
-        `user_network` is the user's module, which is checked and returned, or the name "network" or "quadratic". The
-        critics of both names start as the zero function.
+        `user_network` is one of the following:
+        - the user's own module, which is checked and returned;
+        - "quadratic", for a quadratic function that starts as 0;
+        - "network", for a default dense network whose output starts as 0.
         """
         if not isinstance(user_network, str):
+            # Given a module, `make_dense_network` only checks it.
             return self.make_dense_network("critic", user_network, num_inputs, "scalar")
 
         check_choice("critic", user_network, ("network", "quadratic"))
         if user_network == "quadratic":
+            # Allow 64 bytes for each entry of the quadratic's matrix.
             check_fits_in_memory(
                 "critic", f"'quadratic' for {num_inputs} features", 64 * num_inputs**2, "take 'network'"
             )
@@ -189,8 +193,10 @@ class NetworkFactory:
                 constant=np.zeros((), self.dtype),
             )
 
-        # The biases start at 0, so zero weights in the last layer make the output 0.
+        # Given None, `make_dense_network` builds the default network.
         network = self.make_dense_network("critic", None, num_inputs, "scalar")
+
+        # The biases start at 0, so zero weights in the last layer make the output 0.
         return eqx.tree_at(lambda module: module.layers[-1].weight, network, replace_fn=np.zeros_like)
 
 

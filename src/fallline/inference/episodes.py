@@ -127,10 +127,12 @@ class Evidence(Problem):
 
         `x` holds the prior's "mean" and its log standard deviations, "log_spread".
 
-        Return the measures at `x`, and the next prior in the same form as `x`. The measure "value" is the mean negative
-        evidence lower bound. The measure "change" is the size of the step, in standard deviations of the prior.
+        Return two diagnostics at `x`, and the next prior in the same form as `x`. The diagnostic "value" is the mean
+        negative evidence lower bound. The diagnostic "change" is the largest of three kinds of numbers: the moves of
+        the mean in standard deviations, the moves of "log_spread", and the gains that Newton's method still predicts
+        for the tasks.
         """
-        episodes = self.episodes
+        episodes = self.episodes  # the collection of tasks
         prior = build_diagonal_prior(x)
         parameter_count = len(x["mean"])
 
@@ -156,21 +158,22 @@ class Evidence(Problem):
         def mean_loss(task_parameters: Array) -> Array:
             return episodes.map_over_tasks(lambda loss, theta: loss(theta), parameter_count, task_parameters).mean()
 
+        # Apply `fit_posterior` to the loss of each task. `parameter_count` only sizes the batches of tasks.
         fits = episodes.map_over_tasks(fit_posterior, parameter_count)
 
         # The new prior has the mean and the variance of the mixture of all posteriors.
         mean = fits["mean"].mean(axis=0)
-        log_spread = jnp.log(fits["variance"].mean(axis=0) + fits["mean"].var(axis=0)) / 2
+        log_deviations = jnp.log(fits["variance"].mean(axis=0) + fits["mean"].var(axis=0)) / 2
         if uses_shift:
             mean += find_common_shift(mean_loss, fits["mean"], fits["quadratic"])
 
         # EM has converged only if the prior has stopped moving and the mode of every task has been found.
-        prior_deviations = prior.root
+        prior_deviations = prior.root  # the square root of the diagonal covariance
         mean_changes = (mean - prior.mean) / prior_deviations
-        spread_changes = log_spread - x["log_spread"]
+        spread_changes = log_deviations - x["log_spread"]
         largest_change = jnp.abs(jnp.concatenate([mean_changes, spread_changes, fits["remaining_gain"]])).max()
-        measures = {"value": fits["negative_elbo"].mean(), "change": largest_change}
-        return measures, {"mean": mean, "log_spread": log_spread}
+        diagnostics = {"value": fits["negative_elbo"].mean(), "change": largest_change}
+        return diagnostics, {"mean": mean, "log_spread": log_deviations}
 
     def measure(self, x: PyTree) -> dict[str, Array]:
         measures, _ = self.take_em_step(x)

@@ -79,23 +79,27 @@ class ConfidenceRegressor(RegressorMixin, BaseEstimator):
     def predict_distribution(self, X: ArrayLike, *, draws: int = 10_000, key: PRNGKeyArray | int = 0) -> Predictive:
         """Return the whole predictive distribution, of shape (n,).
 
-        The methods `total` and `rvs` of the result need the joint distribution of all rows. They use `draws` random
-        samples of the coefficients, which are the same for all rows.
+        The methods `total` (the sum over the rows) and `rvs` of the result need the joint distribution of all rows.
+        They use `draws` random coefficient vectors. Each vector is applied to all rows, which makes the rows dependent.
         """
         rows = self._check_rows(X)
         fit = self._fit
         check_num_draws("draws", draws, len(rows))
+
+        # Without noise there is no distribution, and `predict` already gives the exact values.
         if fit.sigma == 0:
             raise InputError("y", got="targets that are fitted exactly", expected="some noise: else `predict` says all")
 
         design = fit.build_design_matrix(rows)
         betas, sigmas = fit.draw_parameters(int(draws), generator(key, "predict_distribution"))
 
-        # The prediction is a mixture of normal distributions, one for each draw. For a single row it is Student's t.
+        # The joint distribution is approximated by a mixture of normal distributions, one for each draw.
         mixture_components = stats.norm(betas @ design.T, sigmas)
+
+        # For each row alone, the exact distribution is known: it is Student's t.
         student_t = stats.t(*fit.compute_predictive_t_parameters(rows))
 
-        # The plug-in prediction treats the estimates as exact, so it is a mixture with only one component.
+        # The plug-in prediction treats the estimates as exact. The list makes it a mixture with one component.
         single_component_means = [design @ fit.beta]
         plug_in = Predictive(stats.norm(single_component_means, fit.sigma))
         return Predictive(mixture_components, exact=student_t, plug_in=plug_in)

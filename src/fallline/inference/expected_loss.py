@@ -96,24 +96,30 @@ def minimize_expected_loss(
 
 
 def describe_last_quarter(run: Solution) -> list[str]:
-    """Describe the last quarter of a run on an `ExpectedLoss`, in up to two lines, or none with too few records.
+    """Describe the last quarter of a run on an `ExpectedLoss`, as a list of lines.
 
     The first line says how much the objective varied. A second line warns if the parameters moved steadily away from
     their start. Steady movement shows that the run has not converged, even if noise hides the gain in the objective.
+
+    The list is empty if the run has too few records.
     """
     values = np.asarray(run.history.get("value", []))
     distances = np.asarray(run.history.get("distance", []))
-    record_count = min(len(values), len(distances)) // 4 + 1
-    if record_count < 2:
+
+    # The 1 includes the record at which the last quarter begins.
+    records_in_last_quarter = min(len(values), len(distances)) // 4 + 1
+    if records_in_last_quarter < 2:
         return []
-    values = values[-record_count:]
-    distances = distances[-record_count:]
+    values = values[-records_in_last_quarter:]
+    distances = distances[-records_in_last_quarter:]
 
     lines = [f"in the last quarter of the steps the objective varied by {np.ptp(values):.2g}"]
     grows_at_every_record = np.all(np.diff(distances) > 0)
     if grows_at_every_record and distances[-1] > _MIN_DISTANCE_GROWTH_FACTOR * distances[0]:
-        fraction_of_distance = 1 - distances[0] / distances[-1]
+        # Report which share of the whole distance was covered in the last quarter. The remedies are more steps, or
+        # rescaling the parameters to a size of about 1.
+        last_quarter_share = 1 - distances[0] / distances[-1]
         lines.append(
-            f"still moving: that quarter made {fraction_of_distance:.0%} of the way; raise `steps`, or use units near 1"
+            f"still moving: that quarter made {last_quarter_share:.0%} of the way; raise `steps`, or use units near 1"
         )
     return lines

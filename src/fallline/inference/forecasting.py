@@ -266,14 +266,20 @@ def _predict_by_autoregression(
     exploding_fraction = 1 - kept_draws / num_draws
     if exploding_fraction >= _MIN_REPORTED_EXPLODING_FRACTION:
         notes.append(f"{exploding_fraction:.1%} of the samples explode within {steps} steps, and are left out.")
+
+    # The horizon is long if it exceeds a fixed fraction of the series' length. For a random walk, the intervals then
+    # contain the outcome less often than they claim ("undercover").
     is_far_ahead = steps > max(1, len(model.y) / _SERIES_LENGTH_PER_NEAR_STEP)
     if not bootstrap and is_far_ahead and may_be_random_walk(model):
         notes.append("This may be a random walk. Later steps then undercover, except with `bootstrap=True`.")
 
+    # Backtest a model with the same lags, trend and season. Its first forecast sees `initial_history_length` values.
     trend_and_season = model.terms
     forecaster = _make_autoregression_forecaster(model.lags, trend_and_season, steps, _QUICK_BACKTEST_DRAWS)
-    first_length = _first_backtest_length(model.lags, trend_and_season)
-    backtest_result = _measure_coverage(forecaster, model.y, steps, first_length)
+    initial_history_length = _first_backtest_length(model.lags, trend_and_season)
+    backtest_result = _measure_coverage(forecaster, model.y, steps, initial_history_length)
+
+    # `futures` is the forecast distribution, with one component for each sample.
     return _Prediction(
         futures=sampled_forecasts, plug_in=plug_in, terms=trend_and_season, notes=notes, backtest=backtest_result
     )
@@ -296,20 +302,26 @@ def _predict_by_model_average(
     y = autoregression.y
 
     is_season_given = not is_auto(season)
-    candidate_periods = {autoregression.terms.season}  # This is a period, or None for no season.
+
+    # A model's `terms` are its trend and its season. The season is a period, or None.
+    candidate_periods = {autoregression.terms.season}
     if not is_season_given:
         candidate_periods.add(find_likely_period(y))
+
+    # Drop None. If no period is left, use the period 1, which `compute_model_posterior` reads as no season.
     periods = sorted(period for period in candidate_periods if period)
     if not periods:
         periods = [1]  # The period 1 stands for no season.
 
+    # None tries models both with and without a trend.
     has_trend = None if is_auto(trend) else bool(trend)
     models, weights = compute_model_posterior(y, has_trend, periods, is_season_given)
 
     sampled_forecasts = _sample_model_average(y, steps, models, weights, num_draws, rng)
     best_model = models[int(np.argmax(weights))]
 
-    # With no draws, `sample_model_forecasts` returns only the forecast at the estimates.
+    # With no draws, `sample_model_forecasts` returns only the forecast at the estimates. `Futures` makes it a
+    # distribution.
     plug_in = Futures(*sample_model_forecasts(y, best_model, steps, num_draws=0, rng=rng))
 
     notes = []
@@ -318,9 +330,10 @@ def _predict_by_model_average(
     if autoregression.growth_z_score() > _GROWTH_Z_THRESHOLD:
         notes.append("The series has grown ever faster. If you expect that to go on, forecast its logarithms.")
 
+    # Backtest: forecast from earlier points of the series, and count how often the intervals cover what followed.
     forecaster = _make_smoothing_forecaster(best_model, steps)
-    first_length = _first_backtest_length(autoregression.lags, best_model.terms)
-    backtest_result = _measure_coverage(forecaster, y, steps, first_length)
+    initial_history_length = _first_backtest_length(autoregression.lags, best_model.terms)
+    backtest_result = _measure_coverage(forecaster, y, steps, initial_history_length)
     return _Prediction(
         futures=sampled_forecasts, plug_in=plug_in, terms=best_model.terms, notes=notes, backtest=backtest_result
     )
@@ -355,22 +368,27 @@ def _collect_forecast_notes(model: Autoregression, prediction: _Prediction) -> l
     """
     notes = []
     if model.y.min() >= 0:
-        distribution = prediction.futures
-        _, steps = distribution.means.shape
-        negative_probability = distribution.cdf(np.zeros(steps)).max()
-        if negative_probability > _MAX_NEGATIVE_PROBABILITY:
+        forecast_distribution = prediction.futures
+        _, steps = forecast_distribution.means.shape
+
+        # Take the probability of a negative value at the worst step. Forecasting √y instead would avoid such values.
+        max_negative_probability = forecast_distribution.cdf(np.zeros(steps)).max()
+        if max_negative_probability > _MAX_NEGATIVE_PROBABILITY:
             notes.append(
-                f"The series is never negative, the forecast up to {negative_probability:.0%} of the time: "
+                f"The series is never negative, the forecast up to {max_negative_probability:.0%} of the time: "
                 "try its square roots."
             )
 
     residuals = model.fit.residuals
     robust_deviation = column_scales(residuals).scale  # an estimate of the standard deviation that resists outliers
 
-    # Outliers inflate the standard deviation above its robust estimate. The residuals begin after the largest lag.
+    # Outliers inflate the standard deviation above its robust estimate.
     if residuals.std() > _OUTLIER_DEVIATION_RATIO * robust_deviation:
-        index = model.lags[-1] + np.argmax(np.abs(residuals))
-        notes.append(f"Outliers, such as y[{index}], set the width of the intervals: replace them, or take logarithms.")
+        # With the largest lag p, residual i belongs to y[p + i].
+        outlier_index = model.lags[-1] + np.argmax(np.abs(residuals))
+        notes.append(
+            f"Outliers, such as y[{outlier_index}], set the width of the intervals: replace them, or take logarithms."
+        )
         warn_user(notes[-1])
 
     if prediction.backtest is not None and prediction.backtest.failure:
@@ -439,11 +457,13 @@ def backtest(
     level: float = 0.9,
     window: int | None = None,
 ) -> Backtest:
-    """Measure the coverage of an autoregression's prediction intervals, by forecasting the past of a time series.
+    """Measure how often an autoregression's prediction intervals would have covered the known values of a series.
 
-    Each forecast uses only the values before it. At most the last 200 forecasts are made. Forecasts of several steps
-    overlap, so their coverage is less certain than their number suggests. The backtest of the average over models is
-    in `Forecast.backtest` instead.
+    A forecast is made from each point of the series, using only the values before it. In a long series, only the last
+    200 points are used. Forecasts of several steps overlap, so their coverage is less certain than their number
+    suggests.
+
+    This function tests only the autoregression. For the average over models, see `Forecast.backtest`.
 
     **Arguments:**
     - `y`, `steps`, `lags`: as for `forecast`.
@@ -457,18 +477,19 @@ def backtest(
     series, steps, lag_array = _check_series(y, steps, lags)
     if window is None:
         terms, _ = choose_trend_and_season(series, lag_array, trend, season)
-        first_past_length = _first_backtest_length(lag_array, terms)
+        initial_history_length = _first_backtest_length(lag_array, terms)
     else:
         check_count("window", window, min_series_length(lag_array))
-        first_past_length = int(window)
-        terms, _ = choose_trend_and_season(series[-first_past_length:], lag_array, trend, season)
+        initial_history_length = int(window)
+        terms, _ = choose_trend_and_season(series[-initial_history_length:], lag_array, trend, season)
 
     forecaster = _make_autoregression_forecaster(lag_array, terms, steps, _BACKTEST_DRAWS)
     coverage = _measure_coverage(
-        forecaster, series, steps, first_past_length, is_sliding=window is not None, level=level
+        forecaster, series, steps, initial_history_length, is_sliding=window is not None, level=level
     )
     if coverage is None:
-        expected = f"at least {first_past_length + steps}, with noise in the first {first_past_length}"
+        # No forecast could be made: the series is too short, or the model fits its early values exactly.
+        expected = f"at least {initial_history_length + steps}, with noise in the first {initial_history_length}"
         raise InputError("y", got=f"{len(series)} values", expected=expected)
     return coverage
 
@@ -478,27 +499,31 @@ def _measure_coverage(
 ) -> Backtest | None:
     """Forecast the series `y` from many points of its past, and count how often the intervals cover what followed.
 
-    `forecaster(past, rng)` returns the forecast of the next `steps` values with parameter uncertainty, and the plug-in
-    forecast without it. The first forecast sees `first_length` values. Later ones see as many if the window
-    `is_sliding`, and otherwise all earlier values. Return None if no forecast could be made.
+    `forecaster(past, rng)` returns two distributions of the next `steps` values. The first includes parameter
+    uncertainty, and the second (plug-in) does not.
+
+    The first forecast sees `first_length` values. If `is_sliding` is set, every forecast sees that many recent values.
+    Otherwise each sees all earlier values. Return None if no forecast could be made.
     """
     rng = np.random.default_rng(0)
     lower_tail, upper_tail = compute_interval_tails(level)
-    probabilities = []
+    cdf_rows = []
     for end in range(first_length, len(y) - steps + 1)[-_MAX_BACKTEST_FORECASTS:]:
         start = end - first_length if is_sliding else 0
         try:
-            futures, plug_in = forecaster(y[start:end], rng)
+            full_forecast, plug_in_forecast = forecaster(y[start:end], rng)
         except InputError:  # A user would have got no forecast here.
             continue
         outcome = y[end : end + steps]
-        probabilities.append([futures.cdf(outcome), plug_in.cdf(outcome)])
-    if not probabilities:
+
+        # `cdf` returns steps + 1 numbers: one for each step, and one for the sum over the steps.
+        cdf_rows.append([full_forecast.cdf(outcome), plug_in_forecast.cdf(outcome)])
+    if not cdf_rows:
         return None
 
-    # An interval covers the outcome if the distribution function at the outcome lies between the two tail
-    # probabilities. The axes are the forecasts, the two kinds of forecast, and the steps followed by their total.
-    cdf_values = np.array(probabilities)
+    # The shape is (forecasts, 2, steps + 1). An interval covers the outcome if its cdf value lies between the two
+    # tails.
+    cdf_values = np.array(cdf_rows)
     coverage, plug_in_coverage = np.mean((lower_tail <= cdf_values) & (cdf_values <= upper_tail), axis=0)
     return Backtest(level, len(cdf_values), coverage, plug_in_coverage)
 
@@ -535,19 +560,24 @@ def _first_backtest_length(lags: Lags, terms: Terms) -> int:
 def _check_series(y: ArrayLike, steps: int, lags: int | Sequence[int] | str) -> tuple[Series, int, Lags]:
     """Check the user's series, number of steps and lags. Return them, with the lags as an ascending array.
 
-    A single number k stands for the lags 1 to k.
+    A single number k stands for the lags 1 to k. A string is refused.
     """
     series = as_float64("y", y, "a series of numbers, of shape (n,)", ndim=1)
     check_count("steps", steps, 1)
+
+    # Several lags may come as a Python sequence or as an array.
     if isinstance(lags, Sequence) or np.ndim(lags):
         check_counts("lags", lags, 1)
         lag_array = np.unique(np.asarray(lags, int))
     else:
         check_count("lags", lags, 1)
+
+        # Refuse a huge number before building its array. The stricter limit that the message states is enforced below.
         if lags > len(series):
             raise InputError("lags", got=lags, expected=f"fewer than half of the series' {len(series)} values")
         lag_array = np.arange(1, int(lags) + 1)
 
+    # The regression of each value on its lagged values needs more equations (rows) than coefficients.
     if len(series) < min_series_length(lag_array):
         expected = f"at least {min_series_length(lag_array)} for {lags=}, so that there are more rows than coefficients"
         raise InputError("y", got=f"{len(series)} values", expected=expected)

@@ -524,17 +524,18 @@ def critic_samples_needed(
 ) -> int:
     """Return how many samples are needed to estimate a `critic_distance` with a given mean error.
 
-    The distance between two samples differs on average by at most 4 R_n from the distance between their distributions.
-    Here R_n is the Rademacher complexity of the class of critics. The result is the n with 4 R_n ≤ `error`.
+    The distance between two sets of n samples differs on average by at most 4 R_n from the distance between their
+    distributions. Here R_n is the Rademacher complexity of the class of critics. The result is the n with 4 R_n ≤
+    `error`.
 
-    **Arguments:** `critic` chooses the bound on R_n (Bai, Ma and Risteski 2019). In each bound, `spread` is a standard
-    deviation:
+    **Arguments:** `critic` chooses the bound on R_n (Bai, Ma and Risteski 2019). The meaning of `spread` depends on the
+    bound:
     - "gaussian": 2 (2D + σ √d)/√n, where D = `radius` bounds the means and σ = `spread` the standard deviations;
     - "exponential": σ √(d/n), for d = `dimension` statistics with standard deviations of at most `spread`;
     - "invertible": √(d⁴ log n/(δ⁴ n)), where δ = `spread` is the least standard deviation of a latent variable. The
-      paper leaves the constant open, and here it is 1: this gives the growth, and is no guarantee.
+      paper leaves the constant open, and here it is 1. So the result shows only how n grows, and guarantees nothing.
 
-    **Raises:** `InputError` for numbers that are not positive, and for an unknown class.
+    **Raises:** `InputError` for numbers that are not positive, and for an unknown `critic`.
     """
     check_positive("error", error)
     check_positive("spread", spread)
@@ -548,10 +549,10 @@ def critic_samples_needed(
         "exponential": spread * math.sqrt(d),
         "invertible": (d / spread) ** 2,
     }
-    without_logarithm = (4 * constants[critic] / error) ** 2
-    n = without_logarithm
+    n_without_log_factor = (4 * constants[critic] / error) ** 2
+    n = n_without_log_factor
     if critic == "invertible":
         # Solve n = without_logarithm · log n by fixed-point iteration.
         for _ in range(_FIXED_POINT_ITERATIONS):
-            n = without_logarithm * math.log(max(n, math.e))
+            n = n_without_log_factor * math.log(max(n, math.e))
     return max(math.ceil(n), 1)

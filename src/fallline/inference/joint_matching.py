@@ -122,36 +122,43 @@ class JointMatching(Game):
 
             (x, encoded x) with (decoded z, z).
 
-        Terms for reconstructions ("cycles"), known pairs and likelihoods are added, each with its entry of `weights`.
-        `drawn` holds the batches (x, then any known pairs), standard normal numbers, and a key for the critics' noise.
+        Terms for reconstructions ("cycles"), known pairs and likelihoods are added. `self.weights` has their
+        coefficients.
+
+        **Arguments:**
+        - `players`: (critics by name, (decoder, encoder)).
+        - `drawn`: (batches, standard normal numbers, key for the critics' noise). The batches are x, optionally
+          followed by one array of known pairs, with rows (x, z).
         """
         critics, (decoder, encoder) = players
         batches, normal_numbers, key = drawn
-        x, *known_pairs = batches
+        x, *optional_pair_batch = batches
 
-        # The pool hands out unused normal numbers, for z and for each sample from a network.
-        pool = _NormalNoisePool(normal_numbers)
-        z = pool.take_next_columns(rows=self.batch_size, columns=self.latent)
-        decoded = pool.sample_conditional(decoder, z)
+        # The pool hands out each normal number once. z has `self.latent` columns. `sample_conditional(network, input)`
+        # draws the network's random output with fresh numbers from the pool.
+        noise_pool = _NormalNoisePool(normal_numbers)
+        z = noise_pool.take_next_columns(rows=self.batch_size, columns=self.latent)
+        decoded = noise_pool.sample_conditional(decoder, z)
 
         # A GAN has no encoder, so its critic compares the samples alone.
         if encoder is None:
             return self._critic_term(player, critics["joint"], [x], [decoded], key)
-        encoded = pool.sample_conditional(encoder, x)
+        encoded = noise_pool.sample_conditional(encoder, x)
         total = self._critic_term(player, critics["joint"], [x, encoded], [decoded, z], key)
 
-        # Each further term compares the output of a network with a target. A critic also sees a context beside them.
+        # Each further term compares a network's output with a target. A critic for such a term tells the pairs
+        # (context, target) from the pairs (context, output).
         comparisons: dict[str, _Comparison] = {}
         if "cycle_x" in self.weights or "cycle_z" in self.weights:
-            reconstructed_x = pool.sample_conditional(decoder, encoded)
-            reconstructed_z = pool.sample_conditional(encoder, decoded)
+            reconstructed_x = noise_pool.sample_conditional(decoder, encoded)
+            reconstructed_z = noise_pool.sample_conditional(encoder, decoded)
             comparisons["cycle_x"] = _Comparison(context=x, target=x, output=reconstructed_x)
             comparisons["cycle_z"] = _Comparison(context=z, target=z, output=reconstructed_z)
-        if known_pairs:
-            (pair_rows,) = known_pairs
+        if optional_pair_batch:
+            (pair_rows,) = optional_pair_batch
             paired_x, paired_z = jnp.split(pair_rows, [x.shape[1]], axis=1)
-            predicted_x = pool.sample_conditional(decoder, paired_z)
-            predicted_z = pool.sample_conditional(encoder, paired_x)
+            predicted_x = noise_pool.sample_conditional(decoder, paired_z)
+            predicted_z = noise_pool.sample_conditional(encoder, paired_x)
             comparisons["paired_x"] = _Comparison(context=paired_z, target=paired_x, output=predicted_x)
             comparisons["paired_z"] = _Comparison(context=paired_x, target=paired_z, output=predicted_z)
 

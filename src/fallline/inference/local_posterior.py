@@ -72,25 +72,32 @@ class Quadratic(NamedTuple):
     def posterior(self, prior: Gaussian) -> Gaussian:
         """Compute the Gaussian posterior for this quadratic loss and a diagonal Gaussian prior N(m₀, S).
 
+        With d = θ − center, the loss is slopeᵀd + ½ dᵀ curvature d, up to a constant.
+
         The posterior has the covariance
 
             (curvature + S⁻¹)⁻¹ = √S (I + √S curvature √S)⁻¹ √S.
 
-        A factor R of this covariance RRᵀ is computed from the right side.
+        A `Gaussian` stores its covariance RRᵀ as the factor R, called `posterior_root`. For the prior, that is the
+        vector √S.
         """
         prior_std = prior.root
         is_diagonal = self.curvature.ndim == 1
         if is_diagonal:
-            root = prior_std / jnp.sqrt(1 + self.curvature * prior_std**2)
+            posterior_root = prior_std / jnp.sqrt(1 + self.curvature * prior_std**2)
         else:
             identity = jnp.eye(len(prior_std), dtype=prior_std.dtype)
-            lower = jnp.linalg.cholesky(identity + prior_std[:, None] * self.curvature * prior_std)
-            root = prior_std[:, None] * solve_triangular(lower, identity, lower=True).T
+
+            # With LLᵀ = I + √S curvature √S, the covariance is √S L⁻ᵀ L⁻¹ √S. So R = √S L⁻ᵀ.
+            cholesky_factor = jnp.linalg.cholesky(identity + prior_std[:, None] * self.curvature * prior_std)
+            posterior_root = prior_std[:, None] * solve_triangular(cholesky_factor, identity, lower=True).T
 
         # The mean is one Newton step away from the center of the quadratic.
         log_posterior_gradient = (prior.mean - self.center) / prior_std**2 - self.slope
-        newton_step = _multiply_dense_or_diagonal(root, _multiply_dense_or_diagonal(root.T, log_posterior_gradient))
-        return Gaussian(mean=self.center + newton_step, root=root)
+        newton_step = _multiply_dense_or_diagonal(
+            posterior_root, _multiply_dense_or_diagonal(posterior_root.T, log_posterior_gradient)
+        )
+        return Gaussian(mean=self.center + newton_step, root=posterior_root)
 
     def expectation_under(self, gaussian: Gaussian) -> Float[Array, ""]:
         """Compute the mean of the quadratic under a Gaussian. Both must be diagonal, or both full."""
@@ -202,7 +209,7 @@ def fit_laplace_quadratic(loss: Loss, prior: Gaussian, is_full: bool, key: Array
     `is_full` is set, only the curvature's diagonal is kept. `key` is unused. The result's `remaining_gain` is the
     decrease, in nats, that one more Newton step predicts.
     """
-    # Multiplying a Hessian by these products expresses it in units of the prior, where its eigenvalues are compared.
+    # With the prior's standard deviations σ, this matrix has the entries σᵢσⱼ.
     prior_scales = jnp.outer(prior.root, prior.root)
 
     def negative_log_posterior(theta: Array) -> Array:
@@ -211,6 +218,8 @@ def fit_laplace_quadratic(loss: Loss, prior: Gaussian, is_full: bool, key: Array
     def newton_step(carry: tuple[Array, Array, Quadratic]) -> tuple[Array, Array, Quadratic]:
         """Expand the loss at θ, and move toward the minimum of that quadratic plus the prior."""
         count, theta, _ = carry
+
+        # Convert the Hessian to the coordinates θ/σ, set its negative eigenvalues to 0, and convert it back.
         curvature = _map_eigenvalues(jax.nn.relu, prior_scales * jax.hessian(loss)(theta)) / prior_scales
         quadratic = Quadratic(center=theta, slope=jax.grad(loss)(theta), curvature=curvature)
         step = quadratic.posterior(prior).mean - theta
@@ -228,7 +237,8 @@ def fit_laplace_quadratic(loss: Loss, prior: Gaussian, is_full: bool, key: Array
         count, _, quadratic = carry
         return (count < _MAX_NEWTON_STEPS) & (quadratic.remaining_gain > _CONVERGED_GAIN)
 
-    # The placeholder has the right shapes, and an infinite remaining gain so that the loop starts.
+    # The first step overwrites this placeholder, so its arrays only need the right shapes. The infinite gain makes the
+    # loop start.
     infinite_gain = jnp.asarray(jnp.inf, prior_scales.dtype)
     placeholder = Quadratic(center=prior.mean, slope=prior.mean, curvature=prior_scales, remaining_gain=infinite_gain)
     _, _, quadratic = jax.lax.while_loop(should_continue, newton_step, (jnp.asarray(0), prior.mean, placeholder))

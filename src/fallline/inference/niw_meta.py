@@ -265,10 +265,12 @@ class LearntPrior(_Belief):
     def adapt(self, task: PyTree, *, steps: int = 200, key: PRNGKeyArray | int = 0) -> TaskPosterior:
         """Compute the posterior of a new task with any number of rows. It can be used inside `jit` and `vmap`.
 
-        With exact curvature, the posterior is Laplace's approximation. Otherwise a Gaussian is fitted by variational
-        inference, with `steps` steps of Adam that start from the prior and have a falling step size. In total, the
-        mean can move by about `steps / 20` times the prior's standard deviation. The printed result says if the fit
-        was still moving. A fit that diverges gives a warning.
+        If the prior was learned with exact curvature (Hessians), the posterior is Laplace's approximation. Otherwise a
+        Gaussian is fitted by variational inference, with `steps` steps of Adam that start from the prior.
+
+        Adam's step sizes fall, and add up to about `steps / 20`. So the mean can move by about that many standard
+        deviations of the prior. If the fit had not settled by the end, the printed result says so. A fit that diverges
+        gives a warning.
 
         **Raises:** `InputError` for rows that are not finite or do not fit the loss; outside `jit` and `vmap`,
         `RunError` if Newton's method finds no mode.
@@ -295,8 +297,11 @@ class LearntPrior(_Belief):
         solver = optimizer(_make_decaying_adam, steps=steps)
         record_interval = max(steps // _ADAPTATION_RECORDS, 1)
 
-        # The problem needs the key to record the loss with fixed noise, and the start to record the distance moved.
+        # The problem uses the key and the start only for its records: the loss with fixed noise, and the distance
+        # moved.
         problem = ExpectedLoss(objective, key=key, start=start)
+
+        # The optimizer uses them for its random steps and its initial point.
         run = minimize_expected_loss(problem, start, solver, steps, key, every=record_interval)
         return TaskPosterior(objective.posterior(run.x), run=run, _shaped=unflatten)
 

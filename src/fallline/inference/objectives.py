@@ -89,27 +89,31 @@ def _wake_phase_objective(phase: str, particles: int, model: Program, guide: Pro
     particles nor their weights are differentiated. If all sample sites lie in one plate, the rows of that plate are
     independent, and the weights are normalized separately for each row.
     """
+    # The run is the context in which the program's random choices are made.
     run = get_current_run()
 
     def draw_particle() -> tuple[Term, Array]:
         """Draw one particle, and return its log weight and the log density that this phase trains."""
+        # Draw without gradients. The two lists hold log p and log q, with a `Term` for each site. A `Term` is an array
+        # whose axes are labeled with plates.
         with run.override_fields(stops_gradients=True):
-            values, log_p, log_q = _propose_from_guide(model, guide, data)
+            values, model_terms, guide_terms = _propose_from_guide(model, guide, data)
 
-        # A `Term` is an array labeled with its plates. `log_p` and `log_q` are lists with one term for each site.
-        log_weight = _sum_log_weight(_log_ratio(log_p, log_q))
+        # Sum log p − log q over the sites. If one plate contains all sites, there is one sum for each row of that
+        # plate.
+        log_weight = _sum_log_weight(_log_ratio(model_terms, guide_terms))
 
         if phase == "model":
-            terms = log_p
+            trained_terms = model_terms
         elif isinstance(guide, Marginal):
             # This guide integrates out auxiliary variables. They are drawn again with gradients, to be trained too.
-            terms = _list_log_density_terms(guide, _strip_plates(values), data)
+            trained_terms = _list_log_density_terms(guide, _strip_plates(values), data)
         else:
-            terms = log_q
+            trained_terms = guide_terms
 
-        # Sum the log density in the same way as the log weight: by row if there is such a plate, and else in total.
+        # Get that plate, or None, and sum the log density in the same way.
         plate = _find_weighted_plate(log_weight)
-        log_density = sum(term.sum_by_plate_row(plate) for term in terms)
+        log_density = sum(term.sum_by_plate_row(plate) for term in trained_terms)
         return log_weight, jnp.asarray(log_density)
 
     log_weights, log_densities = run.repeat_for_particles(draw_particle, particles)
@@ -163,13 +167,18 @@ def resample(
     """
     numpyro = load_numpyro()
     run = get_current_run()
-    values, log_weights = _draw_particles(model, guide, data, _check_num_particles(particles))
 
-    # Each result is a `Term`: an array `value` whose axes are labeled with plates. Axis 0 runs over the particles.
-    plate = _find_weighted_plate(log_weights)  # the plate that contains all sites, or None
+    # `log_weights` and each item of `particle_values` are `Term`s. A `Term` holds an array, `value`, and the plates of
+    # its axes.
+    # Axis 0 runs over the particles.
+    particle_values, log_weights = _draw_particles(model, guide, data, _check_num_particles(particles))
+
+    # Get the plate that contains all sites, or None. With a plate, there is a weight for each particle and row.
+    plate = _find_weighted_plate(log_weights)
     logits = log_weights.value.T  # The particles move to the last axis.
 
-    # The run rejects a site name that it has already recorded. Hide its records, so that `resample` can be repeated.
+    # The run refuses a site name that it has seen before. Clear its record of sites for this one call, so that a
+    # program can call `resample` several times.
     with run.override_fields(values={}):
         index = numpyro.sample("resampled", numpyro.distributions.Categorical(logits=logits))
 
@@ -183,8 +192,10 @@ def resample(
         select_by_row = jax.vmap(lambda row, particle: row[particle], in_axes=(row_axis, 0), out_axes=row_axis)
         return select_by_row(stacked.value, index)
 
-    chosen_values = {name: select_particle(stacked) for name, stacked in values.items()}
-    log_evidence = run.sum_terms([_log_mean_weight(log_weights)])  # This sums over the rows of the plate.
+    chosen_values = {name: select_particle(stacked) for name, stacked in particle_values.items()}
+
+    # Take the log of the mean weight over the particles, and sum it over the plate's rows.
+    log_evidence = run.sum_terms([_log_mean_weight(log_weights)])
     return chosen_values, log_evidence
 
 
@@ -214,9 +225,9 @@ class Marginal(eqx.Module):
         return self.program(*data)
 
     def log_weight(self, values: Mapping[str, Array], hidden: Mapping[str, Array], data: tuple) -> Term:
-        """Compute the log importance weight log q(u, z) − log r(u | z) of the hidden choices u.
+        """Compute the log importance weight log q(u, z) − log r(u | z) for the values u of the hidden sites.
 
-        q is the program, r is the proposal for u, and z are the program's visible choices.
+        q is the program, r is the proposal for u, and z are the values of the program's visible sites.
 
         **Arguments:**
         - `values`: z, by the name of the site.
@@ -227,10 +238,12 @@ class Marginal(eqx.Module):
         """
         hidden_names = self.hidden
         if self.proposal is None:
-            # The program proposes u itself, so the log densities of the hidden sites cancel. They are replaced by zeros
-            # instead of being dropped, because the plates of all sites decide how the weight is summed.
+            # The program proposes u itself, so the log densities of the hidden sites cancel.
             sites = _trace_sites(self.program, {**values, **hidden}, data)
             _check_sites_match(sites, [*values, *hidden_names])
+
+            # Keep a term of zeros for each hidden site. `_sum_log_weight` looks for a plate that contains all terms,
+            # and the hidden sites must take part in that test.
             terms = []
             for name, site in sites.items():
                 term = _log_density_term(site)
@@ -244,9 +257,9 @@ class Marginal(eqx.Module):
                 "proposal", got=f"the sites {sorted(proposed)}", expected=f"the hidden sites {sorted(hidden_names)}"
             )
         proposed_arrays = _strip_plates(proposed)  # plain arrays, without the labels
-        log_q = _list_log_density_terms(self.program, {**values, **proposed_arrays}, data)
-        log_r = map(_log_density_term, proposal_sites.values())
-        return _sum_log_weight(_log_ratio(log_q, log_r))
+        log_q_terms = _list_log_density_terms(self.program, {**values, **proposed_arrays}, data)
+        log_r_terms = map(_log_density_term, proposal_sites.values())
+        return _sum_log_weight(_log_ratio(log_q_terms, log_r_terms))
 
 
 def marginal(guide: Program, hidden: Sequence[str], particles: int = 1, proposal: Program | None = None) -> Marginal:
@@ -276,21 +289,26 @@ def marginal(guide: Program, hidden: Sequence[str], particles: int = 1, proposal
 
 
 def _simulate_with_terms(guide: Program, data: tuple) -> tuple[dict[str, Term], list[Term]]:
-    """Run a guide, and return the values that the model needs, by site, and the terms of their log density.
+    """Draw from a guide. Return the values of its visible sites by name, and the summands of their log density.
 
-    For a `Marginal`, the hidden sites are left out, and the density is an estimate by importance sampling.
+    A `Term` is an array, `value`, together with the plates of its axes. For a `Marginal`, the hidden sites are not
+    visible, and the density is an estimate by importance sampling.
     """
     sites = _trace_sites(guide, {}, data)
-    values = _latent_values(sites)
+    drawn_terms = _latent_values(sites)
     if not isinstance(guide, Marginal):
-        # NumPyro's automatic guides make the model's values from an auxiliary draw, by an invertible map.
-        visible = {name: value for name, value in values.items() if not sites[name]["infer"].get("is_auxiliary")}
+        # NumPyro's automatic guides transform an auxiliary draw into the model's values. The model has no such site, so
+        # its value is dropped. Its term stays, since the density of the transformed values includes it.
+        visible = {name: value for name, value in drawn_terms.items() if not sites[name]["infer"].get("is_auxiliary")}
         return visible, [_log_density_term(site) for site in sites.values()]
 
+    # Each hidden name must be one of the guide's sites.
     for name in guide.hidden:
-        check_choice("hidden", name, values)
-    hidden_arrays = {name: values[name].value for name in guide.hidden}
-    visible = {name: value for name, value in values.items() if name not in guide.hidden}
+        check_choice("hidden", name, drawn_terms)
+    hidden_arrays = {name: drawn_terms[name].value for name in guide.hidden}
+    visible = {name: value for name, value in drawn_terms.items() if name not in guide.hidden}
+
+    # `_strip_plates` turns the terms into plain arrays.
     return visible, [_estimate_marginal_log_density(guide, _strip_plates(visible), hidden_arrays, data)]
 
 
@@ -350,18 +368,21 @@ def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: s
 
     Return for each site in the plate whether its log density changed in a row that was not replaced.
     """
-    # Each site has a `Term`, which is an array `value` whose axes are labeled with plates.
+    # Run the guide twice with no fixed values. Each draw maps a site's name to a `Term`, which holds an array, `value`,
+    # and the plates of its axes.
     first_draw = _latent_values(_trace_sites(guide, {}, data))
     second_draw = _latent_values(_trace_sites(guide, {}, data))
     key = load_numpyro().prng_key()
 
     def redrawn_rows(term: Term) -> Array:
-        """Mark the same random rows in every term, by a mask that broadcasts along the plate's axis."""
+        """Return a mask of the rows to redraw. Every call uses the same `key`, and so marks the same rows."""
         axis = term.find_plate_axis(plate)
         if axis is None:
             return jnp.asarray(False)
         row_count = term.value.shape[axis]
-        trailing_axis_count = -1 - axis  # The axis is negative, since it counts from the end.
+
+        # The axis counts from the end. For example, axis −2 has one axis after it, so the mask has the shape (rows, 1).
+        trailing_axis_count = -1 - axis
         return jax.random.bernoulli(key, shape=(row_count,) + (1,) * trailing_axis_count)
 
     def log_densities(should_redraw: Array) -> list[dict[str, Term]]:
@@ -373,7 +394,7 @@ def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: s
         traces = [_trace_sites(program, values, data) for program in (model, guide)]
         return [{name: _log_density_term(site) for name, site in sites.items()} for sites in traces]
 
-    # `vmap` traces the programs only once for both cases. Each result has a leading axis (original, redrawn).
+    # Evaluate both cases in one trace. In each result, index 0 is without and index 1 is with the redrawn rows.
     should_redraw_by_case = jnp.array([False, True])
     model_terms, guide_terms = jax.vmap(log_densities)(should_redraw_by_case)
 
@@ -381,8 +402,10 @@ def find_row_coupled_sites(model: Program, guide: Program, data: tuple, plate: s
     for name, term in [*model_terms.items(), *guide_terms.items()]:
         if term.find_plate_axis(plate) is None:
             continue
-        original, redrawn = term.value
-        has_changed = ~jnp.isclose(original, redrawn, rtol=_DENSITY_TOLERANCE, atol=_DENSITY_TOLERANCE, equal_nan=True)
+        density_before, density_after = term.value
+        has_changed = ~jnp.isclose(
+            density_before, density_after, rtol=_DENSITY_TOLERANCE, atol=_DENSITY_TOLERANCE, equal_nan=True
+        )
         was_kept = ~redrawn_rows(term)
         is_coupled[name] = is_coupled.get(name, False) | jnp.any(has_changed & was_kept)
     return is_coupled
@@ -401,24 +424,31 @@ def _trace_sites(program: Program, values: Mapping[str, Array], data: tuple) -> 
 
 
 def _check_sites_match(model_sites: Sites, guide_names: Sequence[str]) -> None:
-    """Raise an `InputError` unless the guide supplies exactly the model's unobserved sites, in the model's shapes."""
-    unobserved = _latent_values(model_sites)
+    """Raise an `InputError` unless the guide supplies exactly the model's unobserved sites, in the model's shapes.
+
+    `model_sites` comes from a run of the model in which the guide's values were substituted for the unobserved sites.
+    """
+    unobserved_sites = _latent_values(model_sites)
     for name in guide_names:
-        if name not in unobserved:
+        if name not in unobserved_sites:
             verb = "observes" if name in model_sites else "lacks"
-            expected = f"the sites {sorted(unobserved)}; `marginal` hides others"
+
+            # The message suggests `marginal`, which hides a guide's extra sites from the model.
+            expected = f"the sites {sorted(unobserved_sites)}; `marginal` hides others"
             raise InputError("guide", got=f"the site {name!r}, which the model {verb}", expected=expected)
 
-    for name, supplied in unobserved.items():
+    for name, guide_term in unobserved_sites.items():
         if name not in guide_names:
             raise InputError(
                 "guide", got=f"no site {name!r}", expected="a site for each one that the model does not observe"
             )
         site = model_sites[name]
-        guide_shape = jnp.shape(supplied.value)
+        guide_shape = jnp.shape(guide_term.value)
         distribution = site["fn"]
         sample_shape = site["kwargs"].get("sample_shape", ())
         model_shape = distribution.shape(sample_shape)
+
+        # The guide's value must fit the model's shape without any entry being repeated by broadcasting.
         if not _broadcasts_without_repeating(guide_shape, model_shape):
             raise InputError(
                 "guide", got=f"the shape {guide_shape} at {name!r}", expected=f"the model's, {model_shape}"
@@ -467,34 +497,39 @@ def _log_ratio(numerator: Iterable[Term], denominator: Iterable[Term]) -> list[T
 def _sum_log_weight(terms: Sequence[Term]) -> Term:
     """Sum the terms of a log importance weight, separately for each row of a plate if possible.
 
-    If all terms lie in one plate, the result has one sum for each row of that plate. The factor that scales a minibatch
-    up to all rows is then removed. Without such a plate, the result is a scalar.
+    A plate is a NumPyro batch axis, and its rows are the data points along that axis. If all terms lie in one plate,
+    the result has one sum for each row. Otherwise the result is a scalar.
 
     Raise an `InputError` if any other plate is subsampled. Importance weights from such a minibatch would not give a
     lower bound on the evidence.
     """
     run = get_current_run()
 
-    subsampled = run.minibatch_scales  # The keys are the subsampled plates, and the values are their factors.
+    # A subsampled plate uses a minibatch of its rows. Its terms are scaled up by (all rows) / (rows in the minibatch).
+    scale_by_subsampled_plate = run.minibatch_scales
 
-    plate = _find_common_plate(terms, preferred=subsampled)
+    # If several plates contain all terms, prefer a subsampled one.
+    common_plate = _find_common_plate(terms, preferred=scale_by_subsampled_plate)
 
     used_plates = {name for term in terms for name, _axis in term.plates}
-    other_minibatches = [name for name in used_plates if name in subsampled and name != plate]
-    if other_minibatches:
-        description = f"minibatches of the plate {min(other_minibatches)!r}, and sites outside it"
+    other_subsampled_plates = [
+        name for name in used_plates if name in scale_by_subsampled_plate and name != common_plate
+    ]
+    if other_subsampled_plates:
+        # The remedies are to use all rows of that plate, or an objective without importance weights.
+        description = f"minibatches of the plate {min(other_subsampled_plates)!r}, and sites outside it"
         expected = "all its rows, or the plain ELBO: importance weights from minibatches give no bound"
         raise InputError("model", got=description, expected=expected)
 
     # Record the plate (or None), so that the independence of its rows can be tested later.
-    run.weighted_plates.add(plate)
+    run.weighted_plates.add(common_plate)
 
-    total = jnp.asarray(sum(term.sum_by_plate_row(plate) for term in terms))
-    if plate is None:
+    total = jnp.asarray(sum(term.sum_by_plate_row(common_plate) for term in terms))
+    if common_plate is None:
         return Term(total)
 
-    # The result has a single axis, which belongs to the plate.
-    return Term(total / subsampled.get(plate, 1), plates=((plate, -1),))
+    # Undo the minibatch scaling. The result's only axis, −1, belongs to the plate.
+    return Term(total / scale_by_subsampled_plate.get(common_plate, 1), plates=((common_plate, -1),))
 
 
 def _find_common_plate(terms: Sequence[Term], preferred: Mapping[str, float]) -> str | None:

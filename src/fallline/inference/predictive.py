@@ -102,17 +102,19 @@ class Predictive:
         if not np.all((q > 0) & (q < 1)):
             raise InputError("q", got=q[(q <= 0) | (q >= 1)][0], expected="probabilities above 0 and below 1")
 
-        closed_form = self._exact
+        closed_form = self._exact  # a SciPy distribution, if the mixture has a closed form
         if closed_form is not None:
             return closed_form.ppf(q)
 
         # Each predicted observation has a mixture distribution, with one component for each draw of the parameters.
         component_count = self.draws
         if component_count == 1:
+            # A mixture with one component is just that component, whose parameters are those of draw 0.
             parameters_of_first_draw = self._index_parameters(0)
             return self.family.ppf(q, **parameters_of_first_draw)
 
-        # Number the mixtures, and solve cdf(y) = q for each pair of a probability and a mixture.
+        # Solve cdf(y) = q numerically for each entry of q. `mixture_indices` broadcasts against q, and tells to which
+        # mixture each entry belongs.
         mixture_indices = np.arange(math.prod(self.shape)).reshape(self.shape)
         if self.family.name == "norm":
             quantiles = self._normal_quantiles(q.ravel(), np.broadcast_to(mixture_indices, q.shape).ravel())
@@ -206,40 +208,43 @@ class Predictive:
         means = self.parameters["loc"].reshape(self.draws, -1).T
         scales = self.parameters["scale"].reshape(self.draws, -1).T
 
-        # Work in the smaller tail, where probabilities keep their digits. For the upper tail, the signs are flipped.
+        # Probabilities near 1 lose digits. So for q > ½, work with the upper tail 1 − q, and mark this by the sign −1.
         signs = np.where(q > 0.5, -1.0, 1.0)
         tail = np.minimum(q, 1 - q)
 
-        def probit_residual(y: np.ndarray, entries: np.ndarray) -> np.ndarray:
-            """Return Φ⁻¹(F(y)) − Φ⁻¹(q) for these `entries` of q, where F is the mixture's distribution function.
+        def probit_residual(y: np.ndarray, query_indices: np.ndarray) -> np.ndarray:
+            """Return Φ⁻¹(F(y)) − Φ⁻¹(q) for these `query_indices` of q, where F is the mixture's distribution function.
 
             This residual is nearly linear in y, so its root is found quickly.
             """
-            mixtures = mixture_indices[entries]
-            sign = signs[entries]
+            mixtures = mixture_indices[query_indices]
+            sign = signs[query_indices]
             z_scores = (y[:, None] - means[mixtures]) / scales[mixtures]
-            mixture_tail = normal_cdf(z_scores * sign[:, None]).mean(axis=1)
 
-            # Φ⁻¹(1 − p) = −Φ⁻¹(p), so the sign converts an upper tail back.
-            return sign * (normal_quantile(mixture_tail) - normal_quantile(tail[entries]))
+            # This is F(y) for the sign +1, and 1 − F(y) for the sign −1, since Φ(−z) = 1 − Φ(z).
+            tail_probability_at_y = normal_cdf(z_scores * sign[:, None]).mean(axis=1)
+
+            # Φ⁻¹(1 − p) = −Φ⁻¹(p), so multiplying by the sign gives the same residual in both cases.
+            return sign * (normal_quantile(tail_probability_at_y) - normal_quantile(tail[query_indices]))
 
         quantiles = np.empty(len(q))
         block_size = max(_MAX_BLOCK_ENTRIES // self.draws, 1)
-        for block in np.array_split(np.arange(len(q)), math.ceil(len(q) / block_size)):
+        for query_block in np.array_split(np.arange(len(q)), math.ceil(len(q) / block_size)):
             # A mixture's quantile lies between the smallest and the largest of its components' quantiles.
-            mixtures = mixture_indices[block]
-            component_quantiles = means[mixtures] + scales[mixtures] * normal_quantile(q[block, None])
+            mixtures = mixture_indices[query_block]
+            component_quantiles = means[mixtures] + scales[mixtures] * normal_quantile(q[query_block, None])
             low = component_quantiles.min(axis=1)
             high = component_quantiles.max(axis=1)
             search: Any = elementwise.find_root(
-                probit_residual, (low, high), args=(block,), tolerances={"fatol": 1e-14}
+                probit_residual, (low, high), args=(query_block,), tolerances={"fatol": 1e-14}
             )
 
-            # Where rounding leaves no change of sign in the bracket, one of its ends is the root.
+            # SciPy's status −1 means that rounding has left no change of sign in the bracket. The residual increases
+            # with y. So the root is `low` if the residual is already nonnegative there, and `high` otherwise.
             has_no_sign_change = search.status == -1
             residual_at_low, _ = search.f_bracket
-            nearer_end = np.where(residual_at_low >= 0, low, high)
-            quantiles[block] = np.where(has_no_sign_change, nearer_end, search.x)
+            end_at_root = np.where(residual_at_low >= 0, low, high)
+            quantiles[query_block] = np.where(has_no_sign_change, end_at_root, search.x)
         return quantiles
 
     def _quantile(self, q: float, observation: int) -> float:
@@ -310,8 +315,8 @@ def check_num_draws(argument: str, draws: int, numbers_per_draw: float) -> None:
 def _read_distribution(argument: str, frozen_distribution: FrozenDistribution) -> tuple[Any, dict[str, np.ndarray]]:
     """Return the family of a frozen SciPy distribution, and its parameters by name, broadcast to one shape.
 
-    Raise `InputError` for the `argument` if `frozen_distribution` is no such distribution, or if any of its parameters
-    is invalid.
+    Each parameter is an array of random draws. Raise `InputError` if `frozen_distribution` is no such distribution, or
+    if any draw is invalid. `argument` is the name that the error message shows.
     """
     family: Any = getattr(frozen_distribution, "dist", None)
     if not isinstance(family, scipy.stats.rv_continuous | scipy.stats.rv_discrete):
@@ -329,8 +334,12 @@ def _read_distribution(argument: str, frozen_distribution: FrozenDistribution) -
     must_be_finite = [parameters[name] for name in ("loc", "scale", "mu") if name in parameters]
     are_all_finite = np.isfinite(must_be_finite).all(axis=0)
     is_invalid = has_no_support | ~are_all_finite
+
+    # Empty parameter arrays are refused too.
     if is_invalid.any() or is_invalid.size == 0:
         description = f"{family.name} with {is_invalid.sum()} of {is_invalid.size} parameters out of range"
+
+        # The hint is for a positive parameter, such as a scale: drawing its logarithm keeps the parameter positive.
         expected = "draws that the distribution allows: draw the logarithm of what is positive"
         raise InputError(argument, got=description, expected=expected)
     return family, parameters

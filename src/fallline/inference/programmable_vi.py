@@ -118,9 +118,9 @@ class _Programs:
 
         Return three mappings:
         - the initial parameters in unconstrained space, by name;
-        - the constraints of the parameters, by name;
-        - the couplings: `couplings[plate][site]` has one flag for each random test. A flag is true if the test found
-          that one row of the site depends on other rows of the plate.
+        - the domain of each parameter, such as the positive numbers, as a NumPyro constraint;
+        - the couplings: `couplings[plate][site]` tells whether one row of a sample site depends on other rows of the
+          plate. The test is random and is repeated, so this is an array with one boolean per repetition.
         """
         numpyro = load_numpyro()
         unconstrained = {}
@@ -133,6 +133,8 @@ class _Programs:
             name = site["name"]
             if name not in unconstrained:
                 initial_value = site["fn"](*site["args"], **site["kwargs"])
+
+                # `numpyro.param(name)` without an initial value defines no parameter.
                 if initial_value is None:
                     return None
                 constraints[name] = site["kwargs"].get("constraint")
@@ -144,8 +146,8 @@ class _Programs:
         run = ProgramRun(key, self.strategies, uses_all_rows=uses_all_rows, finds_parameters=True)
         plates = list_plates_with_choices(run.collect_terms(program), run.choices)
 
-        # Gradient estimators treat the rows of these plates as independent. So do importance weights that are computed
-        # row by row, whose plates the run has recorded.
+        # Two kinds of plates are assumed to have independent rows: those with random choices, for the gradient
+        # estimators, and those in which importance weights are computed row by row.
         plates_to_test = {*plates, *run.weighted_plates}
 
         # Test near the initial point and not at it, because a parameter that starts at 0 often hides a dependence.
@@ -236,13 +238,15 @@ class VariationalFit(Result):
     @functools.cached_property
     def warnings(self) -> tuple[str, ...]:
         """Reasons why the parameters may not be at an optimum, or an empty tuple."""
-        # The limit on steps is a stopping rule. If instead the solver itself reports a spent budget, time has run out.
+        # `status.test` says who ended the run: the solver itself, or a stopping rule. `Ending.BUDGET` from a stopping
+        # rule is the normal limit on steps. From the solver, it means that time has run out.
         was_ended_by_solver = self.status.test == SOLVER_TEST_INDEX
         is_out_of_time = self.status.ending is Ending.BUDGET and was_ended_by_solver
         if is_out_of_time or self.status.ending in (Ending.DIVERGED, Ending.INTERRUPTED):
             return (f"the training ended early: {self.status}",)
 
-        # The best test is what one more Newton step would gain, but not every objective offers that test.
+        # The best test of convergence is how much one more Newton step would lower the loss. `_gain` is a function that
+        # computes this, or None if the objective does not allow it.
         compute_newton_gain = self._gain
         if compute_newton_gain is not None:
             return _describe_newton_gain(compute_newton_gain())
@@ -250,7 +254,8 @@ class VariationalFit(Result):
         if not self.run.steps:
             return ("no step was taken",)
 
-        # The description begins with a summary. Any further line warns that the parameters were still moving.
+        # Line 0 of the description is a neutral summary. Line 1, if present, warns that the parameters were still
+        # moving.
         still_moving_warnings = describe_last_quarter(self.run)[1:]
         return tuple(still_moving_warnings)
 
@@ -457,18 +462,24 @@ def _initial_parameters(programs: _Programs, key: Array) -> tuple[Parameters, _C
 def _refine_by_newton(
     problem: ExpectedLoss, run: Solution, steps: int, key: Array, *, may_continue: bool
 ) -> tuple[Solution, Callable[[], float]]:
-    """Improve the result of a run by Newton's method, if `may_continue` is set and a Newton step gains enough.
+    """Refine the result of a stochastic training by Newton's method.
 
-    The gain of a step is the decrease of the expected loss. The number of Newton steps is limited to a fraction of
-    `steps`.
+    The gain of a Newton step is the decrease of the expected loss.
 
-    Return the updated run, and a function that computes the gain of one more Newton step. That function returns 0 for
-    a negligible gain.
+    **Arguments:**
+    - `steps`: the step budget of the stochastic training. A fixed fraction of it limits the number of Newton steps.
+    - `may_continue`: whether Newton steps may be taken. If False, the run is returned unchanged.
+
+    Return the updated run, and a function that computes the gain of one more Newton step on demand. That function
+    returns 0 for a negligible gain.
     """
     newton = NewtonRefinement(problem, run.x, key)
     known_gain = None
     if may_continue:
+        # This takes steps while they gain enough, and returns the gain of the first step that it did not take.
         known_gain = newton.take_newton_steps(steps // _STEPS_PER_NEWTON_STEP)
+
+        # Record in the run's status if the user has stopped the refinement.
         run = mark_if_stopped(run)
         if newton.num_steps > 0:
             run = dataclasses.replace(

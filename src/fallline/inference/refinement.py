@@ -132,11 +132,12 @@ class NewtonRefinement:
         length = 1.0
         gain = gain_at(length)
 
-        # Shorten the step until its gain is positive. A loss within the tolerance suggests that there is nothing to
-        # gain, so the search then gives up at a much larger length.
+        # Shorten the step until its gain is positive, or give up at `min_length`.
         while gain <= 0:
-            is_loss_negligible = gain > -self.gain_tolerance
-            min_length = _MIN_HARMLESS_LENGTH if is_loss_negligible else _MIN_HARMFUL_LENGTH
+            # A step is harmless if it raises the objective by less than the tolerance. That suggests that there is
+            # nothing to gain, so the search gives up early. A harmful step is shortened much further.
+            is_step_harmless = gain > -self.gain_tolerance
+            min_length = _MIN_HARMLESS_LENGTH if is_step_harmless else _MIN_HARMFUL_LENGTH
             if length <= min_length:
                 return length, gain
             length /= 4
@@ -155,9 +156,9 @@ class NewtonRefinement:
     def take_newton_steps(self, max_steps: int) -> float:
         """Take up to `max_steps` Newton steps, provided that the first step gains more than `gain_tolerance`.
 
-        The gain of a step is the decrease of the expected loss. The steps end early after several small gains in a row.
-        They also end at an infinite gain, which stands for derivatives that are not finite. This method updates the
-        current point, `num_steps` and `oracle_calls`.
+        Each step is proposed first, together with its gain: the estimated decrease of the expected loss. The steps end
+        early after several small gains in a row. They also end at an infinite gain, which stands for derivatives that
+        are not finite. This method updates the current point, `num_steps` and `oracle_calls`.
 
         Return the gain of the next step, which was not taken.
         """
@@ -165,13 +166,16 @@ class NewtonRefinement:
         if not self.gain_tolerance < gain < np.inf:
             return gain
 
-        # The loop can write checkpoints, so its state must hold everything that a step changes in this object.
+        # The loop can resume from a checkpoint, so `_Progress` holds everything that a step changes in this object.
+        # `_save_progress` builds a `_Progress` from this object, and `_restore_counters` copies the counters back.
         def take_step(state: _Progress, _step: int) -> _Progress:
             """Move to the proposed point, and propose the next point."""
             self._restore_counters(state)
             self._flat_point = state.proposal
             next_proposal, next_gain = self.propose_newton_point()
             is_small_gain = next_gain < _SMALL_GAIN_FRACTION * self.gain_tolerance
+
+            # `failures` counts the small gains in a row.
             small_gains_in_a_row = state.failures + 1 if is_small_gain else 0
             return self._save_progress(next_proposal, next_gain, small_gains_in_a_row)
 
@@ -212,11 +216,14 @@ class NewtonRefinement:
     def _newton_direction(self) -> np.ndarray:
         """Compute Newton's direction from a mean gradient, with the absolute values of the Hessian's eigenvalues.
 
-        The Hessian is that of a single seed's estimates. With many parameters it is not formed, and conjugate gradients
-        approximate the direction instead.
+        A seed fixes the random numbers of an estimate. The gradient is averaged over several seeds, but the Hessian
+        uses only the first seed. With many parameters, conjugate gradients approximate the direction without forming
+        the Hessian.
         """
         size = self._flat_point.size
         seeds = self._new_seeds(_CALLS_PER_MEAN)
+
+        # Each estimate also computes a Hessian-vector product. That product is not needed here, so the vector is 0.
         gradient = np.mean(
             [self._estimate_loss_and_derivatives(self._flat_point, np.zeros(size), seed).gradient for seed in seeds],
             axis=0,
@@ -227,7 +234,9 @@ class NewtonRefinement:
             return self._conjugate_gradients(gradient, self._estimate_preconditioner(hessian_seed), hessian_seed)
 
         # The rows of the Hessian are its products with the unit vectors.
-        hessian = _zero_nonfinite(np.stack([self._hessian_product(axis, hessian_seed) for axis in np.eye(size)]))
+        hessian = _zero_nonfinite(
+            np.stack([self._hessian_product(unit_vector, hessian_seed) for unit_vector in np.eye(size)])
+        )
         return self._solve_with_absolute_hessian(hessian, gradient)
 
     def _estimate_preconditioner(self, seed: int) -> np.ndarray:

@@ -158,20 +158,26 @@ def _build_langevin_sampler(
 ) -> optax.GradientTransformationExtraArgs:
     """Build the Optax transformation of SGHMC, or of SGLD if `friction` is None.
 
-    The arguments are those of `sghmc`. Each step reveals a bounded amount of mutual information between the data and
-    the parameters. The state's field `account` accumulates these bounds.
+    **Arguments:**
+    - `clip`: the bound on the norm of each example's gradient.
+    - `noise`: the standard deviation σ of the noise. If it is None, σ is derived from `temperature`.
+
+    Each step reveals a bounded amount of mutual information between the data and the parameters. The state's field
+    `information_sums` holds the running sums of these bounds.
     """
     _check_sampler_settings(learning_rate, clip, temperature, noise)
     key = key_of(key, "the noise")
-    kept = None if friction is None else 1 - friction  # the momentum: the fraction of the velocity that a step keeps
+
+    # `kept` is SGHMC's momentum: the fraction of the velocity that a step keeps. Like `friction`, it is None for SGLD.
+    kept = None if friction is None else 1 - friction
 
     def init(params: PyTree) -> SamplerState:
-        account = _init_information_sums(params)
+        information_sums = _init_information_sums(params)
         velocity = None
         if friction is not None:
             velocity = jax.tree.map(lambda x: jnp.zeros_like(x, jnp.promote_types(x.dtype, jnp.float32)), params)
         # The key is copied, because donating the state would delete the user's.
-        return SamplerState(jnp.zeros((), jnp.int32), jnp.copy(key), account, velocity)
+        return SamplerState(jnp.zeros((), jnp.int32), jnp.copy(key), information_sums, velocity)
 
     def update(
         updates: PyTree,
@@ -181,7 +187,10 @@ def _build_langevin_sampler(
         per_example_gradients: PyTree = None,
         **extra_args: object,
     ) -> tuple[PyTree, SamplerState]:
-        """Step against the mean of the clipped gradients with the step size η, and add Gaussian noise of the size σ."""
+        """Step against the mean of the clipped gradients with the step size η, and add Gaussian noise of the size σ.
+
+        `updates` is the unclipped mean gradient. It only sets the result's dtypes, and marks non-finite entries by NaN.
+        """
         del params, extra_args
         check_extra_arguments(updates, per_example_gradients=per_example_gradients)
         eta = _evaluate_schedule(learning_rate, state.count)
@@ -203,11 +212,10 @@ def _build_langevin_sampler(
             position_noise = trees.normal_like(position_noise_key, gradient)
             displacement = jax.tree.map(lambda v, zeta: v + sigma * zeta, velocity, position_noise)
 
-        account = _add_step_information(state.account, eta, sigma, clip)
+        information_sums = _add_step_information(state.account, eta, sigma, clip)
         count = jnp.asarray(optax.safe_increment(state.count))
 
-        # `updates` is the unclipped gradient. The result takes its dtypes, and becomes NaN wherever it is not finite.
-        return _cast_and_propagate_nan(displacement, updates), SamplerState(count, next_key, account, velocity)
+        return _cast_and_propagate_nan(displacement, updates), SamplerState(count, next_key, information_sums, velocity)
 
     return optax.GradientTransformationExtraArgs(init, update)
 

@@ -61,47 +61,56 @@ def expectation(
         raise InputError("program", got=trees.describe_array(program), expected="a function without arguments")
     make_run = functools.partial(ProgramRun, as_random_key(key, "expectation"), as_strategies(strategies))
 
-    # A first run finds the choices that are not reparametrized. Without any, its result is the estimate.
+    # A first run records in `choices` the draws that are not reparametrized, and returns the summands of the result.
     first_run = make_run()
-    terms = first_run.collect_terms(program)
+    result_summands = first_run.collect_terms(program)
     for site in first_run.strategies:
         check_choice("strategies", site, first_run.drawn_sites)
     has_repeated_draws = bool(first_run.repetitions_by_draw)  # A strategy may average over repetitions of a draw.
     if not first_run.choices and not has_repeated_draws:
-        return _sum_by_row(terms, plate=None)
+        # All draws are reparametrized, so the plain result, the sum of all summands, already has an unbiased gradient.
+        return _sum_by_row(result_summands, plate=None)
 
-    # If the rows of a plate are independent, one run can try an alternative value in all rows at once.
-    plate = _find_independent_plate(program, make_run, first_run.choices, terms)
+    # Some estimators rerun the program with other values of a draw. Find a plate (a batch axis) with independent rows,
+    # so that one rerun can serve all its rows.
+    plate = _find_independent_plate(program, make_run, first_run.choices, result_summands)
 
     # Build the estimator of a single run. Then sum it over all enumerated values, and average it over all repetitions.
     single_run_estimator = functools.partial(_estimate_branch, program, make_run, plate)
     full_estimator = _nest_sums_and_averages(single_run_estimator, first_run, plate)
-    no_overrides, no_repetitions = {}, {}
-    return full_estimator(no_overrides, no_repetitions)
+
+    # The nested sums and averages fill these two dictionaries: the value of each enumerated draw, and the repetition
+    # index of each averaged draw.
+    no_fixed_values, no_repetition_indices = {}, {}
+    return full_estimator(no_fixed_values, no_repetition_indices)
 
 
 def _nest_sums_and_averages(estimator: _Estimator, first_run: ProgramRun, plate: str | None) -> _Estimator:
     """Wrap the estimator of one run in a sum for each enumerated draw, and in a mean for each repeated draw.
 
-    `first_run` has recorded the random draws of the program. The rows of `plate` are independent, so all rows can take
-    the same enumerated value in one run. Only the entries within one row need all their combinations.
+    An enumerated draw is summed over all its possible values. A repeated draw is averaged over several samples.
+    `first_run` has recorded both kinds.
+
+    `plate` names a batch axis with independent rows, or is None. All rows can take the same value in one run. For
+    example, 100 rows of 3 binary entries need only 2³ combinations.
 
     Raise an `InputError` if there are too many combinations of enumerated values.
     """
-    # Each wrapper takes the estimator so far as its first argument. The reverse order makes early draws outermost.
+    # Each `partial` wraps the previous estimator in one more sum or mean. The reverse order makes early draws
+    # outermost.
     combination_count = 1
-    for draw_number, draw in reversed(first_run.choices.items()):
-        if draw.strategy not in ENUMERATING_STRATEGIES:
+    for draw_number, choice in reversed(first_run.choices.items()):
+        if choice.strategy not in ENUMERATING_STRATEGIES:
             continue
-        row_shape = _row_shape(draw, plate)
-        value_count = draw.options
+        row_shape = _row_shape(choice, plate)
+        value_count = choice.options  # the number of possible values of one entry
         entries_per_row = math.prod(row_shape)
         combination_count *= value_count**entries_per_row
         if combination_count > _MAX_BRANCHES:
             description = f"{value_count} values for each of {entries_per_row} entries that act together"
             expected = f"at most {_MAX_BRANCHES} combinations over all sites: take 'mvd' or 'reinforce'"
-            raise InputError(f"strategies[{draw.site!r}]", got=description, expected=expected)
-        estimator = functools.partial(_sum_over_enumerated_values, estimator, draw_number, draw, row_shape)
+            raise InputError(f"strategies[{choice.site!r}]", got=description, expected=expected)
+        estimator = functools.partial(_sum_over_enumerated_values, estimator, draw_number, choice, row_shape)
 
     for draw_number, repetition_count in reversed(first_run.repetitions_by_draw.items()):
         estimator = functools.partial(_average_repetitions, estimator, draw_number, repetition_count)
@@ -117,18 +126,21 @@ def _estimate_branch(
 ) -> Array:
     """Compute the surrogate of one run of the program: a value whose gradient estimates that of the expectation.
 
-    The random draws of the program are numbered in their order.
+    The run is one branch of an outer computation. That computation sums over all values of some draws ("enumerated"),
+    and averages over several samples of others ("repeated"). Draws are identified by their number in the program.
 
     **Arguments:**
     - `make_run`: creates a run from `overrides` and `repetitions`, always with the same random key.
-    - `plate`: the name of a NumPyro plate whose rows are independent and get separate surrogates, or None.
-    - `overrides`: maps the number of each enumerated draw to the indices of the values that it takes in this run.
-    - `repetitions`: maps the number of each repeated draw to the index of the current repetition.
+    - `plate`: the name of a batch axis (NumPyro plate) whose rows are independent and get separate surrogates, or None.
+    - `overrides`: which value each enumerated draw takes in this run, as {draw number: value indices}.
+    - `repetitions`: which sample each repeated draw takes in this run, as {draw number: repetition index}.
     """
 
     def replay(run_overrides: _ByDraw) -> tuple[Array, dict[int, Choice]]:
-        """Run the program with these overrides. Return the surrogate of each row, and the recorded choices."""
+        """Run the program with these overrides. Return the surrogate of each row, and a record of each draw."""
         run = make_run(run_overrides, repetitions)
+
+        # `collect_terms` runs the program, and returns the summands of its result.
         row_results = _sum_by_row(run.collect_terms(program), plate)
 
         # Add the score-function terms, and multiply by the probability of the enumerated values.
@@ -151,31 +163,32 @@ def _estimate_branch(
 
 
 def _apply_score_and_weight(row_results: Array, choices: Mapping[int, Choice], plate: str | None) -> Array:
-    """Turn the results of one run into a surrogate whose gradient accounts for the discrete random choices.
+    """Turn the result of one run into a surrogate whose gradient accounts for the random choices.
 
     `row_results` has one result for each row of `plate`, or is a scalar if there is no plate. The surrogate is
 
-        p · (exp(s − stop_gradient(s)) · result + control variate).
+        p · (score_factor(log q) · result + control variate).
 
-    Here p is the probability of the enumerated choices, and s is the log probability of the choices that use the
-    score-function estimator. `score_factor` computes the exponential, which equals 1 and has the gradient ∇s. The
-    control variate equals 0, and only reduces the variance of the gradient.
+    - p is the probability of the choices whose values the caller sums over (enumerates).
+    - q is the probability of the choices that use the score-function estimator. `score_factor(log q)` has the value 1
+      and the gradient ∇log q.
+    - The control variate has the value 0. Its gradient subtracts a baseline from the result, to reduce the variance.
     """
     log_p = jnp.zeros_like(row_results)
-    s = jnp.zeros_like(row_results)
+    log_q = jnp.zeros_like(row_results)
     control_variate = jnp.zeros_like(row_results)
 
     for choice in choices.values():
         if choice.strategy in ENUMERATING_STRATEGIES:
             log_p += choice.log_probability.sum_by_plate_row(plate)
         elif choice.control is not None:  # Only the score-function estimator has a control variate.
-            s += choice.log_probability.sum_by_plate_row(plate)
+            log_q += choice.log_probability.sum_by_plate_row(plate)
 
-            # The baseline refers to the total result, so each row gets an equal share.
+            # The baseline estimates the sum over all rows, so each row subtracts an equal share.
             control_variate += choice.control.sum_by_plate_row(plate) / row_results.size
 
     row_results = jnp.where(jnp.isneginf(log_p), 0, row_results)  # an impossible value counts as 0, not NaN
-    return jnp.exp(log_p) * (score_factor(s) * row_results + control_variate)
+    return jnp.exp(log_p) * (score_factor(log_q) * row_results + control_variate)
 
 
 def _sum_over_enumerated_values(
@@ -191,22 +204,24 @@ def _sum_over_enumerated_values(
     The draw has the number `draw_index` and the given `shape`. If each entry has K possible values, the combinations
     are numbered in base K. For example, with K = 3 the combination 7 = 1 + 2·3 gives two entries the values 1 and 2.
 
-    `overrides` and `repetitions` fix the other draws, and are passed on to `inner_estimator`.
+    `inner_estimator` already multiplies its result by the probability of the combination. `overrides` fixes the values
+    of other enumerated draws, and `repetitions` selects a sample for each averaged draw. Both are passed on.
     """
-    value_count = choice.options
+    value_count = choice.options  # K
     entry_numbers = np.arange(math.prod(shape)).reshape(shape)
     place_values = value_count**entry_numbers
 
-    def estimate_branch(index: Array) -> Array:
-        digits = index // place_values % value_count
-        return inner_estimator(overrides | {draw_index: digits}, repetitions)
+    def estimate_branch(combination_number: Array) -> Array:
+        # The digits of the number in base K select a value for each entry.
+        value_indices = combination_number // place_values % value_count
+        return inner_estimator(overrides | {draw_index: value_indices}, repetitions)
 
-    indices = jnp.arange(value_count**place_values.size)
+    combination_numbers = jnp.arange(value_count**place_values.size)
     if choice.strategy == "enum":
-        return jnp.sum(jax.vmap(estimate_branch)(indices))
+        return jnp.sum(jax.vmap(estimate_branch)(combination_numbers))
 
     # The other enumerating strategy is sequential. One combination at a time, with checkpoints, saves memory.
-    return jnp.sum(jax.lax.map(eqx.filter_checkpoint(estimate_branch), indices))
+    return jnp.sum(jax.lax.map(eqx.filter_checkpoint(estimate_branch), combination_numbers))
 
 
 def _average_repetitions(
@@ -227,36 +242,37 @@ def _measure_valued_term(choice: Choice, plate: str | None, change_by_override: 
 
         Σ_alternatives Σ_entries weight · (result after the change − result before the change).
 
-    Each weight equals 0 but has a nonzero gradient. So this term changes only the gradient of the estimate.
+    Each weight is built to have the value 0 and a nonzero gradient. So this term changes only
+    the gradient of the estimate.
 
     **Arguments:**
     - `choice`: the record of the random array, with one array of weights for each alternative.
     - `plate`: the name of a batch axis (NumPyro plate) whose rows are independent, or None.
-    - `change_by_override`: runs the program again, and returns the change of the result in each row. Its argument has
-      the index of an alternative, or `_KEEP_DRAWN_VALUE`, for each entry.
+    - `change_by_override`: reruns the program with some entries replaced, and returns new result − old result for each
+      row. Its argument holds, for each entry, the index of an alternative or `_KEEP_DRAWN_VALUE`.
     """
-    # The rows of the plate are independent, so one run changes the same entry in all of them.
+    # The plate's rows are independent, so one run changes the same entry in all rows. `shape` is the shape of one row.
     shape = _row_shape(choice, plate)
     row_axis = choice.log_probability.find_plate_axis(plate)
     entry_numbers = np.arange(math.prod(shape)).reshape(shape)
 
     def change_one_entry(index: Array) -> Array:
-        """Return the change by one alternative to one entry. `index` numbers all such pairs."""
+        """Replace one entry by one alternative, and return the effect on the result. `index` encodes both."""
         entry = index % entry_numbers.size
         alternative = index // entry_numbers.size
         alternative_indices = jnp.where(entry_numbers == entry, alternative, _KEEP_DRAWN_VALUE)
-        row_changes = change_by_override(alternative_indices)
-        return jax.lax.stop_gradient(jnp.sum(row_changes) if row_axis is None else row_changes)
+        row_effects = change_by_override(alternative_indices)
+        return jax.lax.stop_gradient(jnp.sum(row_effects) if row_axis is None else row_effects)
 
-    # The changes have the axes (alternative × entry, row), without the last axis if the array is outside the plate.
+    # Compute the effect of each pair (alternative, entry). If the array lies in the plate, each row has its own effect.
     alternative_count = choice.options
-    changes = vmap_in_batches(change_one_entry, jnp.arange(alternative_count * entry_numbers.size))
+    effects = vmap_in_batches(change_one_entry, jnp.arange(alternative_count * entry_numbers.size))
 
     # `vdot` flattens both arrays, so the weights need the same order of axes: (alternative, entries…, row).
     weights = jnp.stack(choice.weights)
     if row_axis is not None:
         weights = jnp.moveaxis(weights, row_axis, -1)
-    return jnp.vdot(weights, changes)
+    return jnp.vdot(weights, effects)
 
 
 def _find_independent_plate(

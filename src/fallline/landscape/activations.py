@@ -133,10 +133,13 @@ class _MomentAccumulator:
         return self.sums / len(self.rows)
 
     def means_and_deviations(self) -> tuple[Float[np.ndarray, " units"], Float[np.ndarray, " units"]]:
-        """Return the units' means and standard deviations. A deviation that is only rounding error becomes 0."""
+        """Return each neuron's mean and standard deviation. A deviation that is only rounding error becomes 0."""
+        # The sums were taken over values − `shift`, to avoid cancellation. A shift does not change the variance.
         with np.errstate(over="ignore", invalid="ignore"):
             variances = self.sums_of_squares / len(self.rows) - self.shifted_means**2
         if not np.all(np.isfinite(variances)):
+            # If the data contain NaN or infinity, this reports them. Otherwise the squares have overflowed, and the
+            # data need rescaling.
             check_finite(self.name, self.rows)
             raise InputError(
                 self.name, got="numbers whose squares overflow", expected="smaller units, or an array in float64"
@@ -144,8 +147,8 @@ class _MomentAccumulator:
 
         means = self.shift + self.shifted_means
         deviations = np.sqrt(np.maximum(variances, 0))
-        rounding = _CONSTANT_UNIT_TOLERANCE_IN_EPS * np.finfo(self.shift.dtype).eps * np.abs(means)
-        return means, np.where(deviations > rounding, deviations, 0.0)
+        rounding_error = _CONSTANT_UNIT_TOLERANCE_IN_EPS * np.finfo(self.shift.dtype).eps * np.abs(means)
+        return means, np.where(deviations > rounding_error, deviations, 0.0)
 
 
 def compute_cross_covariance(first: Activations, second: Activations) -> Covariance:
@@ -194,12 +197,12 @@ def compute_joint_covariance(first: Activations, second: Activations) -> Covaria
 def estimate_mutual_information(first: Activations, second: Activations, num_bins: int) -> Float[np.ndarray, "p q"]:
     """Estimate the mutual information, in nats, between each unit of one layer and each unit of another.
 
-    A unit's values are sorted into one bin for 0, and `num_bins` bins with equally many of the other values.
+    A unit's nonzero values are split at quantiles into `num_bins` equally full bins. Zeros get one extra bin.
     """
     first_bins = _assign_bins(first.rows, num_bins)
     second_bins = _assign_bins(second.rows, num_bins)
-    bin_count = num_bins + 1
-    samples = len(first.rows)
+    bin_count = num_bins + 1  # including the bin for zeros
+    example_count = len(first.rows)
 
     def one_hot(bin_indices: Int[np.ndarray, "block units"]) -> np.ndarray:
         indicators = bin_indices[:, :, None] == np.arange(bin_count)
@@ -207,14 +210,15 @@ def estimate_mutual_information(first: Activations, second: Activations, num_bin
 
     # One matrix product counts all pairs of bins, for all pairs of units.
     counts = np.zeros((first.num_units * bin_count, second.num_units * bin_count))
-    for start in range(0, samples, _BLOCK_SIZE):
+    for start in range(0, example_count, _BLOCK_SIZE):
         block = slice(start, start + _BLOCK_SIZE)
         counts += one_hot(first_bins[block]).T @ one_hot(second_bins[block])
-    frequencies = counts.reshape(first.num_units, bin_count, second.num_units, bin_count) / samples
+    frequencies = counts.reshape(first.num_units, bin_count, second.num_units, bin_count) / example_count
 
     information = np.empty((first.num_units, second.num_units))
     for unit in range(first.num_units):
-        information[unit] = _compute_debiased_information(frequencies[unit].transpose(1, 0, 2), samples)
+        # Reorder the axes to (second unit, first bin, second bin): one joint histogram for each second unit.
+        information[unit] = _compute_debiased_information(frequencies[unit].transpose(1, 0, 2), example_count)
     return information
 
 

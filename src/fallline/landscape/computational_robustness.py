@@ -79,24 +79,29 @@ class RobustTask(eqx.Module):
     leak: Float[Array, ""]
 
     def draw(self, rows: int, key: PRNGKeyArray | int = 0) -> tuple[Float[Array, "rows D+1"], Int[Array, " rows"]]:
-        """Draw random examples and their labels. `key` is a JAX PRNG key or an integer seed."""
+        """Draw random examples and their labels. `key` is a JAX PRNG key or an integer seed.
+
+        Column 0 is +`leak` or −`leak`, and gives the label away. The other columns are standard normal, except along a
+        few hidden directions, which are the orthonormal columns of `frame`.
+        """
         check_count("rows", rows, 1)
         rng = _make_rng(key, "draw")
         dimension, hidden_count = self.frame.shape
         labels = rng.integers(0, 2, rows)
 
-        # Each hidden coordinate is a random quadrature node of the example's class, plus a little noise.
-        nodes_if_0, nodes_if_1 = (
+        # Each class has a few possible values (`nodes`) for a hidden coordinate, with probabilities (`weights`). Draw a
+        # value for both classes, keep the one for the example's label, and add a little noise.
+        values_if_class_0, values_if_class_1 = (
             rng.choice(np.asarray(nodes), (rows, hidden_count), p=_as_probabilities(weights))
             for nodes, weights in zip(self.nodes, self.weights, strict=True)
         )
         noise = float(self.noise) * rng.standard_normal((rows, hidden_count))
-        hidden = np.where(labels[:, None] > 0, nodes_if_1, nodes_if_0) + noise
+        hidden_coordinates = np.where(labels[:, None] > 0, values_if_class_1, values_if_class_0) + noise
 
-        # They replace the components of a Gaussian vector along the hidden directions.
+        # Replace the components of a Gaussian vector along the hidden directions by these coordinates.
         gaussian = rng.standard_normal((rows, dimension))
         frame = np.asarray(self.frame)
-        features = gaussian + (hidden - gaussian @ frame) @ frame.T
+        features = gaussian + (hidden_coordinates - gaussian @ frame) @ frame.T
         leaked_label = float(self.leak) * (2 * labels - 1)
         x = np.column_stack([leaked_label, features])
         return jnp.asarray(x, self.frame.dtype), jnp.asarray(labels, jnp.int32)
@@ -140,14 +145,16 @@ def computational_robustness(
     leak: float = 0.05,
     key: PRNGKeyArray | int = 0,
 ) -> RobustTask:
-    """Make data that a hidden rule classifies robustly and trained networks do not (Bubeck et al. 2019).
+    """Make data that have a robust classifier which training does not find (Bubeck et al. 2019).
 
-    Along each hidden direction, the two classes lie near the nodes of two different Gauss–Hermite rules.
+    The classes differ along a few hidden directions. Along each, a class clusters around the nodes of its own
+    Gauss–Hermite quadrature. The robust classifier, called the hidden rule, knows these directions.
 
     **Arguments:**
     - `dimension`: the number D of features; `hidden`: the number r of hidden directions.
     - `nodes`: the number q of nodes of class 0. More nodes make the task harder.
-    - `noise`: σ, at most a sixth of the gap between the nodes of the classes, and by default an eighth.
+    - `noise`: the standard deviation σ around each node. It is at most a sixth of the gap between the nodes of the
+      classes, and by default an eighth.
     - `leak`: the size τ of an extra feature that gives the label away, or 0 for none.
     - `key`: a JAX PRNG key or an integer seed, for the directions.
 
@@ -175,7 +182,7 @@ def computational_robustness(
     if hidden > dimension:
         raise InputError("hidden", got=hidden, expected=f"at most the dimension, {dimension}")
 
-    # The classes 0 and 1 use quadrature rules of consecutive orders, whose nodes interlace.
+    # Class 0 has q nodes and class 1 has q + 1, so their nodes interlace.
     nodes_0, weights_0 = _gauss_hermite(nodes)
     nodes_1, weights_1 = _gauss_hermite(nodes + 1)
 
@@ -285,7 +292,7 @@ def sq_advantage(sample: tuple[ArrayLike, ArrayLike], statistics: Callable[[Arra
     A statistical query (SQ) learner sees only means of statistics, so it needs such a difference to learn.
 
     **Arguments:**
-    - `sample`: a pair of examples and their labels, which have two different values.
+    - `sample`: a tuple (examples, labels), with an example in each row. The labels must name exactly two classes.
     - `statistics`: a function from the examples to an array with a row for each example and a column for each
       statistic, such as `lambda x: x**4`.
 
@@ -299,6 +306,8 @@ def sq_advantage(sample: tuple[ArrayLike, ArrayLike], statistics: Callable[[Arra
         raise InputError("sample", got=type(sample).__name__, expected="a pair of examples and labels")
     examples = as_floats("sample[0]", sample[0], "examples, one a row")
     labels = as_floats("sample[1]", sample[1], "labels", ndim=1)
+
+    # There must be exactly two classes, and one label for each example.
     classes = np.unique(labels)
     if len(classes) != 2 or np.ndim(examples) == 0 or len(examples) != len(labels):
         raise InputError(
@@ -317,6 +326,8 @@ def sq_advantage(sample: tuple[ArrayLike, ArrayLike], statistics: Callable[[Arra
     # The threshold of a two-sided z test, with Bonferroni's correction for the number of statistics.
     standard_error = np.sqrt(1 / np.sum(in_second_class) + 1 / np.sum(~in_second_class))
     critical_z = -ndtri(_FALSE_ALARM_RATE / 2 / values.shape[1])
+
+    # The largest difference is significant if it exceeds the threshold `floor`.
     return Advantage(largest=float(largest_difference), floor=float(critical_z * standard_error))
 
 

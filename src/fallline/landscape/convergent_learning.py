@@ -139,7 +139,7 @@ class UnitMatch:
 
         The predictions are fitted to a random half of the examples, and judged on the other half.
 
-        **Raises:** `InputError` for penalties that are no numbers of at least 0, and for less than 4 examples.
+        **Raises:** `InputError` if a penalty is negative or not a number, or if there are fewer than 4 examples.
         """
         if isinstance(penalties, str) or not np.iterable(penalties) or len(penalties) == 0:
             raise InputError("penalties", got=repr(penalties), expected="a sequence of numbers of at least 0")
@@ -158,8 +158,11 @@ class UnitMatch:
         )
         training_fraction = len(training_examples) / first.num_examples
 
-        # The baseline predicts each unit from its one-to-one partner. At correlation c its relative error is 1 − c².
+        # The baseline predicts each unit of the second network from its one-to-one partner. `reversed` is the match in
+        # that direction, and `values` are the partners' correlations c. The relative error is 1 − c².
         partner_error = float(np.mean(1 - self.reversed.one_to_one.values**2))
+
+        # The helper derives the held-out half's moments from the covariances of all examples and of the training half.
         return predict_units_by_lasso(
             self._joint_covariance, training_covariance, training_fraction, first.num_units, penalties, partner_error
         )
@@ -171,9 +174,10 @@ class UnitMatch:
 
         **Raises:** `InputError` for a `k` below 2 or above the number of units that are not constant.
         """
-        # The joint covariance covers the units of the first network, followed by the units of the second network.
-        deviations, _ = self._joint_covariance.deviations
-        is_varying = deviations > 0
+        # The joint covariance has a row and a column for every unit of both networks, those of the first network first.
+        # `deviations_of_all_units` is a pair (for the rows, for the columns), whose two items are therefore equal.
+        deviations_of_all_units, _ = self._joint_covariance.deviations
+        is_varying = deviations_of_all_units > 0
         varying_count = int(np.sum(is_varying))
         if k is None:
             k = max(2, varying_count // _UNITS_PER_CLUSTER)
@@ -184,8 +188,10 @@ class UnitMatch:
         similarity = np.abs(self._joint_covariance.correlation[np.ix_(is_varying, is_varying)])
         labels = np.full(len(is_varying), -1)
         labels[is_varying] = cluster_units(similarity, int(k))
-        first_layer, _ = self.layers
-        return UnitClusters(first=labels[: first_layer.num_units], second=labels[first_layer.num_units :])
+
+        # Split the labels by network. `self.layers` holds the activations of the compared layer in each network.
+        first_activations, _ = self.layers
+        return UnitClusters(first=labels[: first_activations.num_units], second=labels[first_activations.num_units :])
 
     def hierarchy(self) -> Float[np.ndarray, "m 4"]:
         """Cluster the units of both networks hierarchically, by average linkage of the distance 1 − |correlation|.

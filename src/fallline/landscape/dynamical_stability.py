@@ -368,10 +368,15 @@ def _squared_gradient_norms(predict: Predict, params: PyTree, inputs: PyTree) ->
 def _compute_hessian_properties(
     predict: Predict, params: PyTree, inputs: PyTree, residuals: Array, noise_weight: Array
 ) -> _HessianProperties:
-    """Compute the properties of H = (1/n) Σ gᵢgᵢᵀ exactly, from the Gram matrix of the predictions' gradients gᵢ.
+    """Compute the quantities of H = (1/n) Σ gᵢgᵢᵀ that decide whether SGD is stable, from the exact Gram matrix.
 
-    `residuals` are the predictions minus the targets, rᵢ. `noise_weight` is the variance of a batch's mean gradient,
-    relative to that of one example's gradient. The largest stable step is NaN if H can have a rank above `_MAX_RANK`.
+    Here gᵢ is the gradient of prediction i. The result holds:
+    - the trace, the squared Frobenius norm, and the `largest` eigenvalue of H;
+    - the largest step size at which SGD is stable, or NaN if H can have a rank above `_MAX_RANK`;
+    - the alignment, which measures how much of the gradient noise lies in the sharp directions of H.
+
+    `residuals` are the predictions minus the targets. `noise_weight` is the factor by which averaging over a batch
+    reduces the gradient's variance, about 1 / batch size.
     """
     gradients = jax.vmap(trees.flatten)(example_gradients(predict, params, inputs))
     n, parameter_count = gradients.shape
@@ -393,7 +398,7 @@ def _compute_hessian_properties(
         trace=Estimate(jnp.trace(gram), no_error),
         squared_frobenius=Estimate(squared_frobenius, no_error),
         largest=eigenvalues[-1],
-        largest_residual=no_error,
+        largest_residual=no_error,  # the error bound of the largest eigenvalue
         largest_step=largest_step,
         alignment=alignment,
     )
@@ -422,7 +427,7 @@ def _estimate_hessian_properties(
     """Estimate the properties of H = JᵀJ/n, for the Jacobian J of the n predictions, from products with vectors.
 
     Hutchinson's method with `probes` random vectors estimates the trace and the squared Frobenius norm. Lanczos' method
-    estimates the largest eigenvalue. The largest stable step and the alignment need the matrix, and are NaN.
+    estimates the largest eigenvalue. The remaining fields of the result need H as a matrix, and are NaN.
     """
     _, jacobian_product = jax.linearize(lambda params: predict(params, inputs), params)
     transposed_product = jax.linear_transpose(jacobian_product, params)
@@ -434,6 +439,8 @@ def _estimate_hessian_properties(
 
     probe_key, lanczos_key = jax.random.split(key)
     moments = hutchinson(hessian_product, params, probe_key, probes)
+
+    # `largest` is a pair: the top Ritz value, and its residual, which bounds its error.
     largest_eigenvalue, ritz_residual = lanczos_quadrature(hessian_product, params, lanczos_key, lanczos_steps).largest
     not_computed = jnp.full((), jnp.nan, largest_eigenvalue.dtype)
     return _HessianProperties(
@@ -441,8 +448,8 @@ def _estimate_hessian_properties(
         squared_frobenius=moments.squared_frobenius,
         largest=largest_eigenvalue,
         largest_residual=ritz_residual,
-        largest_step=not_computed,
-        alignment=not_computed,
+        largest_step=not_computed,  # the maximum step size at which SGD is stable
+        alignment=not_computed,  # of the gradient noise with the sharp directions of H
     )
 
 

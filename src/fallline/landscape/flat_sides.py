@@ -31,7 +31,8 @@ def find_flat_side_min_curvature(
     The point `x` lies on several kinks. A side of a kink is flat if the loss has slope 0 toward that side. A direction
     may leave a kink only toward a flat side, and must stay on all other kinks.
 
-    **Arguments:** `conditions` holds the first-order conditions at `x`.
+    **Arguments:** `conditions` holds the first-order conditions at `x`: the kinks' `normals`, and the pairs (kink,
+    side) that are `flat`.
 
     **Returns:** a unit vector over the flattened parameters, and its curvature. The curvature is infinite if no
     direction was found.
@@ -43,11 +44,13 @@ def find_flat_side_min_curvature(
     flat_kinks = sorted(sides_by_kink)
     side_options = [sides_by_kink[kink] for kink in flat_kinks]
 
-    # The direction must stay on the kinks without a flat side, and on the kinks of dead units (all weights 0).
+    # The direction must stay on the kinks without a flat side. It must also stay on the kinks of units whose weights
+    # are all 0. `asleep` is a basis of the normals of these kinks.
     dead_unit_normals = conditions.asleep
     fixed_normals = np.concatenate([np.delete(conditions.normals, flat_kinks, axis=0), dead_unit_normals])
     free_basis = _orthogonal_complement(fixed_normals)
 
+    # The curvature along the kinks z_b = 0 is that of the Lagrangian F + Σ λ_b z_b, for a smooth piece F of the loss.
     lagrangian = conditions.piece
     best_direction: np.ndarray = np.zeros(conditions.normals.shape[1])
     best_curvature = np.inf
@@ -56,11 +59,12 @@ def find_flat_side_min_curvature(
     for sides in itertools.product(*side_options):
         hessian = _compute_hessian_on_sides(problem, x, lagrangian, flat_kinks, sides)
 
-        # Each ray leaves one kink toward its chosen side, and has the least curvature among such directions.
+        # Span the cone by one ray per flat kink. Ray b leaves kink b toward its chosen side, and stays on all other
+        # kinks. Among such directions, it has the least curvature.
         signed_normals = np.where(sides, 1, -1)[:, None] * conditions.normals[flat_kinks]
         rays = _cone_generators(hessian, signed_normals, free_basis)
 
-        # `falling_ray` minimizes a quadratic form over unit vectors ≥ 0, here the coefficients of the rays.
+        # Find the combination of the rays with the least curvature: minimize cᵀ(raysᵀ H rays)c over unit vectors c ≥ 0.
         coefficients, curvature = falling_ray(rays.T @ hessian @ rays, _SIGN_TOLERANCE)
         if coefficients is not None and curvature < best_curvature:
             direction = rays @ coefficients

@@ -325,33 +325,33 @@ def _fit_energies(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Estimate the energy e_k of the residuals in each degree k of spherical harmonics, with standard errors.
 
-    Let r_i be the residuals, which have a mean square of 1, x_i the directions, and P_k the Legendre polynomials. The
-    energies are the least-squares solution, over all pairs i ≠ j, of
+    `degrees` is the highest degree k. Let r_i be the residuals, which have a mean square of 1, x_i the directions, and
+    P_k the Legendre polynomials. The energies are the least-squares solution, over all pairs i ≠ j, of
 
         r_i·r_j ≈ Σ_k e_k P_k(x_i·x_j).
     """
     example_count, dimension = directions.shape
 
-    # The normal equations are G e = b, where G_kl is the mean of P_k P_l and b_k is the mean of r_i·r_j P_k.
-    # Each example i has its own G and b, which are means over j ≠ i.
+    # The normal equations are G e = b, with G_kl = mean of P_k P_l and b_k = mean of r_i·r_j P_k. Averaging only over j
+    # ≠ i gives G⁽ⁱ⁾ and b⁽ⁱ⁾ for each example i. G and b are the means of these over i.
     with jax.enable_x64(True):
         pair_means = _average_over_pairs(directions, residuals, float(dimension), degrees)
-        right_sides, polynomial_means = map(np.asarray, pair_means)
+        right_side_by_example, polynomial_means = map(np.asarray, pair_means)
 
     # Each product P_k P_l is a linear combination of the P_m, so the means of the P_m give the Gram matrix G.
     product_coefficients = _product_coefficients(dimension, degrees)  # axes (k, m, l)
-    example_grams = polynomial_means @ product_coefficients  # (example, m) @ (k, m, l) gives (k, example, l)
-    gram = example_grams.mean(axis=1)
+    gram_by_example = polynomial_means @ product_coefficients  # (example, m) @ (k, m, l) gives (k, example, l)
+    gram = gram_by_example.mean(axis=1)
 
-    # For uniformly distributed directions, this scaling turns the Gram matrix into the identity.
+    # Invert G as G⁻¹ = S (S G S)⁻¹ S, with a diagonal S that makes S G S the identity for uniform directions.
     scale = np.sqrt(count_harmonics_by_degree(dimension, degrees))
     scaled_gram = gram * scale * scale[:, None]
     inverse_gram = np.linalg.pinv(scaled_gram, hermitian=True) * scale * scale[:, None]
-    energies = inverse_gram @ right_sides.mean(axis=0)
+    energies = inverse_gram @ right_side_by_example.mean(axis=0)
 
-    # An example's influence on the energies is G⁻¹ times the misfit of its own normal equations.
-    left_sides = np.einsum("kil,l->ik", example_grams, energies)  # G e for each example i
-    influences = (right_sides - left_sides) @ inverse_gram
+    # The influence of example i on the energies is G⁻¹ (b⁽ⁱ⁾ − G⁽ⁱ⁾ e).
+    left_sides = np.einsum("kil,l->ik", gram_by_example, energies)
+    influences = (right_side_by_example - left_sides) @ inverse_gram
 
     # The factor 2 is that of a U-statistic over pairs: each example can be either member of a pair.
     standard_error = 2 * influences.std(axis=0) / np.sqrt(example_count)
@@ -392,10 +392,14 @@ def _product_coefficients(dimension: int, degrees: int) -> Float[np.ndarray, "de
 
 @functools.partial(jax.jit, static_argnames="degrees")
 def _average_over_pairs(directions: Array, residuals: Array, dimension: Array, degrees: int) -> tuple[Array, Array]:
-    """For each example i, average r_i·r_j P_k(x_i·x_j) and P_m(x_i·x_j) over the other examples j.
+    """Compute two kinds of means over the other examples j ≠ i, for each example i.
 
-    The r are the residuals, the x the directions, and P the Legendre polynomials, for k up to `degrees` and m up to
-    twice that. The examples are processed in blocks, to limit the memory.
+    With the residuals r, the directions x and the Legendre polynomials P_k, the two results are
+
+        mean_j r_i·r_j P_k(x_i·x_j)   for k = 0, …, degrees,
+        mean_j P_k(x_i·x_j)           for k = 0, …, 2 · degrees.
+
+    The examples are processed in blocks, to limit the memory.
     """
     count = len(directions)
     block_size = max(1, min(count, _MAX_BLOCK_ENTRIES // count))
@@ -415,11 +419,12 @@ def _average_over_pairs(directions: Array, residuals: Array, dimension: Array, d
         residual_sums = []
         polynomial_sums = []
         for polynomial in evaluate_legendre_polynomials(cosines, dimension, 2 * degrees):
-            # Subtract the terms j = i, in which the polynomial is 1.
+            # Row i of the product is Σ_j P(x_i·x_j) (r_j, 1). Since P(1) = 1, subtracting (r_i, 1) removes the term j =
+            # i.
             sums = polynomial @ residuals_and_ones - block_residuals_and_ones
-            weighted_residuals, plain_sum = sums[:, :-1], sums[:, -1]
-            residual_sums.append(jnp.sum(weighted_residuals * block_residuals, axis=1))
-            polynomial_sums.append(plain_sum)
+            sum_of_p_times_r, sum_of_p = sums[:, :-1], sums[:, -1]
+            residual_sums.append(jnp.sum(sum_of_p_times_r * block_residuals, axis=1))
+            polynomial_sums.append(sum_of_p)
         return jnp.stack(residual_sums, axis=1), jnp.stack(polynomial_sums, axis=1)
 
     def join_blocks(blocks: Array) -> Array:

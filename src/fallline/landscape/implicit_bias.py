@@ -231,13 +231,16 @@ def _bregman_projection(
         """Take a Newton step on the multipliers ν, with a line search on the squared residual."""
         nu, residual, _, steps = state
         jacobian = jax.jacfwd(residual_at)(nu)
+
+        # A ridge of the size of the rounding error keeps the system solvable.
         ridge = jnp.finfo(nu.dtype).eps * jnp.trace(jacobian) * jnp.eye(len(nu))
         direction = -jnp.linalg.solve(jacobian + ridge, residual)
 
         def merit_along(step_size: Array) -> Array:
             return jnp.sum(residual_at(nu + step_size * direction) ** 2) / 2
 
-        # Along Newton's direction the merit ½ ‖residual‖² falls at the rate 2 · merit. A failed search returns 0.
+        # Armijo's backtracking takes the merit ½ ‖residual‖² along the direction, its value at 0, and its rate of
+        # decrease there. For Newton's direction that rate is 2 · merit. A failed search returns the step 0.
         merit = jnp.sum(residual**2) / 2
         step_size = armijo(merit_along, merit, 2 * merit, share=_ARMIJO_FRACTION).step
         has_moved = step_size > 0
@@ -246,10 +249,13 @@ def _bregman_projection(
 
     def should_continue(state: tuple[Array, Array, Array, Array]) -> Array:
         _, residual, has_moved, steps = state
+
+        # A residual of a few (4) rounding errors of q counts as 0.
         rounding_error = 4 * jnp.finfo(residual.dtype).eps * jnp.linalg.norm(q)
         return has_moved & (jnp.linalg.norm(residual) > rounding_error) & (steps < _MAX_NEWTON_STEPS)
 
-    # Begin with a small ν: some maps have no second derivative at 0, and exponentials of a large one overflow.
+    # Start with ν along q, scaled so that the largest entry of Qᵀν is 0.1. At ν = 0 some mirror maps have no second
+    # derivative, and at a large ν exponential maps overflow. The floor 1e-30 avoids dividing by 0.
     nu = jnp.asarray(0.1 * q / jnp.maximum(jnp.max(jnp.abs(_matmul(Q.T, q))), 1e-30))
     initial_state = (nu, residual_at(nu), jnp.bool_(True), jnp.int32(0))
     nu, _, _, steps = jax.lax.while_loop(should_continue, newton_step, initial_state)

@@ -152,29 +152,29 @@ def _solve_by_working_set(
 
 
 def _minimize_frobenius(constraints: BilinearConstraints) -> Matrix | None:
-    """Find the matrix W of least Frobenius norm with dₖᵀ W zₖ ≥ cₖ or = cₖ, or return None if there is none.
+    """Find the matrix W of least Frobenius norm that satisfies the constraints, or return None if there is none.
 
-    The dₖ are the rows, the zₖ the queries and the cₖ the bounds. The solution has the form
+    Constraint k is dₖᵀ W zₖ ≥ cₖ, or dₖᵀ W zₖ = cₖ where `is_equality` is set. The solution has the form
 
         W = Σ uₖdₖzₖᵀ.
 
     The multipliers u solve a quadratic program with the Gram matrix of the dₖzₖᵀ. If the fast solver for that program
     fails, two slower and more robust methods are tried in turn.
     """
-    rows, queries, bounds, is_equality = constraints
-    gram = (rows @ rows.T) * (queries @ queries.T)
-    tolerance = _MAX_SOLVER_VIOLATION * np.max(np.abs(bounds))
+    d_vectors, z_vectors, right_sides, is_equality = constraints
+    gram = (d_vectors @ d_vectors.T) * (z_vectors @ z_vectors.T)
+    tolerance = _MAX_SOLVER_VIOLATION * np.max(np.abs(right_sides))
 
-    # The multiplier of an inequality is at least 0, and that of an equality is free.
+    # Minimize ½ uᵀ gram u − cᵀu. The multiplier of an inequality is at least 0, and that of an equality is free.
     min_multipliers = np.where(is_equality, -np.inf, 0.0)
-    multipliers, solver_violation = bounded_quadratic(gram, bounds, min_multipliers)
+    multipliers, solver_violation = bounded_quadratic(gram, right_sides, min_multipliers)
     has_failed = solver_violation > tolerance
     if not has_failed:
         return constraints.apply_adjoint(multipliers)
 
     # The constraints are linearly dependent or infeasible, so try non-negative least squares.
-    W = constraints.apply_adjoint(_multipliers_by_nnls(gram, bounds, is_equality))
-    slacks = constraints.evaluate_left_sides(W) - bounds
+    W = constraints.apply_adjoint(_multipliers_by_nnls(gram, right_sides, is_equality))
+    slacks = constraints.evaluate_left_sides(W) - right_sides
     nnls_violation = np.max(np.where(is_equality, np.abs(slacks), -slacks))
     if nnls_violation > tolerance:
         return _minimize_without_gram(constraints)
@@ -200,15 +200,16 @@ def _minimize_without_gram(constraints: BilinearConstraints) -> Matrix | None:
     return find_min_norm_point("tokens", products, bounds, is_equality, start).reshape(rows.shape[1], -1)
 
 
-def _multipliers_by_nnls(gram: np.ndarray, bounds: np.ndarray, is_equality: np.ndarray) -> Float[np.ndarray, " m"]:
+def _multipliers_by_nnls(gram: np.ndarray, right_sides: np.ndarray, is_equality: np.ndarray) -> Float[np.ndarray, " m"]:
     """Find the multipliers of a least-norm problem by non-negative least squares, which needs no full rank.
 
-    This is least distance programming (Lawson and Hanson 1974, Chapter 23), with a factor of the constraints' Gram
-    matrix in place of their coefficients.
+    The problem is to minimize ‖w‖ subject to Aw ≥ c, with equality where `is_equality` is set. `gram` is AAᵀ, and
+    `right_sides` is c. The method is least distance programming (Lawson and Hanson 1974, Chapter 23), with a factor of
+    `gram` in place of A.
     """
     from scipy.optimize import nnls
 
-    count = len(bounds)
+    constraint_count = len(right_sides)
 
     # Factor the Gram matrix as scale² FᵀF, where F has full row rank and a spectral norm of 1.
     eigenvalues, eigenvectors = np.linalg.eigh(gram)
@@ -216,17 +217,20 @@ def _multipliers_by_nnls(gram: np.ndarray, bounds: np.ndarray, is_equality: np.n
     scale = np.sqrt(eigenvalues[-1])
     factor = (eigenvectors[:, is_nonzero] * np.sqrt(eigenvalues[is_nonzero])).T / scale
 
-    # Solve [F; boundsᵀ] u ≈ (0, …, 0, 1) for u ≥ 0. The multiplier of an equality is the difference of two non-negative
-    # ones, so its column appears again, negated.
-    system = np.vstack([factor, bounds])
-    columns = np.hstack([system, -system[:, is_equality]])
+    # Solve [F; cᵀ] u ≈ (0, …, 0, 1) for u ≥ 0. For an equality, u may have either sign. It is written as u⁺ − u⁻, so
+    # the equality's column appears again, negated.
+    system = np.vstack([factor, right_sides])
+    extended_system = np.hstack([system, -system[:, is_equality]])
     last_unit_vector = np.eye(len(system))[-1]
-    solution, _ = nnls(columns, last_unit_vector, maxiter=30 * count)
-    u = solution[:count].copy()
-    u[is_equality] -= solution[count:]
 
-    # The multipliers are u over the squared residual of that fit, which equals 1 − boundsᵀu, with the scaling undone.
-    squared_residual = max(1 - float(bounds @ u), np.finfo(float).tiny)
+    # Allow ten times SciPy's default of 3 iterations per variable.
+    extended_u, _ = nnls(extended_system, last_unit_vector, maxiter=30 * constraint_count)
+    u = extended_u[:constraint_count].copy()
+    u[is_equality] -= extended_u[constraint_count:]
+
+    # The squared residual of this fit is 1 − cᵀu. The multipliers are u / (1 − cᵀu), and scale² undoes the scaling of
+    # F.
+    squared_residual = max(1 - float(right_sides @ u), np.finfo(float).tiny)
     return u / squared_residual / scale**2
 
 
@@ -306,29 +310,31 @@ def _barrier_value(constraints: BilinearConstraints, u: np.ndarray, mu: float) -
 def _newton_step(constraints: BilinearConstraints, u: np.ndarray, mu: float) -> tuple[np.ndarray, float]:
     """Compute the Newton step of the barrier function at the multipliers u, and the squared Newton decrement.
 
-    The function is −cᵀu/μ − log det(I − GᵀG) − Σ log uₖ, where G = Σ uₖdₖzₖᵀ for the rows dₖ, the queries zₖ and the
-    bounds cₖ. The last sum is over the inequalities only.
+    The constraints are dₖᵀWzₖ ≥ cₖ or = cₖ. With G = Σ uₖdₖzₖᵀ, the barrier function is
+
+        −cᵀu/μ − log det(I − GᵀG) − Σ log uₖ.
+
+    The last sum is over the inequalities only.
     """
     from scipy.linalg import cho_factor, cho_solve
 
-    rows, queries, bounds, is_equality = constraints
+    d_vectors, z_vectors, right_sides, is_equality = constraints
     G = constraints.apply_adjoint(u)
-    inverse = np.linalg.inv(np.eye(G.shape[1]) - G.T @ G)
-    mapped_rows = rows @ G
+    s_matrix = np.linalg.inv(np.eye(G.shape[1]) - G.T @ G)  # S = (I − GᵀG)⁻¹
+    d_times_g = d_vectors @ G
 
     # The derivative of Σ log uₖ is 1/uₖ for an inequality, and 0 for an equality.
     reciprocals = np.where(is_equality, 0, 1 / np.where(is_equality, 1, u))
 
-    # With S = (I − GᵀG)⁻¹, the entries (k, l) of these matrices are dₖᵀGSzₗ, dₖᵀ(I + GSGᵀ)dₗ and zₖᵀSzₗ. They make up
-    # the derivatives of −log det(I − GᵀG).
-    mixed_products = mapped_rows @ inverse @ queries.T
-    row_products = rows @ rows.T + mapped_rows @ inverse @ mapped_rows.T
-    query_products = queries @ inverse @ queries.T
-    gradient = 2 * np.diagonal(mixed_products) - bounds / mu - reciprocals
-    hessian = 2 * (query_products * row_products + mixed_products * mixed_products.T) + np.diag(reciprocals**2)
+    # Three matrices make up the derivatives of −log det(I − GᵀG). Each comment gives the entry (k, l).
+    dz_products = d_times_g @ s_matrix @ z_vectors.T  # dₖᵀGSzₗ
+    dd_products = d_vectors @ d_vectors.T + d_times_g @ s_matrix @ d_times_g.T  # dₖᵀ(I + GSGᵀ)dₗ
+    zz_products = z_vectors @ s_matrix @ z_vectors.T  # zₖᵀSzₗ
+    gradient = 2 * np.diagonal(dz_products) - right_sides / mu - reciprocals
+    hessian = 2 * (zz_products * dd_products + dz_products * dz_products.T) + np.diag(reciprocals**2)
 
-    # Scaling by u turns the Hessian of Σ log uₖ into the identity, so that no eigenvalue is small. The equalities have
-    # no such term, and get a unit diagonal and a tiny ridge instead.
+    # Scale the system before solving it. An inequality is scaled by uₖ, which turns its Hessian term 1/uₖ² into 1. An
+    # equality has no such term. It is scaled to a diagonal entry of 1, and gets a tiny ridge.
     diagonal = np.diagonal(hessian)
     scale = np.where(is_equality, 1 / np.sqrt(np.where(diagonal > 0, diagonal, 1)), u)
     ridge = np.diag(np.where(is_equality, _GRAM_TOLERANCE, 0))

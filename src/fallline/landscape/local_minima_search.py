@@ -154,6 +154,7 @@ def local_minima_search(
 
     # Gradient descent brings each random initialization near a stationary point, and Newton's method finishes.
     with jax.enable_x64(True):
+        # The axes are (trial, student unit, input). The input dimension equals the number of teachers.
         starts = jax.random.normal(key, (trials, students, teachers), jnp.float64) / np.sqrt(teachers)
         rough_points = _descend_from_all_starts(np.asarray(starts), step_size)
         points, values, gradient_norms, hessians = map(np.asarray, _refine_by_newton(rough_points))
@@ -163,11 +164,15 @@ def local_minima_search(
     min_eigenvalues = np.linalg.eigvalsh(np.where(np.isfinite(hessians), hessians, 0))[:, 0]
 
     min_curvature = -_ZERO_CURVATURE_TOLERANCE if students > teachers else 0
+
+    # Newton's method takes over at the gradient norm 1e-4 and converges quadratically. So require the square, 1e-8.
     is_stationary = np.isfinite(values) & (gradient_norms < _NEWTON_HANDOVER_GRADIENT_NORM**2)
     is_minimum = is_stationary & (min_eigenvalues > min_curvature)
     minima = _group_minima(
         points[is_minimum], values[is_minimum], gradient_norms[is_minimum], min_eigenvalues[is_minimum]
     )
+
+    # Every search that did not end at a minimum counts as unfinished.
     return MinimaSearch(teachers, students, trials, unfinished=int(np.sum(~is_minimum)), minima=minima)
 
 

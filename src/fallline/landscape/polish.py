@@ -198,14 +198,15 @@ class Polish(Solver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> PolishState:
         """Build the initial state, in which no kink is active.
 
-        A kink is a surface z = 0 of a pre-activation z. Repeated examples produce several copies of the same kink, and
-        one copy represents them all.
+        A kink is a surface z = 0 of a pre-activation z. An active kink is one on which the steps must stay. Repeated
+        examples produce identical kinks, called twins, and one twin represents them all.
         """
         value, gradient = problem.value_and_gradient(x)
 
-        # `with_twins` returns the z of each kink, and the index of the copy (twin) that represents the kink.
+        # `Kinked` is the loss split into smooth pieces. `with_twins` returns each z, and the index of its
+        # representative.
         piecewise_loss = Kinked.of(problem)
-        preactivations, representatives = piecewise_loss.with_twins(x)
+        preactivations, representative_twins = piecewise_loss.with_twins(x)
         is_on_positive_side = preactivations > 0
         on_kink_tolerances = _rounding_error(preactivations)  # The point lies on a kink if |z| is at most this.
         no_active_kinks = jnp.zeros(preactivations.shape, bool)
@@ -216,7 +217,7 @@ class Polish(Solver):
             sides=is_on_positive_side,
             held=no_active_kinks,
             multipliers=jnp.zeros_like(preactivations),
-            twins=representatives,
+            twins=representative_twins,
             radius=jnp.full_like(value, jnp.inf, preactivations.dtype),  # The first step chooses the trust radius.
             near=on_kink_tolerances,
             value=value,
@@ -305,8 +306,10 @@ def _build_local_model(piecewise_loss: Kinked, state: PolishState) -> _LocalMode
         F + Σ λ_b z_b.
     """
     all_preactivations = state.gaps
-    is_active = state.held
-    representatives = state.twins  # Repeated examples produce copies of a kink, and one copy represents them all.
+    is_active = state.held  # The steps are held on these kinks.
+
+    # Repeated examples produce identical kinks. `representatives[b]` is the index of the one that stands for kink b.
+    representatives = state.twins
 
     # Gather the active kinks into arrays of a fixed length, the number of coordinates. The padding has an index out of
     # range, and a pre-activation and a multiplier of 0.
@@ -315,13 +318,15 @@ def _build_local_model(piecewise_loss: Kinked, state: PolishState) -> _LocalMode
     preactivations = jnp.take(all_preactivations, indices, mode="fill", fill_value=0)
     multipliers = jnp.take(state.multipliers, indices, mode="fill", fill_value=0)
 
-    # All copies of an active kink go to the negative side too.
+    # A kink counts as active if its representative is active. All such kinks go to the negative side.
     is_active_or_copy = is_active[representatives]
     is_on_positive_side = state.sides & ~is_active_or_copy
 
     # `piece` builds the Lagrangian of the piece with these sides. The normals of the kinks are the gradients ∇z_b.
     lagrangian = piecewise_loss.piece(is_on_positive_side, indices, multipliers)
     lagrangian_gradient, hessian, normals = lagrangian.second_order(state.x)
+
+    # Subtract Σ λ_b ∇z_b to get the gradient of F alone.
     gradient = lagrangian_gradient - multipliers @ normals
 
     # Rescale the coordinates so that the largest entry in each row of the Hessian is about 1.
@@ -392,35 +397,42 @@ def _select_untested_kinks(
 
 
 def _solve_trust_region(model: _LocalModel, radius: Scalar) -> _NewtonStep:
-    """Step back onto the active kinks, and from there minimize the quadratic model along them, within the radius.
+    """Compute a trust-region step as the sum of a normal step and a tangent step.
 
-    The normal step is the shortest one that makes the linearized pre-activations (`model.preactivations`) of the active
-    kinks 0. The tangent step keeps them there, and only its length is bounded by `radius`. Both are in the model's
-    coordinates.
+    The active kinks are equality constraints z = 0. The normal step is the shortest step that satisfies the linearized
+    constraints. The tangent step then minimizes the quadratic model along the constraints, and only its length is
+    bounded by `radius`. Both steps are in the model's coordinates.
     """
     normal_space = model.normal_space
     n = len(model.gradient)
     float_info = jnp.finfo(model.gradient.dtype)
     normal_step = normal_space.solve_min_norm_step(-model.preactivations)
 
-    # Along the kinks' normals the projected Hessian is 0. Adding a large curvature there keeps the step tangent.
+    # Project both sides of the Hessian: PHP, with the projector P on the tangent space.
     tangent_hessian = normal_space.project_on_tangents(normal_space.project_on_tangents(model.hessian).T)
     max_curvature = jnp.maximum(jnp.max(jnp.abs(tangent_hessian)), float_info.tiny)
+
+    # PHP is 0 along the normals. Adding a large curvature there keeps the step tangent. No eigenvalue of PHP exceeds n
+    # · max_curvature, so twice that is large enough.
     eigenvalues, eigenvectors = jnp.linalg.eigh(
         tangent_hessian + 2 * n * max_curvature * normal_space.basis @ normal_space.basis.T
     )
 
     # Solve the trust-region subproblem in the eigenbasis. Its multiplier is positive if the radius limits the step.
-    tangent_gradient = eigenvectors.T @ normal_space.project_on_tangents(model.gradient + model.hessian @ normal_step)
-    tangent_step, boundary_multiplier = boundary_step(
-        eigenvalues, tangent_gradient, radius, float_info.eps * max_curvature
+    gradient_in_eigenbasis = eigenvectors.T @ normal_space.project_on_tangents(
+        model.gradient + model.hessian @ normal_step
+    )
+
+    # The last argument is the threshold up to which an eigenvalue counts as 0.
+    step_in_eigenbasis, boundary_multiplier = boundary_step(
+        eigenvalues, gradient_in_eigenbasis, radius, float_info.eps * max_curvature
     )
     return _NewtonStep(
-        step=normal_step + eigenvectors @ tangent_step,
-        tangent_length=jnp.linalg.norm(tangent_step),
+        step=normal_step + eigenvectors @ step_in_eigenbasis,
+        tangent_length=jnp.linalg.norm(step_in_eigenbasis),
         reaches_boundary=boundary_multiplier > 0,
-        predicted_decrease=decrease_of(tangent_step, eigenvalues, tangent_gradient),
-        tangent_gradient_norm=jnp.linalg.norm(tangent_gradient),
+        predicted_decrease=decrease_of(step_in_eigenbasis, eigenvalues, gradient_in_eigenbasis),
+        tangent_gradient_norm=jnp.linalg.norm(gradient_in_eigenbasis),
         max_curvature=max_curvature,
     )
 
@@ -465,23 +477,27 @@ def _estimate_crossings(piecewise_loss: Kinked, state: PolishState, step: Array)
     A kink is a surface z = 0 of a pre-activation z. If z changes by Δz to first order, the fraction is |z| / |Δz|. The
     fraction is infinite for kinks that the step does not approach, and for active kinks, on which the step stays.
     """
+    # `gaps` is the name for the pre-activations z: the state has their values, and the loss has their function of x.
     preactivations = state.gaps
     compute_preactivations = piecewise_loss.gaps
-    _, changes = jax.jvp(compute_preactivations, (state.x,), (trees.unflatten(step, state.x),))
+    _, preactivation_changes = jax.jvp(compute_preactivations, (state.x,), (trees.unflatten(step, state.x),))
 
-    # A change within the rounding error counts as 0. Such changes occur for kinks that depend on the active kinks.
-    scale = jnp.max(jnp.maximum(jnp.abs(changes), jnp.abs(preactivations)), initial=0)
+    # A change within the rounding error counts as 0. Such changes occur if a kink's normal is a linear combination of
+    # the active kinks' normals.
+    scale = jnp.max(jnp.maximum(jnp.abs(preactivation_changes), jnp.abs(preactivations)), initial=0)
     rounding_error = _PREACTIVATION_ERROR_IN_EPS * jnp.finfo(step.dtype).eps * scale
     is_on_positive_side = state.sides
-    is_approached = jnp.where(is_on_positive_side, changes < -rounding_error, changes > rounding_error)
+    is_approached = jnp.where(
+        is_on_positive_side, preactivation_changes < -rounding_error, preactivation_changes > rounding_error
+    )
 
-    # Repeated examples produce copies of a kink. Only the copy that represents them all is tested.
+    # Repeated examples produce identical kinks ("twins"). Only the one that represents them all is tested.
     representatives = state.twins
     is_representative = representatives == jnp.arange(preactivations.size)
 
     is_active = state.held
     is_candidate = is_approached & ~is_active & is_representative
-    safe_changes = jnp.where(is_candidate, jnp.abs(changes), 1)
+    safe_changes = jnp.where(is_candidate, jnp.abs(preactivation_changes), 1)
     return jnp.where(is_candidate, jnp.abs(preactivations) / safe_changes, jnp.inf)
 
 
@@ -506,15 +522,19 @@ def _test_active_kinks(piecewise_loss: Kinked, state: PolishState, model: _Local
     So the loss rises on both sides if 0 < λ < μ. `model` and `step` are in scaled coordinates. Multiplying a
     gradient by `model.coordinate_scales` converts it to these coordinates.
     """
+    # The multipliers are fitted to the model's gradient after the step.
     multipliers = model.normal_space.solve_multipliers(model.gradient + model.hessian @ step)
-    tangent_gradient = model.gradient + multipliers @ model.normals
 
-    # Compute one gradient of the Lagrangian for each kink, with that kink and its copies switched to the positive side.
+    # This gradient is taken before the step, at `state.x`, like the gradients with which it is compared below.
+    lagrangian_gradient = model.gradient + multipliers @ model.normals
+
+    # `piece` builds the Lagrangian. `switched` returns its gradient once for each kink, with that kink moved to the
+    # positive side. Identical kinks from repeated examples (`twins`) move together.
     lagrangian = piecewise_loss.piece(model.is_on_positive_side, model.active_indices, multipliers)
     positive_side_gradients = model.coordinate_scales * lagrangian.switched(state.x, twins=state.twins)
 
     # Project each jump of the gradient on the kink's normal, which gives μ.
-    jumps = positive_side_gradients - tangent_gradient
+    jumps = positive_side_gradients - lagrangian_gradient
     normal_lengths = jnp.linalg.norm(model.normals, axis=1)
     safe_lengths = jnp.where(normal_lengths > 0, normal_lengths, 1)
     mu = jnp.sum(jumps * model.normals, axis=1) / safe_lengths**2
@@ -523,10 +543,11 @@ def _test_active_kinks(piecewise_loss: Kinked, state: PolishState, model: _Local
     fall_rates = jnp.maximum(-multipliers, multipliers - mu) * normal_lengths
     steepest = jnp.argmax(fall_rates)
 
-    # The stationarity combines the slopes along and across the kinks, in the original coordinates.
+    # The stationarity combines the slopes along and across the kinks, in the original coordinates. Each rate has the
+    # factor ‖∇z‖, so exchange the scaled length for the unscaled one.
     unscaled_fall_rates = jnp.maximum(fall_rates, 0) * model.unscaled_normal_lengths / safe_lengths
     slope_across = jnp.max(unscaled_fall_rates)
-    slope_along = jnp.linalg.norm(tangent_gradient / model.coordinate_scales)
+    slope_along = jnp.linalg.norm(lagrangian_gradient / model.coordinate_scales)
     return _KinkTest(
         multipliers=multipliers,
         steepest_kink=model.active_indices[steepest],

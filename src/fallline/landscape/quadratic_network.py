@@ -205,16 +205,16 @@ def quadratic_network(
     standardize: bool | None = None,
     progress: bool | str = "auto",
 ) -> QuadraticFit:
-    """Train a network with quadratic activations to the global optimum, and bound the distance that remains.
+    """Train a network with quadratic activations to the global optimum, and bound its remaining suboptimality.
 
     **Arguments:**
-    - `X`, `y`, `loss`: see `QuadraticNetwork`. Predictions are never negative.
+    - `X`, `y`, `loss`: see `QuadraticNetwork`. The network predicts a sum of squares, which is never negative.
     - `units`: by default min(⌈√(2n)⌉, d) for `X` of shape (n, d), which is enough to reach the global optimum.
     - `weight_decay`: λ; by default a hundredth of the least λ for which all weights vanish.
     - `steps`: the maximum number of steps of L-BFGS; `key`: a key or a seed, for the initial point.
-    - `standardize`: whether to whiten the inputs, so that the decay acts on the weights of inputs whose second moment
-      is the identity. The default is True if no `weight_decay` is given and the inputs have uneven scales or large
-      means. If False, such inputs cause a warning. The returned weights always apply to the original `X`.
+    - `standardize`: whether to whiten the inputs to XᵀX / n = I. The decay then acts on the weights for the whitened
+      inputs. The default is True if no `weight_decay` is given and the inputs have uneven scales or large means. If
+      False, such inputs cause a warning. The returned weights always apply to the original `X`.
     - `progress`: as for `minimize`.
 
     **Raises:** `InputError` for data and numbers that cannot be used.
@@ -236,25 +236,25 @@ def quadratic_network(
         standardize = weight_decay is None and _is_badly_scaled(X, original_problem)
     check_flag("standardize", standardize)
 
-    # Train on transformed inputs with entries of about 1. Without a decay, whitening changes no solution, so it is
-    # always used then.
+    # Train on transformed inputs with entries of about 1. The transform whitens them if `standardize` is set. It also
+    # whitens them if the decay is 0, since whitening then changes no solution.
     inputs = as_float64("X", X, "a real array of shape (n, d), an example a row")
     should_whiten = standardize or weight_decay == 0
-    transform, converted_decay = _choose_input_transform(inputs, original_problem.weight_decay, whiten=should_whiten)
+    transform, scaled_user_decay = _choose_input_transform(inputs, original_problem.weight_decay, whiten=should_whiten)
     warnings = () if should_whiten else warn_if_unscaled("X", X)
     scaled_inputs = (inputs @ transform).astype(original_problem.inputs.dtype)
 
-    # A given decay was converted to the transformed inputs. The default decay is computed from these inputs.
+    # Use the user's decay, converted to the transformed inputs, or else compute the default from these inputs.
     if weight_decay is None:
         training_decay = _default_decay(QuadraticNetwork(scaled_inputs, y, 0.0, loss))
     else:
-        training_decay = converted_decay
-    problem = QuadraticNetwork(scaled_inputs, y, training_decay, loss)
-    fit = _train_by_lbfgs(problem, units, steps, as_random_key(key, "the initial point"), progress)
+        training_decay = scaled_user_decay
+    scaled_problem = QuadraticNetwork(scaled_inputs, y, training_decay, loss)
+    fit = _train_by_lbfgs(scaled_problem, units, steps, as_random_key(key, "the initial point"), progress)
 
     # Warn if the default decay seems to have been too strong, and map the weights back to the original inputs.
     if weight_decay is None and not warnings:
-        warnings = _check_default_decay(problem, jnp.asarray(fit.weights))
+        warnings = _check_default_decay(scaled_problem, jnp.asarray(fit.weights))
     weights = (fit.weights @ transform.T).astype(scaled_inputs.dtype)
     return dataclasses.replace(fit, weights=weights, warnings=warnings)
 
@@ -334,21 +334,23 @@ def _has_dominant_direction(inputs: Array) -> bool:
 def _check_default_decay(problem: QuadraticNetwork, weights: Float[Array, "units d"]) -> tuple[str, ...]:
     """Warn if a large mean or an outlier has made the default weight decay too strong.
 
-    The default decay is proportional to the steepest slope of the loss at zero weights. One dominant direction of the
-    inputs, or a large mean of the targets, can inflate this slope. The decay then suppresses all other structure, and
-    the fit is hardly better than predicting the mean target.
+    The default decay is a fixed fraction of the smallest decay that makes all weights 0. One dominant direction of the
+    inputs, or a large mean of the targets, makes that decay very large. The default then suppresses all weaker
+    structure, and the fit is hardly better than predicting the mean target.
 
     Return a tuple with the warning, or an empty tuple.
     """
     targets = problem.targets
     fit_loss = float(jnp.mean(problem.loss(predict(weights, problem.inputs), targets)))
-    constant_loss = float(jnp.mean(problem.loss(jnp.full_like(targets, np.mean(targets)), targets)))
+    loss_of_mean_target = float(jnp.mean(problem.loss(jnp.full_like(targets, np.mean(targets)), targets)))
 
-    explains_little = fit_loss > _MAX_UNEXPLAINED_FRACTION * constant_loss
-    is_worse_than_mean = constant_loss > 0 and fit_loss > constant_loss
+    explains_little = fit_loss > _MAX_UNEXPLAINED_FRACTION * loss_of_mean_target
+    is_worse_than_mean = loss_of_mean_target > 0 and fit_loss > loss_of_mean_target
     if _has_dominant_direction(problem.inputs) and explains_little:
+        # A mean or an outlier in the inputs has inflated the decay, so the fit misses the other directions.
         message = "X: a mean or an outlier sets the default decay, which hides the rest; pass standardize=True"
     elif is_worse_than_mean and np.mean(targets) > _DOMINANCE_RATIO * np.std(targets):
+        # The targets' mean has inflated the decay, so the fit is worse than predicting that mean.
         message = "y: its mean sets the scale of the default decay, and the fit is worse than it; lower `weight_decay`"
     else:
         return ()

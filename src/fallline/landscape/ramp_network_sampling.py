@@ -121,11 +121,11 @@ def path_variation(model: PyTree, bound: ArrayLike) -> Float[Array, ""]:
     network = as_network(model)
     largest_input = jnp.abs(_as_input("bound", bound))
 
-    # `_check_relus` expects hidden activations followed by an output activation. Here all of them count as hidden.
+    # Require every activation to be a ReLU. `_check_relus` treats its last item as the output's, so append "identity".
     _check_relus((*activations(network, largest_input), "identity"))
 
-    # `follow` evaluates the network one operation at a time, and attaches this mark to each value that depends on the
-    # input. The weights have the mark None.
+    # `follow` runs the network, and lets `apply_without_signs` replace each operation. It passes a mark for each
+    # operand: True if the operand depends on the input, and None for weights.
     input_mark = True
 
     def apply_without_signs(
@@ -136,7 +136,7 @@ def path_variation(model: PyTree, bound: ArrayLike) -> Float[Array, ""]:
             jnp.abs(operand) if mark is None and trees.is_floating(operand) else operand
             for operand, mark in zip(operands, marks, strict=True)
         ]
-        # Without signs, a − b becomes a + b, and −a becomes a.
+        # Without signs, a − b becomes a + b, and −a becomes a. Both are the sum of the operands.
         if operation.name in ("sub", "neg"):
             return [cast(Array, sum(magnitudes))], input_mark
         return operation.apply(magnitudes), input_mark

@@ -99,18 +99,18 @@ class KinkConditions:
     def __str__(self) -> str:
         """Say how many kinks meet at the point, and whether the loss falls or rises across them.
 
-        Across a kink, the gradient jumps by μ times the normal. The loss rises on both sides if the Lagrange multiplier
-        λ lies between 0 and μ. A side is called flat if the loss has slope 0 toward it.
+        Each kink has a Lagrange multiplier λ and an upper limit μ. The loss rises on both sides of the kink if 0 < λ <
+        μ. At λ = 0 or λ = μ, one side is flat: the loss has slope 0 toward it.
         """
         kink_count = len(self.multipliers)
         if kink_count == 0:
-            # The kinks of dead units, whose weights are all 0, are stored separately and have no multipliers.
+            # `asleep` spans the kinks of units whose weights are all 0. These kinks have no multipliers.
             has_dead_units = len(self.asleep) > 0
             if has_dead_units:
                 return "no kink at this point but those of units without weights: the Hessian decides"
             return "no kink at this point: the Hessian decides"
 
-        undecided_reason = self.unclear
+        undecided_reason = self.unclear  # "" if the test is conclusive
         if undecided_reason:
             return f"{kink_count} kinks at this point, but {undecided_reason}"
         if self.descent is not None:
@@ -119,7 +119,7 @@ class KinkConditions:
         mu = self.limits
         ratios = self.multipliers / np.where(mu > 0, mu, 1)
         flat_side_count = len(self.flat)
-        slope_along_kinks = np.linalg.norm(self.rest)
+        slope_along_kinks = np.linalg.norm(self.rest)  # `rest` is the gradient without its part across the kinks.
         return (
             f"{kink_count} kinks at this point, across which the loss rises: λ/μ from {ratios.min():.2g} to "
             f"{ratios.max():.2g}, within [0, 1]; {flat_side_count} flat sides; gradient along the kinks "
@@ -131,7 +131,8 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     """Test the first-order conditions for a minimum at a point `x` at which the loss may have kinks.
 
     Each kink through `x` has a Lagrange multiplier λ. Across the kink, the gradient jumps by μ times the kink's normal.
-    The loss rises on both sides if λ lies between 0 and this limit μ. For a complete test of a minimum, use `certify`.
+    The loss rises on both sides if 0 < λ < μ. The result lists the μ as `limits`. For a complete test of a minimum, use
+    `certify`.
 
     **Arguments:**
     - `loss`: a function `loss(x, *args) -> scalar`, or a `Problem`.
@@ -160,19 +161,22 @@ def relu_local_optimality(loss: Problem | Callable[..., Scalar], x: PyTree, *, a
     problem = trace_problem(loss, point, rebuild, args=args)
     point_scale = max(float(trees.norm(point)), 1.0)
 
-    # `kinks.places` has the indices of the kinks on which the point lies. It is None if they cannot be analyzed.
-    kinks = nearest_kinks(problem, point, np.random.default_rng(0), point_scale)
-    if kinks.places is None:
-        unsupported_operations, operations_at_kink = kinks.unknown, kinks.on
+    # Find the kinks through the point. `places` holds their indices, or None if the kinks cannot be analyzed.
+    kink_search = nearest_kinks(problem, point, np.random.default_rng(0), point_scale)
+    if kink_search.places is None:
+        # Blame the operations that are not supported, or else the operations that have a kink at the point.
+        unsupported_operations, operations_at_kink = kink_search.unknown, kink_search.on
         operations = ", ".join(unsupported_operations or operations_at_kink)
         expected = "kinks of relu, leaky_relu, abs, maximum or where"
         raise InputError("loss", got=f"one with a kink at x in {operations}", expected=expected)
 
     # The tolerance follows the smaller of the two scales, so that one large bias cannot loosen it.
     loss_scale = max(abs(float(problem.value(point))), 1.0)
+
+    # Use the smaller of the two scales. Otherwise one large parameter, such as a bias, would loosen the tolerance.
     slope_tolerance = _RELATIVE_SLOPE_TOLERANCE * min(point_scale, loss_scale)
     try:
-        return check_kink_conditions(problem, point, kinks.places, slope_tolerance)
+        return check_kink_conditions(problem, point, kink_search.places, slope_tolerance)
     except FloatingPointError:
         raise InputError(
             "loss", got="one with a piece that has no finite gradient at x", expected="smooth pieces"
@@ -247,7 +251,8 @@ def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray,
 
         ‖g + Σ λ_b ∇z_b‖.
 
-    Across a kink, the gradient jumps by μ_b ∇z_b. The loss rises on both sides if λ_b lies between 0 and μ_b.
+    Across a kink, the gradient jumps by a vector. For a continuous loss this vector is μ_b ∇z_b, with a number μ_b. The
+    loss rises on both sides if λ_b lies between 0 and μ_b.
 
     **Arguments:**
     - `kink_indices`: the kinks through `x`.
@@ -256,43 +261,56 @@ def check_kink_conditions(problem: Problem, x: PyTree, kink_indices: np.ndarray,
     **Raises:** `FloatingPointError` if a smooth piece has no finite gradient at `x`, as √z at z = 0.
     """
     slope_tolerance = zero
+
+    # 1. Solve for λ by least squares, and measure the jump vectors. `kinks.gradient` is g, and `kinks.normals` has the
+    # ∇z_b as rows.
     kinks = _ActiveKinks(problem, x, kink_indices)
     multipliers = np.zeros(0)
     if len(kink_indices) > 0:
         multipliers, *_ = np.linalg.lstsq(kinks.normals.T, -kinks.gradient, rcond=None)
     gradient_along_kinks = kinks.gradient + multipliers @ kinks.normals
-    jumps = kinks.compute_gradient_jumps(multipliers)
+    jump_vectors = kinks.compute_gradient_jumps(multipliers)
 
-    # A dead unit has only zero weights. The loss does not bend at its kinks, so these kinks are set aside.
-    rank = len(row_basis(kinks.normals, _RANK_TOLERANCE))
-    is_dead = _find_dead_kinks(kinks, multipliers, jumps, rank, slope_tolerance)
-    dead_basis = row_basis(kinks.normals[is_dead], _RANK_TOLERANCE)
-    if is_dead.any():
-        kinks.restrict_to(~is_dead)
-        jumps = jumps[~is_dead]
-        multipliers = multipliers[~is_dead]
-        rank = _count_added_dimensions(kinks.normals, dead_basis)
+    # 2. Find the kinks of dead units, whose weights are all 0. The loss does not bend at these kinks.
+    independent_kink_count = len(row_basis(kinks.normals, _RANK_TOLERANCE))
+    is_dead_kink = _find_dead_kinks(kinks, multipliers, jump_vectors, independent_kink_count, slope_tolerance)
+    dead_normal_basis = row_basis(kinks.normals[is_dead_kink], _RANK_TOLERANCE)
+    if is_dead_kink.any():
+        # Drop the dead kinks from all arrays. Count only the normals that are also independent of the dead normals.
+        kinks.restrict_to(~is_dead_kink)
+        jump_vectors = jump_vectors[~is_dead_kink]
+        multipliers = multipliers[~is_dead_kink]
+        independent_kink_count = _count_added_dimensions(kinks.normals, dead_normal_basis)
 
-    # With dependent normals the multipliers are not unique. Any choice strictly between 0 and μ proves that
-    # the loss rises across all kinks, so search for one.
+    # 3. With dependent normals, λ is not unique. Any solution with 0 < λ < μ proves that the loss rises across all
+    # kinks, so search for one.
     has_interior_multipliers = False
-    if rank < len(multipliers) and np.linalg.norm(gradient_along_kinks) <= slope_tolerance:
-        multipliers, jumps, has_interior_multipliers = _balance_multipliers(kinks, multipliers, jumps)
+    if independent_kink_count < len(multipliers) and np.linalg.norm(gradient_along_kinks) <= slope_tolerance:
+        multipliers, jump_vectors, has_interior_multipliers = _balance_multipliers(kinks, multipliers, jump_vectors)
 
+    # 4. Look for a descent direction, along the kinks or across one of them.
     verdict = _judge_first_order(
-        kinks, multipliers, jumps, gradient_along_kinks, rank, has_interior_multipliers, slope_tolerance
+        kinks,
+        multipliers,
+        jump_vectors,
+        gradient_along_kinks,
+        independent_kink_count,
+        has_interior_multipliers,
+        slope_tolerance,
     )
-    mu = kinks.compute_multiplier_limits(jumps)
+
+    # Each μ_b is the coefficient of ∇z_b in its jump vector.
+    mu = kinks.compute_multiplier_limits(jump_vectors)
     return KinkConditions(
         multipliers=multipliers,
         limits=mu,
         normals=kinks.normals,
         rest=gradient_along_kinks,
-        unclear=verdict.undecided_reason,
+        unclear=verdict.undecided_reason,  # "" if the test is conclusive
         descent=verdict.descent_direction,
-        flat=verdict.flat_sides,
+        flat=verdict.flat_sides,  # the sides of kinks toward which the slope is 0
         piece=kinks.build_lagrangian(multipliers),
-        asleep=dead_basis,
+        asleep=dead_normal_basis,
     )
 
 
@@ -338,50 +356,60 @@ def _judge_first_order(
     """Decide whether the loss has a descent direction to first order, along the kinks or across one of them.
 
     Across a kink, the gradient jumps by μ times the normal. The loss rises on both sides if the multiplier of the kink
-    lies between the limits 0 and μ.
+    lies between 0 and μ.
 
     **Arguments:**
     - `jumps`: the jump of the gradient across each kink.
     - `rank`: the rank of the kinks' normals.
-    - `has_interior_multipliers`: whether all multipliers lie strictly between their limits. This matters only if the
+    - `has_interior_multipliers`: whether all multipliers lie strictly between 0 and μ. This matters only if the
       normals are dependent.
     - `tolerance`: slopes up to this size count as 0.
 
     The verdict holds a unit descent direction, or a reason why nothing can be decided, or the sides of kinks on which
     the loss is flat to first order.
+
+    A reason continues the text "N kinks at this point, but …", so "them" means the kinks. An empty reason means that
+    the test is conclusive.
     """
     slope_along_kinks = float(np.linalg.norm(gradient_along_kinks))
     if slope_along_kinks > tolerance:
         return _FirstOrderVerdict(descent_direction=-gradient_along_kinks / slope_along_kinks)
 
     # Across a continuous kink the gradient can only jump along the normal. Any other jump shows a discontinuity.
-    limits = kinks.compute_multiplier_limits(jumps)
-    tangential_jumps = np.linalg.norm(jumps - limits[:, None] * kinks.normals, axis=1)
+    mu = kinks.compute_multiplier_limits(jumps)
+    tangential_jumps = np.linalg.norm(jumps - mu[:, None] * kinks.normals, axis=1)
     if (tangential_jumps > _PARALLEL_TOLERANCE * np.linalg.norm(jumps, axis=1) + tolerance).any():
         return _FirstOrderVerdict(
             undecided_reason="one of them is more than a bend: the objective or its gradient jumps there"
         )
 
-    # Dependent normals leave the multipliers undetermined, so multipliers outside their limits prove nothing.
+    # Dependent normals leave the multipliers undetermined, so multipliers outside [0, μ] prove nothing.
     kink_count = len(multipliers)
     are_dependent = rank < kink_count
     if are_dependent and not has_interior_multipliers:
-        reason = f"the gradients of the {kink_count} pre-activations there have rank {rank}: they depend on each other"
-        return _FirstOrderVerdict(undecided_reason=reason)
+        undecided_reason = (
+            f"the gradients of the {kink_count} pre-activations there have rank {rank}: they depend on each other"
+        )
+        return _FirstOrderVerdict(undecided_reason=undecided_reason)
 
-    descent = _find_descent_across_kink(kinks, multipliers, limits, tolerance)
+    descent = _find_descent_across_kink(kinks, multipliers, mu, tolerance)
     if descent is not None:
         return _FirstOrderVerdict(descent_direction=descent)
 
-    # A gradient that remains along the kinks makes the multipliers inexact, and with them the slopes across the kinks.
+    # Estimate the error of the slopes across the kinks. It grows with the leftover slope along the kinks, which makes
+    # the multipliers inexact. It is at least a fixed multiple of the tolerance.
     slope_error = _SLOPE_ERROR_FACTOR * slope_along_kinks + _SLOPE_ERROR_FLOOR * tolerance
-    flat_sides = _find_flat_sides(kinks, multipliers, limits, slope_error=slope_error)
-    reason = ""
+    flat_sides = _find_flat_sides(kinks, multipliers, mu, slope_error=slope_error)
+    undecided_reason = ""
     if flat_sides and are_dependent:
-        reason = f"the loss is flat on a side of {len(flat_sides)} of them, while their gradients depend on each other"
+        undecided_reason = (
+            f"the loss is flat on a side of {len(flat_sides)} of them, while their gradients depend on each other"
+        )
     elif len(flat_sides) > _MAX_FLAT_SIDES:
-        reason = f"there are {len(flat_sides)} flat sides, of which at most {_MAX_FLAT_SIDES} can be tested together"
-    return _FirstOrderVerdict(undecided_reason=reason, flat_sides=flat_sides)
+        undecided_reason = (
+            f"there are {len(flat_sides)} flat sides, of which at most {_MAX_FLAT_SIDES} can be tested together"
+        )
+    return _FirstOrderVerdict(undecided_reason=undecided_reason, flat_sides=flat_sides)
 
 
 def _find_descent_across_kink(

@@ -69,17 +69,20 @@ class RobustnessReport:
             f"{self.radius:g} (after attacks: {by_attack})"
         ]
 
-        # A synthetic task knows the true ("hidden") rule behind its labels. For other data, the reference is the
-        # nearest-neighbor classifier, which stays correct if no other class lies within twice the radius.
+        # `possible` is the accuracy that a reference classifier keeps under attack.
         reference_accuracy = self.possible
         knows_true_rule = self.is_task
         if knows_true_rule:
+            # The data come from a synthetic task. The reference is the true ("hidden") rule behind its labels.
             lines.append(f"the hidden rule keeps {reference_accuracy:.1%}: these data can be classified robustly")
         else:
+            # The reference is the nearest-neighbor classifier. It keeps an example correct if no other class lies
+            # within twice the radius.
             lines.append(
                 f"{reference_accuracy:.1%} of them have no other class within twice that, and could stay correct"
             )
 
+        # A gradient attack cannot move an example with a zero gradient, so its robustness is unknown.
         zero_gradient_fraction = self.unseen
         if zero_gradient_fraction > 0:
             lines.append(f"nothing is known of {zero_gradient_fraction:.1%}: the gradient of the scores is 0 there")
@@ -91,8 +94,8 @@ def robustness_report(model: Classifier, task: LabeledData, eps: float) -> Robus
 
     **Arguments:**
     - `model`: a function that JAX can differentiate. It maps inputs, one in each row, to a score for each class. For
-      two classes it may return one score for each row, which is positive for the second class, so subtract ½ from a
-      probability. For a model of single inputs give `jax.vmap(model)`.
+      two classes it may return one score for each row, which is positive for the second class. A probability p must
+      therefore be given as p − ½. For a model of single inputs give `jax.vmap(model)`.
     - `eps`: the radius of the attacks.
     - `task`: a pair of inputs and labels 0, 1, 2, … (two classes may be −1 and 1); or a `RobustTask`, of which 2,000
       new examples are drawn, and whose own attacks are tried too.
@@ -111,26 +114,30 @@ def robustness_report(model: Classifier, task: LabeledData, eps: float) -> Robus
     # An input that the attack could not move has a zero gradient, so its robustness remains unknown.
     has_zero_gradient = is_correct & ~has_moved & (radius > 0)
 
-    # For comparison, mark the examples that an ideal classifier keeps correct. A `RobustTask` is a synthetic problem
-    # that knows such a classifier (its oracle). It also supplies two attacks that exploit how its data are made.
+    # For comparison, mark the examples that an ideal reference classifier keeps correct.
     if isinstance(task, RobustTask):
-        attacked = {"leak": task.attack_leak(x, y, radius), "hidden directions": task.attack_hidden(x, y, radius)}
-        could_be_robust = _attack_oracle(task, x, y, radius, attacked)
-        for name, attacked_x in attacked.items():
+        # A `RobustTask` knows such a classifier (its oracle), and has two attacks of its own. One changes the feature
+        # that leaks the label. The other moves along the hidden directions that carry the class.
+        inputs_by_attack = {
+            "leak": task.attack_leak(x, y, radius),
+            "hidden directions": task.attack_hidden(x, y, radius),
+        }
+        is_robust_for_reference = _attack_oracle(task, x, y, radius, inputs_by_attack)
+        for name, attacked_x in inputs_by_attack.items():
             survivors[name] = _is_correct(loss, attacked_x)
     else:
-        could_be_robust = _is_far_from_other_classes(np.asarray(x), np.asarray(y), 2 * radius)
+        is_robust_for_reference = _is_far_from_other_classes(np.asarray(x), np.asarray(y), 2 * radius)
 
     is_robust = is_correct & np.all(list(survivors.values()), axis=0)
-    attainable_accuracy = float(np.mean(could_be_robust))
+    attainable_accuracy = float(np.mean(is_robust_for_reference))
     untested_fraction = float(np.mean(has_zero_gradient))
     return RobustnessReport(
         radius=radius,
         clean=float(np.mean(is_correct)),
         attacks={name: float(np.mean(mask)) for name, mask in survivors.items()},
         robust=float(np.mean(is_robust)),
-        possible=attainable_accuracy,
-        unseen=untested_fraction,
+        possible=attainable_accuracy,  # the robust accuracy of the reference
+        unseen=untested_fraction,  # the examples with a zero gradient
         is_task=isinstance(task, RobustTask),
     )
 

@@ -41,27 +41,30 @@ def find_feasible_point(
     # Scale the columns so that their typical entries are 1, and the rows so that none outweighs the others.
     column_scales = np.array([np.median(column[column > 0]) if column.any() else 1.0 for column in magnitudes.T])
     row_scales = np.maximum(np.max(magnitudes / column_scales, axis=1), 1)
-    left, singular_values, right = np.linalg.svd(rows / column_scales / row_scales[:, None], full_matrices=False)
-    in_range = singular_values > max(rows.shape) * _EPS * singular_values[0]
-    basis = left[:, in_range]
+    left_vectors, singular_values, right_vectors = np.linalg.svd(
+        rows / column_scales / row_scales[:, None], full_matrices=False
+    )
+    is_significant = singular_values > max(rows.shape) * _EPS * singular_values[0]
+    basis = left_vectors[:, is_significant]
 
-    # Dividing the right sides by the row scales could push them below the tolerance of the linear program. That
-    # division is not needed if all equalities have the right side 0, because w can then be scaled up freely.
-    is_homogeneous = not lower_bounds[is_equality].any()
-    right_sides = lower_bounds if is_homogeneous else lower_bounds / row_scales
+    # The bounds should be divided by the row scales too, but could then fall below the solver's tolerance. If all
+    # equalities have the right side 0, skip that division. A multiple of a solution then solves the scaled problem,
+    # too.
+    are_equalities_homogeneous = not lower_bounds[is_equality].any()
+    lp_bounds = lower_bounds if are_equalities_homogeneous else lower_bounds / row_scales
     solution = linprog(
         c=np.zeros(basis.shape[1]),
         A_ub=-basis[~is_equality],
-        b_ub=-right_sides[~is_equality],
+        b_ub=-lp_bounds[~is_equality],
         A_eq=basis[is_equality],
-        b_eq=right_sides[is_equality],
+        b_eq=lp_bounds[is_equality],
         bounds=(None, None),  # The variables are free.
     )
     if not solution.success:
         return None
 
     # Map the coordinates in the basis back to w, by undoing the decomposition and the scaling of the columns.
-    scaled_w = (solution.x / singular_values[in_range]) @ right[in_range]
+    scaled_w = (solution.x / singular_values[is_significant]) @ right_vectors[is_significant]
     return scaled_w / column_scales
 
 
@@ -125,10 +128,15 @@ def _find_blocking_constraint(
     slack = np.maximum(rows @ w - lower_bounds, 0)
     target_slack = rows @ target - lower_bounds
 
-    # A constraint blocks the way only if the target violates it by more than the errors of the computation.
-    solve_error = np.max(np.abs(target_slack[is_active]), initial=0)
-    rounding_error = 16 * _EPS * np.abs(rows) @ np.abs(target) + 4 * solve_error
-    is_violated = target_slack < -rounding_error - _FEASIBILITY_TOLERANCE * np.max(lower_bounds)
+    # The active constraints should hold exactly at the target, so their largest slack measures the solver's error.
+    active_residual = np.max(np.abs(target_slack[is_active]), initial=0)
+
+    # Add the rounding error of rows @ target, which is about ε |rows| |target|. The 16 and the 4 are safety factors.
+    slack_error = 16 * _EPS * np.abs(rows) @ np.abs(target) + 4 * active_residual
+
+    # A constraint blocks the way only if the target violates it by more than this error plus the accepted
+    # infeasibility.
+    is_violated = target_slack < -slack_error - _FEASIBILITY_TOLERANCE * np.max(lower_bounds)
     blocking = np.flatnonzero(~is_active & is_violated)
     if len(blocking) == 0:
         return None, 1.0

@@ -67,15 +67,18 @@ def predict_units_by_lasso(
     """Predict one layer's units from another layer's units by the lasso, and measure the errors on held-out examples.
 
     **Arguments:**
-    - `full_covariance`: the covariance of the units of both layers with themselves, on all examples.
+    - `full_covariance`: the covariance matrix of all units of both layers, on all examples.
     - `training_covariance`: the same on the training examples, which are the `training_fraction` of all examples.
     - `num_predictors`: the number of units that are predictors. These units come first, and the targets follow.
     - `penalties`: the penalties of the lasso. There is one fit for each penalty.
-    - `one_to_one`: the error of a baseline, which is only stored in the result.
+    - `one_to_one`: the error of predicting each unit from a single partner. It is only stored in the result.
     """
+    # These are second moments of standardized units. So predicting 0 has an error of about 1.
     training_moments, test_moments = _split_second_moments(full_covariance, training_covariance, training_fraction)
     predictors = slice(None, num_predictors)
     targets = slice(num_predictors, None)
+
+    # The weights have the axes (penalty, predictor, target).
     weights = solve_lasso_path(
         training_moments[predictors, predictors], training_moments[predictors, targets], penalties
     )
@@ -84,7 +87,7 @@ def predict_units_by_lasso(
     test_gram = test_moments[predictors, predictors]
     explained = np.sum(weights * (2 * test_moments[predictors, targets] - test_gram @ weights), axis=1)
 
-    # A constant target gets the error 1.
+    # `deviations` is a pair of equal arrays, for the rows and the columns. A constant target gets the error 1.
     deviations, _ = full_covariance.deviations
     errors = np.where(deviations[targets] > 0, np.diagonal(test_moments)[targets] - explained, 1.0)
     return SparsePrediction(
@@ -95,16 +98,20 @@ def predict_units_by_lasso(
 def _split_second_moments(
     full: Covariance, training: Covariance, training_fraction: float
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return the second moments of the standardized units on the training examples and on the held-out examples.
+    """Return the second moments of the standardized neurons on the training examples and on the held-out examples.
 
-    The units are standardized with their means and deviations on all examples. Constant units become 0.
+    `full` and `training` hold the means, deviations and covariance matrix on all examples and on the training examples.
+    The neurons are standardized with the statistics in `full`.
 
     `full` and `training` hold the statistics of one layer paired with itself, on all examples and on the training
     examples. So each of their pairs of means or deviations has two equal entries, and the first is used.
     """
+    # Means and deviations come in pairs, for the matrix's rows and for its columns. Here both items are equal.
     full_means, _ = full.means
     training_means, _ = training.means
     deviations, _ = full.deviations
+
+    # Dividing by infinity sets the moments of a constant neuron to 0.
     scales = np.where(deviations > 0, deviations, np.inf)
     scale_products = np.outer(scales, scales)
 

@@ -122,21 +122,23 @@ class TrainingPath:
 
     def __str__(self) -> str:
         """Compare the distance traveled with the distance to a solution, and list the theory's inequalities."""
-        distance = self.distances[-1]
-        distance_to_solution = self.nearest  # from the initial point, for the linearized model
+        # Compare the distance from the initial point with the distance to the nearest solution of the linearized model.
+        distance_moved = self.distances[-1]
+        distance_to_solution = self.nearest
         if distance_to_solution > 0:
-            ratio = distance / distance_to_solution
-        elif distance > 0:  # the initial point was a solution already
-            ratio = np.inf
+            distance_ratio = distance_moved / distance_to_solution
+        elif distance_moved > 0:  # the initial point was a solution already
+            distance_ratio = np.inf
         else:
-            ratio = 1.0
+            distance_ratio = 1.0
 
-        length_over_distance = self.straightness  # This is 1 for a straight path, and larger for a curved path.
+        # This is the path's length divided by the distance moved. It is 1 for a straight path, and larger otherwise.
+        detour_factor = self.straightness
         min_singular_value, max_singular_value = self.least, self.most
         source_of_bounds = "proved" if self.proved else "measured at the checkpoints"
         lines = [
-            f"misfit {self.misfits[0]:.4g} → {self.misfits[-1]:.4g} at a distance of {distance:.4g}: "
-            f"{ratio:.3g} times that of the nearest linearized solution; path {length_over_distance:.3g} times as long",
+            f"misfit {self.misfits[0]:.4g} → {self.misfits[-1]:.4g} at a distance of {distance_moved:.4g}: "
+            f"{distance_ratio:.3g} times that of the nearest linearized solution; path {detour_factor:.3g} times as long",
             f"singular values of the Jacobian from {min_singular_value:.3g} to {max_singular_value:.3g}, "
             f"{source_of_bounds}",
         ]
@@ -156,7 +158,10 @@ def shortest_path(
     checkpoints: Sequence[PyTree] = (),
     constants: tuple[float, float] | None = None,
 ) -> TrainingPath:
-    """Measure how far training went, and test the theory's bounds on the misfit along its path.
+    """Measure how far training went, and test the theoretical bounds that relate this distance to the misfit.
+
+    The misfit is ‖predictions − targets‖. The bounds depend on α and β, the smallest and the largest singular value of
+    the Jacobian of the predictions.
 
     **Arguments:**
     - `predict`: `predict(model, inputs) -> outputs`, one row for each example; `start`, `trained`: the model
@@ -167,11 +172,11 @@ def shortest_path(
     - `checkpoints`: the model on the way, in order. With few of them the path looks shorter than it was.
     - `constants`: bounds (α, β) on the Jacobian's singular values that hold everywhere, from `linear_constants`.
 
-    There is a warning where α is 0: then the upper bounds say nothing.
+    If α is 0, the upper bounds say nothing, and there is a warning.
 
     **Returns:** a `TrainingPath` with the distances, misfits and their bounds.
 
-    **Raises:** `InputError` if the number of predictions exceeds 8,192 or the number of parameters, if the models
+    **Raises:** `InputError` if there are more than 8,192 predictions or more predictions than parameters, if the models
     differ in shape, or if `constants` do not hold at one of the models.
 
     **Example:** On an underdetermined linear problem gradient descent ends at the solution nearest to its initial
@@ -211,13 +216,15 @@ def shortest_path(
     divisors = np.where(initial.singular_values > 0, initial.singular_values, np.inf)
     distance_to_solution = np.linalg.norm(residual @ initial.left_singular_vectors / divisors)
     return TrainingPath(
-        misfits=np.array([np.linalg.norm(point.predictions - target_values) for point in linearizations]),
+        misfits=np.array(
+            [np.linalg.norm(linearization.predictions - target_values) for linearization in linearizations]
+        ),
         distances=np.linalg.norm(path - path[0], axis=1),
         length=float(np.sum(np.linalg.norm(np.diff(path, axis=0), axis=1))),
         nearest=float(distance_to_solution),
         least=float(min_singular_value),
         most=float(max_singular_value),
-        proved=constants is not None,
+        proved=constants is not None,  # Otherwise α and β were only measured at the given models.
     )
 
 

@@ -240,8 +240,9 @@ def attention_margin(
 ) -> AttentionMargin:
     """Find the tokens that attention selects, and compare their margin with the largest one (Tarzanagh et al. 2023).
 
-    The margin is the smallest lead in score of a selected token over an unselected token, divided by the norm of the
-    part of W that grows in training. That part is all of W if each query selects only one token.
+    In training, W splits into a bounded part, which weighs the selected tokens against each other, and a growing part,
+    which separates them from the other tokens. If each query selects only one token, all of W grows. The margin is the
+    smallest lead in score of a selected token over an unselected token, divided by the norm of the growing part.
 
     **Arguments:**
     - `tokens`, `queries`, `mask`: as for `transformers_as_svm`; the inputs of the layer.
@@ -256,7 +257,8 @@ def attention_margin(
 
     **Raises:** `InputError` for data of another kind, and where a selected token ties with another one.
     """
-    # If the layer has a bias of the queries, that is the matrix's last column, and each query gets a 1 appended.
+    # If the layer adds a bias to its queries, the matrix gets an extra column for it. Each query then gets a 1
+    # appended.
     matrix, has_bias_column = read_score_matrix(W, head)
     check_choice("norm", norm, _NORMS)
     if threshold is not None:
@@ -283,7 +285,8 @@ def attention_margin(
     bounded_part, smallest_lead = _split_off_bounded_part(matrix, samples, selection, norm, threshold, largest_score)
     growing_part = matrix - bounded_part
 
-    # The theory's limit is the bounded part plus a multiple of the max-margin matrix. Find the nearest such matrix.
+    # In theory, W approaches bounded_part + t M, for the max-margin matrix M. The nearest such matrix has t =
+    # ⟨growing_part, M⟩ / ‖M‖².
     max_margin_solution = _solve_svm(samples, selection, norm)
     nearest_limit = (
         bounded_part
@@ -292,7 +295,7 @@ def attention_margin(
     selection_mask = selection.reshape(*samples.query_shape, -1)
     return AttentionMargin(
         selected=top_token.reshape(samples.query_shape),
-        several=selection_mask,
+        several=selection_mask,  # all selected tokens, whereas `selected` has only the top one
         attention=np.sum(attention * selection, axis=1).reshape(samples.query_shape),
         margin=float(smallest_lead / np.linalg.norm(growing_part, _NORMS[norm])),
         best=max_margin_solution,
@@ -324,7 +327,8 @@ def _split_off_bounded_part(
     selected token a lead in score over the unselected tokens.
 
     Return the bounded part and the smallest lead. Raise an `InputError` if that lead is negligible compared with
-    `largest_score`. `threshold` appears only in the error messages.
+    `largest_score`. `threshold` is the least attention of a selected token. It has produced `selection`, so the error
+    messages blame it.
     """
     # A constraint compares the scores of two tokens. It is an equality if both tokens are selected.
     constraints = _build_margin_constraints(samples, selection)
@@ -336,6 +340,7 @@ def _split_off_bounded_part(
         same_differences = among_selected._replace(least=score_differences)  # `least` holds the right sides.
         bounded_part = find_min_norm_matrix(same_differences, norm)
         if bounded_part is None:
+            # The equalities could not be solved, as happens if they are linearly dependent.
             raise InputError("threshold", got=threshold, expected="one at which the selected tokens are independent")
 
     # The inequalities compare a selected token with an unselected one.
@@ -345,7 +350,8 @@ def _split_off_bounded_part(
         raise InputError("threshold", got=threshold, expected="one that some tokens do not reach")
     smallest_lead = np.min(leads)
 
-    # The bounded part is computed numerically, so a tie needs a looser tolerance after its subtraction.
+    # Without a positive lead, the growing part does not separate the selected tokens from the others. Subtracting the
+    # computed bounded part adds numerical error, so the tolerance is looser in that case.
     if bounded_part.any() and smallest_lead <= _CORRECTED_TIE_TOLERANCE * largest_score:
         expected = "another one: the differences among the selected tokens leave nothing of W that selects them"
         raise InputError("threshold", got=threshold, expected=expected)

@@ -148,7 +148,7 @@ def name_unused_slices(x: PyTree, unused: np.ndarray) -> list[str]:
 def find_rotation_directions(
     flat: Float[np.ndarray, " n"], free: Float[np.ndarray, "r n"], rises: Callable[[np.ndarray], np.ndarray]
 ) -> Float[np.ndarray, "s n"]:
-    """Find the tangents of rotations of the point that leave the objective constant, as orthonormal rows.
+    """Find directions in which the point can move on a circle without changing the objective, as orthonormal rows.
 
     For example, two parallel units under weight decay can trade weight as long as their total squared norm is fixed.
 
@@ -160,7 +160,8 @@ def find_rotation_directions(
     """
     point, null_basis, compute_increases = flat, free, rises
 
-    # Two coordinates belong to the same group if the projector on the null space couples them.
+    # Split the coordinates into independent groups, such as the weights of parallel units, since each group rotates by
+    # itself. Two coordinates belong to the same group if the projector on the null space couples them.
     projector = null_basis.T @ null_basis
     group_count, groups = connected_components(csr_array(np.abs(projector) > _MIN_COUPLING))
 
@@ -170,6 +171,7 @@ def find_rotation_directions(
         point_in_group = np.where(in_group, point, 0)
 
         # The trace of a projector is its rank, here the dimension of the null space within the group.
+        # `_ZERO_ONE_THRESHOLD` lies between 0 and 1, and tells a computed 0 from a computed 1.
         null_dimension = np.trace(projector[np.ix_(in_group, in_group)])
         if null_dimension < _ZERO_ONE_THRESHOLD or not point_in_group.any():
             continue

@@ -26,8 +26,10 @@ def compact(model: PyTree, x: Batch) -> PyTree:
     unless its constant is 0. Each layer keeps at least one unit.
 
     **Arguments:**
-    - `model`: a `torch.nn.Module`, whose units are those of `prune(pattern="units")`; an Equinox or Flax NNX model of
-      dense layers, in which attributes such as `in_features` stay as they were; or a list of `(weights, bias)`.
+    - `model`: one of the following.
+        - A `torch.nn.Module`. Its units are those of `prune(pattern="units")`.
+        - An Equinox or Flax NNX model of dense layers. Attributes such as `in_features` are not updated.
+        - A list of `(weights, bias)`.
     - `x`: an input; for a module a batch, or a mapping of keyword arguments.
 
     **Raises:** `InputError` for other models.
@@ -39,23 +41,25 @@ def compact(model: PyTree, x: Batch) -> PyTree:
     if isinstance(model, list | tuple):
         return _compact_layer_list(model, x)
 
-    # Read the model as plain dense layers. For each hidden layer, `unit_axes` finds along which axis of each of the
-    # model's arrays its units lie.
-    layers = dense_layers(as_network(model), x)
+    # Read the model as plain weight matrices and biases.
+    dense_network = dense_layers(as_network(model), x)
     parameters, rebuild = inputs.split_parameters(model, name="model")
-    axes_by_layer = [unit_axes(model, x, layer) for layer in range(len(layers.weights) - 1)]
+
+    # For each hidden layer, find which axis of each parameter array runs over its units.
+    axes_by_layer = [unit_axes(model, x, layer_index) for layer_index in range(len(dense_network.weights) - 1)]
 
     # The first attempt moves constant outputs into biases. If the model lacks such a bias, the second attempt does not.
     for move_constants in (True, False):
-        compact_layers, kept_units = _remove_idle_units(layers, move_constants=move_constants)
+        compact_network, kept_units = _remove_idle_units(dense_network, move_constants=move_constants)
 
         # Cut the model's own arrays down to the kept units, and then write the new weights into them.
         cut_parameters = parameters
         for units, layer_axes in zip(kept_units, axes_by_layer, strict=True):
             cut_parameters = take_units(cut_parameters, layer_axes, jnp.asarray(units))
         try:
-            return with_layers(rebuild(cut_parameters), x, compact_layers)
-        except InputError:  # The model cannot hold these weights.
+            # `with_layers` raises an error if the model has no place for a new bias.
+            return with_layers(rebuild(cut_parameters), x, compact_network)
+        except InputError:
             continue
     raise InputError(
         "model", got="a model that cannot have fewer units", expected="dense layers without normalization or shifts"

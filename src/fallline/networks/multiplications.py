@@ -40,10 +40,12 @@ def _as_input(x: npt.ArrayLike) -> Array:
 
 
 def count_jax_multiplications(rebuild: Callable[[PyTree], PyTree], point: PyTree, x: npt.ArrayLike) -> PyTree:
-    """Count how often the model `rebuild(point)` multiplies each entry of its parameters `point`, for one input `x`.
+    """Count how often a model multiplies each of its weights, for one input `x`.
 
-    If the input of every layer is replaced by ones, each product is just a weight. The derivative of the sum of all
-    products by a weight is then the number of its uses. The counts have the structure of `point`.
+    `point` holds the parameters, and `rebuild(point)` is the model. The counts have the structure of `point`.
+
+    On an input of ones, a layer's outputs add up to Σ (uses of w) · w over its weights w. So the gradient of this sum
+    gives the counts.
     """
     example = _as_input(x)
 
@@ -51,15 +53,16 @@ def count_jax_multiplications(rebuild: Callable[[PyTree], PyTree], point: PyTree
         """Return the sum of the outputs of all layers, each applied to an input of ones."""
         layer_sums: list[Array] = []
 
+        # `follow` below runs the network, and calls `record` for each operation that depends on x. An operand's mark is
+        # True if the operand depends on x, and None otherwise.
         def record(operation: Operation, operands: list[Array], marks: list[bool | None]) -> tuple[None, bool]:
             """Append the sum of an operation's products with weights, if it has any, to `layer_sums`."""
             depends_on_x = [mark is not None for mark in marks]
             layer_sum = _sum_products_with_ones(operation, operands, depends_on_x)
             if layer_sum is not None:
                 layer_sums.append(layer_sum)
-            return None, True  # Let the operation run as usual, and mark its result as depending on x.
+            return None, True  # None keeps the operation's usual result, and True is the mark of that result.
 
-        # `follow` runs the network. It marks each value that depends on x, and calls `record` for each use of one.
         follow(as_network(rebuild(point)), example, mark=True, rule=record)
         return sum(layer_sums, start=jnp.zeros(()))
 
@@ -91,14 +94,15 @@ def _sum_products_with_ones(operation: Operation, operands: list[Array], is_data
 def count_torch_multiplications(module: Module, x: PyTree, names: Collection[str]) -> dict[str, float]:
     """For each named array, count how often `module(x)`, or `module(**x)` for a mapping, multiplies one of its entries.
 
-    The zeros around the input of a convolution count.
+    In a convolution, multiplications by the zero padding are counted too.
 
-    **Raises:** `InputError` where the module fails, and for a layer that uses such an array in another way.
+    **Raises:** `InputError` where the module fails, or uses a named array outside a linear or convolutional layer.
     """
     x = _match_device_and_dtype(x, like=next(module.parameters()))
     name_by_id = {id(parameter): name for name, parameter in module.named_parameters() if name in names}
     uses = dict.fromkeys(names, 0.0)
 
+    # `layer_stack` is bound by the `with` below. It names the layers that are running, the innermost last.
     def count_call(function_name: str, args: tuple, kwargs: dict, result: PyTree) -> None:
         """Add the multiplications of one finished call of a PyTorch function to `uses`."""
         returns_tensor = any(map(is_tensor, jax.tree.leaves(result)))
@@ -110,12 +114,13 @@ def count_torch_multiplications(module: Module, x: PyTree, names: Collection[str
             # operand.
             if function_name not in _OUTPUT_AXIS_BY_OP or weight is args[0]:
                 got = f"the layer {layer_stack[-1]}, whose multiplications cannot be counted"
+
+                # Without an example input `x`, `prune` skips the counting, so the message suggests omitting it.
                 raise InputError("model", got, expected="linear and convolutional layers, or no `x`")
             # A weight is used once for each entry of its own output channel.
             uses[name_by_id[id(weight)]] += result.numel() / weight.shape[_OUTPUT_AXIS_BY_OP[function_name]]
 
-    # Run in evaluation mode, and restore the module and the random generators afterward. `layer_stack` has the names of
-    # the layers that are running, the innermost last.
+    # Run in evaluation mode, and restore the module and the random generators afterward.
     with (
         preserving_module(module, in_eval_mode=True),
         preserving_random_state(),

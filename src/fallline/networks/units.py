@@ -57,11 +57,13 @@ def unit_axes(model: PyTree, x: npt.ArrayLike, layer: int = 0) -> PyTree:
     """
     check_count("layer", layer, 0)
     example = inputs.as_floats("x", x, "an input of the model, all real numbers")
-    _as_callable(model)  # refuses a list of anything but layers
+
+    # This call only validates: it raises an error for a list of anything but layers.
+    _as_callable(model)
     params, rebuild = inputs.split_parameters(model, name="model")
 
-    # Read the model as plain weight matrices and biases. Each of their entries is a copy of one parameter. So the
-    # pullback of this reading carries a marker on an entry back to the place where the model stores that entry.
+    # Read the model as plain weight matrices and biases. This reading only copies and rearranges parameters. So its
+    # transpose, `pullback`, maps a 1 at some weight to a 1 at the place where the model stores that weight.
     layers, pullback = jax.vjp(lambda params: dense_layers(_as_callable(rebuild(params)), example), params)
     hidden_count = len(layers.weights) - 1
     if layer >= hidden_count:
@@ -71,24 +73,26 @@ def unit_axes(model: PyTree, x: npt.ArrayLike, layer: int = 0) -> PyTree:
         """Given layers of zeros and ones, return for each of the model's arrays a mask of the entries marked by 1."""
         return [np.asarray(leaf) != 0 for leaf in jax.tree.leaves(pullback(markers))]
 
-    # `choices` lists the possible axes of each array, and each combination of them is a candidate.
-    choices = _list_axis_choices(layers, layer, find_entries)
-    candidates = [jax.tree.unflatten(jax.tree.structure(params), axes) for axes in itertools.product(*choices)]
-    if len(candidates) == 1:
-        return candidates[0]
+    # List the possible axes of each array, and form all combinations with one axis per array.
+    possible_axes_by_array = _list_axis_choices(layers, layer, find_entries)
+    axis_combinations = [
+        jax.tree.unflatten(jax.tree.structure(params), axes) for axes in itertools.product(*possible_axes_by_array)
+    ]
+    if len(axis_combinations) == 1:
+        return axis_combinations[0]
 
-    # A layer with a single unit can have several candidates, as for a 1 × 1 matrix. Try to duplicate that unit along
-    # each candidate's axes. Only the right axes give a valid network in which this layer has two units.
+    # A layer with a single unit can have several combinations, as for a 1 × 1 matrix. Try each by selecting unit 0
+    # twice. Only the correct axes give a valid network in which this layer has two units.
     expected_widths = [2 if index == layer else len(weights) for index, weights in enumerate(layers.weights)]
-    unit_zero_twice = jnp.zeros(2, int)
-    for axes in candidates:
+    indices_0_0 = jnp.zeros(2, int)
+    for axes in axis_combinations:
         with contextlib.suppress(InputError):
-            widened_model = _as_callable(rebuild(take_units(params, axes, unit_zero_twice)))
+            widened_model = _as_callable(rebuild(take_units(params, axes, indices_0_0)))
             widened_layers = eqx.filter_eval_shape(dense_layers, widened_model, example)
             if [len(weights) for weights in widened_layers.weights] == expected_widths:
                 return axes
 
-    # No candidate has worked, so the model's width cannot be changed by resizing its arrays.
+    # No combination has worked, so the model's width cannot be changed by resizing its arrays.
     raise InputError(
         "model", got="a layer with one unit that cannot have more", expected="layers that are as wide as their arrays"
     )
@@ -106,20 +110,22 @@ def _list_axis_choices(
     **Arguments:**
     - `network`: the model as plain weight matrices and biases.
     - `layer_index`: the index of the hidden layer.
-    - `locate_in_model`: takes a copy of `network` in which some weights are marked by 1 and all others are 0. It
-      returns a mask for each of the model's arrays, which shows where the marked weights are stored.
+    - `locate_in_model`: translates a mask over the weights of `network` into a mask for each of the model's arrays.
 
-    The axes of the next layer's weights get the type `Outgoing`. An array without any such axis gets `[_NO_UNIT_AXIS]`.
+    An axis of the next layer's weights is returned as `Outgoing(axis)`, an int that carries this label. An array
+    without an axis of units gets the list [-1].
     """
     width = len(network.weights[layer_index])
 
-    # Locate the entries of the first and of the last unit. Along the right axis they are the first and last slice.
-    first_masks = locate_in_model(_mark_unit_weights(network, layer_index, 0))
-    last_masks = locate_in_model(_mark_unit_weights(network, layer_index, width - 1))
+    # Find where the model stores the weights of the first unit, of the last unit, and the first unit's outgoing
+    # weights.
+    first_unit_masks = locate_in_model(_mark_unit_weights(network, layer_index, 0))
+    last_unit_masks = locate_in_model(_mark_unit_weights(network, layer_index, width - 1))
     outgoing_masks = locate_in_model(_mark_unit_weights(network, layer_index, 0, only_outgoing=True))
 
-    choices = []
-    for first_mask, last_mask, outgoing_mask in zip(first_masks, last_masks, outgoing_masks, strict=True):
+    possible_axes_by_array = []
+    for first_mask, last_mask, outgoing_mask in zip(first_unit_masks, last_unit_masks, outgoing_masks, strict=True):
+        # An axis runs over the units if the first unit fills its first slice, and the last unit fills its last slice.
         axes = [axis for axis in range(first_mask.ndim) if _is_unit_axis(axis, first_mask, last_mask, width)]
 
         # In a convolution's kernel, which has more than two axes, the units share their weights. So no axis fits.
@@ -130,8 +136,8 @@ def _list_axis_choices(
             )
         if outgoing_mask.any():
             axes = [Outgoing(axis) for axis in axes]
-        choices.append(axes or [_NO_UNIT_AXIS])
-    return choices
+        possible_axes_by_array.append(axes or [_NO_UNIT_AXIS])
+    return possible_axes_by_array
 
 
 def _mark_unit_weights(layers: DenseNetwork, layer: int, unit: int, *, only_outgoing: bool = False) -> DenseNetwork:

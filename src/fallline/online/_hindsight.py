@@ -145,25 +145,28 @@ def _refine_by_newton(problem: Problem, feasible_set: FeasibleSet, x: PyTree) ->
             break
 
         scales = np.sqrt(np.diag(H))
-        step, null_space_gradient = _newton_step(g, H, scales, eps)
+        step, null_space_gradient_norm = _newton_step(g, H, scales, eps)
         predicted_decrease = -g @ step
 
-        # The step ignores the numerical null space of H, so the gradient must be negligible in that space. For a sum of
-        # squares, the gradient divided by `scales` has the order of magnitude √loss.
-        is_prediction_complete = null_space_gradient <= relative_rounding * np.sqrt(abs(value))
+        # The predicted decrease ignores the numerical null space of H. So it is reliable only if the gradient in that
+        # space is a rounding error. The scaled gradient is compared with √loss, its typical size for a sum of squares.
+        is_prediction_reliable = null_space_gradient_norm <= relative_rounding * np.sqrt(abs(value))
 
-        # Near a minimum, rounding the point by δ changes the loss by about Σ Hᵢᵢ δᵢ².
+        # First test of stationarity: the predicted decrease is no larger than the effect of rounding the point. Near a
+        # minimum, a rounding error δ changes the loss by about Σ Hᵢᵢ δᵢ².
         loss_resolution = (relative_rounding * np.linalg.norm(scales * flat_point)) ** 2
-        if is_prediction_complete and abs(predicted_decrease) <= loss_resolution:
+        if is_prediction_reliable and abs(predicted_decrease) <= loss_resolution:
             return point, True
 
+        # Try the step. If it fails, the function returns, so the old gradient and Hessian are not needed again.
         flat_trial = (flat_point + step).astype(value.dtype)
         trial, trial_value, gradient, hessian = _project_and_differentiate(
             problem, feasible_set, like=point, flat=flat_trial
         )
         has_decreased = trial_value < value
         if not has_decreased:
-            is_stationary = is_prediction_complete and predicted_decrease <= _RELATIVE_TOLERANCE * abs(value)
+            # Second, looser test: the step has failed, and promised only a tiny fraction of the loss.
+            is_stationary = is_prediction_reliable and predicted_decrease <= _RELATIVE_TOLERANCE * abs(value)
             return point, bool(is_stationary)
         point, value = trial, trial_value
     return point, False

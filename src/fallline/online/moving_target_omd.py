@@ -59,12 +59,14 @@ class MovingTargetOMD(Learner):
     horizon: int | Array = 64
 
     def begin(self, x: PyTree) -> MovingTargetState:
-        """Build the initial state, in which all experts are at the point `x` and have no losses.
+        """Build the initial state, in which all experts are at the point `x` and have a total loss of 0.
 
         The experts are copies of the method with different step sizes. Their step sizes are tuned for `self.horizon`
         rounds. After that many rounds, the method restarts with twice the horizon.
         """
         feasible_set = self.within
+
+        # A `Rounds` object accumulates statistics of the gradients over the rounds, which determine the step sizes.
         gradient_statistics = Rounds.begin(x, feasible_set, self.gradient_bound)
         dtype = trees.real_dtype(x)
         points = _copy_for_experts(x)
@@ -93,8 +95,9 @@ class MovingTargetOMD(Learner):
     def learn(self, state: MovingTargetState, gradient: PyTree, hint: PyTree) -> MovingTargetState:
         """Update all experts by an optimistic mirror descent step, and return the next state.
 
-        Each expert moves its center along this round's `gradient`. The expert's next point is a further step from that
-        center, along the `hint`, which predicts the next gradient.
+        Each expert has two positions: a center, and the point that it proposes. The center moves along this round's
+        `gradient`. The next point is a further step from that center, along the `hint`, which predicts the next
+        gradient.
 
         At the end of the horizon, all experts restart from the point just played, and the horizon doubles.
         """
@@ -105,9 +108,10 @@ class MovingTargetOMD(Learner):
         def select(*, on_restart: PyTree, otherwise: PyTree) -> PyTree:
             return jax.tree.map(lambda a, b: jnp.where(is_last_round, a, b), on_restart, otherwise)
 
-        # The step sizes need a bound on the gradients. If there is no bound yet, use the norm of this gradient.
+        # The step sizes need a bound on the gradients. If there is none yet, `hearing` takes the norm of this gradient.
         statistics_with_bound = old_statistics.hearing(gradient)
 
+        # `play` returns the point that was played in this round, the mixture of the experts' points.
         restart_points = _copy_for_experts(self.play(state))
         stepped_centers = self._take_expert_steps(state.centers, gradient, state.horizon, statistics_with_bound)
         centers = select(on_restart=restart_points, otherwise=stepped_centers)

@@ -99,8 +99,9 @@ def _minimize_quadratic_models(
 
         minimize ‖R (y − x) − b‖² + ‖D (y − x)‖²
 
-    `factor` is [R, b], the triangular QR factor of a matrix with `num_models` rows, one for each round so far. The
-    diagonal damping D pulls y toward `x`, which is the first point of the run.
+    Each of the `num_models` rounds so far has modeled its loss as the square of a linear function, which is one row of
+    a least-squares problem. `factor` is [R, b], the triangular QR factor of these rows with their right-hand sides. The
+    diagonal damping D pulls y toward `x`, the point at which the run began.
     """
     first_point = trees.flatten(x)
     size = len(first_point)
@@ -108,10 +109,10 @@ def _minimize_quadratic_models(
     # The damping of a coordinate is its column's root mean square, times a decay that halves every `size` rounds.
     column_norms = jnp.linalg.norm(factor[:, :-1], axis=0)
     decay = 0.5 ** (num_models / size)
-    damping_per_norm = decay / jnp.sqrt(num_models)  # norm / √rows is the root mean square
-    relative_damping = jnp.maximum(damping_per_norm, jnp.finfo(first_point.dtype).eps)
+    decayed_rms_factor = decay / jnp.sqrt(num_models)  # norm / √rows is the root mean square
+    relative_damping = jnp.maximum(decayed_rms_factor, jnp.finfo(first_point.dtype).eps)
 
-    # A coordinate on which no loss has depended gets a strong damping, and stays where it is.
+    # A zero column belongs to a coordinate that no loss has used so far. A strong damping keeps it at its first value.
     damping = jnp.where(column_norms > 0, relative_damping * column_norms, jnp.max(column_norms))
 
     # Append the damping as further rows with the right-hand side 0, and solve the triangular system.

@@ -275,18 +275,19 @@ def _try_online_newton(problem: EmpiricalRisk, learner: Learner, x: PyTree) -> P
     """
     ball = learner.within
 
-    # Initializing the learner checks `x`, and projects it onto the ball.
+    # `init` checks `x` and projects it onto the ball. `play` reads that point from the state.
     first_point = learner.play(learner.init(x))
     play_round = Partial(play_newton_round, problem, ball, first_point)
     newton_state, points, losses = _play_in_chunks(
         problem, play_round, init_newton_state(first_point), x, is_costly=True
     )
 
-    # A run that the user has stopped must not start again, so it keeps its result.
+    # After a negative loss, let the caller start again, unless the user has asked to stop.
     has_negative_loss = np.any(np.asarray(losses) < 0)
     if has_negative_loss and not is_stop_requested():
         return None
 
+    # Of the Newton state, keep only the last point and the number of skipped rounds.
     last_point, _factor, _model_count, skipped_rounds = newton_state
     fresh_state = learner.init(trees.unflatten(last_point, x))
     state = eqx.tree_at(lambda state: state.rounds.skipped, fresh_state, skipped_rounds)

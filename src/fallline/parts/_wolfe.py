@@ -118,12 +118,13 @@ def try_step_length(
         trial value ≤ start value + c₁ gᵀs  (Armijo),    g₊ᵀs ≥ c₂ gᵀs  (curvature).
 
     **Arguments:**
-    - `value`: the start value.
-    - `evaluate(length)`: returns the trial point, its value, and gᵀs. If gᵀs is NaN, all `max_trials` count as used.
+    - `search`: the state of the search. `search.point` and `search.value` belong to the last accepted trial.
+    - `value`: the value at the start of the line.
+    - `evaluate(length)`: returns the trial point, its value, and gᵀs. A gᵀs that is not finite ends the search.
     - `differentiate(trial)`: returns the point with its gradient, and g₊ᵀs.
     - `curvature`: the constant c₂.
     - `value_rounding_error`: a rise of the value up to this size is ignored.
-    - `is_smooth`: whether to interpolate, and to accept Armijo's condition alone once a step was too long.
+    - `is_smooth`: whether to use the faster rules for smooth functions, which the comments below describe.
     """
     xp, select, cond, _while_loop = backend_of(value)  # NumPy's or JAX's
     start_value = value
@@ -135,23 +136,28 @@ def try_step_length(
     armijo_limit = start_value + _ARMIJO_CONSTANT * start_derivative + value_rounding_error
     meets_armijo = is_lower & (trial_value <= armijo_limit)
 
-    # The gradient is computed only if Armijo's condition holds. Otherwise g₊ᵀs is NaN, which rejects the step.
+    # A trial is accepted if it meets Armijo's condition and has a finite gradient. To save work, the gradient is
+    # skipped if Armijo's condition fails. g₊ᵀs is then set to NaN, so one test for finiteness covers both cases.
     def skip_gradient() -> tuple[PyTree, Scalar]:
         return search.point, zero + np.nan
 
     point, end_derivative = cond(meets_armijo, lambda: differentiate(trial_point), skip_gradient)
-    is_accepted = xp.isfinite(end_derivative)
-    is_found = is_accepted & (end_derivative >= curvature * start_derivative)
+    is_trial_accepted = xp.isfinite(end_derivative)
+
+    # The search is done if an accepted trial also meets the curvature condition.
+    is_search_done = is_trial_accepted & (end_derivative >= curvature * start_derivative)
 
     # An accepted step becomes the bracket's lower end, and a rejected step becomes its upper end.
     if_accepted = search._replace(point=point, value=trial_value, low=search.length)
     if_rejected = search._replace(high=search.length)
-    narrowed = select(is_accepted, if_accepted, if_rejected)
-    has_rejected_step = narrowed.high < np.inf
+    narrowed = select(is_trial_accepted, if_accepted, if_rejected)
+    has_upper_end = narrowed.high < np.inf
 
+    # On a smooth function, the search is also done once both ends of the bracket are known. It shortens by
+    # interpolation and lengthens by 4. Otherwise it bisects and doubles.
     if is_smooth:
-        has_accepted_step = narrowed.low > 0
-        is_found |= has_accepted_step & has_rejected_step
+        has_lower_end = narrowed.low > 0
+        is_search_done |= has_lower_end & has_upper_end
         shorter = narrowed.length * _interpolate_shrink_factor(start_value, start_derivative, trial_value)
         longer = 4 * narrowed.low
     else:
@@ -159,9 +165,9 @@ def try_step_length(
         longer = 2 * narrowed.low
 
     return narrowed._replace(
-        length=select(has_rejected_step, shorter, longer),
+        length=select(has_upper_end, shorter, longer),
         trials=select(xp.isfinite(start_derivative), narrowed.trials + 1, max_trials),
-        is_found=is_found,
+        is_found=is_search_done,
     )
 
 

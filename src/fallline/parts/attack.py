@@ -135,15 +135,19 @@ def _expand_to_rows(values: PyTree, x: PyTree) -> PyTree:
 
 
 def box_of(lower: ArrayLike | None, upper: ArrayLike | None) -> tuple[Array, Array]:
-    """Convert bounds to floats, with infinity for a missing one. Raise `InputError` if no number lies between them."""
+    """Return the box (lower, upper) as float arrays, with −∞ or ∞ for a missing bound.
+
+    **Raises:** `InputError` if no number lies between the smallest lower bound and the largest upper bound. The bounds
+    are not compared entry by entry.
+    """
     low = as_floats("lower", -math.inf if lower is None else lower, "a number or an array", requires_finite=False)
     high = as_floats("upper", math.inf if upper is None else upper, "a number or an array", requires_finite=False)
     if is_traced((low, high)):
         return low, high
 
-    minimum = np.min(low)
-    maximum = np.max(high)
-    contains_a_number = minimum <= maximum and minimum < math.inf and maximum > -math.inf
+    smallest_lower = np.min(low)
+    largest_upper = np.max(high)
+    contains_a_number = smallest_lower <= largest_upper and smallest_lower < math.inf and largest_upper > -math.inf
     if not contains_a_number:
         raise InputError(
             "lower", got=trees.describe_array(low) if np.ndim(low) else low, expected="bounds of at most `upper`"
@@ -270,7 +274,7 @@ def pgd_attack_torch(
 
     **Arguments:**
     - `radius`, `p`: the inputs stay within this distance of the rows of `x`, in the `p`-norm.
-    - `step_size`: the length of each of the `steps`, or None for falling lengths.
+    - `step_size`: the length of each of the `steps`. With None, the steps get shorter as the ascent goes on.
     - `box`: optional bounds (lower, upper) on the inputs.
     - `start`: an offset in the unit ball, so that the ascent begins at x + radius · `start`. By default the offset is
       random, and x itself is tried too.
@@ -286,12 +290,15 @@ def pgd_attack_torch(
 
     def make_feasible(z: Tensor) -> Tensor:
         """Move z into the ball and the box. For p = ∞, the clamp does both."""
+        # Project on the ball alone, since the clamp applies the box afterward.
         in_ball = z if p == math.inf else _project(z, x, radius, box=None, p=p)
         return in_ball.clamp(low, high)
 
     offset = draw_in_ball(x, p) if start is None else start
     z = make_feasible(x + radius * offset)
-    worst = x
+
+    # Without `start`, x itself is the first candidate. With `start`, the loss −∞ lets any point replace x.
+    worst_inputs = x
     worst_losses = loss(x).detach() if start is None else x.new_tensor(-math.inf)
     for t in range(steps + 1):
         with torch.set_grad_enabled(t < steps):  # the last pass only evaluates the final point
@@ -299,20 +306,22 @@ def pgd_attack_torch(
             losses = loss(variable)
 
         # Keep the rows whose loss is the highest so far.
-        is_worse = losses > worst_losses
-        is_scalar_on_cpu = is_worse.ndim == 0 and x.device.type == "cpu"
+        has_higher_loss = losses > worst_losses
+        is_scalar_on_cpu = has_higher_loss.ndim == 0 and x.device.type == "cpu"
+
+        # Usually, `where` selects the rows. A single flag on the CPU uses a Python `if` instead, which saves a pass
+        # over the batch. On a GPU, that `if` would have to wait for the device.
         if not is_scalar_on_cpu:
-            worst = torch.where(_expand_to_rows(is_worse, x), z, worst)
-        elif is_worse:
-            # A Python branch saves a pass over the batch. On a GPU, it would have to wait for the device.
-            worst = z
+            worst_inputs = torch.where(_expand_to_rows(has_higher_loss, x), z, worst_inputs)
+        elif has_higher_loss:
+            worst_inputs = z
         worst_losses = losses.detach().fmax(worst_losses)
 
         if not losses.requires_grad:  # in the last pass, or if the loss is constant
             break
         (gradient,) = torch.autograd.grad(losses, variable, torch.ones_like(losses), materialize_grads=True)
         z = make_feasible(z + _ascent_step(gradient, t, radius, step_size, p))
-    return worst
+    return worst_inputs
 
 
 def draw_in_ball(x: Tensor, p: float, key: Array | int | None = None) -> Tensor:

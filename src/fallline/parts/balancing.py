@@ -52,23 +52,29 @@ def balance(rows: ArrayLike, standardize: bool | None = None) -> Balance:
     **Returns:** a function that applies this transformation to rows.
     """
     table = np.asarray(rows, np.float64)
-    scales = column_scales(table)
+
+    # Get each column's robust center and robust standard deviation (`scale`).
+    robust_stats = column_scales(table)
+
+    # A sparse column has the same value, its median, in most rows. Measure the fraction of the other rows.
     fraction_off_median = np.mean(table != np.median(table, axis=0), axis=0)
-    low, high = _find_clipping_bounds(table, scales.center, scales.scale, fraction_off_median)
+    low, high = _find_clipping_bounds(table, robust_stats.center, robust_stats.scale, fraction_off_median)
     clipped = np.clip(table, low, high)
 
-    # The floor on the deviations keeps the rare values of a sparse column from becoming huge.
+    # A sparse column has a tiny standard deviation, and dividing by it would make the rare values huge. So the
+    # deviation counts as at least a fixed fraction of the column's range.
     ranges = np.ptp(clipped, axis=0)
-    deviations = np.maximum(clipped.std(axis=0), ranges / _MAX_STANDARDIZED_RANGE)
-    varies = ranges > _ROUNDING_RANGE * np.abs(scales.center)  # Smaller ranges are rounding errors.
+    standard_deviations = np.maximum(clipped.std(axis=0), ranges / _MAX_STANDARDIZED_RANGE)
+    varies = ranges > _ROUNDING_RANGE * np.abs(robust_stats.center)  # Smaller ranges are rounding errors.
     if standardize is None and varies.any():
+        # A column is dense if most of its rows differ from its median.
         is_dense = fraction_off_median > 0.5
-        standardize = _have_different_units(scales.center, ranges, deviations, varies, is_dense=is_dense)
+        standardize = _have_different_units(robust_stats.center, ranges, standard_deviations, varies, is_dense=is_dense)
 
-    stretch = np.ones(clipped.shape[1])
+    stretch_factors = np.ones(clipped.shape[1])
     if standardize and varies.any():
-        stretch[varies] = deviations.max() / deviations[varies]
-    return Balance(center=clipped.mean(axis=0), stretch=stretch, low=low, high=high)
+        stretch_factors[varies] = standard_deviations.max() / standard_deviations[varies]
+    return Balance(center=clipped.mean(axis=0), stretch=stretch_factors, low=low, high=high)
 
 
 def _find_clipping_bounds(

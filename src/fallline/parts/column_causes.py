@@ -39,30 +39,31 @@ def causes_in(parts: Sequence[PyTree], convert: Callable[[PyTree], Sequence[PyTr
     - `parts`: pieces of the data with one structure, such as batches or clients.
     - `convert`: turns the parts, as the user gave them, into pytrees of arrays.
 
-    **Returns:** two groups of sentences. `of_units` describes defects that standardizing the columns would remove.
-    `lasting` describes defects that would remain.
+    **Returns:** two groups of sentences, each of which names a possible cause of a poor training:
+    - `of_units`: defects that standardizing the columns would remove.
+    - `lasting`: defects that would remain after standardizing.
     """
     with jax.enable_x64(True):  # so that the data are not rounded yet
         leaves_by_part = [jax.tree.leaves(part) for part in convert(parts)]
-    is_table = [leaf.ndim == 2 and leaf.dtype.kind in "iuf" for leaf in leaves_by_part[0]]
-    if not any(is_table):
+    is_table_by_leaf = [leaf.ndim == 2 and leaf.dtype.kind in "iuf" for leaf in leaves_by_part[0]]
+    if not any(is_table_by_leaf):
         return Causes()
 
-    table_index = is_table.index(True)
+    table_index = is_table_by_leaf.index(True)
 
-    # `extremes` has a row of minima and a row of maxima for each block of the data, so it covers all rows.
-    sample, extremes = _sample_rows([leaves[table_index] for leaves in leaves_by_part])
+    # A sample may miss outliers. So `extreme_rows` has further rows, which hold the columns' minima and maxima.
+    sample, extreme_rows = _sample_rows([leaves[table_index] for leaves in leaves_by_part])
     if len(sample) < 2:
         return Causes()
 
-    scales = column_scales(sample)
-    column_maxima = extremes.max(axis=0)
-    column_minima = extremes.min(axis=0)
-    max_distance = np.maximum(column_maxima - scales.center, scales.center - column_minima)
+    robust_stats = column_scales(sample)
+    column_maxima = extreme_rows.max(axis=0)
+    column_minima = extreme_rows.min(axis=0)
+    max_distance = np.maximum(column_maxima - robust_stats.center, robust_stats.center - column_minima)
     names = _find_column_names(parts[0], sample.shape[1])
     return Causes(
-        lasting=_find_lasting_causes(scales, max_distance, names, dtype),
-        of_units=_find_causes_in_units(scales, max_distance, names, sample),
+        lasting=_find_lasting_causes(robust_stats, max_distance, names, dtype),
+        of_units=_find_causes_in_units(robust_stats, max_distance, names, sample),
     )
 
 
@@ -133,24 +134,27 @@ def _find_causes_in_units(
     """
     varies = ~scales.constant
     robust_deviations = scales.scale
-    max_ratio = _UNEVEN_RATIO  # Two magnitudes count as far apart if their ratio exceeds this.
-    is_far_from_origin = np.abs(scales.center) > max_ratio * robust_deviations
+    far_apart_ratio = _UNEVEN_RATIO  # Two magnitudes count as far apart if their ratio exceeds this.
+    is_far_from_origin = np.abs(scales.center) > far_apart_ratio * robust_deviations
     sentences = _describe("the origin is far from the values of {}", names[is_far_from_origin & varies])
 
-    # A column has small units only if both its range and its standard deviation are small. The range alone would
-    # mislead, because even a standardized column has a huge range if it is nonzero in only a few rows.
-    deviations = sample.std(axis=0)
+    # A column has small units if both its extent (`max_distance`) and its standard deviation are far below those of the
+    # widest column. The extent alone would mislead: a standardized column has a huge extent if it is nonzero in only a
+    # few rows.
+    plain_deviations = sample.std(axis=0)
+
+    # In a sample, the deviations of standardized columns can differ by this factor just by chance.
     max_ratio_by_chance = _MAX_STANDARDIZED_RATIO
-    has_small_range = max_ratio * max_distance < max_distance.max()
-    has_small_deviation = max_ratio_by_chance * deviations < deviations.max()
-    is_small = has_small_range & has_small_deviation
+    has_small_extent = far_apart_ratio * max_distance < max_distance.max()
+    has_small_deviation = max_ratio_by_chance * plain_deviations < plain_deviations.max()
+    is_small = has_small_extent & has_small_deviation
     sentences += _describe("the units of {} are far smaller than those of others", names[is_small & varies])
     if sentences:
         return sentences
 
     # No single column stands out, but all columns together may be too large or too small.
     largest_deviation = robust_deviations.max(initial=0, where=varies)
-    if 1 / max_ratio < largest_deviation < max_ratio:
+    if 1 / far_apart_ratio < largest_deviation < far_apart_ratio:
         return ()
     return _describe("the scale of {} is far from 1", names[varies])
 

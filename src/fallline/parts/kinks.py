@@ -64,9 +64,11 @@ def nearest_kinks(
     **Returns:** `Kinks`, with the fields
     - `radius`: the distance to the nearest other kink.
     - `on`: the number of kinks at `x`, for each kind of operation.
-    - `places`: the indices of these kinks, or None if some operation cannot be fixed to one side of its kink.
+    - `places`: the indices of the kinks at `x`. It is None if one of them has no formula for its separate smooth
+      pieces, such as z and −z for |z|.
     - `unknown`: the operations whose kinks cannot be located.
     """
+    # The layout lists the nonsmooth operations, and `layout.sizes` has the number of gaps of each.
     layout = describe_gaps(problem, x)
 
     # If the kinks of some operation cannot be located, a kink may be anywhere.
@@ -78,11 +80,11 @@ def nearest_kinks(
 
     dtype = np.dtype(trees.real_dtype(x))
     eps = float(np.finfo(dtype).eps)
-    typical_size = float(np.clip(size, 1, _MAX_TYPICAL_SIZE))
-    on_kink_distance = max(_KINK_TOLERANCE * typical_size, _ROUNDING_MARGIN * (rounding or eps) * size)
+    length_scale = float(np.clip(size, 1, _MAX_TYPICAL_SIZE))
+    on_kink_distance = max(_KINK_TOLERANCE * length_scale, _ROUNDING_MARGIN * (rounding or eps) * size)
 
     # Finite differences use the usual step ε^(1/3), but at least 1000 times the rounding error of x.
-    probe_length = max(eps ** (1 / 3) * typical_size, 1e3 * eps * size)
+    probe_length = max(eps ** (1 / 3) * length_scale, 1e3 * eps * size)
     seed = np.uint32(random.integers(2**32))
 
     def probe(length: float) -> tuple[np.ndarray, np.ndarray]:
@@ -93,13 +95,16 @@ def nearest_kinks(
     distances, is_exact_kink = probe(probe_length)
     nearest_other = float(np.min(distances[distances > on_kink_distance], initial=np.inf))
 
-    # A gap may be 0 in a whole region, as behind a ReLU that is switched off. A probe that crosses another kink can
-    # leave this region, and then mistakes the gap for a kink at x. So the test is repeated with a shorter probe.
+    # A gap that is 0 all around x is no kink. An example is a gap that depends only on a ReLU that is switched off. But
+    # a probe that is long enough to switch that ReLU on sees the gap change, and reports a kink. So if another kink is
+    # within reach of the probe, repeat the test with a shorter probe.
     if is_exact_kink.any() and nearest_other < _PROBE_CLEARANCE * probe_length:
         _, is_exact_kink = probe(nearest_other / _PROBE_CLEARANCE)
 
     is_on_kink = is_exact_kink | (distances <= on_kink_distance)
     counts, can_fix_sides = _count_by_operation(layout, is_on_kink)
+
+    # If the smooth pieces cannot be separated and x is exactly on a kink, report the distance 0.
     if not can_fix_sides:
         return Kinks(radius=0.0 if is_exact_kink.any() else nearest_other, on=counts, places=None)
     radius = float(np.min(distances[~is_on_kink], initial=np.inf))
@@ -135,6 +140,7 @@ def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array)
 
     def compute_gaps(point: Array) -> Array:
         """Return the gaps of all nonsmooth operations at a flat point, as one vector."""
+        # `Pieces` interprets the objective's program, and collects gaps such as the operand of each `abs`.
         gaps_by_operation = Pieces().gaps(problem, trees.unflatten(point, x))
         empty = jnp.zeros(0, point.dtype)  # `concatenate` needs at least one array.
         return jnp.concatenate([empty, *gaps_by_operation])
@@ -143,7 +149,8 @@ def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array)
         """Add the squared changes of the gaps along one random direction."""
         gaps_at_x, squared_changes = carry
 
-        # Iteration 0 takes no step, and only stores the gaps at x. This way the objective is compiled only once.
+        # Iteration 0 evaluates x itself, and stores the gaps there. Later iterations evaluate x plus a step along a
+        # random unit vector. Using one loop for both means that the objective is compiled only once.
         is_probe = index > 0
         direction = unit_vector(jax.random.fold_in(key, index), flat_x.size, flat_x.dtype)
         step_length = jnp.where(is_probe, length, 0)
@@ -152,6 +159,8 @@ def _estimate_distances(problem: Problem, x: PyTree, seed: Array, length: Array)
         return (gaps_at_x, squared_changes + (gaps - gaps_at_x) ** 2), None
 
     zeros = jnp.zeros(jax.eval_shape(compute_gaps, flat_x).shape, flat_x.dtype)
+
+    # The loop returns the gaps at x, and the sums of their squared changes over all probes.
     (gaps, squared_changes), _ = jax.lax.scan(add_probe, (zeros, zeros), jnp.arange(_NUM_PROBES + 1))
 
     # For a random unit vector u in n dimensions, the mean of (∇g · u)² is ‖∇g‖² / n.

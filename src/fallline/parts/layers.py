@@ -54,15 +54,15 @@ class Cut(NamedTuple):
 def cut(network: Callable[[Array], Array], x: Array, after: Sequence[Array] | None = None) -> Cut:
     """Evaluate a network at `x`, and record its pre-activations: the arguments of its activation functions.
 
-    `after` may give one array for each activation, which replaces that activation's output. This cuts the network into
-    its layers: all recorded values are then affine functions of `x` and `after`.
+    `after` may give the values after the activations: one array for each, which replaces that activation's output. This
+    cuts the network into its layers: all recorded values are then affine functions of `x` and `after`.
 
     **Returns:** a `Cut`, with the fields
-    - `before`: the pre-activations.
+    - `before`: the values before the activations, that is, the pre-activations.
     - `result`: the network's output.
     - `names`: the names of the activations, such as "relu".
-    - `sources`: for each pre-activation and for the result, the set of values on which it depends directly. The number
-      0 stands for `x`, and k for the output of the k-th activation.
+    - `sources`: a set of numbers for each pre-activation and for the result, which says what it is computed from. 0
+      stands for `x`, and k for the output of the k-th activation. A plain chain of layers has {0}, {1}, {2}, ….
 
     **Raises:** `InputError` for a network that is more than affine maps with ReLUs, tanh and sigmoids between them.
     """
@@ -70,17 +70,20 @@ def cut(network: Callable[[Array], Array], x: Array, after: Sequence[Array] | No
     names: list[str] = []
     sources: list[frozenset[int]] = []
 
+    # `follow` below runs the network's traced program, and calls this function on each operation that depends on `x`.
     def intercept(
         operation: Operation, operands: list[Array], operand_sources: list[frozenset[int] | None]
     ) -> tuple[list[Array] | None, frozenset[int]]:
         """Return the outputs of an operation (None to have them computed as usual), and their sources."""
         # An operand without sources (None) is a constant, such as a weight.
-        depends_on_input = [source is not None for source in operand_sources]
-        merged_sources = frozenset[int]().union(*(source for source in operand_sources if source is not None))
+        depends_on_input = [source_set is not None for source_set in operand_sources]
+        all_operand_sources = frozenset[int]().union(
+            *(source_set for source_set in operand_sources if source_set is not None)
+        )
         activation = _identify_activation(operation.name, operands, depends_on_input)
         if activation is None:
             _check_affine(operation.name, depends_on_input)
-            return None, merged_sources
+            return None, all_operand_sources
 
         # An activation is recorded, and its output becomes a new source.
         preactivation = operands[depends_on_input.index(True)]
@@ -88,11 +91,10 @@ def cut(network: Callable[[Array], Array], x: Array, after: Sequence[Array] | No
         output = ACTIVATIONS[activation](preactivation) if after is None else after[activation_index]
         preactivations.append(preactivation)
         names.append(activation)
-        sources.append(merged_sources)
-        new_source = activation_index + 1  # Source 0 is `x`.
-        return [output], frozenset({new_source})
+        sources.append(all_operand_sources)
+        source_number = activation_index + 1  # Source 0 is `x`.
+        return [output], frozenset({source_number})
 
-    # `follow` runs the network's traced program, and calls `intercept` on the operations that depend on `x`.
     result, result_sources = follow(network, x, frozenset({0}), intercept)
     return Cut(before=tuple(preactivations), result=result, names=tuple(names), sources=(*sources, result_sources))
 
@@ -174,12 +176,16 @@ def _linearize_layers(
 
     def apply_all_layers(layer_inputs: list[Array]) -> tuple[Array, ...]:
         """Return each layer's pre-activations, given the input of each layer."""
-        # `cut` runs the network with the outputs of its activations replaced by the given arrays.
+        # `cut` runs the network, but replaces the output of each activation by the array given in `after`. Each layer
+        # then sees only its given input.
         network_input, *activation_outputs = layer_inputs
+
+        # The names and sources of the activations are not needed.
         preactivations, output, _names, _sources = cut(network, network_input, after=activation_outputs)
         return (*preactivations, output)
 
     with jax.default_matmul_precision("highest"):
+        # Each layer is an affine map u ↦ W u + b. So its value at 0 is b, and its linearization is u ↦ W u.
         biases, apply_weights = jax.linearize(apply_all_layers, zero_inputs)
 
         def extract_column(index: Array) -> tuple[Array, ...]:
@@ -189,7 +195,8 @@ def _linearize_layers(
 
         columns_by_layer = jax.vmap(extract_column)(jnp.arange(max(input_sizes)))
 
-    # A layer with n inputs has only n columns, so the remaining columns are dropped.
+    # `columns[j]` is column j of W, in the shape of the layer's output. A layer with n inputs has only n columns. Keep
+    # these, flatten each, and transpose to the shape (outputs, inputs).
     weights = [columns[:n].reshape(n, -1).T for columns, n in zip(columns_by_layer, input_sizes, strict=True)]
     return tuple(weights), tuple(map(jnp.ravel, biases))
 

@@ -148,8 +148,8 @@ def lanczos_basis(
 def _reorthogonalize(run: Lanczos, basis: Float[Array, "steps n"], max_overlap: float) -> Lanczos:
     """Orthogonalize a Lanczos run's current vector against the rows of `basis`, and return the corrected run.
 
-    The vector is projected only while one of its inner products with them exceeds `max_overlap`. It is then normalized
-    again. If only rounding errors are left of it, the run ends: `alive` becomes False.
+    Gram–Schmidt passes are applied, at most two, until all inner products with the rows are at most `max_overlap`. The
+    vector is then normalized again. If only rounding errors are left of it, the run ends: `alive` becomes False.
     """
 
     def measure_overlaps(vector: Array) -> Array:
@@ -167,15 +167,19 @@ def _reorthogonalize(run: Lanczos, basis: Float[Array, "steps n"], max_overlap: 
     initial = (jnp.int32(0), run.current, measure_overlaps(run.current))
     _, vector, _ = jax.lax.while_loop(needs_projection, project, initial)
 
-    # Correct the last column of the tridiagonal matrix. What was removed along the previous vector belongs to its
-    # diagonal entry, and the off-diagonal one shrinks with the vector's norm.
-    norm = jnp.linalg.norm(vector)
-    k = run.steps - 1
-    can_continue = run.alive & _is_above_rounding(run.offdiagonal[k] * norm, run.diagonal[k], run)
+    remaining_norm = jnp.linalg.norm(vector)
+    last = run.steps - 1
+
+    # Let α and β be the last diagonal and off-diagonal entries of the tridiagonal matrix. The projection shrinks β to β
+    # · remaining_norm. The run can continue only if that exceeds the rounding errors.
+    can_continue = run.alive & _is_above_rounding(run.offdiagonal[last] * remaining_norm, run.diagonal[last], run)
+
+    # The Lanczos relation has the terms α · previous + β · current. So if the projection has removed c · previous from
+    # the current vector, α must grow by β · c. The inner `where` avoids a division by zero.
     return run._replace(
-        diagonal=run.diagonal.at[k].add(run.offdiagonal[k] * jnp.vdot(run.previous, run.current - vector)),
-        offdiagonal=run.offdiagonal.at[k].multiply(jnp.where(can_continue, norm, 0)),
-        current=jnp.where(can_continue, vector / jnp.where(can_continue, norm, 1), 0),
+        diagonal=run.diagonal.at[last].add(run.offdiagonal[last] * jnp.vdot(run.previous, run.current - vector)),
+        offdiagonal=run.offdiagonal.at[last].multiply(jnp.where(can_continue, remaining_norm, 0)),
+        current=jnp.where(can_continue, vector / jnp.where(can_continue, remaining_norm, 1), 0),
         alive=can_continue,
     )
 

@@ -61,28 +61,30 @@ def linear_bounds(
     is_array = isinstance(radius, np.ndarray | jax.Array)
     check_nonnegative("radius", radius.min() if is_array and radius.ndim > 0 else radius)
 
-    # Run the network once, split into affine layers at its activations.
+    # Run the network once, and record the input of each activation function.
     preactivations, output, activation_names, _sources = cut(network, x)
     other_activations = set(activation_names) - {"relu"}
     if other_activations:
         got = f"a network with {', '.join(sorted(other_activations))}"
         raise InputError("model", got, expected="ReLUs between its layers")
 
-    # Each layer is an affine function of the network's input and of the ReLUs' outputs. So `jax.vjp` at zero gives its
-    # constant term and the transpose of its linear part.
-    zeros = [jnp.zeros_like(array) for array in (x, *preactivations)]
+    # The layers take the network's input and the ReLUs' outputs, which have the shapes of the pre-activations.
+    zero_layer_inputs = [jnp.zeros_like(array) for array in (x, *preactivations)]
+
+    # The loop below extends these lists by one layer at a time.
     layers: list[_AffineLayer] = []
     relaxations: list[_Relaxation] = []
     bounds_by_layer: list[tuple[Array, Array]] = []
 
     def bound_below(multipliers: Array) -> Array:
-        """Bound ⟨multipliers, z⟩ from below, where z is the output of the layer that was appended last."""
+        """Bound ⟨multipliers, z⟩ from below, where z is the output of `layers[-1]` at the time of the call."""
         return _bound_from_below(layers, relaxations, x, radius, p, multipliers)
 
     # The bounds of each layer give the linear relaxation of its ReLUs, which the bounds of later layers need.
     with jax.default_matmul_precision("highest"):
         for index, layer_output in enumerate((*preactivations, output)):
-            offset, transpose = jax.vjp(functools.partial(_evaluate_layer, network, index), zeros)
+            # The layer is affine, so `jax.vjp` at zero gives its constant term and the transpose of its linear part.
+            offset, transpose = jax.vjp(functools.partial(_evaluate_layer, network, index), zero_layer_inputs)
             layers.append(_AffineLayer(offset=offset, transpose=transpose))
             lower, upper = _bound_each_entry(bound_below, layer_output)
             bounds_by_layer.append((lower, upper))
@@ -130,19 +132,27 @@ def _bound_from_below(
     Going backward, each ReLU is replaced by its lower line if its coefficient is positive, and else by its upper line,
     until only the input is left.
     """
-    (coefficients,) = layers[-1].transpose(multipliers)  # A pullback of `jax.vjp` wraps its result in a tuple.
+    # `transpose` returns a tuple whose only item is the list of coefficients: first those of the input, then those of
+    # each ReLU layer.
+    (coefficients,) = layers[-1].transpose(multipliers)
     constant = jnp.vdot(multipliers, layers[-1].offset)
 
+    # Eliminate the output of ReLU layer `index`, by writing it in terms of its pre-activation z.
     for index in reversed(range(len(layers) - 1)):
         layer = layers[index]
-        lines = relaxations[index]
+        relaxation = relaxations[index]
         _input_coefficients, *relu_coefficients = coefficients
-        positive = jnp.maximum(relu_coefficients[index], 0)
-        negative = jnp.minimum(relu_coefficients[index], 0)
-        layer_multipliers = positive * lines.lower_slope + negative * lines.upper_slope
+        positive_part = jnp.maximum(relu_coefficients[index], 0)
+        negative_part = jnp.minimum(relu_coefficients[index], 0)
 
-        constant += jnp.vdot(negative, lines.upper_intercept) + jnp.vdot(layer_multipliers, layer.offset)
-        (increments,) = layer.transpose(layer_multipliers)
+        # The lines are lower_slope · z ≤ relu(z) ≤ upper_slope · z + upper_intercept. The lower line has no intercept.
+        preactivation_multipliers = positive_part * relaxation.lower_slope + negative_part * relaxation.upper_slope
+
+        # Substitute the affine layer that computes z, which adds to the constant and to the earlier coefficients.
+        constant += jnp.vdot(negative_part, relaxation.upper_intercept) + jnp.vdot(
+            preactivation_multipliers, layer.offset
+        )
+        (increments,) = layer.transpose(preactivation_multipliers)
         coefficients = [old + increment for old, increment in zip(coefficients, increments, strict=True)]
 
     # The minimum of a linear function over the ball is its value at x minus the radius times its dual norm.

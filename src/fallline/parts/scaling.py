@@ -98,24 +98,27 @@ def unscaled(table: ArrayLike, *, origin_matters: bool = False) -> tuple[str, ..
     names = column_names(table, scales.scale.size)
     varies = ~scales.constant
     deviations = scales.scale  # robust standard deviations
-    max_deviation_ratio = _UNEVEN_SCALES
+
+    # A column's deviation counts as tiny if another quantity is this many times larger. That quantity is either the
+    # deviation of the widest column, or the column's own distance from 0.
+    max_ratio = _UNEVEN_SCALES
     max_range_ratio = UNEVEN_RANGES
     clauses = []
 
-    is_small = varies & (max_deviation_ratio * deviations < deviations.max(initial=0, where=varies))
-    if is_small.any():
-        # A sparse column, which is mostly constant, has a small deviation even if its unit is fine. So it is excused
-        # unless its range is small too.
+    varies_too_little = varies & (max_ratio * deviations < deviations.max(initial=0, where=varies))
+    if varies_too_little.any():
+        # A sparse column, which is mostly constant, has a small deviation even if its unit is fine. So do not report a
+        # sparse column whose range is normal.
         ranges = np.ptp(rows, axis=0)
         is_sparse = np.mean(rows != np.median(rows, axis=0), axis=0) < 0.5
         has_small_range = max_range_ratio * ranges < ranges.max()
-        is_excused = is_sparse & ~has_small_range
-        is_small &= ~is_excused
-    if is_small.any():
+        is_only_sparse = is_sparse & ~has_small_range
+        varies_too_little &= ~is_only_sparse
+    if varies_too_little.any():
         widest = names[int(np.argmax(np.where(varies, deviations, 0)))]
-        clauses.append(f"in these units {widest} varies far more than {_list_names(names, is_small)}")
+        clauses.append(f"in these units {widest} varies far more than {_list_names(names, varies_too_little)}")
 
-    is_far_from_origin = varies & (np.abs(scales.center) > max_deviation_ratio * deviations)
+    is_far_from_origin = varies & (np.abs(scales.center) > max_ratio * deviations)
     if origin_matters and is_far_from_origin.any():
         clauses.append(f"in these units the origin is far from the values of {_list_names(names, is_far_from_origin)}")
     return tuple(clauses)

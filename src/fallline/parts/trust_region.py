@@ -50,10 +50,12 @@ def boundary_step(
     **Arguments:**
     - `eigenvalues`: the diagonal of Λ, in ascending order.
     - `slopes`: the gradient c in the eigenbasis.
-    - `flat`: a positive threshold. Eigenvalues up to this size count as rounding errors.
+    - `flat`: a positive threshold. A direction whose |eigenvalue| is at most this threshold counts as flat.
 
-    **Returns:** the step s = −(Λ + μ)⁻¹ c, and the shift μ, which is 0 where Newton's step fits inside.
+    **Returns:** the step s = −(Λ + μ)⁻¹ c, and the shift μ. If Newton's step fits inside the radius, μ is 0 and s is
+    that step. Otherwise s usually ends on the boundary.
     """
+    # `xp` is NumPy or `jax.numpy`, and `select(condition, a, b)` is the matching conditional.
     xp, select, _, _ = backend_of(eigenvalues, slopes, radius, flat)
 
     # The shift must make Λ + μ safely positive.
@@ -68,6 +70,8 @@ def boundary_step(
     is_hard_case = fits_inside & (min_eigenvalue < -flat)
     signed_distance = select(step[0] < 0, -distance_to_boundary, distance_to_boundary)
     extension = select(is_hard_case, signed_distance, 0)
+
+    # In the eigenbasis, the first eigenvector is (1, 0, …, 0).
     first_eigenvector = xp.eye(1, step.size, dtype=step.dtype)[0]
     return step + extension * first_eigenvector, shift
 

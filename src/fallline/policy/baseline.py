@@ -100,13 +100,15 @@ def compute_action_weights(
     if gae_lambda is None:
         return _rewards_to_go(problem, episodes) - values
 
-    # If all rewards contain a large constant offset, `_rewards_to_go` and the regression both leave it out. GAE uses
-    # the raw rewards, so the offset's return must be added back to the values.
+    # Here, rewards and values are all discounted from the episode's start: step t carries the factor `discounts[t]`.
     discounts = problem.discounts(values.dtype)
+
+    # The rewards may all contain a large constant. The fitted values leave out the return of that constant, which
+    # `problem.baseline` computes. GAE uses the raw rewards, so add that return back.
     offset_return = problem.baseline(episodes)
     full_values = values + discounts * offset_return
 
-    # The rewards and the values are discounted from the episode's start already.
+    # The discounts are already applied, so GAE must not apply them again.
     return compute_gae_advantages(
         discounts * episodes.rewards, full_values, discount=1.0, gae_lambda=jnp.asarray(gae_lambda, full_values.dtype)
     )

@@ -130,26 +130,29 @@ class TeamPPO(EpisodeSolver):
         models: PyTree = (x, critic)
         common_fields = self.make_initial_state_fields(x)  # the policy, and the counters and metrics of the episodes
         optimizer_state = self._make_optimizer().init(models)
-        return_mean_and_deviation = jnp.zeros(2, dtype)  # running statistics, which standardize the critic's targets
+
+        # The running mean and standard deviation of the returns standardize the critic's targets. Both start at 0, and
+        # the first batch replaces them.
+        initial_return_statistics = jnp.zeros(2, dtype)
         return TeamState(
             **common_fields,
             critic=critic,
             inner=optimizer_state,
-            units=return_mean_and_deviation,
+            units=initial_return_statistics,
             steps=jnp.zeros((), jnp.int32),
         )
 
     def step(self, problem: Problem, state: TeamState, *, key: Array | None) -> TeamState:
-        """Play a batch of episodes, and update the policy and the critic on random minibatches of their steps."""
+        """Play a batch of episodes, and update the policy and the critic on random minibatches of their time steps."""
         assert isinstance(problem, TeamProblem) and key is not None
         episode_count = self.episodes
         minibatch_count = self.updates
         episode_key, batch_key = jax.random.split(key)
-        episodes = problem.episodes(state.x, episode_key, episode_count, explore=True)
-        samples, return_statistics = _prepare_samples(problem, state, episodes)
+        played_episodes = problem.episodes(state.x, episode_key, episode_count, explore=True)
+        samples, return_statistics = _prepare_samples(problem, state, played_episodes)
 
         def update(carry: PyTree, flat_indices: Array) -> tuple[PyTree, None]:
-            """Take one step of Adam on the samples with these indices into the flattened axes (time, episode)."""
+            """Take one Adam update on the samples with these indices into the flattened axes (time, episode)."""
             models, optimizer_state = carry
             times = flat_indices // episode_count
             episode_indices = flat_indices % episode_count
@@ -159,8 +162,8 @@ class TeamPPO(EpisodeSolver):
             model_changes, optimizer_state = self._make_optimizer().update(gradient, optimizer_state)
             return (optax.apply_updates(models, model_changes), optimizer_state), None
 
-        # Draw uniformly, with replacement, from the steps before each episode's end.
-        alive = episodes.alive
+        # Draw uniformly, with replacement, from the time steps before each episode's end.
+        alive = played_episodes.alive
         probabilities = alive.ravel() / alive.sum()
         minibatches = jax.random.choice(batch_key, alive.size, (minibatch_count, self.batch_size), p=probabilities)
 
@@ -170,7 +173,7 @@ class TeamPPO(EpisodeSolver):
 
         policy, critic = models
         common_fields = self.make_next_state_fields(
-            problem, state, policy, episodes
+            problem, state, policy, played_episodes
         )  # the policy, counters and metrics
         return TeamState(
             **common_fields,
@@ -253,16 +256,18 @@ def _prepare_samples(problem: TeamProblem, state: TeamState, episodes: Episodes)
     return_statistics = old_statistics + (batch_statistics - old_statistics) / window
 
     mean, deviation = return_statistics
-    values = alive * (mean + deviation * state.critic(critic_inputs)[..., 0])
+    values_without_offset = alive * (mean + deviation * state.critic(critic_inputs)[..., 0])
 
-    # The rewards include the offset, so the values must include it too. It cancels in the advantages, so the critic's
-    # targets, values + advantages, are again without the offset.
-    advantages = compute_gae_advantages(rewards, offset_return + values, problem.discount, _GAE_LAMBDA)
+    # GAE sees the raw rewards, so give it values that include the offset too. The offset then cancels in the
+    # advantages.
+    advantages = compute_gae_advantages(rewards, offset_return + values_without_offset, problem.discount, _GAE_LAMBDA)
     samples = _PPOSamples(
         episodes=episodes,
         critic_inputs=critic_inputs,
         advantages=_standardize(advantages, _mean_and_deviation(advantages, alive)),
-        critic_targets=_standardize(values + advantages, return_statistics),
+        critic_targets=_standardize(
+            values_without_offset + advantages, return_statistics
+        ),  # without the offset, like the values
     )
     return samples, return_statistics
 

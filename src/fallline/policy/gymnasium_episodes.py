@@ -129,13 +129,15 @@ class GymnasiumEpisodes:
     def _play_batch(self, *episode_fields: ArrayLike) -> np.ndarray:
         """For each episode of a batch, return the record (observation, reward, done) after its last action.
 
-        `episode_fields` are the seeds, the numbers of steps, the actions, and the flags of ended episodes, all with the
-        batch's leading axes. Each record is one float32 vector. This runs on the host, and advances or replays copies
-        of the environment.
+        `episode_fields` is (seeds, numbers of steps, actions so far, flags of ended episodes), all with the batch's
+        leading axes. Each record is one float32 vector.
+
+        This runs on the host. Between calls, each episode's copy of the environment is kept as a paused copy, so that
+        only the last action needs to be played. Without such a copy, the episode is replayed from its seed.
         """
         seeds, steps, actions, has_ended = map(np.asarray, episode_fields)
         records = np.zeros((*seeds.shape, self._record_size), np.float32)
-        records[..., _DONE_INDEX] = 1  # this remains for the episodes that have ended
+        records[..., _DONE_INDEX] = 1  # ended episodes are skipped below, and keep this flag
         records_by_history = {}  # identical episodes in the batch are played once
 
         with self._lock, recording_callback_error():
@@ -149,8 +151,8 @@ class GymnasiumEpisodes:
                     records_by_history[history] = self._play_last_action(seed, actions_taken)
                 records[index] = records_by_history[history]
 
-            # Keep paused copies for at most two batches. Older ones belong to abandoned episodes, and are freed for
-            # reuse.
+            # Keep paused copies for at most two batches. Older ones belong to abandoned episodes. Move them to the idle
+            # copies, which new episodes reuse.
             self._max_paused = max(self._max_paused, 2 * seeds.size)
             while len(self._paused_copies) > self._max_paused:
                 oldest = next(iter(self._paused_copies))

@@ -113,20 +113,24 @@ class LearntGraph(eqx.Module):
         produced both. The straight-through estimator uses these discrete samples in the forward pass, and smooth
         approximations of them in the backward pass.
 
-        Return the adjacency matrix, and a vector with the logits of the edges that lead forward in the order.
+        Return the adjacency matrix, and a vector with the logit of each edge from an earlier to a later agent in the
+        order.
         """
+        # All three results are matrices of shape (agents, agents).
         order_scores, noisy_edge_logits, edge_logits = self._score_order_and_edges(observations, sampled_graph.noise)
         agent_count = len(order_scores)
         hard_permutation = jax.nn.one_hot(sampled_graph.order, agent_count, dtype=order_scores.dtype)
         permutation = straight_through(hard_permutation, soft_permutation(order_scores))
 
-        # An edge is in the graph if it is a candidate and leads forward in the order, which rules out cycles.
+        # An edge is in the graph if it is a candidate and goes from an earlier to a later agent, which rules out
+        # cycles. `forward_mask` says that for positions in the order, and the permutation converts it to the agents'
+        # indices.
         forward_mask = jnp.triu(jnp.ones_like(order_scores), 1)
         off_diagonal = forward_mask + forward_mask.T  # ones everywhere except on the diagonal
         candidate_edges = straight_through(sampled_graph.edges, jax.nn.sigmoid(noisy_edge_logits)) * off_diagonal
         adjacency = candidate_edges * (permutation.T @ forward_mask @ permutation)
 
-        # After sorting the agents by their order, the forward edges are those above the diagonal.
+        # Convert the logits the other way, from agents to positions. The forward edges are then above the diagonal.
         ordered_logits = hard_permutation @ edge_logits @ hard_permutation.T
         return adjacency, ordered_logits[np.triu_indices(agent_count, 1)]
 

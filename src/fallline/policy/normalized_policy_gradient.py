@@ -253,14 +253,15 @@ class PolicyGradient(EpisodeSolver):
     def init(self, problem: Problem, x: PyTree, *, key: Array | None) -> PolicyGradientState:
         """Build the initial state for the policy `x`.
 
-        A few episodes are played first if the step size must be measured, or if generalized advantage estimation (GAE)
-        needs a baseline from the first step on.
+        A few episodes are played first in two cases. If the user gave no step size, they serve to choose one. With
+        generalized advantage estimation (GAE), they serve to fit a baseline for the first step.
         """
         assert isinstance(problem, PolicyProblem) and key is not None
         uses_gae = self.gae_lambda is not None
         common_fields = self.make_initial_state_fields(x)
 
-        # The optimizer's initial state does not depend on its learning rate, so any rate will do.
+        # The optimizer keeps a running average of the gradients. Its initial state does not depend on the learning
+        # rate, so any rate will do.
         optimizer = tracked_gradient(learning_rate=_FIRST_STEP_LENGTH)
         optimizer_state = cast(TrackedState, optimizer.init(x))
 
@@ -276,6 +277,8 @@ class PolicyGradient(EpisodeSolver):
             return PolicyGradientState(**common_fields, tracked=optimizer_state, moments=normal_equations)
 
         episodes = problem.episodes(x, key, _CALIBRATION_EPISODES)
+
+        # `alive` marks the time steps that were really played.
         common_fields["calls"] += Calls(environment_step=jnp.sum(episodes.alive, dtype=jnp.int32))
         observation_statistics = compute_observation_statistics(problem, episodes) if uses_gae else None
         if self.baseline:
@@ -324,7 +327,7 @@ class PolicyGradient(EpisodeSolver):
         optimizer_state = state.tracked
         measured_step_size = state.rate  # None if the step size was given
         normal_equations = state.moments  # of the baseline's regression, or None without a baseline
-        observation_statistics = state.frame
+        observation_statistics = state.frame  # the mean and deviation of the observations, or None
 
         step_size = self.step_size if measured_step_size is None else measured_step_size
         optimizer = tracked_gradient(cast(float, step_size), self.method, self.schedule)
@@ -332,7 +335,8 @@ class PolicyGradient(EpisodeSolver):
         def make_estimator(episodes: Episodes) -> Callable[[PyTree], PyTree]:
             return make_gradient_estimator(problem, episodes, normal_equations, observation_statistics, self.gae_lambda)
 
-        # The optimizer chooses the policy at which the gradient is estimated. It may lie ahead of the current policy.
+        # The optimizer keeps the running average. It also chooses the policy at which the next gradient is estimated,
+        # `query.point`, which may lie ahead of the current policy.
         query_key, gradient_key, hessian_key = jax.random.split(key, 3)
         query = optimizer.query(optimizer_state, state.x, query_key)
         episodes = problem.episodes(query.point, gradient_key, episode_count)

@@ -120,11 +120,13 @@ def _advance_episode(
     # A terminal observation may not be finite, so a finished episode keeps its last observation before the end.
     observation = select_tree(is_still_running, jnp.asarray(new_observation, dtype), old_observation)
 
-    # The simulator's terminal state is normally stored, so that the simulator can skip the remaining steps. But if the
-    # policy reads the allowed actions from the state, the last state before the end is kept instead.
+    # The two conditions below differ only in the step at which the episode ends. Normally the terminal state of that
+    # step is stored, so that the simulator can skip the remaining steps.
+    # But `environment.allowed`, if given, computes the allowed actions from the state. Then the last state before the
+    # end is kept, so that it is never called on a terminal state.
     stores_terminal_state = environment.allowed is None
-    takes_new_state = was_running if stores_terminal_state else is_still_running
-    simulator_state = select_tree(takes_new_state, new_simulator_state, old_simulator_state)
+    should_update_simulator = was_running if stores_terminal_state else is_still_running
+    simulator_state = select_tree(should_update_simulator, new_simulator_state, old_simulator_state)
 
     reward = jnp.where(was_running, raw_reward, 0).astype(dtype)
     return _EpisodeState(observation, simulator_state, is_still_running), (action, reward, auxiliary_output)
@@ -246,17 +248,20 @@ class PolicyProblem(EpisodeProblem):
 
     def check_policy(self, policy: PyTree) -> None:
         """Refuse a policy that does not map an observation to logits, or to a Gaussian's mean and deviation."""
-        actions = self.environment.actions
+        actions = self.environment.actions  # the number of discrete actions, or the shape of a continuous action
         if self.environment.is_discrete:
             expected = f"a model observation -> {actions} logits"
-            valid_shapes = [(actions,)]
+            valid_output_shapes = [(actions,)]  # one array of logits
         else:
             expected = f"a model observation -> (mean, standard deviation) of shape {actions}"
-            valid_shapes = [(actions, actions), (actions, ())]  # all coordinates may share one deviation
+
+            # The output is a pair (mean, deviation), so each entry here is a pair of shapes. The deviation may be a
+            # scalar.
+            valid_output_shapes = [(actions, actions), (actions, ())]
 
         observation = jax.ShapeDtypeStruct(self.environment.observation_shape, "float32")
         outputs = trace_outputs("policy", expected, policy, observation)
-        if jax.tree.map(lambda output: output.shape, outputs) not in valid_shapes:
+        if jax.tree.map(lambda output: output.shape, outputs) not in valid_output_shapes:
             raise InputError("policy", got=describe_outputs(outputs), expected=expected)
 
     def _rebuild_policy(self, x: PyTree) -> PyTree:

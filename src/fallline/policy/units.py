@@ -110,18 +110,26 @@ def measure_reward_offset(environment: Environment) -> float | None:
 
 @jit_run_once
 def _play_random_episodes(environment: Environment) -> tuple[Array, Array, Array]:
-    """Play episodes with random actions. Return the observations, the rewards, and the mask of steps before the end."""
+    """Play episodes with random actions.
+
+    Return the observations, the rewards, and a mask of the time steps at which each episode was still running.
+    """
     action_key, environment_key = jax.random.split(jax.random.key(0))
     steps = min(environment.horizon, _MAX_PROBE_STEPS)
+
+    # Draw the noise for all steps and episodes at once. `action_like` is an example array of one action.
     noise_shape = (steps, _NUM_PROBE_EPISODES, *environment.action_like(float).shape)
 
-    # Discrete actions need one noise for each action to choose from.
+    # For discrete actions, `actions` is their number. Each possible action gets its own random score.
     if isinstance(environment.actions, int):
         noise_shape = (*noise_shape, environment.actions)
     noise = _ACTION_DEVIATION * jax.random.normal(action_key, noise_shape)
 
     def act(observation: Array, state: PyTree, noise: Array) -> tuple[Array, None]:
-        """Use the noise as a continuous action, or take the allowed discrete action whose noise is largest."""
+        """Choose an action from this step's noise, and return it with no auxiliary output (None).
+
+        A continuous action is the noise itself. A discrete action is the allowed one with the largest noise.
+        """
         if not environment.is_discrete:
             return noise, None
         allowed = True if environment.allowed is None else jnp.asarray(environment.allowed(state), bool)

@@ -123,9 +123,9 @@ class BlockByBlock(Solver):
         return _Blocks(x, calls, jnp.int32(0), done=jnp.bool_(False), **problem.measure(x))
 
     def step(self, problem: Any, state: _Blocks, *, key: Array | None) -> _Blocks:
-        """Solve the unmixing problem exactly for the next block of signals, and store their shares in `x`.
+        """Unmix the next block of signals exactly, and store the result in their rows of `x`.
 
-        The shares of a signal are the weights with which the endmembers are mixed in it.
+        Each signal is a mixture of known signals, the endmembers. Its shares are the weights of that mixture.
         """
         signal_count = len(problem.signals)
         block_size = min(_SIGNALS_PER_STEP, signal_count)
@@ -134,8 +134,10 @@ class BlockByBlock(Solver):
         # JAX shifts a slice that would pass the end, so the last block overlaps the one before it.
         signals = jax.lax.dynamic_slice_in_dim(problem.signals, block_start, block_size)
         old_shares = state.x.reshape(signal_count, -1)
-        block_shares = problem.shares(signals).astype(old_shares.dtype)
-        new_shares = jax.lax.dynamic_update_slice_in_dim(old_shares, block_shares, block_start, axis=0)
+
+        # `problem.shares` solves for the best shares of these signals.
+        solved_shares = problem.shares(signals).astype(old_shares.dtype)
+        new_shares = jax.lax.dynamic_update_slice_in_dim(old_shares, solved_shares, block_start, axis=0)
 
         x = new_shares.reshape(state.x.shape)
         block_end = block_start + block_size

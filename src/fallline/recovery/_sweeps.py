@@ -85,24 +85,25 @@ class Sweeps:
         measure: Callable[[_S], dict[str, float]],
         point: Callable[[_S], _Point],
     ) -> _S:
-        """Run one stage of a fit: repeat `sweep(state, step)` from `start`, and return the last state.
+        """Run one stage of a fit: repeat `fit = sweep(fit, step)` from `start`, and return the last fit.
 
-        The stage ends after `steps` sweeps, when `is_done(state)` is true, or when one of the user's stopping rules is
-        met. `measure(state)` is recorded after each sweep, and `point(state)` is what callbacks see.
+        The stage ends after `steps` sweeps, when `is_done(fit)` is true, or when one of the user's stopping rules is
+        met. `measure(fit)` is recorded after each sweep, and `point(fit)` is what callbacks see.
         """
 
+        # The loop's state wraps the fit. Its field `test` is the index of the first rule that is met.
         def advance(state: _StageState[_S], step: int) -> _StageState[_S]:
             """Do one sweep, and find the first stopping rule that its measures meet."""
             fit = sweep(state.fit, step)
-            measures = measure(fit)
+            new_measures = measure(fit)
 
-            observation = self._observe(measures, step)
+            observation = self._observe(new_measures, step)
 
             # Each rule returns whether it is met, and its updated memory.
-            verdicts = [rule(observation, memory) for rule, memory in zip(self._rules, state.memories, strict=True)]
-            met_indices = (index for index, (is_met, _) in enumerate(verdicts) if is_met)
-            memories = [memory for _, memory in verdicts]
-            return _StageState(fit, measures, memories, test=next(met_indices, _NO_RULE_MET))
+            rule_results = [rule(observation, memory) for rule, memory in zip(self._rules, state.memories, strict=True)]
+            met_indices = (index for index, (is_met, _) in enumerate(rule_results) if is_met)
+            memories = [memory for _, memory in rule_results]
+            return _StageState(fit, new_measures, memories, test=next(met_indices, _NO_RULE_MET))
 
         def has_ended(state: _StageState[_S]) -> bool:
             met_rule_index = state.test
@@ -118,9 +119,10 @@ class Sweeps:
             get_point=lambda state: _as_pytree(point(state.fit)),
         )
 
-        records = list(loop.records.values())
-        # A later stage starts where the one before it ended, so its first record is left out.
-        self.records += records[1:] if self.records else records
+        stage_records = list(loop.records.values())
+        # Append this stage's records. A later stage would repeat the previous stage's last record, so its first record
+        # is left out.
+        self.records += stage_records[1:] if self.records else stage_records
         self._met_rule_index = loop.state.test
         return loop.state.fit
 
@@ -139,22 +141,26 @@ class Sweeps:
         )
 
     def solution(self, point: Factors | np.ndarray, has_settled: bool, dtype: DTypeLike) -> Solution:
-        """Build the `Solution` of the whole fit from the records of its stages and its final `point`.
+        """Build the `Solution` of the whole fit, whose final point is `point`.
 
-        `has_settled` says whether the fit's own test of convergence was met. Arrays get the precision of `dtype`.
+        `self.records` has one record for the start and one for each sweep. `has_settled` says whether the fit's own
+        test of convergence was met. Arrays get the precision of `dtype`.
         """
 
         def convert(array: np.ndarray) -> jax.Array:
+            # A complex array gets the complex dtype of the same precision.
             return jax.device_put(
                 array.astype(np.result_type(dtype, np.complex64) if np.iscomplexobj(array) else dtype)
             )
 
         x = jax.tree.map(convert, point)
 
-        # Collect one series for each measure and each oracle. A sweep counts as one gradient, and so does the start.
+        # Collect one series for each measure.
         series_by_name = {name: np.array([row[name] for row in self.records], dtype) for name in _MEASURES}
         final_measures = {name: series[-1] for name, series in series_by_name.items()}
         series_by_name["step"] = np.arange(len(self.records))
+
+        # Add running counts of the oracle calls. The start and each sweep count as one gradient, and as nothing else.
         for oracle in DEFAULT_ORACLE_COSTS:
             calls_per_sweep = 1 if oracle == "gradient" else 0
             series_by_name[f"calls.{oracle}"] = (series_by_name["step"] + 1) * calls_per_sweep
@@ -170,7 +176,7 @@ class Sweeps:
         status = Status(
             code=np.int32(ending),
             step=steps,
-            test=np.int32(self._met_rule_index),
+            test=np.int32(self._met_rule_index),  # the index of the met rule in `tests`
             tests=rule_descriptions,
             solver=self._label,
         )

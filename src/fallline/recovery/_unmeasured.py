@@ -28,7 +28,7 @@ _MIN_NULL_SPACE_PART = 1e-6  # squared length of a coordinate's axis in the null
 def flag_unmeasured_unknowns(
     result: Recovered, op: Operator, structure: Structure | None = None, *, has_prior: bool = False
 ) -> Recovered:
-    """Add to a result the unknowns that `op` does not measure, or measures only in combinations, and warn of them.
+    """Add to a result the unknowns that the measurements of `op` cannot determine, and warn of them.
 
     The unknowns are the coordinates of a vector, or the rows and columns of a matrix whose `structure` is of low rank.
     With `has_prior`, a prior fills in the unknowns of a vector, so the warning is only stored in the result. Traced
@@ -42,20 +42,26 @@ def flag_unmeasured_unknowns(
         rows = np.asarray(op.rows)
         columns = np.asarray(op.columns)
         is_symmetric = isinstance(structure, PSD)
+
+        # `op.matrix` is the shape of the matrix.
         return flag_undetermined_lines(result, rows, columns, op.matrix, structure.rank, is_symmetric=is_symmetric)
 
     # This mask has the signal's shape, and marks the coordinates on which no measurement depends.
-    is_unseen = _find_zero_columns(op)
+    is_zero_column = _find_zero_columns(op)
     reason = "no measurement sees them"
-    if isinstance(structure, PSD):  # a row of X is seen through the row and through the column of X Xᵀ
-        return flag_undetermined(result, "rows", np.asarray((is_unseen & is_unseen.T).all(axis=1)), reason)
+
+    # For a matrix X Xᵀ, row i of X affects both row i and column i. It is undetermined if neither is measured.
+    if isinstance(structure, PSD):
+        return flag_undetermined(result, "rows", np.asarray((is_zero_column & is_zero_column.T).all(axis=1)), reason)
     if isinstance(structure, TwoFactors):
-        result = flag_undetermined(result, "rows", np.asarray(is_unseen.all(axis=1)), reason)
-        return flag_undetermined(result, "columns", np.asarray(is_unseen.all(axis=0)), reason)
+        result = flag_undetermined(result, "rows", np.asarray(is_zero_column.all(axis=1)), reason)
+        return flag_undetermined(result, "columns", np.asarray(is_zero_column.all(axis=0)), reason)
 
     # For a stored matrix, also find the coordinates that a vector of its null space can change.
-    is_undetermined = find_unmeasured_coordinates(op) if isinstance(op, Dense) else is_unseen
-    if is_undetermined.sum() > is_unseen.sum():
+    is_undetermined = find_unmeasured_coordinates(op) if isinstance(op, Dense) else is_zero_column
+
+    # A zero column is always undetermined. Any further undetermined coordinates come from dependent columns.
+    if is_undetermined.sum() > is_zero_column.sum():
         reason = "the columns of the matrix are dependent, so that other values give the same measurements"
     return flag_undetermined(result, "coordinates", is_undetermined, reason, should_warn=not has_prior)
 
@@ -65,8 +71,8 @@ def flag_undetermined_lines(
 ) -> Recovered:
     """Add to a result the rows and columns of a low-rank matrix that its observed entries do not determine.
 
-    The observed entries are at (`rows[k]`, `columns[k]`). A row or column is undetermined if it has fewer entries than
-    the rank, or if no chain of entries connects it to the largest block.
+    The observed entries are at (`rows[k]`, `columns[k]`). A block is a set of rows and columns that chains of entries
+    connect. A row or column is undetermined if it has fewer entries than the rank, or lies outside the largest block.
     """
     from scipy.sparse import coo_array, csgraph  # here, because the import takes a quarter of a second
 
@@ -74,17 +80,22 @@ def flag_undetermined_lines(
     node_count = shape[0] if is_symmetric else sum(shape)
     column_nodes = columns if is_symmetric else shape[0] + columns
     edges = coo_array((np.ones(len(rows), bool), (rows, column_nodes)), (node_count, node_count)).tocsr()
-    degrees = np.diff((edges + edges.T).indptr)
-    _, blocks = csgraph.connected_components(edges, directed=False)
-    largest_block = np.argmax(np.bincount(blocks, degrees))
-    has_few_entries = degrees < rank
-    is_separate = (blocks != largest_block) & ~has_few_entries
+
+    # In the CSR format, the differences of `indptr` count the edges at each node.
+    entry_counts = np.diff((edges + edges.T).indptr)
+
+    # The blocks are the graph's connected components. The largest block is the one with the most entries.
+    _, block_of_node = csgraph.connected_components(edges, directed=False)
+    largest_block = np.argmax(np.bincount(block_of_node, entry_counts))
+    has_few_entries = entry_counts < rank
+    is_separate = (block_of_node != largest_block) & ~has_few_entries
 
     too_few = f"they have fewer than {rank} entries, so that the regularization or the initial point fills them in"
     no_chain = (
         "no chain of entries ties them to the largest block, so that the entries between the blocks are arbitrary"
     )
     for name, nodes in (("rows", slice(shape[0])), ("columns", slice(shape[0], None))):
+        # Too few entries are only recorded in the result. Separate blocks also issue a warning.
         result = flag_undetermined(result, name, has_few_entries[nodes], too_few, should_warn=False)
         result = flag_undetermined(result, f"separate {name}", is_separate[nodes], no_chain)
     return result

@@ -121,22 +121,24 @@ def _convert_examples(X: npt.ArrayLike, y: npt.ArrayLike) -> tuple[Array | np.nd
     return inputs, targets
 
 
-def _check_full_rank(patch_sums: Float[Array, "n r"], triangle: Float[np.ndarray, "r r"]) -> None:
-    """Raise `InputError` unless the sums of each input's patches span all directions of the filter.
+def _check_full_rank(patch_sums: Float[Array, "n r"], r_factor: Float[np.ndarray, "r r"]) -> None:
+    """Raise `InputError` unless the matrix `patch_sums` has full column rank, so that the filter is determined.
 
-    `patch_sums` has a row for each input and a column for each weight of the filter. `triangle` is the factor R of its
-    QR decomposition, which has the same rank and the same column norms.
+    Each row of `patch_sums` is the sum of one input's patches, and each column belongs to one weight of the filter.
+    `r_factor` is the factor R of its QR decomposition, which has the same rank and the same column norms.
     """
     # The columns are normalized, so that the rank does not depend on the units of the inputs.
-    norms = np.linalg.norm(triangle, axis=0)
+    norms = np.linalg.norm(r_factor, axis=0)
     tolerance = _RANK_TOLERANCE * jnp.finfo(patch_sums.dtype).eps
-    rank = int(np.linalg.matrix_rank(triangle / np.where(norms > 0, norms, 1), tolerance))
+    rank = int(np.linalg.matrix_rank(r_factor / np.where(norms > 0, norms, 1), tolerance))
     if rank == len(norms):
         return
 
     got = (
         f"{len(patch_sums)} inputs whose patches leave out {len(norms) - rank} of {len(norms)} directions of the filter"
     )
+
+    # Name the first five weights that the inputs do not determine.
     undetermined_weights = np.flatnonzero(find_null_space_support(np.asarray(patch_sums)))
     if len(undetermined_weights):
         got += f" (in the weights {join_first_names([str(k) for k in undetermined_weights], 5)})"
@@ -181,8 +183,12 @@ class OneFilter(EmpiricalRisk):
     ):
         """Cut the inputs `X` into patches, and compute the constants that scale the steps.
 
-        The steps depend on P = mean of s sᵀ over the examples, where s is the sum of an example's patches. With
-        `first_alone`, s is only the first patch. `leak` is the slope of the activation below 0.
+        The steps depend on P = mean of s sᵀ over the examples, where s is the sum of an example's patches.
+
+        **Arguments:**
+        - `patches`: the indices of each patch in a flattened input, one row for each patch.
+        - `first_alone`: whether s is only the first patch, instead of the sum.
+        - `leak`: the slope of the activation for negative inputs.
         """
         check_fraction("leak", leak)
         check_flag("first_alone", first_alone)
@@ -205,9 +211,11 @@ class OneFilter(EmpiricalRisk):
         _warn_if_not_centered(np.asarray(flat_inputs))
 
         _warn_if_scales_differ(r_factor, eps=float(jnp.finfo(patch_sums.dtype).eps))
+
+        # The base class stores the examples and draws minibatches of them.
         super().__init__((input_patches, patch_sums, targets), batch_size, lower_bound=0.0)
 
-        # The numbers are stored as arrays, so that other values need no new compilation.
+        # The leak and the largest eigenvalue of P are stored as arrays, so that changing them needs no new compilation.
         dtype = trees.real_dtype(patch_sums)
         self.leak = np.asarray(leak, dtype)
         largest_eigenvalue = np.linalg.norm(r_factor, 2) ** 2 / n
@@ -293,8 +301,8 @@ class Convotron(Solver):
         compute_loss_and_direction = problem.pull
         uses_minibatches = problem.random
 
-        # The step size is in units of 2k / (1 + α), for k patches and the activation's slope α below 0.
-        patch_count = len(problem.places)
+        # The step size is in units of 2k / (1 + α), for k patches. α is the activation's slope for negative inputs.
+        patch_count = len(problem.places)  # `places` has one row for each patch
         negative_slope = problem.leak
         step_size = self.step_size * 2 * patch_count / (1 + negative_slope)
 
@@ -312,7 +320,7 @@ class Convotron(Solver):
             x = _subtract(state.x, compute_step(direction))
             return ConvotronState(x, calls=state.calls + ONE_MINIBATCH_CALL, pull=None, batch_value=loss)
 
-        # The state stores the direction at its filter in the field `pull`.
+        # `state.pull` is the direction d at the current filter, which the previous step has computed.
         x = _subtract(state.x, compute_step(state.pull))
         value, direction = compute_loss_and_direction(x, problem.data)
 

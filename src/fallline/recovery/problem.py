@@ -83,15 +83,17 @@ class Recovery(Problem):
                 "op", got=f"a {type(self.op).__name__} of zeros", expected="an operator that measures something"
             )
 
-        # `unit` is the scale of the objective's curvature. The loss determines it, except that the curvature of the
-        # squared loss depends on the structure, such as on the size of a matrix's factors.
+        # `self.unit` is the scale of the objective's curvature. For the squared loss, the structure computes it, for
+        # example from the size of a matrix's factors. Any other loss computes it from the data and their number,
+        # `op.count`.
         loss_curvature = self.loss.unit(jnp.asarray(self.y), self.op.count)
         curvature = self.structure.unit(self.op, self.y) if isinstance(self.loss, Squared) else loss_curvature
         self.unit = jnp.asarray(curvature, dtype)
 
-        # For signals with n coordinates, row aᵢ of A gets the factor ρᵢ = √n / ‖aᵢ‖, which scales it to the norm √n.
+        # Row aᵢ of A gets the factor ρᵢ = √n / ‖aᵢ‖, where n = `op.size` is the number of coordinates of a signal.
         self.rho = _inverse_row_norms(self.op.squared_row_norms(), float(self.op.size), dtype)
 
+        # Warn if the measurements cannot tell a matrix from its transpose, although the model is not symmetric.
         if isinstance(self.structure, TwoFactors) and _sees_symmetric_part_only(self.op):
             warn_user(_SYMMETRIC_WARNING)
 
@@ -134,9 +136,9 @@ class Recovery(Problem):
     def value_and_gradient(self, x: PyTree) -> tuple[Float[Array, ""], PyTree]:
         """Return the objective (loss / gain + penalty) / unit, and its gradient.
 
-        This takes one product with the operator and one with its adjoint. `gain` and `unit` are constants that remove
-        the units of the operator and the data. Some losses weight or drop measurements depending on `x`. The gradient
-        treats those weights as constants.
+        This takes one product with the operator and one with its adjoint. `gain` is a constant that removes the units
+        of the operator, and `unit` removes those of the data. If the loss has weights that depend on `x`, the gradient
+        treats them as constants.
         """
         dtype = trees.real_dtype(x)
         loss_scale = (self.gain * self.unit).astype(dtype)
@@ -147,6 +149,7 @@ class Recovery(Problem):
             inverse_row_norms = self.rho
             loss, loss_gradient = self._loss_and_gradient(x, self.op, self.y, inverse_row_norms)
         else:
+            # These are the operators of all blocks, and a function that splits measurements into the same blocks.
             stacked_operators, split_into_blocks = blocks
             loss, loss_gradient = self._sum_over_parts(x, stacked_operators, split_into_blocks)
         penalty, penalty_gradient = self.structure.penalty(x)

@@ -227,12 +227,15 @@ def _start_of_format_1(problem: Recovery, x0: PyTree) -> PyTree:
 
 
 def _stored_stopping_rule(default: StoppingRule | None) -> StoppingRule | None:
-    """Return the default stopping rule with which a checkpointed run began, if it differs from today's `default`.
+    """Return the stopping rule of the checkpoint to resume, if that rule should replace `default`.
 
-    A run can only be resumed with the same rule. The default is a tolerance for the gradient norm, which can differ in
-    two harmless ways. Checkpoints in file format 1 had another default, and the last digits depend on the compiler.
+    A run can only be resumed with the rule with which it began. The default rule is a tolerance for the gradient norm.
+    The stored tolerance replaces it in two cases:
 
-    Return None if there is no checkpoint, if the rules are equal, or if they differ for any other reason.
+    - The two tolerances differ only in their last digits, which depend on the compiler.
+    - The run began in file format 1, which had another default.
+
+    In all other cases, return None.
     """
     with current_job() as job:
         checkpoint = job.next_checkpoint()

@@ -70,18 +70,20 @@ class Recovered(Solution):
 
 
 def judge_recovery(problem: Any, solution: Solution, noise: float) -> Recovered:
-    """Add the misfit to a solution, and change its status to "poor fit" if the misfit is above what `noise` allows.
+    """Measure how well a solution explains the data, and build the `Recovered` result from that.
 
-    The problem needs the method `misfit`. If it has the method `beside_mean`, the answer is also compared with a
-    trivial fit, the mean of the data.
+    The problem needs the method `misfit`. `make_recovered_result` then compares the misfit with the tolerance `noise`,
+    and sets the status.
     """
-    numbers = _misfits(problem, solution.x)
-    if not is_traced(numbers):
-        numbers = [_to_numpy_scalar(number) for number in numbers]
-    misfit, misfit_of_mean, ratio_to_mean, point_norm = numbers
+    # The baseline is the trivial fit that predicts the mean of the data. Only some problems offer that comparison.
+    misfits_and_norm = _misfits(problem, solution.x)
+    if not is_traced(misfits_and_norm):
+        misfits_and_norm = [_to_numpy_scalar(number) for number in misfits_and_norm]
+    misfit, misfit_of_mean, ratio_to_mean, point_norm = misfits_and_norm
     comparison_with_mean = BesideMean(misfit_of_mean, ratio_to_mean)
 
-    # A `Recovery` scales its gradient to the units of the point, so their norms can be compared.
+    # A good fit with a vanishing gradient counts as a success, even at the step limit. Only for a `Recovery` problem
+    # does the gradient have the same units as the point, so that their norms can be compared.
     has_vanishing_gradient = False
     if isinstance(problem, Recovery) and solution.gradient_norm is not None:
         gradient_norm = solution.gradient_norm
@@ -115,7 +117,8 @@ def make_recovered_result(
     """Turn a solution into a `Recovered`, whose status is "poor fit" if it converged without explaining the data.
 
     **Arguments:**
-    - `misfit`: the relative error of the fit. `noise` is the largest acceptable misfit.
+    - `misfit`: the relative error of the fit.
+    - `noise`: the largest acceptable misfit.
     - `mean_comparison`: the misfit of a trivial fit by the data's mean, and the ratio of `misfit` to that misfit.
     - `is_flat`: whether the gradient vanishes.
     """
@@ -123,7 +126,8 @@ def make_recovered_result(
     if isinstance(misfit, float):
         misfit = np.float64(misfit)  # so that comparisons give booleans that `~` negates
 
-    # A fit is poor if its misfit is too large, either by itself or relative to that of the data's mean.
+    # A fit is poor if its misfit is too large, or if it is not much better than the trivial fit. Both are relative
+    # errors, so both limits are multiples of `noise`.
     is_poor_fit = (misfit > noise) | (ratio_to_mean > _MEAN_MISFIT_FACTOR * noise)
 
     status = solution.status
@@ -137,7 +141,7 @@ def make_recovered_result(
         cause = explain_poor_fit(float(misfit), float(ratio_to_mean), noise)
         status = dataclasses.replace(status, code=np.int32(Ending.POOR_FIT), cause=cause)
 
-    # A good fit that further steps cannot improve counts as a success, even if the run ended at its step limit.
+    # A good fit is final if further steps cannot improve it. A final result is a success even at the step limit.
     cannot_improve = (ratio_to_mean <= _PERFECT_FIT) | is_flat
     is_final = cannot_improve & ~is_poor_fit
 

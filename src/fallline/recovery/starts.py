@@ -140,10 +140,13 @@ def _is_signal_real(op: Operator, real: bool | None) -> bool:
 def _compute_leading_vector(
     problem: Recovery, key: Array, alpha: Scalar, weigh: Weights, real: bool, steps: int
 ) -> Array:
-    """Return the leading eigenvector of v ↦ A*(w ⊙ A v), scaled to the estimated norm of the signal.
+    """Estimate the signal by the leading eigenvector of D A* diag(w) A D, for a spectral initial point.
 
-    A is the problem's operator. `weigh` computes the weights w from the intensities, with the parameter `alpha`.
-    Lanczos' method takes `steps` steps from a random vector, which is `real` or complex.
+    A is the problem's operator, and the diagonal matrix D scales its columns to equal norms. The function `weigh`
+    computes the weights w from the intensities, with the parameter `alpha`. Lanczos' method takes `steps` steps from a
+    random vector, which is `real` or complex.
+
+    Return the eigenvector times D, scaled by the estimated norm of the signal.
     """
     op = problem.op
     y = jnp.asarray(problem.y)

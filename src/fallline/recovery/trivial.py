@@ -39,14 +39,17 @@ class BesideMean(NamedTuple):
 def compare_with_data_mean(
     residuals: Array | np.ndarray, y: Array | np.ndarray, is_included: Any = True, columns: Any = 0, count: int = 1
 ) -> BesideMean:
-    """Compare the `residuals` of an answer with those of a trivial fit, the mean of the data `y`.
+    """Compare the `residuals` of a fit with those of a trivial fit, which predicts the mean of the data `y`.
 
-    Only the data marked in `is_included` count. For entries of a matrix, each column has its own mean. `columns` then
-    holds the column of each entry, and `count` is the number of columns. NumPy arrays are compared on the host.
+    NumPy arrays are compared on the host.
 
-    Return two numbers: the relative misfit of the mean, and the ratio of the answer's misfit to that of the mean. A few
-    huge data could hide a poor fit of the rest. So the ratio is also computed without them, and the larger ratio is
-    returned.
+    **Arguments:**
+    - `is_included`: a mask of the data that count, or True for all.
+    - `columns`: for entries of a matrix, the column index of each entry. Each column then has its own mean.
+    - `count`: the number of columns.
+
+    **Returns:** ‖y − mean‖ / ‖y‖, and the ratio ‖residuals‖ / ‖y − mean‖. A few huge values could hide a poor fit of
+    the rest. So the ratio is also computed without them, and the larger ratio is returned.
     """
     xp: Any = np if isinstance(residuals, np.ndarray) else jnp
 
@@ -78,9 +81,11 @@ def compare_with_data_mean(
 def _compare_with_means(
     xp: Any, residuals: PyTree, y: PyTree, is_kept: PyTree, columns: PyTree, column_count: int
 ) -> BesideMean:
-    """Return the relative misfit of the columns' means, and the ratio of an answer's misfit to that of the means.
+    """Return ‖y − means‖ / ‖y‖ and the ratio ‖residuals‖ / ‖y − means‖, where each column of the data has its mean.
 
-    `xp` is `numpy` or `jax.numpy`. `columns` holds the column of each datum in `y`, and only those in `is_kept` count.
+    `xp` is `numpy` or `jax.numpy`. `columns` holds the column index of each datum in `y`. The mask `is_kept` selects
+    the data that count.
+
     The ratio is computed over all data and for each column. The larger of the overall ratio and the median of the
     columns' ratios is returned, so that large columns do not hide the others.
     """
@@ -114,23 +119,24 @@ def _compare_with_means(
         centered = xp.where(is_kept, centered - means[columns], 0)
 
     # For each column, sum the squares of the answer's residuals, of the data, and of the centered data.
-    answer_squares = sum_squares(residuals)
+    residual_squares = sum_squares(residuals)
     data_squares = sum_squares(y)
     centered_squares = sum_squares(centered)
 
-    # The trivial fit of a column is its mean. For a column that is short, or constant up to rounding, it is 0.
+    # The trivial fit predicts a column's mean. It predicts 0 instead if the column is short, or constant up to
+    # rounding.
     rounding_squares = jnp.finfo(residuals.dtype).eps ** 2 * data_squares / _CONSTANT_FACTOR
     uses_mean = (centered_squares > rounding_squares) & (entry_counts >= _MIN_ENTRIES)
     trivial_squares = xp.where(uses_mean, centered_squares, data_squares)
 
-    column_ratios = divide(answer_squares, trivial_squares, fallback=xp.nan)
+    column_ratios = divide(residual_squares, trivial_squares, fallback=xp.nan)
     total_trivial_squares = xp.sum(trivial_squares)
     total_data_squares = xp.sum(data_squares)
-    squared_ratio = divide(xp.sum(answer_squares), total_trivial_squares, fallback=0)
+    squared_ratio = divide(xp.sum(residual_squares), total_trivial_squares, fallback=0)
 
-    # Columns without data have the ratio NaN, which the median skips. Only NumPy warns if all of them are NaN.
-    would_median_warn = xp is np and not total_trivial_squares > 0
-    if column_count > 1 and not would_median_warn:
+    # Columns without data have the ratio NaN, which the median skips. NumPy would warn if all ratios are NaN.
+    is_all_nan_in_numpy = xp is np and not total_trivial_squares > 0
+    if column_count > 1 and not is_all_nan_in_numpy:
         squared_ratio = xp.fmax(squared_ratio, xp.nanmedian(column_ratios))
     misfit_of_means = xp.sqrt(divide(total_trivial_squares, total_data_squares, fallback=1))
     return BesideMean(misfit_of_means, xp.sqrt(squared_ratio))

@@ -56,16 +56,17 @@ class StepSolver(Solver):
 def solve_with_orthogonal_columns(
     op: Operator, solve: Callable[[Operator], Recovered], options: Mapping[str, Any]
 ) -> Recovered:
-    """Call `solve(op)`, but if the columns of a real matrix A = QR are uneven or correlated, solve for z = Rx with Q.
+    """Call `solve` with an operator that has orthonormal columns, if the matrix A of `op` is badly conditioned.
 
-    Q has orthonormal columns and gives z the same measurements as A gives x. The result's point is mapped back to the
-    user's variables x. `options` are those of `minimize`: a run whose checkpoint comes from an earlier release keeps
-    the variables in which it began.
+    That is needed if the columns of A are correlated or differ much in norm. With A = QR, the problem is solved for z =
+    Rx with the operator Q, because Qz = Ax. The result is mapped back to x.
+
+    `options` are those of `minimize`. A run whose checkpoint comes from an earlier release is not transformed.
     """
     if is_legacy_checkpoint(options.get("checkpoint")) or not isinstance(op, Dense) or op.is_complex or is_traced(op):
         return solve(op)
 
-    # R⁻¹ is None if the columns are even already, or dependent.
+    # `op.rows` is A, and `op.signal` is the shape of x. R⁻¹ is None if A needs no change, or has dependent columns.
     q_factor, inverse_triangle = orthogonalize_columns(np.asarray(op.rows))
     if inverse_triangle is None:
         return solve(op)
@@ -77,7 +78,7 @@ def solve_with_orthogonal_columns(
 
     result = _solve_and_restore(solve, Dense(q_factor, op.signal), restore)
 
-    # Look for undetermined coordinates in A, since Q hides columns that differ only by rounding errors.
+    # Look for undetermined coordinates in A. The columns of Q are independent even if those of A are nearly equal.
     return flag_unmeasured_unknowns(result, op)
 
 
@@ -185,16 +186,16 @@ def solve_with_equilibrated_sides(
 
 
 def solve_with_equilibrated_factor(op: Operator, solve: Callable[[Operator], Recovered]) -> Recovered:
-    """Call `solve` for an unknown matrix X Xᵀ, after a change of variables that evens out the operator.
+    """Call `solve` for an unknown matrix X Xᵀ, after rescaling the rows of X if the operator is badly scaled.
 
-    The operator may be far more sensitive to some entries of X Xᵀ than to others. In that case `solve` gets an operator
-    for the new factor diag(s) X, if some scales s make the sensitivities similar. The result holds the original X.
+    The operator may have far larger coefficients for some entries of X Xᵀ than for others. If some scales s make the
+    coefficients similar, `solve` gets an operator for the new factor diag(s) X. The result holds the original X.
     """
     if not isinstance(op, Dense) or op.is_complex or is_traced(op):
         return solve(op)
 
-    # The sensitivity to an entry of X Xᵀ is the norm of its coefficients in all measurements. The entries (i, j) and
-    # (j, i) are equal, so their coefficients count together.
+    # The operator's matrix has one column for each entry of X Xᵀ. Call the norm of that column the entry's sensitivity.
+    # The entries (i, j) and (j, i) are equal, so their columns count together.
     coefficients = np.asarray(op.rows)
     squared_norms = _sum_column_squares(coefficients).reshape(op.shape)
     sensitivities = np.sqrt(squared_norms + squared_norms.T)
@@ -204,7 +205,7 @@ def solve_with_equilibrated_factor(op: Operator, solve: Callable[[Operator], Rec
     if not (is_each_entry_measured and is_uneven):
         return solve(op)
 
-    # Scaling row i of X by sᵢ scales the entry (i, j) by sᵢ sⱼ. The diagonal determines the sᵢ.
+    # Scaling row i of X by sᵢ divides the sensitivity of entry (i, j) by sᵢ sⱼ. Choose sᵢ so that entry (i, i) gets 1.
     row_scales = np.sqrt(np.diag(sensitivities))
     entry_scales = np.outer(row_scales, row_scales)
     log_sensitivities = np.log(sensitivities / entry_scales)  # after the scaling

@@ -89,10 +89,11 @@ def _describe_measurements(diagnosis: Diagnosis) -> list[Section]:
         rows = [(suspicion.name, suspicion.sentence) for suspicion in diagnosis.suspicions]
         sections.append(Section("Unconfirmed", table=rows))
 
+    # The first group tests the fixes of particular bugs. The second tests changes such as a lower learning rate.
     trials_of_fixes = diagnosis.remedies
     trials_of_general_changes = diagnosis.trials
     for heading, trials in (("What the fix gains", trials_of_fixes), ("What would help", trials_of_general_changes)):
-        # Trials that have diverged cannot be drawn. The caption tells the user why they are missing.
+        # A trial that has diverged has no finite loss, and is left out of the plot. The caption says so.
         finite_trials = {name: trial for name, trial in trials.items() if np.isfinite(trial.loss.value)}
         if finite_trials:
             caption = (
@@ -100,6 +101,8 @@ def _describe_measurements(diagnosis: Diagnosis) -> list[Section]:
             )
             sections.append(Section(heading, figures=[(_draw_trials(finite_trials), caption)]))
 
+    # `layer.trace`, `layer.largest` and `layer.smallest` are estimates of the trace and the extreme eigenvalues of the
+    # layer's block of the Hessian. Each is None if it was not measured.
     has_hessian_traces = any(layer.trace for layer in diagnosis.layers)
     if has_hessian_traces:
         caption = "The trace of each layer's block of the Hessian: where the curvature is."
@@ -145,7 +148,7 @@ def _spans_ratio(values: np.ndarray, ratio: float) -> bool:
 def _draw_trials(trials: Mapping[str, Trial]) -> str:
     """Plot the final loss of each trial run with its standard error, one row per trial, and return SVG.
 
-    The baselines, in which nothing was changed, have a color of their own, and a dotted line marks the main one.
+    Baselines, in which nothing was changed, have a color of their own. A dotted line marks the trial "as it is".
     """
     names = list(trials)
 
@@ -157,6 +160,8 @@ def _draw_trials(trials: Mapping[str, Trial]) -> str:
     # The first trial is at the top.
     row_positions = np.arange(len(names))[::-1]
     for name, row_position, loss, error in zip(names, row_positions, losses, errors, strict=True):
+        # "now" is the loss before any further step. The other baselines are "as it is", and names such as "examples not
+        # shuffled, as it is" for the run without a fix.
         is_baseline = name == "now" or name.endswith(_BASELINE_TRIAL_NAME)
         color = LINE_COLORS[0] if is_baseline else LINE_COLORS[1]
         axes.errorbar(loss, row_position, xerr=error, fmt="o", color=color, markersize=6, elinewidth=1.5)
@@ -164,6 +169,8 @@ def _draw_trials(trials: Mapping[str, Trial]) -> str:
         axes.axvline(losses[names.index(_BASELINE_TRIAL_NAME)], color=LINE_COLORS[0], linewidth=0.8, linestyle=":")
 
     axes.set_yticks(row_positions, names)
+
+    # Use a logarithmic axis if the losses are positive, and the largest is more than 5 times the smallest.
     if _spans_ratio(losses, 5):
         axes.set_xscale("log")
     _style_named_rows(axes, "loss")

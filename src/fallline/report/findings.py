@@ -70,11 +70,13 @@ def write_findings(folder: Path, method: Entry, evidence: JsonObject, command: s
 
 
 def _describe_claim(method: Entry, claim: JsonObject, svg: str | None) -> Section:
-    """Build the page's section on one claim: its statement, a table of its checks, and its figure `svg`, if any.
+    """Build the page's section on one claim: a summary, a grid of its numerical checks, and its figure `svg`, if any.
 
-    `method` is the catalog's entry, and `claim` the claim's JSON record in the evidence.
+    `method` is the catalog's entry, and `claim` is the claim's JSON record in the evidence.
     """
-    summary_rows = [
+    # Each row is (label, text). "would refute it" is the outcome that would disprove the claim, and "the control" is
+    # the control experiment. "confirmation" is the result on fresh seeds, and is empty unless the claim was revised.
+    labeled_texts = [
         ("the statement", claim["statement"]),
         *(("effect", describe_effect(effect)) for effect in claim.get("effects", ())),
         ("its source", claim["source"]),
@@ -86,15 +88,17 @@ def _describe_claim(method: Entry, claim: JsonObject, svg: str | None) -> Sectio
         ("confirmation", describe_revision(method, claim)),
     ]
 
-    # The first row is the header. The columns are group, name, value, threshold and outcome.
+    # The columns are group, name, value, threshold and outcome. The header row labels only the two numerical columns.
     check_rows = [("", "", "value", "threshold", "")]
     for heading, group in _CHECK_GROUPS.items():
         check_rows += [(heading, *_format_check(check)) for check in claim[group]]
 
+    # The title gives the claim's role: "headline", "secondary" or "regression". `table` is shown as pairs of a label
+    # and a text, and `grid` has several columns.
     return Section(
         f"{claim['name']} ({method.role(claim['name'])}): {outcome(method, claim)}",
         text=f"{capitalize_first(claim['reason'])}.",
-        table=[(name, text) for name, text in summary_rows if text],
+        table=[(name, text) for name, text in labeled_texts if text],
         grid=check_rows,
         figures=[] if svg is None else [(svg, "What was measured.")],
     )

@@ -181,28 +181,30 @@ def read_run(folder: Path) -> dict[str, Any]:
 
 def _write_folder_page(folder: Path) -> None:
     """Write `index.html` from the files of a run, of a certificate, or of both, that are in the folder."""
-    # A missing file gives an empty record. The general settings come from whichever record exists.
+    # A missing file gives an empty record. The title, settings and versions come from the run if there is one.
     run = _read_json(folder / "run.json")
     certificate = _read_json(folder / "certificate.json")
-    about = run or certificate
+    main_record = run or certificate
 
     sections = _result_sections(folder, run, certificate)
+
+    # For the list of input files, the certificate takes precedence over the run.
     sections += input_files_section(certificate or run)
-    sections.append(_settings_section(about))
+    sections.append(_settings_section(main_record))
     sections.append(_files_section(folder, run.get("outputs")))
     commands = [record["command"] for record in (run, certificate) if record]
     sections.append(Section("To repeat it", code="\n\n".join(commands)))
 
-    title = about["problem"]["name"]
+    title = main_record["problem"]["name"]
     if run:
         title += f" by {run['solver']['name']}"
-    versions = ", ".join(f"{name} {version}" for name, version in about["versions"].items())
+    versions = ", ".join(f"{name} {version}" for name, version in main_record["versions"].items())
     write_page(
         folder / "index.html",
         title=title,
         lead=_lead_sentences(run, certificate),
         sections=[section for section in sections if section.text or section.table or section.figures or section.code],
-        footer=f"{versions}; {about['device']}",
+        footer=f"{versions}; {main_record['device']}",
     )
 
 

@@ -67,34 +67,40 @@ def two_sided_quantile(level: float, degrees_of_freedom: int | None) -> float:
 def confidence_interval(
     problem: HostProblem, uncertainty: Uncertainty, i: int, quantile: float, default_rise: float, method: str
 ) -> tuple[float, float]:
-    """Return the confidence interval of parameter `i` that corresponds to `quantile` standard errors on each side.
+    """Return the confidence interval of parameter `i`, which reaches `quantile` standard errors to each side.
 
-    The `method` "normal" uses the standard error itself. The method "profile" minimizes over the other parameters, and
-    finds the two points where the objective has increased by quantile² · Δ.
+    For example, `quantile` is 1.96 for a 95% interval. The `method` "normal" uses the standard error itself. The method
+    "profile" minimizes over the other parameters, and finds the two points where the objective has increased by
+    quantile² · Δ.
 
-    Δ is the increase at a distance of one standard error, such as ½ for a negative log-likelihood. `default_rise`
-    supplies Δ for a parameter that has no finite standard error.
+    Δ is the increase at a distance of one standard error, such as ½ for a negative log-likelihood. It is
+    `uncertainty.rise[i]`, or `default_rise` for a parameter that has no finite standard error.
     """
+    # These are the fitted parameters.
     x = uncertainty.values
-    error = uncertainty.standard_errors[i]
+    standard_error = uncertainty.standard_errors[i]
     if method == "normal":
-        return x[i] - quantile * error, x[i] + quantile * error
+        return x[i] - quantile * standard_error, x[i] + quantile * standard_error
 
     # With a negligible error or a fixed parameter, the interval is a single point.
-    if error <= _MIN_RELATIVE_ERROR * abs(x[i]) or problem.lower[i] == problem.upper[i]:
+    if standard_error <= _MIN_RELATIVE_ERROR * abs(x[i]) or problem.lower[i] == problem.upper[i]:
         return x[i], x[i]
 
     assert uncertainty.rise is not None
-    has_usable_error = np.isfinite(error) and error > 0
+    has_usable_error = np.isfinite(standard_error) and standard_error > 0
     delta = uncertainty.rise[i] if has_usable_error else default_rise
-    rise = quantile**2 * delta
+    target_increase = quantile**2 * delta
 
     with jax.enable_x64(problem.dtype == np.float64), full_precision(), np.errstate(all="ignore"):
-        step = _first_profile_step(problem, uncertainty, i, quantile, rise)
+        step = _first_profile_step(problem, uncertainty, i, quantile, target_increase)
         min_value = problem.objective.uncounted_value(x)  # This adds nothing to the run's count of calls.
         refit = functools.partial(refit_with_fixed_variable, problem)
-        lower_end = find_profile_endpoint(refit, x, min_value, i, step=-step, rise=rise, bound=problem.lower[i])
-        upper_end = find_profile_endpoint(refit, x, min_value, i, step=step, rise=rise, bound=problem.upper[i])
+        lower_end = find_profile_endpoint(
+            refit, x, min_value, i, step=-step, rise=target_increase, bound=problem.lower[i]
+        )
+        upper_end = find_profile_endpoint(
+            refit, x, min_value, i, step=step, rise=target_increase, bound=problem.upper[i]
+        )
     return float(lower_end), float(upper_end)
 
 

@@ -218,9 +218,11 @@ def estimate_uncertainty(model: ActiveSetModel, refit: Refit) -> tuple[Uncertain
     minimizes with one parameter fixed, for the profile intervals of parameters whose standard errors would mislead.
     """
     problem = model.problem
-    objective, statistics = problem.objective, problem.statistics
+
+    # `problem.statistics` says how to read the objective: as a likelihood, or as a fit with known or unknown errors.
+    objective, error_model = problem.objective, problem.statistics
     n = len(model.x)
-    if statistics is None or not model.is_finite:  # neither a fit nor a likelihood, or no derivatives
+    if error_model is None or not model.is_finite:  # neither a fit nor a likelihood, or no derivatives
         return None, ()
     if n > _MAX_PARAMETERS:
         return None, (f"no standard errors: they are computed for at most {_MAX_PARAMETERS} parameters",)
@@ -228,25 +230,34 @@ def estimate_uncertainty(model: ActiveSetModel, refit: Refit) -> tuple[Uncertain
         return _uncertainty_without_free_parameters(model), ()
 
     # Plain least squares uses JᵀJ as its curvature. A robust loss and a likelihood use the Hessian.
-    is_plain_least_squares = isinstance(objective, Squares) and not statistics.is_likelihood and objective.loss is None
-    inverse = invert_curvature(model, uses_gauss_newton=is_plain_least_squares)
-    if inverse is None:
+    is_plain_least_squares = isinstance(objective, Squares) and not error_model.is_likelihood and objective.loss is None
+    inverse_curvature = invert_curvature(model, uses_gauss_newton=is_plain_least_squares)
+    if inverse_curvature is None:
         return None, ("no standard errors: the data do not determine all parameters",)
 
-    if isinstance(objective, Squares) and not statistics.is_likelihood:
-        are_data_errors_known = statistics.is_absolute
-        uncertainty = _least_squares_uncertainty(model, objective, inverse, has_absolute_errors=are_data_errors_known)
+    # A fit, whether plain or robust, may have to estimate the errors of its data from the residuals.
+    if isinstance(objective, Squares) and not error_model.is_likelihood:
+        are_data_errors_known = error_model.is_absolute
+        uncertainty = _least_squares_uncertainty(
+            model, objective, inverse_curvature, has_absolute_errors=are_data_errors_known
+        )
     else:
         # The covariance of a likelihood is its inverse Hessian itself.
-        uncertainty = _expand_to_all_parameters(model, inverse, free_covariance=inverse.matrix)
+        uncertainty = _expand_to_all_parameters(model, inverse_curvature, free_covariance=inverse_curvature.matrix)
     if uncertainty is None:
         return None, ()
 
     if n <= MAX_DENSE_VARIABLES:  # Only a small problem gets profile intervals.
-        intervals = _profile_intervals(model, uncertainty, inverse.matrix, refit)
+        intervals = _profile_intervals(model, uncertainty, inverse_curvature.matrix, refit)
         uncertainty = dataclasses.replace(uncertainty, intervals=intervals)
+
+    # `flat` holds the directions of zero curvature, or is None if there are none.
     has_undetermined_directions = uncertainty.flat is not None
-    warnings = (_describe_undetermined(model, inverse),) if has_undetermined_directions else _rounding_warnings(model)
+    warnings = (
+        (_describe_undetermined(model, inverse_curvature),)
+        if has_undetermined_directions
+        else _rounding_warnings(model)
+    )
     return uncertainty, warnings
 
 
@@ -305,8 +316,10 @@ def _expand_to_all_parameters(
     A parameter that is fixed or at a bound gets the variance NaN. A parameter that takes part in a direction of zero
     curvature gets an infinite variance.
 
-    `model` is the quadratic model at the minimum. `inverse` holds the pseudoinverse of its Hessian H, and the
-    directions of zero curvature. The covariance equals H⁻¹ only for a likelihood.
+    **Arguments:**
+    - `model`: the quadratic model at the minimum, with the Hessian H.
+    - `inverse`: has the pseudoinverse H⁻¹ as `matrix`, and the directions of zero curvature as `flat_directions`.
+    - `free_covariance`: the covariance of the free parameters.
     """
     n = len(model.x)
     free = np.flatnonzero(model.is_free)
@@ -316,23 +329,26 @@ def _expand_to_all_parameters(
         covariance = np.full((n, n), np.nan)
         covariance[np.ix_(free, free)] = free_covariance
 
-    # If parameter i moves by its standard error and the others are fitted again, the objective rises by
-    # ½ · varianceᵢ / (H⁻¹)ᵢᵢ. Profile intervals later need this rise.
+    # If parameter i moves by its standard error and the others are fitted again, the objective increases by ½ ·
+    # varianceᵢ / (H⁻¹)ᵢᵢ. For a likelihood, whose covariance is H⁻¹, this is ½. Profile intervals need it later.
     variances = np.diagonal(free_covariance)
     inverse_hessian_diagonal = np.diagonal(inverse.matrix)
-    rise = np.full(n, np.nan)
-    rise[free] = 0.5 * variances / inverse_hessian_diagonal
-    uncertainty = Uncertainty(model.problem.names, model.x, covariance, intervals={}, rise=rise)
+    objective_increase = np.full(n, np.nan)
+    objective_increase[free] = 0.5 * variances / inverse_hessian_diagonal
+    uncertainty = Uncertainty(model.problem.names, model.x, covariance, intervals={}, rise=objective_increase)
 
-    undetermined = free[inverse.flat_directions.any(axis=0)]
-    if len(undetermined) == 0:
+    # The entries of the flat directions have been set to exactly 0 for all parameters that are determined.
+    undetermined_indices = free[inverse.flat_directions.any(axis=0)]
+    if len(undetermined_indices) == 0:
         return uncertainty
 
-    # The field `rest` keeps the finite covariance, which is valid orthogonally to the flat directions.
+    # Extend the flat directions to all parameters.
     flat_directions = np.zeros((len(inverse.flat_directions), n))
     flat_directions[:, free] = inverse.flat_directions
     with_infinite_variances = covariance.copy()
-    with_infinite_variances[undetermined, undetermined] = np.inf  # only these diagonal entries
+    with_infinite_variances[undetermined_indices, undetermined_indices] = np.inf  # only these diagonal entries
+
+    # Store the directions as `flat`. `rest` keeps the finite covariance, which is valid orthogonally to them.
     return dataclasses.replace(uncertainty, covariance=with_infinite_variances, flat=flat_directions, rest=covariance)
 
 
@@ -384,18 +400,19 @@ def _rounding_warnings(model: ActiveSetModel) -> tuple[str, ...]:
 
 def _has_notable_cancellation(model: ActiveSetModel) -> bool:
     """Return whether cancellation in the fitted function makes rounding errors a notable part of the residuals."""
-    rounding_error = _cancellation_error(model)
+    cancellation_error = _cancellation_error(model)
     data_norm = getattr(model.problem.objective, "magnitude", 0)  # It is 0 if the objective has no data.
     eps = model.problem.rounding
 
-    # An error that comes from cancellation far exceeds the rounding error of the data itself.
-    min_cancellation_error = _MIN_DATA_ROUNDINGS * eps * data_norm
-    is_from_cancellation = min_cancellation_error > 0 and rounding_error > min_cancellation_error
+    # The error must far exceed ε · ‖data‖, the rounding error of the data itself. The constant is that margin.
+    data_rounding_limit = _MIN_DATA_ROUNDINGS * eps * data_norm
+    is_from_cancellation = data_rounding_limit > 0 and cancellation_error > data_rounding_limit
 
-    # The residuals of an exact fit are nothing but rounding errors, which is no reason for concern.
-    min_notable_error = _MIN_ROUNDING_FRACTION * _residual_norm(model)
-    is_inexact_fit = min_notable_error > _EXACT_FIT_FRACTION * data_norm
-    return bool(is_from_cancellation and is_inexact_fit and rounding_error > min_notable_error)
+    # The error must also exceed a fraction of the residuals. But if that part of the residuals is tiny compared with
+    # the data, the fit is exact. Its residuals are then only rounding errors, which is no reason for concern.
+    notable_part_of_residuals = _MIN_ROUNDING_FRACTION * _residual_norm(model)
+    is_inexact_fit = notable_part_of_residuals > _EXACT_FIT_FRACTION * data_norm
+    return bool(is_from_cancellation and is_inexact_fit and cancellation_error > notable_part_of_residuals)
 
 
 def _residual_norm(model: ActiveSetModel) -> float:
@@ -413,21 +430,24 @@ def invert_curvature(model: ActiveSetModel, *, uses_gauss_newton: bool) -> _Inve
     if len(model.x) > MAX_DENSE_VARIABLES:
         return _invert_by_factorization(model, uses_gauss_newton=uses_gauss_newton)
 
-    # A small matrix is inverted from a factor R for which RᵀR equals the matrix.
+    # A small matrix, whether JᵀJ or the Hessian, is written as RᵀR and inverted from the SVD of this "Gram factor" R.
+    # Singular values of R below a relative tolerance count as 0.
     eps = model.problem.rounding
-    rounding_error = model.num_free * eps
+    rounding_tolerance = model.num_free * eps
     if uses_gauss_newton:
         assert model.gram_factor is not None
-        tolerance = rounding_error + _JACOBIAN_ERROR_MARGIN * model.jacobian_error
-        return _invert_from_gram_factor(model, model.gram_factor, tolerance=tolerance)
-    hessian_factor = _factor_hessian(model, rounding_error)
 
-    # With finite differences, an eigenvalue up to its error c counts as 0. The entries of the null vectors are then
-    # uncertain by up to √c, so such small entries must not mark a parameter as undetermined.
+        # Here R comes from the Jacobian, so the Jacobian's own error adds to the tolerance.
+        singular_value_tolerance = rounding_tolerance + _JACOBIAN_ERROR_MARGIN * model.jacobian_error
+        return _invert_from_gram_factor(model, model.gram_factor, tolerance=singular_value_tolerance)
+    hessian_factor = _factor_hessian(model, rounding_tolerance)
+
+    # Finite differences make the null vectors inexact. If the eigenvalues have the error c, the entries of the null
+    # vectors have errors of up to √c. Smaller entries are ignored. The cap keeps large entries from being ignored.
     uses_finite_differences = model.problem.objective.function.is_approximate
     null_vector_error = min(model.eigenvalue_error**0.5, _MAX_COUPLING) if uses_finite_differences else 0.0
     return _invert_from_gram_factor(
-        model, hessian_factor, tolerance=rounding_error, null_vector_error=null_vector_error
+        model, hessian_factor, tolerance=rounding_tolerance, null_vector_error=null_vector_error
     )
 
 
@@ -450,9 +470,10 @@ def _factor_hessian(model: ActiveSetModel, rounding_error: float) -> np.ndarray:
 def _invert_by_factorization(model: ActiveSetModel, *, uses_gauss_newton: bool) -> _InverseCurvature | None:
     """Invert the curvature of a large problem along its active constraints, by factorizing its KKT matrix.
 
-    `model` is the quadratic model, whose matrices are in the free variables divided by `model.scales`. The curvature is
-    JᵀJ if `uses_gauss_newton`, and otherwise the Hessian. Return None if it is singular or not positive along the
-    constraints.
+    The curvature is JᵀJ if `uses_gauss_newton`, and otherwise the Hessian. The quadratic `model` works in the scaled
+    free variables xᵢ / `model.scales[i]`, and the result is scaled back.
+
+    Return None if the curvature is singular or not positive along the constraints.
     """
     if uses_gauss_newton:
         gauss_newton = cast(Squares, model.problem.objective).gauss_newton(model.x)
@@ -460,18 +481,27 @@ def _invert_by_factorization(model: ActiveSetModel, *, uses_gauss_newton: bool) 
     else:
         curvature = model.hessian
 
-    # Tiny shifts of the diagonal let a singular matrix be factorized. It then shows by a huge inverse.
-    shifts = np.repeat([_HESSIAN_SHIFT, _CONSTRAINT_SHIFT], [model.num_free, model.num_active])
-    kkt_matrix = plus_diagonal(saddle_matrix(curvature, model.jacobian), shifts)
-    factor = Factor(kkt_matrix, definite=not model.num_active)
-    if not factor.has_inertia(model.num_active):  # at a minimum, one eigenvalue is negative for each constraint
+    # Shift the diagonal slightly, so that even a singular matrix can be factorized. The rows of the variables get the
+    # first shift, and the rows of the active constraints get the second shift.
+    diagonal_shifts = np.repeat([_HESSIAN_SHIFT, _CONSTRAINT_SHIFT], [model.num_free, model.num_active])
+    kkt_matrix = plus_diagonal(saddle_matrix(curvature, model.jacobian), diagonal_shifts)
+
+    # Without active constraints, the matrix should be positive definite.
+    factorization = Factor(kkt_matrix, definite=not model.num_active)
+
+    # At a minimum, the matrix has exactly one negative eigenvalue for each active constraint.
+    if not factorization.has_inertia(model.num_active):
         return None
 
     # The leading block of the inverse KKT matrix is the inverse curvature along the constraints.
     unit_columns = np.eye(model.num_free + model.num_active, model.num_free, order="F")
-    leading_block = factor.solve(unit_columns)[: model.num_free]
+    leading_block = factorization.solve(unit_columns)[: model.num_free]
+
+    # A huge inverse means that the matrix was singular before the shift.
     if np.max(np.diagonal(leading_block)) > _MAX_INVERSE_DIAGONAL:
         return None
+
+    # The curvature is regular, so there are no directions of zero curvature.
     return _InverseCurvature(
         matrix=leading_block * model.scales * model.scales[:, None], flat_directions=np.zeros((0, model.num_free))
     )
@@ -487,24 +517,31 @@ def _invert_from_gram_factor(
     - `tolerance`: singular values below this fraction of the largest one count as zero.
     - `null_vector_error`: the error in the entries of the null vectors that comes from inexact derivatives.
     """
-    # The SVD works in scaled parameters that have comparable effects. Both results are scaled back at the end.
+    # Scale each parameter so that all have comparable effects. Both results are scaled back at the end.
     parameter_scales = model.balanced_sizes
     tangents = model.tangent_basis if model.num_active else np.eye(model.num_free)
-    _, computed_values, right_vectors = np.linalg.svd((gram_factor * parameter_scales) @ tangents, full_matrices=True)
+    _, leading_singular_values, right_vectors = np.linalg.svd(
+        (gram_factor * parameter_scales) @ tangents, full_matrices=True
+    )
     directions = right_vectors @ tangents.T
 
     # If R has fewer rows than columns, the further right vectors have the singular value 0.
-    singular_values = np.concatenate([computed_values, np.zeros(len(right_vectors) - len(computed_values))])
+    singular_values = np.concatenate(
+        [leading_singular_values, np.zeros(len(right_vectors) - len(leading_singular_values))]
+    )
     is_nonzero = singular_values > tolerance * np.max(singular_values, initial=0)
 
     # For R = UΣVᵀ, the pseudoinverse of RᵀR is (VΣ⁻¹)(VΣ⁻¹)ᵀ.
     scaled_inverse_root = directions[is_nonzero].T / singular_values[is_nonzero]
     inverse_root = scaled_inverse_root * parameter_scales[:, None]
 
-    # A parameter is undetermined only if its entries in the null vectors exceed all of their errors.
+    # A parameter is undetermined if it takes part in a null vector. Small entries may be spurious, so they must exceed
+    # a fixed minimum plus the two errors.
     null_vectors = directions[~is_nonzero]
-    negligible_entry = _MIN_FLAT_COMPONENT + tolerance + null_vector_error
-    is_undetermined = np.linalg.norm(null_vectors, axis=0) > negligible_entry
+    max_spurious_entry = _MIN_FLAT_COMPONENT + tolerance + null_vector_error
+    is_undetermined = np.linalg.norm(null_vectors, axis=0) > max_spurious_entry
+
+    # Return the null vectors as `flat_directions`, with the spurious entries set to exactly 0.
     return _InverseCurvature(
         matrix=inverse_root @ inverse_root.T,
         flat_directions=np.where(is_undetermined, null_vectors, 0) * parameter_scales,
@@ -523,28 +560,35 @@ def _profile_intervals(
     - `inverse_hessian`: has rows and columns only for the parameters that are neither fixed nor at a bound.
     - `refit`: minimizes the objective with one parameter fixed.
     """
-    expected_rises = uncertainty.rise  # of a parabola, at a distance of one standard error
+    # For each parameter, this is how much a parabola would rise at a distance of one standard error.
+    expected_rises = uncertainty.rise
     assert expected_rises is not None
     errors = uncertainty.standard_errors
     noise = _objective_noise(model, degrees_of_freedom=uncertainty.freedom)
 
-    # The test for a parabola uses the Lagrangian, because a straight step may leave curved constraints.
-    min_lagrangian = model.lagrangian(model.x)
+    # The test for a parabola steps along a straight line, which violates curved constraints. So it evaluates the
+    # Lagrangian instead of the objective.
+    lagrangian_at_minimum = model.lagrangian(model.x)
 
+    # `i` indexes all parameters. `free_index` indexes only the free ones, as `inverse_hessian` does.
     intervals = {}
-    for row, i in enumerate(np.flatnonzero(model.is_free).tolist()):  # Parameter i has this row of the inverse Hessian.
-        rise = float(expected_rises[i])
+    for free_index, i in enumerate(np.flatnonzero(model.is_free).tolist()):
+        expected_rise = float(expected_rises[i])
         has_usable_error = _MIN_RELATIVE_ERROR * abs(model.x[i]) < errors[i] < np.inf
-        is_measurable = has_usable_error and rise > _MIN_RISE_TO_NOISE * noise
+
+        # The rise must be far above the noise of the objective, or else its shape cannot be tested.
+        is_measurable = has_usable_error and expected_rise > _MIN_RISE_TO_NOISE * noise
         if len(intervals) == MAX_PROFILED_PARAMETERS or not is_measurable:
             continue
 
         # Parameter i moves by its standard error. In a quadratic model, parameter j then follows by (H⁻¹)ᵢⱼ / (H⁻¹)ᵢᵢ
         # times as much.
         step = np.zeros(len(model.x))
-        step[model.is_free] = errors[i] * inverse_hessian[row] / inverse_hessian[row, row]
-        if not _rises_like_parabola(model, step, min_lagrangian, rise):
-            find_end = functools.partial(find_profile_endpoint, refit, model.x, min_value=model.value, i=i, rise=rise)
+        step[model.is_free] = errors[i] * inverse_hessian[free_index] / inverse_hessian[free_index, free_index]
+        if not _rises_like_parabola(model, step, lagrangian_at_minimum, expected_rise):
+            find_end = functools.partial(
+                find_profile_endpoint, refit, model.x, min_value=model.value, i=i, rise=expected_rise
+            )
             lower_end = find_end(step=-step, bound=model.problem.lower[i])
             upper_end = find_end(step=step, bound=model.problem.upper[i])
             intervals[uncertainty.names[i]] = lower_end, upper_end

@@ -238,12 +238,15 @@ def _trace_problem_for(solver: Solver, spec: ProblemSpec) -> PreparedProblem:
     # This calls `trace(spec.args)`, and converts SciPy's sparse matrices among the arguments where that is needed.
     prepared = trace_with_sparse(trace, spec.args)
 
+    # Look for constraints that the user has passed as an argument, and that the traced problem leaves to the solver.
+    # They need a solver that uses the oracle "constraint", or else the default solver (`solver=None`).
     has_constraints = spec.constraints is not None and isinstance(prepared.problem, Constrained)
     solver_supports_constraints = "constraint" in required_oracles
     if has_constraints and not solver_supports_constraints:
         raise InputError("solver", got=solver.name, expected="None with constraints, or a solver that asks for them")
 
-    # Refuse a function whose trace gives other values than a plain call.
+    # Refuse a function whose trace gives other values than a plain call. `declared` is the user's original problem,
+    # `problem` is its trace, and `rebuild` converts the arrays `x` to the type that the user's function expects.
     check_against_plain_call(prepared.declared, prepared.problem, prepared.x, prepared.rebuild)
     return prepared
 

@@ -69,16 +69,16 @@ class NearbySearch:
         return may_retry and self._search_with_adapted_basis()
 
     def _search_with_adapted_basis(self) -> bool:
-        """Search around `x` for a lower point, in a basis that is adapted until the function is well conditioned.
+        """Return True if a search around `x` completes without finding a lower point.
 
-        Each round fits a quadratic model by finite differences, tries the model's minimum, and takes the model's
-        eigenvectors as the next basis. Every evaluation of the function updates `_has_found_lower`.
-
-        Return True if the adaptation succeeds and no lower point is found.
+        The search adapts its basis until the function is well conditioned. Each round fits a quadratic model by finite
+        differences, tries the model's minimum, and takes the model's eigenvectors as the next basis. Any evaluation
+        that finds a lower value sets `_has_found_lower`.
         """
         basis = np.diag(_INITIAL_RELATIVE_STEP * np.where(self._x == 0, 1, np.abs(self._x)))  # with vectors as rows
         with np.errstate(all="ignore"):
             for _ in range(_MAX_BASES):
+                # A probe is a step along one basis vector, with the function's rises on both sides of x.
                 probes = self._probe_basis(basis)
                 if self._has_found_lower:
                     return False
@@ -91,11 +91,12 @@ class NearbySearch:
                 curvatures, eigenvectors, gradient = self._diagonalize_model(probes, hessian)
                 self._try_newton_step(curvatures, eigenvectors, gradient)
 
-                # The eigenvectors have curvatures of order 1. With this factor, the function rises along them by about
-                # the amount that the finite differences aim at.
+                # The finite differences aim at a rise of `_target_rise`. The curvature along each eigenvector is of
+                # order 1, so a step of √rise has about that rise.
                 basis = eigenvectors * np.sqrt(self._target_rise)
 
-                # With similar curvatures, no narrow valley hides in the basis. A simplex search then decides.
+                # If the smallest and the largest curvature are similar, the basis is good enough, and a simplex search
+                # decides.
                 if curvatures[0] > _MIN_CURVATURE_RATIO * curvatures[-1]:
                     return not self._has_found_lower and self._survives_simplex_search(basis)
         return False

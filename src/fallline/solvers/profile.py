@@ -49,37 +49,42 @@ def find_profile_endpoint(
         height = √((profile − min_value) / rise) = 1.
 
     **Arguments:**
-    - `refit`: `refit(starts, i, value)` minimizes the objective with parameter `i` fixed at `value`.
+    - `refit`: `refit(starts, i, fixed_value)` minimizes the objective with parameter `i` held at `fixed_value`. It
+      returns the fitted parameters and the objective there.
     - `min_value`: the objective at `x`.
-    - `step`: leads from `x` to the answer for a parabolic profile. Distances are measured in multiples of this step.
+    - `step`: a vector such that x + step would be the endpoint if the profile were a parabola. A distance d stands for
+      the value x[i] + d · step[i].
     - `bound`: the parameter's bound on this side, which may be infinite. It is returned if the profile stays too low.
     """
     bound_distance = (bound - x[i]) / step[i]
     if not bound_distance > 0:  # the parameter is at its bound already
         return float(x[i])
 
-    # The answer lies between `inner` and `outer`. Each refit starts near the parameters of `inner`.
-    inner = previous = _ProfilePoint(distance=0.0, height=0.0)
+    # `inner` and `outer` are pairs (distance, height) that bracket the answer. `inner_fit` is the vector of parameters
+    # that was fitted at `inner`.
+    inner = previous_trial = _ProfilePoint(distance=0.0, height=0.0)
     outer = _ProfilePoint(distance=np.inf, height=np.inf)
-    inner_point = x
+    inner_fit = x
     distance = min(1.0, bound_distance)
 
     for _ in range(_MAX_REFITS):
         is_at_bound = distance == bound_distance
-        parameter = bound if is_at_bound else float(x[i] + distance * step[i])
-        starts = _predict_starts(x, inner_point, step, distance - inner.distance, i, parameter)
-        point, value = refit(starts, i, parameter)
-        trial = _ProfilePoint(distance, height=float(np.sqrt(max(value - min_value, 0.0) / rise)))
+        fixed_value = bound if is_at_bound else float(x[i] + distance * step[i])
+
+        # Guess starting points for the refit, by extrapolating from `inner_fit` along `step`.
+        starts = _predict_starts(x, inner_fit, step, distance - inner.distance, i, fixed_value)
+        trial_fit, profile_value = refit(starts, i, fixed_value)
+        trial = _ProfilePoint(distance, height=float(np.sqrt(max(profile_value - min_value, 0.0) / rise)))
         if abs(trial.height - 1) < _HEIGHT_TOLERANCE or (trial.height < 1 and is_at_bound):
-            return parameter
+            return fixed_value
 
         if trial.height < 1:
             inner = trial
-            inner_point = point
+            inner_fit = trial_fit
         else:
             outer = trial
-        distance = _next_distance(previous, trial, inner, outer, bound_distance)
-        previous = trial
+        distance = _next_distance(previous_trial, trial, inner, outer, bound_distance)
+        previous_trial = trial
 
         # Stop if the bracket has closed on a jump of the profile, or if there is no bracket very far out.
         if outer.distance < np.inf:
@@ -111,30 +116,33 @@ def _next_distance(
 def _predict_starts(
     minimizer: np.ndarray, last_fit: np.ndarray, direction: np.ndarray, step_size: float, i: int, new_value: float
 ) -> np.ndarray:
-    """Return, as rows, guesses of the best parameters when parameter `i` changes from `last_fit[i]` to `new_value`.
+    """Return starting points, as rows, for a refit in which parameter `i` is fixed at `new_value`.
 
-    `direction` is the tangent of the profile at the `minimizer`. The first guess is `last_fit` itself. The other
-    guesses extrapolate each parameter p from there, in one of two ways:
+    `last_fit` is the result of the previous refit, and is the first starting point. `direction` is the tangent of the
+    profile at the `minimizer`. A parameter p of `last_fit` can be extrapolated by a step t in two ways:
 
         linearly:       p + t · direction,
         exponentially:  p · exp(t · direction / minimizer).
 
-    The second way suits a scale factor, such as a in a·exp(k·year). With t = `step_size`, the linear way takes
-    parameter `i` to `new_value`.
+    Each t gives two starting points. One is linear in all parameters. The other is exponential in the parameters that
+    may be scale factors, such as a in a·exp(k·year). The first t is `step_size`, which takes parameter `i` linearly to
+    `new_value`.
     """
-    relative_rates = np.divide(direction, minimizer, out=np.zeros(len(minimizer)), where=minimizer != 0)
-    may_be_scale_factor = np.abs(relative_rates) > _MIN_LOGARITHMIC_RATE
+    relative_change_per_step = np.divide(direction, minimizer, out=np.zeros(len(minimizer)), where=minimizer != 0)
 
-    # Also try the t with which the exponential way takes parameter `i` to `new_value`, if there is such a t.
+    # A parameter may be a scale factor if one step changes it by a large fraction of its value.
+    may_be_scale_factor = np.abs(relative_change_per_step) > _MIN_LOGARITHMIC_RATE
+
+    # The second t takes parameter `i` exponentially to `new_value`, if that is possible.
     step_sizes = [step_size]
     keeps_sign = new_value * last_fit[i] > 0
-    if keeps_sign and relative_rates[i] != 0:
-        step_sizes.append(np.log(new_value / last_fit[i]) / relative_rates[i])
+    if keeps_sign and relative_change_per_step[i] != 0:
+        step_sizes.append(np.log(new_value / last_fit[i]) / relative_change_per_step[i])
 
     guesses = [last_fit]
     for t in step_sizes:
         linear_guess = last_fit + t * direction
-        exponential_guess = last_fit * np.exp(t * relative_rates)
+        exponential_guess = last_fit * np.exp(t * relative_change_per_step)
         guesses.append(np.where(may_be_scale_factor, exponential_guess, linear_guess))
         guesses.append(linear_guess)
     return np.array(guesses)

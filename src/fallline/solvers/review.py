@@ -61,13 +61,15 @@ def review_final_point(
 ) -> Solution:
     """Test the final point of a solution, and warn of data columns whose units may have misled the solver.
 
-    A run that has stalled at a minimum gets the status "converged". After another stall or a long run, a search around
-    the point decides whether the solution counts as a success.
+    There are two tests. First, a run that has stalled at a minimum gets the status "converged". Second, if the run has
+    stalled but failed the first test, or has reached a high step limit, a search around the point decides whether the
+    solution counts as a success.
 
     **Arguments:**
     - `prepared`: the traced problem with its initial point.
     - `args`: the further arguments of the user's function.
-    - `uses_solver_stopping_rule`: whether the user gave no stopping rule. The point is tested only in that case.
+    - `uses_solver_stopping_rule`: True if the user gave no stopping rule, so that the solver's own rule applied. The
+      point is tested only in that case.
     """
     if not _can_review(solution, prepared):
         return solution
@@ -79,14 +81,16 @@ def review_final_point(
     # The first test: a stalled run has converged if Newton's step would gain only rounding errors.
     may_try_newton = may_evaluate and has_stalled and _is_smooth(solution, problem)
     if may_try_newton and _is_at_minimum(problem, solution.state.x):
+        # The status message names a Newton step as what has decided the convergence, and gives this cause.
         cause = "what it would gain is lost in rounding"
         status = ended(solver="a Newton step", ending=Ending.CONVERGED, steps=solution.steps, cause=cause)
         return dataclasses.replace(solution, status=status)
     if ending is Ending.INTERRUPTED or current_stop_reason():  # The user or a limit of the call has stopped the run.
         return solution
 
-    data = getattr(user_problem, "data", None), args
-    column_findings = _diagnose_data_columns(data, prepared)
+    # Look for badly scaled columns in the pair (problem's data, user's arguments). They are reported at the end.
+    data_and_args = getattr(user_problem, "data", None), args
+    column_findings = _diagnose_data_columns(data_and_args, prepared)
 
     # The second test searches for lower values around the point.
     is_long_run = ending is Ending.STEP_LIMIT and int(solution.steps) >= _MIN_STEPS_FOR_SEARCH
@@ -123,9 +127,10 @@ def _add_column_warnings(solution: Solution, causes: Causes) -> Solution:
 
 
 def _search_nearby(solution: Solution, problem: Any, x0: PyTree) -> Solution:
-    """Search for a clearly lower point near a solution, and store in `is_final` that there is none.
+    """Search for a clearly lower point near a solution, and return the solution with the verdict.
 
-    `x0` is the initial point of the run. If the point lies on a plateau, the solution gets a warning instead.
+    If no lower point is found, `is_final` is set to True. But if the solution's point lies on a plateau, the solution
+    gets a warning instead. `x0` is the initial point of the run.
     """
     function, x = _function_to_search(solution, problem)
     if function is None or trees.flat_size(x) > _MAX_SEARCH_VARIABLES:
@@ -138,20 +143,22 @@ def _search_nearby(solution: Solution, problem: Any, x0: PyTree) -> Solution:
 
     # The function may fail at points that the run has never visited.
     try:
-        # A point is clearly lower if it gains more than the strict limit. The loose limit caps the search's step sizes.
-        loose_limit, strict_limit = _choose_gain_limits(solution, problem, x0)
-        has_usable_limit = strict_limit > 0  # This fails if the value is 0, or if the run has made no progress.
+        # A point is clearly lower if it gains more than `min_gain`. The search may lengthen its steps until the
+        # function rises along them by `max_probe_rise`, which is a looser limit.
+        max_probe_rise, min_gain = _choose_gain_limits(solution, problem, x0)
+        has_usable_limit = min_gain > 0  # This fails if the value is 0, or if the run has made no progress.
 
-        # A bilevel problem solves its inner problem again here, so the value must be compared with the run's value.
+        # Check that the function reproduces the run's final value. It may not, if each evaluation solves the inner
+        # problem of a bilevel problem anew.
         value = evaluate(flat_x)
         matches_run = abs(value - final_value) <= _MAX_RELATIVE_MISMATCH * abs(value)
-        search = NearbySearch(evaluate, flat_x.astype(np.float64), value, tolerance=strict_limit)
-        has_no_lower_point = has_usable_limit and matches_run and search.finds_no_lower_point(max_rise=loose_limit)
+        search = NearbySearch(evaluate, flat_x.astype(np.float64), value, tolerance=min_gain)
+        has_no_lower_point = has_usable_limit and matches_run and search.finds_no_lower_point(max_rise=max_probe_rise)
     except (*NO_DERIVATIVE_ERRORS, FalllineError, jax.errors.JaxRuntimeError):
         return solution
 
-    # In a bilevel problem, or after a projection onto a feasible set, the function may be constant in some direction
-    # even from a true minimum.
+    # A flat direction usually means a plateau. But a bilevel problem, or a projection onto a feasible set, can cause
+    # one even at a true minimum. Only bilevel problems have the method `reduced`.
     is_bilevel = hasattr(problem, "reduced")
     may_be_flat_at_minimum = is_bilevel or "project" in problem.oracles
     if has_no_lower_point and search.has_flat_direction and not may_be_flat_at_minimum:

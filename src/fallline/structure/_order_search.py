@@ -35,8 +35,8 @@ class _Placing(NamedTuple):
 def search_by_insertions(score: Score, order: Order, rng: np.random.Generator) -> Order:
     """Improve an order of the variables by moving each in turn to its best position, and return the final order.
 
-    Each sweep visits all variables in a random sequence. The search ends after a sweep that has moved none.
-    Two losses count as equal if their relative difference is below `score.rounding`.
+    Each sweep visits all variables in a random sequence. The search ends after a sweep that has moved none. A move must
+    lower the loss by more than the relative tolerance `score.rounding`.
     """
 
     def move_next_variable(state: _Placing, _step: int) -> _Placing:
@@ -93,10 +93,10 @@ def search_by_swaps(
     Each step ranks the pairs, and tries three things in turn until one lowers the loss:
     1. a small search among the top-ranked pairs,
     2. a large search among further pairs, if any large searches are left,
-    3. a reordering that admits the missing edge with the largest gradient.
+    3. a reordering that makes room for one more edge, the one with the largest gradient that closes no cycle.
 
     **Arguments:**
-    - `move_kind`: the kind of move that reverses a pair.
+    - `move_kind`: the name of the rule by which the order is changed, so that a pair of variables is reversed.
     - `acyclicity`: the name of the acyclicity function whose gradient ranks the pairs.
     - `small`: the number of top-ranked pairs that each step tries first.
     - `large`: the number of pairs that a step tries if the first pairs fail.
@@ -121,14 +121,15 @@ def search_by_swaps(
         if better_order is None:
             better_order = _try_steepest_edge(score, state.order, state.loss)
 
+        # Returning the same state ends the loop.
         if better_order is None:
             return state
         return _Swapping(order=better_order, loss=score.loss(better_order), steps=step, searches=large_searches_left)
 
     initial_state = _Swapping(order=order, loss=score.loss(order), steps=0, searches=large_searches)
 
-    # The host loop adds progress, time limits and checkpoints, and records the loss of each step. It stops when a step
-    # leaves `count` unchanged, which `take_step` does by returning the same state.
+    # The host loop adds progress, time limits and checkpoints, and records the loss of each step. It stops when `count`
+    # has not changed.
     loop = run_host_loop(
         "notears_topo",
         initial_state,

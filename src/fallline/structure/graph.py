@@ -89,7 +89,7 @@ class Graph(Result):
         edges = self.edges
         headline = f"{len(edges)} edges between {len(self.names)} variables, no cycle"
 
-        # The expected number of false edges is not shown if a warning puts the model in doubt.
+        # Say how many edges chance alone would produce, unless a warning puts the model in doubt.
         expected_false_edges = self.by_chance
         if expected_false_edges is not None and not self.warnings:
             headline += f"; chance alone would give {expected_false_edges:.2g}"
@@ -108,4 +108,6 @@ class Graph(Result):
             lines.append(f"  {parent} → {child}  {weight:.3g}")
         if len(edges) > _MAX_PRINTED_EDGES:
             lines.append("  …")
+
+        # `summary` joins the lines, and adds the result's warnings.
         return self.summary(*lines)

@@ -126,18 +126,20 @@ class OrderLoss:
         residual variance R_kk², and explains the part z_k² of the variance of `variable`.
         """
         others = order[order != variable]
-        factor = self.factor(np.append(others, variable))
-        other_variances = np.diagonal(factor)[:-1] ** 2
+        cholesky = self.factor(np.append(others, variable))
+        residual_variances_of_others = np.diagonal(cholesky)[:-1] ** 2
 
         # At position p, the variable has the residual variance r_p = its variance − Σ_{k<p} z_k².
-        explained = factor[:-1, -1] ** 2
+        explained = cholesky[:-1, -1] ** 2
         explained_before = np.concatenate([[0.0], np.cumsum(explained)])
-        variable_variances = self.covariance[variable, variable] - explained_before
+        variance_by_position = self.covariance[variable, variable] - explained_before
 
-        # As a predictor, it lowers the residual variance of each successor k by z_k² R_kk² / r_k.
-        reductions = explained * other_variances / variable_variances[:-1]
+        # As a predictor, the variable lowers the residual variance of each successor k by z_k² R_kk² / r_k.
+        reductions = explained * residual_variances_of_others / variance_by_position[:-1]
+
+        # At position p, its successors are all k ≥ p. So sum the reductions from the end.
         reductions_after = np.concatenate([np.cumsum(reductions[::-1])[::-1], [0.0]])
-        return (np.sum(other_variances) + variable_variances - reductions_after) / 2
+        return (np.sum(residual_variances_of_others) + variance_by_position - reductions_after) / 2
 
     def weights(self, order: Order) -> Float[np.ndarray, "d d"]:
         """Compute the regression weights W, indexed by variable: W_ij is the coefficient of i in the fit of j.

@@ -325,9 +325,13 @@ class NetworkScore(RegressionScore):
     def fit(self, j: int, mask: Bool[np.ndarray, " d"]) -> Fit:
         """Train a network with one hidden layer by L-BFGS to predict variable j from the variables in `mask`.
 
-        The result has the loss with weight decay, and half the mean squared residual as `error`. The weight of an edge
-        is the norm of the weights between that input and the hidden units. For each variable outside the mask, `slopes`
-        has the norm of the gradient that such weights would get.
+        The result has these fields:
+
+        - `loss`: the training objective, which includes the weight decay.
+        - `error`: half the mean squared residual.
+        - `weights`: the strength of each edge into j, which is the norm of the first-layer weights of its input.
+        - `slopes`: for each variable outside the mask, the norm of the loss's gradient with respect to its first-layer
+          weights, if it were added as an input with weights of 0.
         """
         targets = self.data[:, j]
         inputs = self.data[:, mask]

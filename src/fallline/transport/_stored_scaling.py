@@ -52,8 +52,8 @@ class _Solution(NamedTuple):
 def solve_on_host(kernel: Cost, a: jax.Array, b: jax.Array, tolerance: float) -> tuple[Vector, Vector, float] | None:
     """Solve an entropic transport problem by Sinkhorn's updates in NumPy, if that is fast. Otherwise return None.
 
-    The first argument is the cost matrix C times η, and `a` and `b` are the marginals. The result is the potentials u
-    and v of the plan P_ij = exp(u_i + v_j − ηC_ij), and its marginal error.
+    `kernel` is the cost matrix C times the inverse temperature η. `a` and `b` are the row sums and the column sums.
+    Return the potentials u and v of the plan P_ij = exp(u_i + v_j − ηC_ij), and its marginal error.
     """
     scaled_costs = kernel
     n, m = scaled_costs.shape
@@ -65,7 +65,7 @@ def solve_on_host(kernel: Cost, a: jax.Array, b: jax.Array, tolerance: float) ->
     a64 = np.asarray(a, np.float64)
     b64 = np.asarray(b, np.float64)
 
-    # An update reads n · m entries. Allow as many updates as a fixed budget of entries pays for, within limits.
+    # An update reads n · m entries, and `_UPDATED_ENTRIES` is the budget for all updates together.
     max_updates = int(np.clip(_UPDATED_ENTRIES / (n * m), _MIN_UPDATE_LIMIT, _MAX_UPDATE_LIMIT))
 
     # Solve a small problem of evenly spaced rows and columns first. If even that converges slowly, give up.
@@ -74,7 +74,7 @@ def solve_on_host(kernel: Cost, a: jax.Array, b: jax.Array, tolerance: float) ->
     sample_a = a64[sample_rows] / a64[sample_rows].sum()
     sample_b = b64[sample_columns] / b64[sample_columns].sum()
 
-    # The solver overwrites its costs, so it takes a function that supplies a fresh matrix.
+    # `_run_in_rounds` runs Sinkhorn's updates and overwrites the costs. So it takes a function that returns a new copy.
     sample_solution = _run_in_rounds(
         sample_costs.copy, sample_a, sample_b, np.zeros(len(sample_b)), tolerance, max_updates // 2
     )
@@ -92,10 +92,13 @@ def solve_on_host(kernel: Cost, a: jax.Array, b: jax.Array, tolerance: float) ->
 def _run_in_rounds(
     compute_costs: Callable[[], np.ndarray], a: Vector, b: Vector, v: Vector, tolerance: float, max_updates: int
 ) -> _Solution | None:
-    """Run Sinkhorn's updates from the guess `v`. Return None unless they converge in `max_updates`.
+    """Solve for the plan P_ij = exp(u_i + v_j − costs_ij) with the row sums `a` and column sums `b`.
 
-    The guess is subtracted from the costs, so that the scaling factors that are left to find stay within the range of
-    the floats. If they do not, the next round computes the kernel again, for the best v so far.
+    `v` is a guess of the column potentials. Each round subtracts the guess from the costs, and runs Sinkhorn's updates
+    to find the remaining correction. A small correction keeps the exponentials within the range of the floats. If a
+    round fails, the next round starts from the best v so far.
+
+    Return None unless the updates converge. `max_updates` limits the updates of all rounds together.
     """
     for _ in range(_MAX_ROUNDS):
         costs = compute_costs()
@@ -104,6 +107,8 @@ def _run_in_rounds(
         solution = _run_sinkhorn(costs, a, b, tolerance, max_updates)
         del costs  # before the next round allocates its own
         v = v + solution.v
+
+        # A failed round reports an infinite error.
         if math.isfinite(solution.error):
             return solution._replace(v=v)
         max_updates -= solution.updates
@@ -154,7 +159,9 @@ def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max
 
     Return the best iterate. Its `error` is set to infinity if the run has failed to reach the `tolerance`.
     """
-    # Kernel entries are raised to a floor, so that no product is a subnormal number, which would be slow.
+    # The kernel is exp(−costs), after the minima of the rows and columns were subtracted from the costs. The loop finds
+    # the potentials for these reduced costs, and adds the minima back in `best`.
+    # Tiny kernel entries are raised to a floor, so that no product is a subnormal number, which would be slow.
     log_floor = _FLOOR_EXPONENT * float(np.log(np.finfo(costs.dtype).tiny))
     kernel, row_minima, column_minima = _exponentiate_in_place(costs, log_floor)
 
@@ -169,7 +176,8 @@ def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max
             v = v - (v.max() + v.min()) / 2  # a shift changes no plan, and this one keeps exp(v) in range
             row_factors = a / (kernel @ np.exp(v).astype(kernel.dtype))
 
-            # The row factors are divided by their maximum for the product, to stay within the kernel's range.
+            # The column sums are exp(v) · (row_factors @ kernel). Dividing by the largest factor keeps the product in
+            # range.
             largest_factor = row_factors.max()
             column_sums = np.exp(v) * largest_factor * ((row_factors / largest_factor).astype(kernel.dtype) @ kernel)
 
@@ -178,10 +186,13 @@ def _run_sinkhorn(costs: np.ndarray, a: Vector, b: Vector, tolerance: float, max
                 break
             if error < best.error:
                 best = _Solution(np.log(row_factors) + row_minima, v + column_minima, error, updates)
-            if error <= tolerance / 2:  # the plan's own rounding errors come on top
-                # The solution is valid only if the entries that were raised to the floor carry a negligible mass.
-                max_mass_on_floor = np.exp(log_floor) * row_factors.sum() * np.exp(v).sum() / b.sum()
-                has_succeeded = max_mass_on_floor <= tolerance / 4
+
+            # Aim at half the tolerance, to leave room for rounding errors when the plan is computed from u and v.
+            if error <= tolerance / 2:
+                # Raising entries to the floor has added mass. Accept the solution only if a bound on that mass is
+                # negligible.
+                max_mass_from_floor = np.exp(log_floor) * row_factors.sum() * np.exp(v).sum() / b.sum()
+                has_succeeded = max_mass_from_floor <= tolerance / 4
                 break
             v = anderson.extrapolate(v, np.log(b / column_sums), error)
     return best if has_succeeded else best._replace(error=math.inf, updates=updates)

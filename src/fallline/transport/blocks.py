@@ -35,12 +35,13 @@ def map_score_blocks(
 ) -> tuple[PyTree, PyTree]:
     """Apply a function to the matrix of scores v_j − C_ij in blocks of rows, so that it is never stored whole.
 
-    `block_function(scores, is_new, *row_slices)` gets a block of scores and the matching slices of the arrays `rows`.
-    It returns a pair: a pytree with an entry for each row, and a pytree to be summed. The result is that pair for the
-    whole matrix: the first parts concatenated, and the second parts summed.
+    C is `cost`, and `v` has one number for each column. Each array in `rows` has one entry for each row of C.
 
-    All blocks have the same size, so the last one overlaps the one before. `is_new` is 0 for its repeated rows and
-    otherwise 1; `block_function` must leave the repeated rows out of its sums.
+    `block_function(scores, is_new, *row_slices)` must return a pair (results for each row, summand). This function
+    returns the pair (all rows' results, sum of the summands).
+
+    All blocks have the same size, so the last block may overlap the previous one. `is_new` is 0 for the repeated rows
+    and otherwise 1. `block_function` must leave the repeated rows out of its summand.
     """
     n, m = cost.shape
 

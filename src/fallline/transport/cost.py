@@ -107,12 +107,13 @@ class Cost(eqx.Module):
         def balance_block(scores: Array, is_new: Array, a: Array, guess: Array) -> tuple[Array, Array]:
             """Return u for a block of rows with the scores v_j − C_ij, and the block's part of the column sums.
 
-            `is_new` is 0 for the rows that the previous block has already added to the column sums, and otherwise 1.
+            Blocks may overlap. `is_new` is 0 for the rows that the previous block has covered, and otherwise 1.
             """
             plan = jnp.exp(scores + guess[:, None])
             sums = row_sums(plan)
 
             def rescale_guess() -> tuple[Array, Array]:
+                # Multiplying each row by a / (its sum) corrects it. The product sums the corrected new rows.
                 return guess + jnp.log(a / sums), dot(is_new * a / sums, plan)
 
             def recompute_stably() -> tuple[Array, Array]:
@@ -193,9 +194,12 @@ class SquaredDistances(Distances):
         return SquaredDistances(self.scale, self.y, self.x, self.units, names=self.names)
 
     def scores(self, v: Float[Array, " m"], start: int | Array, size: int) -> Float[Array, "size m"]:
-        """Compute the scores v_j − scale · ‖x_i − y_j‖² for `size` rows from the row `start` on."""
-        # Centering keeps the coordinates small, and so their rounding errors. The center is the median of a few
-        # targets, which a far point does not move.
+        """Compute the scores v_j − scale · ‖x_i − y_j‖² for `size` rows from the row `start` on.
+
+        If `self.units` is given, each coordinate is first divided by its unit.
+        """
+        # Centering keeps the coordinates small, and so their rounding errors. The center is the median of a few of the
+        # points y, so that one far point does not move it.
         stride = math.ceil(len(self.y) / _CENTER_POINTS)
         center = jnp.median(jax.lax.stop_gradient(self.y[::stride]), axis=0)
         x = jax.lax.dynamic_slice_in_dim(self.x, start, size) - center
@@ -204,17 +208,17 @@ class SquaredDistances(Distances):
             x = x / self.units
             y = y / self.units
 
-        # For a small matrix in few dimensions, subtract coordinates directly: that is accurate also for close points
-        # far from the center.
+        # If the whole matrix is small (`fits`) and has few dimensions, subtract coordinates directly. That is accurate
+        # also for close points far from the center.
         dimension = x.shape[1]
         if self.fits and dimension <= _MAX_DIRECT_DIMENSION:
             return v - self.scale * sum((x[:, k, None] - y[:, k]) ** 2 for k in range(dimension))
 
         # Otherwise expand the square as ‖x‖² − 2 x·y + ‖y‖². With a coordinate 1 appended to x, one matrix product
         # gives both the cross term and the terms v_j − scale · ‖y_j‖².
-        left = jnp.concatenate([2 * self.scale * x, jnp.ones_like(x[:, :1])], axis=1)
-        right = jnp.concatenate([y, (v - self.scale * jnp.sum(y**2, axis=1))[:, None]], axis=1)
-        return dot(left, right.T) - self.scale * jnp.sum(x**2, axis=1, keepdims=True)
+        augmented_x = jnp.concatenate([2 * self.scale * x, jnp.ones_like(x[:, :1])], axis=1)
+        augmented_y = jnp.concatenate([y, (v - self.scale * jnp.sum(y**2, axis=1))[:, None]], axis=1)
+        return dot(augmented_x, augmented_y.T) - self.scale * jnp.sum(x**2, axis=1, keepdims=True)
 
 
 class PointCosts(Distances):

@@ -67,17 +67,19 @@ def estimate_typical_range(cost: Cost) -> float:
     """
     sample, eps = _sample_costs(cost)
 
-    # Subtracting a constant from a row or a column changes no plan. Of the rest, keep what exceeds rounding errors.
+    # Subtracting a constant from a row or a column changes no plan, so subtract their minima.
     row_minima = sample.min(axis=1, keepdims=True)
     reduced = sample - row_minima
     reduced -= reduced.min(axis=0)
+
+    # Filter 1: drop the reduced costs that are within a few rounding errors of 0.
     rounding_errors = 8 * eps * (np.abs(sample) + np.abs(row_minima))
     sorted_costs = np.sort(reduced[reduced > rounding_errors])
     if not len(sorted_costs):
         return 0.0
 
-    # Drop the costs above the first large jump. Large ratios arise by chance among the smallest costs, so the search
-    # skips a fraction of the costs, and at least about as many as the sample's shorter side is long.
+    # Filter 2: drop the costs above the first large jump between consecutive costs. Large jumps arise by chance among
+    # the smallest costs, so the search skips those.
     skipped_count = max(int(_MIN_FRACTION_BELOW_JUMP * len(sorted_costs)), min(sample.shape) - 1)
     searched_costs = sorted_costs[skipped_count:]
     is_before_jump = searched_costs[1:] > _JUMP_RATIO * searched_costs[:-1]
@@ -85,7 +87,7 @@ def estimate_typical_range(cost: Cost) -> float:
         last_before_jump = searched_costs[np.argmax(is_before_jump)]
         sorted_costs = sorted_costs[sorted_costs <= last_before_jump]
 
-    # Of the remaining costs, return the largest that is not far above their median.
+    # Filter 3: drop the costs far above the median. Return the largest cost that is left.
     return float(sorted_costs[sorted_costs <= _MAX_RATIO_TO_MEDIAN * np.median(sorted_costs)][-1])
 
 

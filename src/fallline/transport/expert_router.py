@@ -75,9 +75,9 @@ def expert_router(
     # The solver is not differentiated. The derivatives are attached to its result below.
     constant = jax.lax.stop_gradient
     problem = Dual(
-        lines=constant(expert_costs),
-        masses=constant(expert_masses),
-        sums=constant(token_masses),
+        lines=constant(expert_costs),  # the cost matrix
+        masses=constant(expert_masses),  # the required sum of each row of the plan
+        sums=constant(token_masses),  # the required sum of each column
         gamma=constant(to_real_like(gamma * tokens, scores)),  # the solver's γ is for a total mass of 1
         price=None,  # both marginals are hard constraints
         tolerance=constant(to_real_like(_TOLERANCE, scores)),
@@ -85,14 +85,17 @@ def expert_router(
         key=None,
         span=to_real_like(0.0, scores),  # 0 means that costs are measured in units of their range
         k=k,
-        dual=False,  # solve the semi-dual problem
+        dual=False,  # solve the semi-dual problem, instead of the full dual
         batch_size=None,
     )
     solution = find_sparse_plan(problem, problem.run_on_host(), sweeps=_SWEEPS)
 
+    # `solution.places` has the tokens that each expert has chosen, and `solution.entries` has their weights.
     chosen_costs = gather_costs(expert_costs, solution.places)
     weights = _make_weights_differentiable(solution.entries, chosen_costs, expert_masses, solution.gamma)
     plan_fields = solution._replace(entries=weights)._asdict()
+
+    # The plan has a column for each expert, so its columns are sparse and not its rows.
     return SparsePlan(lines=expert_costs, prices=chosen_costs, by_rows=False, **plan_fields, **stop_flags())
 
 

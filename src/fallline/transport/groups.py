@@ -63,9 +63,9 @@ def _sum_groups(array: Float[Array, "... m"], size: int) -> Float[Array, "... gr
 def order_similar_columns(cost: Cost) -> Int[Array, " m"]:
     """Return a permutation of the columns in which neighbors have similar costs, up to a constant for each column.
 
-    A column's features are its costs in a few evenly spaced rows, minus their mean. As in a k-d tree, the columns are
-    sorted and halved along the feature with the widest range, then each half likewise, and so on until each part is one
-    group of consecutive columns.
+    A column's features are its costs in a few evenly spaced rows, minus their mean. The order is built as in a k-d
+    tree. Sort all columns by the feature with the widest range, and split them into two parts. Then do the same within
+    each part, until the parts are as small as one group.
     """
     n, m = cost.shape
 
@@ -74,17 +74,20 @@ def order_similar_columns(cost: Cost) -> Int[Array, " m"]:
     group_of_position = jnp.arange(m) // group_size
     group_count = math.ceil(m / group_size)
 
-    # `scores(v, ...)` computes v_j − C_ij, so the costs are minus the scores at v = 0.
+    # `cost.at` selects rows. Their `scores(v, ...)` are v_j − C_ij, so the costs are minus the scores at v = 0.
     probe_rows = cost.at(jnp.arange(_PROBE_ROWS) * (n - 1) // (_PROBE_ROWS - 1))
     probe_costs = -probe_rows.scores(jnp.zeros(m, cost.scale.dtype), start=0, size=_PROBE_ROWS)
     features = probe_costs.T - jnp.mean(probe_costs.T, axis=1, keepdims=True)  # a row for each column of the costs
 
     def sort_each_part(depth: Array, order: Array) -> Array:
         """Split the current order into 2^depth parts of whole groups, and sort each part by its widest feature."""
-        # Group g lies at the fraction g / group_count of the order, and so in the part ⌊part_count · g / group_count⌋.
+        # Assign each position to a part. With 8 groups and 2 parts, groups 0 to 3 form part 0, and groups 4 to 7 part
+        # 1.
         part_count = 2**depth
         part_of_position = group_of_position * part_count // group_count
         ordered_features = features[order]
+
+        # Find the range of each feature in each part. JAX needs a static number of parts, and `group_count` bounds it.
         maxima = jax.ops.segment_max(ordered_features, part_of_position, group_count, indices_are_sorted=True)
         minima = jax.ops.segment_min(ordered_features, part_of_position, group_count, indices_are_sorted=True)
         widest_feature = jnp.argmax(maxima - minima, axis=1)[part_of_position]
@@ -162,8 +165,8 @@ def _to_float32(tree: PyTree) -> PyTree:
 def _build_preconditioner(scaled_costs: Cost, a: Array, b: Array, iterate: Iterate) -> Callable[[Array], Array]:
     """Return a function that multiplies by an approximate inverse of Newton's matrix, for the plan P at `iterate`.
 
-    The matrix is H = D − Pᵀ diag(a)⁻¹ P, where the diagonal D has the column sums of P, raised by a fraction of their
-    error as damping. With Z, which sums each group of `size` consecutive columns, the approximation is
+    The matrix is H = D − Pᵀ diag(a)⁻¹ P. D is diagonal, with the column sums of P plus a damping that is proportional
+    to their error. Let the matrix Z sum each group of consecutive columns. The approximation is
 
         H⁻¹ ≈ D⁻¹ + Zᵀ ((Z H Zᵀ)⁻¹ − (Z D Zᵀ)⁻¹) Z.
 
@@ -176,8 +179,10 @@ def _build_preconditioner(scaled_costs: Cost, a: Array, b: Array, iterate: Itera
     root_diagonal = jnp.sqrt(group_diagonal)
     costs32, u32, v32, a32, root_diagonal32 = _to_float32((scaled_costs, iterate.u, iterate.v, a, root_diagonal))
 
+    # The matrix between groups is Z H Zᵀ = R (I − BᵀB) R, with
+    #     R = (Z D Zᵀ)^(1/2),    B = diag(a)^(−1/2) P Zᵀ R⁻¹.
     def compute_block_gram(scores: Array, row_mask: Array, u: Array, a: Array) -> tuple[None, Array]:
-        """Return BᵀB for one block of rows of B = diag(a)^(−1/2) P Zᵀ (Z D Zᵀ)^(−1/2).
+        """Return no results by row (None), and this block's summand of BᵀB.
 
         `scores` are v_j minus the costs. `row_mask` is 0 for rows that an earlier block has counted, and otherwise 1.
         """
@@ -185,8 +190,7 @@ def _build_preconditioner(scaled_costs: Cost, a: Array, b: Array, iterate: Itera
         scaled = grouped_plan * (row_mask / jnp.sqrt(a))[:, None] / root_diagonal32
         return None, dot(scaled.T, scaled)
 
-    # One pass over the costs, in float32 for speed, sums BᵀB over all blocks. Then Z H Zᵀ = R (I − BᵀB) R for the
-    # diagonal R = (Z D Zᵀ)^(1/2), and a Cholesky factor of I − BᵀB solves with it.
+    # Sum BᵀB in one pass over the costs, in float32 for speed. A Cholesky factor of I − BᵀB then solves with Z H Zᵀ.
     _, gram = map_score_blocks(costs32, v32, compute_block_gram, u32, a32)
     solve_between_groups = factor_newton_matrix(gram, root_diagonal)
 

@@ -98,40 +98,46 @@ class MapFitting(Problem):
         """
         distance_name = self.fit
         cost_function = self.function
-        moved = self.frame.apply_map(network, x)
+        moved = self.frame.apply_map(network, x)  # T(x)
         standardized_y = self._standardize(y)
         standardized_moved = self._standardize(moved)
-        mean_moving_cost, x_to_moved = _compute_costs(x, moved, cost_function)
+        mean_moving_cost, costs_x_to_moved = _compute_costs(x, moved, cost_function)
 
         if distance_name == "sinkhorn":
-            moved_to_y = costs(standardized_moved, standardized_y)
-            moved_to_moved = costs(standardized_moved, standardized_moved)
-            w_x_moved, w_moved_y, w_moved_moved = self._solve_transport(x, x_to_moved, moved_to_y, moved_to_moved)
+            # `costs` builds the matrix of squared distances. Each w_a_b below is W(a, b).
+            costs_moved_to_y = costs(standardized_moved, standardized_y)
+            costs_moved_to_moved = costs(standardized_moved, standardized_moved)
+            w_x_moved, w_moved_y, w_moved_moved = self._solve_transport(
+                x, costs_x_to_moved, costs_moved_to_y, costs_moved_to_moved
+            )
             distance = w_moved_y - w_moved_moved / 2
         else:
-            (w_x_moved,) = self._solve_transport(x, x_to_moved)
+            (w_x_moved,) = self._solve_transport(x, costs_x_to_moved)
             distance = _compute_discrepancy(standardized_moved, standardized_y, distance_name)
 
         typical_cost = self.unit
+
+        # `strength` weights the Monge gap, which is measured in units of a typical cost.
         return distance + self.strength / typical_cost * (mean_moving_cost - w_x_moved)
 
-    def _solve_transport(self, batch: Array, gap_problem: Cost, *divergence_problems: Cost) -> Array:
-        """Return the optimal entropic cost of each transport problem, in the order of the arguments.
+    def _solve_transport(self, batch: Array, gap_costs: Cost, *divergence_costs: Cost) -> Array:
+        """Return the optimal entropic transport cost for each cost matrix, in the order of the arguments.
 
-        Each problem is between two clouds with as many points as `batch`. The first is that of the Monge gap.
-        `divergence_problems` are the two problems of Sinkhorn's divergence, or none.
+        `gap_costs` is the matrix for the Monge gap. `divergence_costs` are the two matrices for Sinkhorn's divergence,
+        or none. `batch` gives only their size and dtype.
         """
-        # Stack the cost matrices, so that only one solver is compiled. The scores at the potentials 0 are minus costs.
+        # Stack the matrices as arrays, so that only one solver is compiled. `scores(v)` is v_j − C_ij, so C =
+        # −scores(0).
         zeros = jnp.zeros(len(batch), batch.dtype)
-        problems = (gap_problem, *divergence_problems)
-        matrices = jnp.stack([-problem.scores(zeros, start=0, size=len(batch)) for problem in problems])
+        all_costs = (gap_costs, *divergence_costs)
+        matrices = jnp.stack([-cost.scores(zeros, start=0, size=len(batch)) for cost in all_costs])
 
-        # Each ε is relative to a mean cost. Both problems of the divergence use the mean of the first, to share one ε.
+        # Each ε is relative to a mean cost. The divergence needs one ε for both of its matrices, so they share a mean.
         mean_costs = jax.lax.stop_gradient(jnp.mean(matrices, axis=(1, 2)))
-        if divergence_problems:
-            gap_mean, divergence_mean, _ = mean_costs
-            mean_costs = jnp.stack([gap_mean, divergence_mean, divergence_mean])
-        relative_epsilons = [self.epsilon] + [_DIVERGENCE_EPSILON] * len(divergence_problems)
+        if divergence_costs:
+            gap_mean_cost, divergence_mean, _ = mean_costs
+            mean_costs = jnp.stack([gap_mean_cost, divergence_mean, divergence_mean])
+        relative_epsilons = [self.epsilon] + [_DIVERGENCE_EPSILON] * len(divergence_costs)
         epsilons = jnp.stack(relative_epsilons) * _keep_positive(mean_costs)
 
         def solve(matrix: Array, epsilon: Array) -> Array:

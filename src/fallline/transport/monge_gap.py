@@ -332,8 +332,11 @@ def _initialize_network(
 def _make_frame(x: np.ndarray, y: np.ndarray, power: float, form: str, on_sphere: bool) -> Frame:
     """Build the `Frame` that standardizes the network's inputs and outputs, from the sources x and the targets y.
 
-    It holds the mean and the standard deviation of each cloud. A deviation is one number for all coordinates, or a
-    vector if their scales differ much. `power`, `form` and `on_sphere` describe the map, and are passed on.
+    The frame holds the mean and the standard deviation of each cloud. A deviation is one number for all coordinates, or
+    a vector if their scales differ much.
+
+    The frame also stores the exponent `power` of the cost, the `form` of the map (see `Frame.apply_map`), and whether
+    the points lie `on_sphere`.
     """
     source_mean = x.mean(axis=0, dtype=np.float64).astype(x.dtype)
     target_mean = y.mean(axis=0, dtype=np.float64).astype(y.dtype)
@@ -346,7 +349,7 @@ def _make_frame(x: np.ndarray, y: np.ndarray, power: float, form: str, on_sphere
             "x", got=f"{len(x)} times nearly the same point", expected="points that vary, at the precision of the run"
         )
 
-    # Points on the sphere already have the length 1, and are neither centered nor scaled.
+    # Points on the sphere already have the length 1. They get the means 0 and the deviations 1, which change nothing.
     if on_sphere:
         origins = (jnp.asarray(np.zeros_like(source_mean)), jnp.asarray(np.zeros_like(target_mean)))
         return Frame(*origins, (1.0, 1.0), power, form, on_sphere)

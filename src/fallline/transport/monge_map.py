@@ -116,17 +116,19 @@ class Frame(eqx.Module):
 
             "free":  F(x)        "residual":  x + F(x)        "structured":  x − ∇h*(F(x))
 
-        Here ∇h* is the inverse of the gradient of the cost h(z) = ‖z‖^power.
+        Here ∇h* is the inverse of the gradient of the cost h(z) = ‖z‖^power. With `on_sphere`, the first two forms
+        normalize T(x) to the length 1.
         """
         source_mean, target_mean = self.source, self.target
         source_deviation, target_deviation = self.spreads
         output = jax.vmap(network)((x - source_mean) / source_deviation)
         length_unit = jnp.maximum(source_deviation, target_deviation)
         if self.form == "structured":
-            # ∇h* undoes ∇h. So for the output 0, T(x) = x − (source_mean − target_mean), which matches the two means.
+            # Add ∇h(mean_shift) to the output. An output of 0 then gives ∇h*(∇h(mean_shift)) = mean_shift, so that T
+            # moves the source mean onto the target mean.
             mean_shift = (source_mean - target_mean) / length_unit
-            gradient_of_mean_shift = _compute_cost_gradient(mean_shift, self.power)
-            return x - length_unit * _invert_cost_gradient(output + gradient_of_mean_shift, self.power)
+            cost_gradient_at_mean_shift = _compute_cost_gradient(mean_shift, self.power)
+            return x - length_unit * _invert_cost_gradient(output + cost_gradient_at_mean_shift, self.power)
 
         if self.form == "free":
             y = target_mean + target_deviation * output

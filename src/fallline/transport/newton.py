@@ -78,9 +78,9 @@ def newton_step(kernel: Cost, a: Array, b: Array, current: Iterate, sparsity_rul
 def search_ascent_step(kernel: Cost, a: Array, b: Array, current: Iterate, change: Float[Array, " m"]) -> Iterate:
     """Search along a `change` of v for the longest step of 1, ¼, 1/16, … that raises the dual value enough.
 
-    The plan is P_ij = exp(u_i + v_j − C_ij), where the first argument has the costs C. The gradient in v is `b` minus
-    the plan's column sums. If no length passes Armijo's test, one of Sinkhorn's updates is taken instead. In the
-    returned iterate, u is set so that the rows sum to `a`.
+    The plan is P_ij = exp(u_i + v_j − C_ij), where `kernel` holds the costs C. The gradient in v is `b` minus the
+    plan's column sums. If no length passes Armijo's test, one of Sinkhorn's updates is taken instead. In the returned
+    iterate, u is set so that the rows sum to `a`.
     """
     column_sums = current.columns
     direction = change - jnp.mean(change)  # a shift of all of v changes no plan
@@ -96,11 +96,11 @@ def search_ascent_step(kernel: Cost, a: Array, b: Array, current: Iterate, chang
 
     def try_next_length(search: tuple[Iterate, Array, Array]) -> tuple[Iterate, Array, Array]:
         """Try the next length, and return the new iterate, the number of trials so far, and whether it is accepted."""
-        _, trial, _ = search
-        length = jnp.asarray(0.25**trial, a.dtype)
+        _, rejected_count, _ = search
+        length = jnp.asarray(0.25**rejected_count, a.dtype)
 
         # After `_MAX_TRIALS` rejected lengths, take Sinkhorn's update of v, which ends the search in any case.
-        v = current.v + jnp.where(trial < _MAX_TRIALS, length * direction, jnp.log(b / column_sums))
+        v = current.v + jnp.where(rejected_count < _MAX_TRIALS, length * direction, jnp.log(b / column_sums))
 
         # Find the u for which the rows sum to `a`, and the column sums of that plan.
         u, new_column_sums = kernel.balanced(v, a, current.u)
@@ -111,8 +111,9 @@ def search_ascent_step(kernel: Cost, a: Array, b: Array, current: Iterate, chang
         new_slope = jnp.vdot(b - new_column_sums, direction)
         gain = jnp.where(jnp.abs(gain) <= rounding, length * (slope + new_slope) / 2, gain)
 
+        # Apply Armijo's test. Also reject a step at which a column sum has underflowed.
         is_accepted = (gain >= _ARMIJO_FRACTION * length * slope) & jnp.all(new_column_sums > limits.tiny)
-        return candidate, trial + 1, is_accepted
+        return candidate, rejected_count + 1, is_accepted
 
     def is_unfinished(search: tuple[Iterate, Array, Array]) -> Array:
         _, trial_count, is_accepted = search
@@ -135,9 +136,12 @@ def _solve_newton_system(
     """
     n, m = scaled_costs.shape
     column_sums = iterate.columns
-    density_growth = iterate.more  # the factor by which slow steps have raised the number of kept entries
+
+    # After slow steps, the iterate asks for more entries of P, by this factor.
+    density_growth = iterate.more
     if scaled_costs.fits:
-        # The whole plan can be stored, and a Cholesky factor of the system in float32 is the preconditioner.
+        # The whole plan fits in memory. Compute it from the scores v_j − C_ij. A Cholesky factor of the system in
+        # float32 is the preconditioner.
         plan = jnp.exp(scaled_costs.scores(iterate.v, start=0, size=n) + iterate.u[:, None])
         entries = _sparsify(plan, a, plan_size=n * m, growth=density_growth, sparsity_rule=sparsity_rule)
         root_column_sums = jnp.sqrt(column_sums)
@@ -150,7 +154,7 @@ def _solve_newton_system(
         def times_transpose(w: Array) -> Array:
             return w @ entries
 
-    else:  # only the largest entries of each row are stored
+    else:  # compute only the largest entries of each row, with their column indices
         scores, indices = scaled_costs.largest(iterate.v, min(_MAX_ENTRIES_PER_ROW, m))
         largest_entries = jnp.exp(scores + iterate.u[:, None])
         entries = _sparsify(largest_entries, a, plan_size=n * m, growth=density_growth, sparsity_rule=sparsity_rule)
@@ -162,8 +166,9 @@ def _solve_newton_system(
         def times_transpose(w: Array) -> Array:
             return jnp.zeros(m, w.dtype).at[indices].add(entries * w[:, None])
 
-    row_gradient = jnp.zeros_like(a)  # the row sums are already right
-    _, direction, cg_steps = solve_marginal_system(
+    # The general solver finds the changes of both u and v. The gradient in u is 0, since the rows already sum to `a`.
+    row_gradient = jnp.zeros_like(a)
+    _, change, cg_steps = solve_marginal_system(
         times_plan,
         times_transpose,
         a,
@@ -178,7 +183,7 @@ def _solve_newton_system(
     # If the plan splits into independent blocks, the system is nearly singular, and conjugate gradients may take no
     # step. Their first search direction is then returned, since it still raises the dual value.
     first_direction = gradient / column_sums if preconditioner is None else preconditioner(gradient)
-    return jnp.where(jnp.any(direction != 0), direction, first_direction), cg_steps
+    return jnp.where(jnp.any(change != 0), change, first_direction), cg_steps
 
 
 def _sparsify(

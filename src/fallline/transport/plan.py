@@ -155,11 +155,11 @@ class Plan(eqx.Module, Result):
         """Compute where each source goes: the mean of the target points, weighted by the source's row of the plan.
 
         **Arguments:**
-        - `x`, of shape (p, d): new source points to move instead. Each gets a row of weights ∝ exp(v_j − η · cost).
-          This needs a plan between points.
+        - `x`, of shape (p, d): new source points to move instead. Each gets a row of weights ∝ exp(v_j − η · cost). The
+          plan must have been computed from two point clouds, and not from a matrix of costs.
         - `targets`, of shape (m, ...): values to average instead of the target points, such as their colors or labels.
         """
-        # Only costs between points, `Distances`, can take other sources or supply the target points.
+        # `Distances` are costs that store both point clouds. A plain matrix of costs knows no points.
         scaled_costs = self.kernel  # the costs times η
         if isinstance(scaled_costs, Distances):
             if x is not None:
@@ -174,7 +174,10 @@ class Plan(eqx.Module, Result):
             given_values = targets
 
         values = check_per_target("targets", given_values, self.shape[1], self.v.dtype)
-        normalizing_u = -scaled_costs.log_sums(self.v)  # with it, each row of the plan sums to 1
+
+        # Choose u_i = −log Σ_j exp(v_j − ηC_ij), so that each row of the plan sums to 1. Then multiply the plan by the
+        # values.
+        normalizing_u = -scaled_costs.log_sums(self.v)
         return scaled_costs.product(normalizing_u, self.v, values)
 
     def largest(self, k: int) -> csr_array:
@@ -285,12 +288,12 @@ def _differentiate_potentials(primals: tuple, tangents: tuple) -> tuple[tuple[Ar
     kernel, a, b, u, v = primals
     kernel_tangent, a_tangent, b_tangent, _, _ = tangents
 
-    # Going through `attach_implicit_derivatives` again gives u and v their derivatives, for derivatives of higher
-    # order.
+    # Attach this same derivative rule to u and v, so that higher derivatives are correct too.
     u, v = attach_implicit_derivatives(kernel, a, b, u, v)
     n = len(a)
 
-    # At fixed potentials, a change of the costs makes the marginals drift.
+    # `kernel` holds the costs C, and `sums` gives the row and column sums of P. The drift is the change of these sums
+    # that the change of C causes at fixed potentials.
     sums, drifts = jax.jvp(lambda kernel: kernel.sums(u, v), (kernel,), (kernel_tangent,))
     row_sums, column_sums = sums
     row_drift, column_drift = drifts
@@ -307,17 +310,24 @@ def _differentiate_potentials(primals: tuple, tangents: tuple) -> tuple[tuple[Ar
         column_change = times_transpose(change[:n]) + column_sums * change[n:]
         return jnp.concatenate([row_change, column_change])
 
-    def solve(_: object, right: Array) -> Array:
+    def solve(_: object, right_side: Array) -> Array:
         tolerance = 10 * jnp.finfo(u.dtype).eps
         u_change, v_change, _ = solve_marginal_system(
-            times_plan, times_transpose, row_sums, column_sums, right[:n], right[n:], tolerance, _MAX_DERIVATIVE_STEPS
+            times_plan,
+            times_transpose,
+            row_sums,
+            column_sums,
+            right_side[:n],
+            right_side[n:],
+            tolerance,
+            _MAX_DERIVATIVE_STEPS,
         )
         return jnp.concatenate([u_change, v_change])
 
-    # The potentials must supply the change of the marginals that the drift does not. Both parts form one vector,
-    # because JAX cannot transpose the solve in only a part of its right side.
-    right = jnp.concatenate([a_tangent - row_drift, b_tangent - column_drift])
-    change = jax.lax.custom_linear_solve(apply_jacobian, right, solve, symmetric=True)
+    # Solve: (change of the sums through u and v) = (change of a and b) − drift. The rows and columns are stacked in one
+    # vector, because reverse mode must transpose the solve as a whole.
+    right_side = jnp.concatenate([a_tangent - row_drift, b_tangent - column_drift])
+    change = jax.lax.custom_linear_solve(apply_jacobian, right_side, solve, symmetric=True)
     return (u, v), (change[:n], change[n:])
 
 

@@ -82,8 +82,8 @@ def continue_lbfgs(
 ) -> Run:
     """Continue L-BFGS from the state `start`, for a function `fn` that returns a value and a gradient.
 
-    It ends when the gradient's 1-norm is at most `tolerance`, when it is stuck (a line search has failed, or the value
-    has stalled), or after `steps` steps in all. The initial step, which only evaluates the start, does not count.
+    The run ends when the gradient's 1-norm is at most `tolerance`, after `steps` steps in all, or when it is stuck. It
+    is stuck if a line search has failed, or if `_accept_step` finds that the value has stalled.
     """
 
     # Each iteration of the single loop below is one trial of a line search. With a nested loop for the search, all runs
@@ -101,6 +101,9 @@ def continue_lbfgs(
 
     def is_unfinished(state: tuple[Run, Search]) -> Array:
         run, _ = state
+
+        # `run.steps` also counts the evaluation of the start. So the gradient is valid only once it is above 0, and the
+        # limit allows `steps` + 1.
         has_converged = (run.steps > 0) & (jnp.sum(jnp.abs(run.gradient)) <= tolerance)
         return ~has_converged & (run.steps <= steps) & ~run.is_stuck
 
@@ -111,26 +114,26 @@ def continue_lbfgs(
 def _try_next_length(fn: Callable[[Array], tuple[Array, Array]], run: Run, search: Search) -> Search:
     """Evaluate `fn` at the next step length of the Wolfe line search along `run.direction`, and update the search.
 
-    The search stores its best point as a triple (x, value, gradient). Slopes are inner products of a gradient and the
-    step.
+    `try_step_length` chooses the length and applies Wolfe's tests, with the two callbacks below. A point is a triple
+    (x, value, gradient). A slope is the inner product of a gradient with the step.
     """
 
     def evaluate(length: Scalar) -> tuple[tuple[Array, ...], Array, Array]:
-        """Return a record of the trial, its value, and the slope at the start, for the test of sufficient decrease."""
+        """Return the record (x, value, gradient, end slope), and the value and the start slope for Armijo's test."""
         step = run.direction * length
         x = run.x + step
         value, gradient = fn(x)
-        trial = (x, value, gradient, jnp.vdot(gradient, step))
-        return trial, value, jnp.vdot(run.gradient, step)
+        trial_record = (x, value, gradient, jnp.vdot(gradient, step))
+        return trial_record, value, jnp.vdot(run.gradient, step)
 
-    def read_trial(trial: tuple[Array, ...]) -> tuple[tuple[Array, ...], Array]:
-        """Return the point to store, and the slope at that point, for the test of the curvature."""
-        x, value, gradient, end_slope = trial
+    def read_trial(trial_record: tuple[Array, ...]) -> tuple[tuple[Array, ...], Array]:
+        """Split a record into the point and the end slope, which the curvature test needs."""
+        x, value, gradient, end_slope = trial_record
         return (x, value, gradient), end_slope
 
-    rounding_error = 4 * float(jnp.finfo(run.x.dtype).eps)  # a rise of the value that is still tolerated
+    value_rounding_error = 4 * float(jnp.finfo(run.x.dtype).eps)  # a rise of the value that is still tolerated
     return try_step_length(
-        search, run.value, evaluate, read_trial, max_trials=_MAX_TRIALS, value_rounding_error=rounding_error
+        search, run.value, evaluate, read_trial, max_trials=_MAX_TRIALS, value_rounding_error=value_rounding_error
     )
 
 

@@ -107,10 +107,11 @@ def _run_in_host_loop(
 ) -> _SinkhornState:
     """Run Sinkhorn's updates in compiled chunks, between which progress, checkpoints and Ctrl-C are handled.
 
-    `scaled_costs` are the costs times η, and `start` has the initial potentials (u, v). The result has the final
-    potentials, the number of updates, and the marginal error.
+    `scaled_costs` are the costs times η, `start` has the initial potentials (u, v), and `steps` limits the number of
+    updates. The result has the final potentials, the number of updates, and the marginal error.
     """
-    # If the plan fits in memory, a batch of updates shares one computed plan. A chunk then has whole batches.
+    # A chunk is the work between two returns to Python. If the plan fits in memory, it is computed once for each batch
+    # of `_UPDATES_PER_MATRIX` updates. A chunk then has as many batches as its budget of matrix entries allows.
     fits_in_memory = scaled_costs.fits
     if fits_in_memory:
         entries_per_batch = _UPDATES_PER_MATRIX * math.prod(scaled_costs.shape)
@@ -153,13 +154,14 @@ def _run_updates(
     max_error = tolerance * jnp.sum(b)
 
     def match_row_sums(v: Array, previous_u: Array) -> tuple[Array, Array]:
-        """Return the u for which the rows sum to `a`, and the column sums of that plan."""
+        """Return the u for which the rows sum to `a`, and the plan's column sums. `previous_u` is a guess of u."""
         return scaled_costs.balanced(v, a, previous_u)
 
     def update(state: tuple[Array, Array, Array, Array]) -> tuple[Array, Array, Array, Array]:
         u, v, column_sums, step = state
 
-        # A plan that fits in memory allows a batch of cheap updates. Otherwise each update recomputes all costs.
+        # If the plan fits in memory, compute it once, and do `_UPDATES_PER_MATRIX` updates by cheap matrix-vector
+        # products. Otherwise do one update, for which all costs are computed again.
         if fits_in_memory:
             v = _update_by_products(scaled_costs, a, b, u, v, max_error)
             step = step + _UPDATES_PER_MATRIX

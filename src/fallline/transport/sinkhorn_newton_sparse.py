@@ -294,16 +294,19 @@ def _solve_despite_extremes(
 ) -> NewtonPlan:
     """Compute a plan for costs of which a few are extreme, so that `full_range` is far above `typical_range`.
 
-    `solve(cost_unit, eta, min_tolerance)` computes the plan for the costs divided by `cost_unit`, with a tolerance of
-    at least `min_tolerance`. A larger η / cost_unit gives a sharper plan, but is harder to solve. Up to three attempts
-    are made, and the first plan that meets its marginals is returned.
+    `solve(cost_unit, eta, min_tolerance)` computes the plan for the costs divided by `cost_unit`. The optional
+    `min_tolerance` is a lower limit for its tolerance. A larger η / cost_unit gives a sharper plan, but is harder to
+    solve.
+
+    Two sharp plans are tried, and the first that meets its marginals is returned. The fallback is a blurred plan, with
+    the default η for the full range.
     """
     # Rounding errors in the plan's entries grow as η times the costs that the plan uses, which limits η.
     eps = float(jnp.finfo(costs.scale.dtype).eps)
     max_eta = min(_MAX_ROUNDING_WITH_EXTREMES / eps, _MAX_ETA_WITH_EXTREMES)
 
     def attempt(cost_unit: float, eta: float, min_tolerance: float) -> NewtonPlan | None:
-        """Return the plan, or None if it misses its marginals or would be no sharper than the last attempt's."""
+        """Return the plan, or None if it misses its marginals or would be no sharper than the fallback."""
         is_sharper = eta / cost_unit > _DEFAULT_ETA / full_range
         if not is_sharper:
             return None
@@ -326,7 +329,7 @@ def _solve_despite_extremes(
     if plan is not None:
         return plan
 
-    # The last attempt uses the default η for the full range, and the default tolerance. Its plan is blurred.
+    # Both attempts have failed, so compute the fallback.
     return solve(full_range, _DEFAULT_ETA)
 
 
@@ -373,8 +376,10 @@ def _trim_records(result: _Result) -> _Result:
 def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
     """Run Newton's method at a growing sequence of values of η, up to `problem.eta`.
 
-    If `warm_up` is given, only the final η is used, and the run begins with that many of Sinkhorn's updates. Inside a
-    JAX transformation the run is one compiled loop. Otherwise it proceeds in chunks, between which progress,
+    `warm_up` is None, or a number of Sinkhorn's updates with which to begin. With a number, the run skips the sequence
+    and starts at the final η.
+
+    Inside a JAX transformation the run is one compiled loop. Otherwise it proceeds in chunks, between which progress,
     checkpoints and Ctrl-C are handled.
     """
     run = _start_run(problem.a, problem.b, problem.eta, warm_up)
@@ -382,7 +387,8 @@ def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
         run, _ = _advance_run(problem, warm_up, run, to_step_count(_UNLIMITED_STEPS))
         return _collect_result(run)
 
-    # The state of the host loop is the run with its total number of iterations.
+    # The host loop's state is the run and its number of iterations. An iteration raises η or takes one Newton step. In
+    # a run, `level` is the current η and `here` is the current iterate.
     def advance(state: tuple[Run, int], until: int) -> tuple[Run, int]:
         run, iterations = state
         run, new_iterations = _advance_run(problem, warm_up, run, to_step_count(until - iterations))
@@ -396,13 +402,13 @@ def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
         run, _ = state
         return run.here.u, run.here.v
 
-    chunk = max(_CHUNK_ENTRIES // math.prod(problem.cost.shape), 1)
+    iterations_per_chunk = max(_CHUNK_ENTRIES // math.prod(problem.cost.shape), 1)
     run, _ = run_host_loop(
         "sinkhorn_newton_sparse",
         (run, 0),
         advance,
         steps=None,  # the run ends by its own limits
-        chunk=chunk,
+        chunk=iterations_per_chunk,
         count=lambda state: state[1],  # the number of iterations
         compute_metrics=compute_metrics,
         get_point=get_potentials,
@@ -412,7 +418,7 @@ def _solve_by_newton(problem: _Problem, warm_up: Array | None) -> _Result:
     # A run that was stopped early jumps to the final η, so that its marginal error says how good the plan is.
     reached_eta = run.level
     if reached_eta < problem.eta:
-        run = _jump_to_final_eta(problem, warm_up, run, max_iterations=chunk)
+        run = _jump_to_final_eta(problem, warm_up, run, max_iterations=iterations_per_chunk)
     return _collect_result(run)
 
 
@@ -468,19 +474,21 @@ def _solve_by_groups(problem: _Problem) -> _Result:
         cost=coarse_cost,
         a=coarse_a,
         b=coarse_b,
-        tolerance=to_real_like(_LEVEL_TOLERANCE, a),  # the loose limits that also apply while η is still growing
+        tolerance=to_real_like(_LEVEL_TOLERANCE, a),  # a rough solution suffices
         max_steps=to_step_count(_MAX_LEVEL_STEPS),
     )
+
+    # Without a warm-up, Newton's method runs through its whole sequence of growing η.
     no_warm_up = None
     coarse_start = _start_run(coarse_a, coarse_b, eta, no_warm_up)
     coarse_run, _ = _advance_run(coarse_problem, no_warm_up, coarse_start, to_step_count(_UNLIMITED_STEPS))
 
-    # Refine the coarse solution on the sorted problem: in one compiled loop under a JAX transformation, and otherwise
-    # in chunks with progress and checkpoints.
+    # Refine the coarse solution on the sorted problem by L-BFGS. Under a JAX transformation, that is one compiled loop.
     start = _start_from_groups(cost, a, b, coarse_run, eta)
     if is_inside_jax_transform():
         return _collect_result(refine_potentials(cost, a, b, eta, start, problem.tolerance, problem.max_steps), orders)
 
+    # Otherwise run in chunks, with progress and checkpoints. Each chunk continues up to the step number `until`.
     def get_potentials(state: Refining) -> tuple[Array, Array]:
         result = _collect_result(state, orders)
         return result.u, result.v
@@ -490,7 +498,7 @@ def _solve_by_groups(problem: _Problem) -> _Result:
         start,
         lambda state, until: refine_potentials(cost, a, b, eta, state, problem.tolerance, to_step_count(until)),
         int(problem.max_steps),
-        chunk=STEPS_PER_PRECONDITIONER,  # the steps that share a preconditioner
+        chunk=STEPS_PER_PRECONDITIONER,  # L-BFGS renews its preconditioner at this interval
         count=lambda state: int(state.steps),
         compute_metrics=lambda state: {"marginal_error": _get_last_error(state)},
         get_point=get_potentials,
@@ -589,12 +597,14 @@ def _start_run(a: Array, b: Array, eta: Array, warm_up: Array | None) -> Run:
 def _advance_run(problem: _Problem, warm_up: Array | None, run: Run, max_iterations: Array) -> tuple[Run, Array]:
     """Continue Newton's method at growing η for at most `max_iterations`. Return the run and the iterations taken.
 
-    Each value of η is a level. A level begins with a few of Sinkhorn's updates, and continues with Newton steps.
-    `warm_up` is the number of these updates, or None for the default. One iteration either begins a level or takes one
-    Newton step.
+    Each value of η is a level. `run.level` is the current η, and `run.here` is the current iterate. One iteration of
+    the loop does one of two things:
+
+    - Begin the next level, with `warm_up` Sinkhorn updates (None for the default number).
+    - Take one Newton step at the current level.
     """
     cost, a, b, final_eta, tolerance, sparsity_rule, max_steps = problem
-    cost = cost.stored()
+    cost = cost.stored()  # as an explicit matrix, if that fits in memory
 
     def begin_next_level(run: Run) -> Run:
         """Raise η, scale the potential u in proportion, take a few of Sinkhorn's updates, and clear the trace."""

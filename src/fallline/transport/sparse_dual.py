@@ -162,8 +162,8 @@ class Dual(eqx.Module):
     def _take_adam_step(self, state: _Sampled) -> _Sampled:
         """Take a step of Adam on the negated semi-dual, with a gradient estimated from a random batch of rows.
 
-        The problem is oriented so that each row of the plan has at most k entries. The variable α is the potential of
-        the columns, and determines the best plan. The gradient is that plan's column sums minus their targets.
+        Each row of the plan has at most k entries. The variable α is the potential of the columns, and determines the
+        best plan. The gradient is that plan's column sums minus the required column sums.
         """
         assert self.key is not None and self.batch_size is not None
         alpha = state.x
@@ -171,11 +171,13 @@ class Dual(eqx.Module):
         row_count = len(row_masses)
         batch = jax.random.randint(jax.random.fold_in(self.key, state.steps), (self.batch_size,), 0, row_count)
 
-        # Each row of the batch spreads its mass over its k best scores α − cost, with the quadratic regularization γ.
+        # Select the batch's rows of the costs, and find the k best scores α − cost in each. Each row spreads its mass
+        # over these, with the quadratic regularization γ. Only the resulting column sums are needed.
         scores, indices = costs.at(batch).largest(alpha, self.k)
         _, batch_column_sums, _ = evaluate_semi_dual(scores, indices, row_masses[batch], self.gamma, column_masses)
 
-        # In an unbalanced problem the targets may deviate from the masses, at the cost of a weighted KL divergence.
+        # In an unbalanced problem the required sums may deviate from the masses. `self.price` weights the KL penalty
+        # for that.
         _, target_column_sums = marginal_dual_term(alpha, column_masses, kl_weight=self.price)
         gradient = batch_column_sums * (row_count / self.batch_size) - target_column_sums
 

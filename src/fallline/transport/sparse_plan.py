@@ -192,11 +192,11 @@ class SparsePlan(eqx.Module, Result):
         A source whose row is empty goes to its cheapest target.
 
         **Arguments:**
-        - `x`, of shape (p, d): new source points to move instead, each to at most k targets. This needs a plan between
-          points with sparse rows.
+        - `x`, of shape (p, d): new source points to move instead. Each goes to at most as many targets as a row of the
+          plan has entries. The plan must have been computed from two point clouds, with its rows as the sparse side.
         - `targets`, of shape (m, ...): values to average instead of the target points, such as their colors or labels.
         """
-        # The costs are stored with the sparse side first. Orient them so that they have a row for each source.
+        # If the plan's columns are sparse, the stored costs are transposed. Orient them to have a row for each source.
         stored_costs = self.lines
         costs = stored_costs if self.by_rows else stored_costs.T
         if targets is None:
@@ -215,8 +215,9 @@ class SparsePlan(eqx.Module, Result):
                 "x", got=trees.describe_array(x), expected="None, unless the plan is between points, with sparse rows"
             )
 
-        # A new point gets a row like those of the plan: it spreads the mass 1 over its k best scores, potential − cost.
-        # The shape of a row depends on γ times its mass, so γ is multiplied by the mean mass of the plan's rows.
+        # Build a row of the plan for each new point: find its best scores, potential − cost, and spread the mass 1 over
+        # them. How evenly a row spreads depends on the regularization γ times its mass. So γ is multiplied by the mean
+        # mass of the plan's rows.
         scores, indices = costs.with_sources(x).largest(self.potentials, self.entries.shape[1])
         weights = distribute_masses(scores, jnp.ones(len(scores), scores.dtype), self.gamma * jnp.mean(self.masses))
         return jnp.einsum("pk,pk...->p...", weights, values[indices])
@@ -276,14 +277,15 @@ class SparsePlan(eqx.Module, Result):
         """Describe the plan's shape and cost, and either its violation of the marginals or its optimality gap."""
         n, m = self.shape
         k = self.entries.shape[1]
-        line = "row" if self.by_rows else "column"
-        heading = f"plan of {n} x {m} with at most {k} entries in a {line}: cost {float(self.cost):.6g}"
+        sparse_side = "row" if self.by_rows else "column"
+        heading = f"plan of {n} x {m} with at most {k} entries in a {sparse_side}: cost {float(self.cost):.6g}"
 
         error = float(self.marginal_error)
         if error > _TOLERANCE:
             return self.summary(f"{heading}, but {error:.2g} of the mass is not where it should be")
 
-        # `gap` is the value minus a lower bound for all plans of this sparsity. Rounding can make it negative.
+        # `value` is the objective, which includes the regularization, unlike `cost`. `gap` bounds how far it lies above
+        # that of the best plan of this sparsity. Rounding can make the gap negative.
         magnitude = max(abs(float(self.value)), float(jnp.finfo(self.entries.dtype).tiny))
         relative_gap = max(float(self.gap), 0) / magnitude
         return self.summary(

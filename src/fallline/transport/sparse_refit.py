@@ -98,10 +98,13 @@ def _run_sweeps(
 ) -> tuple[Array, SparseSupport]:
     """Let each row of the plan in turn choose k of its candidate entries, in sweeps of the method of multipliers.
 
-    The problem is oriented so that the sparse lines are rows. A row minimizes its cost plus (γ/2) ‖row‖², and sums to
-    its entry of `row_masses`. The constraint that the columns sum to `column_masses` has the multipliers α, and a
-    quadratic penalty ρ that grows with each sweep. `candidates` has each row's possible entries, with their columns
-    (`indices`) and costs.
+    A row minimizes its cost plus (γ/2) ‖row‖², and sums to its entry of `row_masses`. The columns must sum to
+    `column_masses`. That constraint has the multipliers α, and a quadratic penalty ρ that grows with each sweep.
+    `candidates` has each row's possible entries, with their column indices and costs.
+
+    The score of entry (i, j) says how attractive it is for row i:
+
+        α_j − cost_ij + ρ · (column_masses_j − what the other rows put into column j).
 
     Return the final α, and the k largest entries of each row.
     """
@@ -117,11 +120,13 @@ def _run_sweeps(
             old_entries, columns, row_scores, mass = row
             from_other_rows = column_sums.at[columns].add(-old_entries)
             best_scores, positions = jax.lax.top_k(row_scores - rho * from_other_rows[columns], k)
+
+            # Spread the row's mass over its k best candidates. `positions` index the row's list of candidates.
             (best_entries,) = distribute_masses(best_scores[None], mass[None], gamma + rho)  # a batch of one row
             new_entries = jnp.zeros_like(old_entries).at[positions].set(best_entries)
             return from_other_rows.at[columns].add(new_entries), new_entries
 
-        # These scores lack only the term −ρ · (what the other rows give), which changes during the sweep.
+        # Precompute the scores without the other rows' part, which changes during the sweep.
         scores = (alpha + rho * column_masses)[indices] - candidates.costs
         initial_column_sums = sum_across_lines(entries, indices, template=column_masses)
         column_sums, entries = jax.lax.scan(update_row, initial_column_sums, (entries, indices, scores, row_masses))
@@ -143,9 +148,11 @@ def _solve_on_support(
 ) -> SparseSupport:
     """Find the best entries of a plan whose nonzero positions are fixed, and return `support` with these entries.
 
-    The problem is oriented so that the sparse lines are rows. The plan minimizes its cost plus (γ/2) ‖plan‖², with the
-    row sums `row_masses` and the column sums `column_masses`. This is convex. L-BFGS maximizes the semi-dual over the
-    column potentials α, starting at `alpha`. Each row then spreads its mass according to its scores α − cost.
+    The plan minimizes its cost plus (γ/2) ‖plan‖², with the row sums `row_masses` and the column sums `column_masses`.
+    `support` has the column index and the cost of each allowed position in each row.
+
+    L-BFGS maximizes the semi-dual of this convex problem over the column potentials α, starting at `alpha`. The scores
+    α − cost then determine the entries: a higher score gets more of its row's mass.
     """
 
     def sort_by_score(alpha: Array) -> tuple[Array, SparseSupport]:
@@ -154,7 +161,10 @@ def _solve_on_support(
         return scores, _reorder(support, positions)
 
     def evaluate_negated_dual(alpha: Array) -> tuple[Array, Array]:
-        """Return minus the semi-dual, Σ (each row's best regularized score) − α · column_masses, and its gradient."""
+        """Return the negated semi-dual and its gradient.
+
+        negated semi-dual = Σ (each row's best regularized score) − α · column_masses
+        """
         scores, sorted_support = sort_by_score(alpha)
         sum_of_row_terms, column_sums, _ = evaluate_semi_dual(
             scores, sorted_support.indices, row_masses, gamma, column_masses

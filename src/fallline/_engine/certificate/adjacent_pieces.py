@@ -145,9 +145,9 @@ class AdjacentPieces:
     def find_hidden_kinks(self, gap_indices: np.ndarray) -> np.ndarray | None:
         """Find the kinks at the point that are missing from the known kinks, `gap_indices`.
 
-        Take |max(x, 0)| at x = 0. The argument (gap) of the outer kink is 0, and is constant on the piece
-        x < 0. Such a kink matters only if its gap varies on some piece at the point, which random steps can miss. So
-        this method selects the pieces explicitly, and takes a short step on each piece.
+        Each kink has an argument, called its gap, which is 0 on the kink. In |max(x, 0)| at x = 0, the gap of the outer
+        kink stays 0 for all x < 0. A step in that direction therefore does not reveal the kink. So this method fixes
+        the signs of the gaps in several ways, and looks for gaps that become nonzero after a short step.
 
         Return the indices of the new kinks. Return None if the branches of a new kink's operation cannot be selected.
         """
@@ -156,18 +156,18 @@ class AdjacentPieces:
             return candidate_indices
 
         shortest_distance = min(_PROBE_DISTANCES)
-        switched_indices = np.concatenate([gap_indices, candidate_indices])
-        has_varied = np.zeros(len(candidate_indices), bool)
-        for sign_pattern in self._choose_sign_patterns(len(switched_indices)):
-            # `sides` selects a piece: it is True for each gap that is taken as positive.
+        zero_gap_indices = np.concatenate([gap_indices, candidate_indices])
+        has_become_nonzero = np.zeros(len(candidate_indices), bool)
+        for sign_pattern in self._choose_sign_patterns(len(zero_gap_indices)):
+            # `sides` is True for each gap that is taken as positive. This choice selects one smooth piece.
             sides = self.gaps > 0
-            sides[switched_indices] = sign_pattern
+            sides[zero_gap_indices] = sign_pattern
             step = self.draw_random_step(shortest_distance * (np.abs(self.flat_point) + 1))
             gaps_after_step = np.asarray(_evaluate_gaps(self.problem, self.point, sides, step))
-            has_varied |= gaps_after_step[candidate_indices] != 0
+            has_become_nonzero |= gaps_after_step[candidate_indices] != 0
             self.calls += Calls(value=1)
 
-        new_indices = candidate_indices[has_varied]
+        new_indices = candidate_indices[has_become_nonzero]
         layout = describe_gaps(self.problem, self.point)
         can_select_branch = np.repeat(layout.has_sides, layout.sizes)
         return new_indices if can_select_branch[new_indices].all() else None
@@ -191,6 +191,7 @@ class AdjacentPieces:
 
         Return the smaller selection. Return `selection` itself if the reduction is too small or is not safe.
         """
+        # Sample the arguments (gaps) of the kinks on the piece that contains the point.
         steps = [self.draw_random_step(distance * (np.abs(self.flat_point) + 1)) for distance in _PROBE_DISTANCES]
         sides_at_point = self.gaps > 0
         reference_samples = self._sample_gaps(sides_at_point, steps)
@@ -203,7 +204,8 @@ class AdjacentPieces:
             selection, two_sided_indices=two_sided_indices, feasible_sides=feasible_side_by_kink
         )
 
-        # The multiples were found on one piece. They hold on every piece if the same samples result there.
+        # The multiples were found on one piece only. To be safe, require that these arguments and the slacks have the
+        # same sampled values on every other piece. The selection lists the slacks as `positive_side_indices`.
         slack_indices = selection.positive_side_indices
         columns = [*one_sided_indices, *slack_indices]
         for sides in reduced.list_sides(self.gaps):
@@ -223,11 +225,13 @@ class AdjacentPieces:
     def _find_feasible_sides(self, selection: KinkSelection, gaps: np.ndarray) -> dict[int, bool]:
         """Find the continuous kinks whose argument is a constant multiple of a constraint's slack.
 
-        A slack is never negative at a feasible point, so the sign of the multiple is the feasible sign of the argument.
-        `gaps` has a row for each of several sample points. Each column holds the argument of a kink, or a slack.
+        A slack is never negative at a feasible point. So the sign of the multiple is the feasible sign of the argument.
+
+        `gaps` is a table of samples, with a row for each point. Each column holds the argument of a kink, or a slack.
 
         Return a dictionary that maps the column of each such kink to True if the multiple is positive, else to False.
         """
+        # Only the positive side of a slack is tested, whereas both sides of a kink are tested.
         slack_columns = selection.positive_side_indices
         slacks = gaps[:, slack_columns]
 
@@ -251,11 +255,17 @@ class AdjacentPieces:
     def find_worst_outcome(self, selection: KinkSelection) -> PieceOutcome:
         """Test all pieces of the selected kinks, and return the outcome of the piece that is least like a minimum.
 
-        There are 2ᵏ pieces for k kinks. The outcome is UNKNOWN if that is too much work.
+        A piece is a region on which the argument of each kink has a fixed sign, so that the objective is smooth. With k
+        kinks of which both signs are tested (`two_sided_indices`), there are 2ᵏ pieces. The outcome is UNKNOWN if that
+        is too much work.
         """
         num_variables = len(self.flat_point)
+
+        # The selection lists the slack of each active constraint as a kink of which only the positive side is tested.
         slack_indices = selection.positive_side_indices
         has_constraints = len(slack_indices) > 0
+
+        # Zero kinks give 2⁰ = 1 piece. With many variables, even that one piece may be too expensive.
         can_test_one_piece = can_enumerate_pieces(num_kinks=0, num_variables=num_variables)
         can_test_all_pieces = can_enumerate_pieces(len(selection.two_sided_indices), num_variables)
 
@@ -263,7 +273,7 @@ class AdjacentPieces:
         if has_constraints and can_test_one_piece and not can_test_all_pieces:
             selection = self._drop_infeasible_sides(selection)
 
-        # The caller puts each reason after a phrase such as "the point is on kinks, and".
+        # The caller completes the reason: "the point is on kinks, and the pieces of 20 of them are too many to test".
         num_kinks = len(selection.two_sided_indices)
         if not can_enumerate_pieces(num_kinks, num_variables):
             return PieceOutcome(PieceShape.UNKNOWN, f"the pieces of {num_kinks} of them are too many to test")
@@ -279,8 +289,9 @@ class _PieceClassifier:
     def __init__(self, pieces: AdjacentPieces, selection: KinkSelection):
         """Choose a scale for each variable, and the tolerances for testing the pieces.
 
-        `pieces` evaluates the objective's pieces around the point, and `selection` says which kinks to test. On a
-        piece, each selected kink is a constraint: gap = 0 for `selection.held_indices`, and otherwise an inequality.
+        `pieces` evaluates the smooth pieces of the objective around the point, and `selection` says which kinks to
+        test. Each selected kink becomes a constraint on its argument (gap). The kinks in `selection.held_indices` give
+        equations gap = 0, and the other kinks give inequalities.
         """
         self._pieces = pieces
         self._selection = selection
@@ -289,14 +300,14 @@ class _PieceClassifier:
         self._num_inequalities = len(self._gap_indices) - num_equations
         self._relative_error = _ROUNDING_ERROR_IN_EPSILONS * pieces.machine_epsilon
 
-        # Measure in the user's variables first. `_expand_piece` multiplies derivatives by `_units`, so these are 1.
+        # `_expand_piece` differentiates with respect to x / `_units`. Start with units of 1, to measure in x itself.
         self._units = np.ones(len(pieces.flat_point))
         self._expansion_at_point = self._expand_piece(sides=pieces.gaps > 0)
         self._value = float(_evaluate_objective(pieces.problem, pieces.point))
         self._point_error = self._estimate_point_error()  # the uncertainty of each variable
         curvatures, gradient_sizes = self._measure_largest_derivatives()
 
-        # All later measurements use the scaled variables x / units.
+        # Now choose the real units. Later expansions use them, but `_expansion_at_point` stays unscaled.
         self._units = self._choose_units(curvatures)
         self._gradient_sizes = gradient_sizes * self._units
         self._slope_tolerance, self._curvature_tolerance = self._choose_tolerances(curvatures)
@@ -339,20 +350,23 @@ class _PieceClassifier:
     def _choose_tolerances(self, curvatures: np.ndarray) -> tuple[float | np.floating, float]:
         """Return the largest slope and the largest relative curvature that count as 0 on a piece.
 
-        The point is only approximately stationary along the kinks. The slope that remains there shows how accurate the
-        point is. `curvatures` holds the largest second derivative of each variable, over all pieces.
+        At an exact minimum, the slope in the directions tangent to the kinks would be 0. The slope that remains in
+        these directions thus shows how accurate the point is.
+
+        `curvatures` holds the largest second derivative of each variable, over all pieces.
         """
         pieces = self._pieces
         remaining_slope = self._measure_slope_along_kinks()
         rounding_error = self._relative_error * np.linalg.norm(self._gradient_sizes)
 
-        # A typical gradient is |g| + |H|·|x|. In the scaled variables, the second term is √curvature · |x|.
+        # A typical gradient is |g| + curvature · |x|. Slopes refer to variables that are scaled by 1 / √curvature,
+        # which turns the second term into √curvature · |x|.
         variable_sizes = np.maximum(np.abs(pieces.flat_point), 1)
         typical_gradient_norm = np.linalg.norm(self._gradient_sizes + np.sqrt(curvatures) * variable_sizes)
 
-        # Excuse a slope like the remaining slope, but only up to a small fraction of the typical gradient.
-        excused_slope = min(remaining_slope, pieces.tolerance * typical_gradient_norm)
-        slope_tolerance = _ERROR_MARGIN * excused_slope + rounding_error
+        # Tolerate slopes as large as the remaining slope, but at most a small fraction of the typical gradient.
+        tolerated_slope = min(remaining_slope, pieces.tolerance * typical_gradient_norm)
+        slope_tolerance = _ERROR_MARGIN * tolerated_slope + rounding_error
 
         # A tiny curvature can be trusted only at an exact stationary point. Elsewhere the user's tolerance applies.
         is_exactly_stationary = remaining_slope <= rounding_error
@@ -385,13 +399,15 @@ class _PieceClassifier:
     ) -> _PieceExpansion:
         """Return the second-order Taylor expansion of a piece's Lagrangian, in the variables x / `self._units`.
 
-        The piece is valid where the constraints sign · gap ≥ 0 hold. The result also has the values (`gaps`) and the
-        gradients (`normals`) of these constraints. Raise a `FloatingPointError` if the derivatives are not finite at
-        the point itself.
+        A piece is a region on which the argument (gap) of each kink has a fixed sign. The constraints sign · gap ≥ 0
+        define this region. The result also has the values (`gaps`) and the gradients (`normals`) of these constraints.
+        Raise a `FloatingPointError` if the derivatives are not finite at the point itself.
 
         **Arguments:**
-        - `sides`: selects the piece. It is True for each gap with the sign +1.
-        - `multipliers`: the Lagrange multipliers of the constraints. With the default, the piece itself is expanded.
+        - `sides`: True for each gap with the sign +1. It covers all kinks, of which only `self._gap_indices` are
+          constraints.
+        - `multipliers`: the Lagrange multipliers of the constraints. With the default 0, the Lagrangian is the
+          objective.
         - `step`: the offset of the expansion from the point. By default there is no offset.
         """
         pieces = self._pieces
@@ -433,51 +449,62 @@ class _PieceClassifier:
 
         `sides` selects the piece. It is True for each kink whose argument is positive on the piece.
         """
+        # The expansion holds the piece's value, gradient and Hessian at the point.
         expansion = self._expand_piece(sides)
 
-        # The point is inexact. A second expansion, at an equally plausible point, shows the errors of the derivatives.
+        # The point is known only up to `_point_error`. To estimate the errors of the derivatives, compute them again
+        # after a random step of that size.
         if self._point_error.any():
-            perturbed = self._expand_piece(sides, step=self._pieces.draw_random_step(self._point_error))
+            perturbed_expansion = self._expand_piece(sides, step=self._pieces.draw_random_step(self._point_error))
         else:
-            perturbed = expansion
+            perturbed_expansion = expansion
 
-        outcome_of_jump = self._check_continuity(sides, expansion)
-        if outcome_of_jump is not None:
-            return outcome_of_jump
-        return self._test_kkt_conditions(sides, expansion, perturbed)
+        jump_outcome = self._check_continuity(sides, expansion)
+        if jump_outcome is not None:
+            return jump_outcome
+        return self._test_kkt_conditions(sides, expansion, perturbed_expansion)
 
     def _test_kkt_conditions(
         self, sides: np.ndarray, expansion: _PieceExpansion, perturbed: _PieceExpansion
     ) -> PieceOutcome:
-        """Test the first- and second-order KKT conditions for a minimum of the piece that `sides` selects.
+        """Test the first- and second-order KKT conditions for a minimum of one smooth piece of the objective.
 
-        Each kink bounds the piece by an inequality. A kink across which the value is known to rise ("held") gives an
-        equation instead. `expansion` holds the piece's derivatives at the point, and `perturbed` at a point close by.
+        The piece is the region where the argument of each kink has a given sign, so each kink is an inequality
+        constraint. A kink across which the value is known to rise is "held": it is an equality constraint instead. A
+        normal is the gradient of such a constraint.
+
+        **Arguments:**
+        - `sides`: True for each kink whose argument is positive on the piece.
+        - `expansion`: the piece's derivatives at the point, in the scaled variables x / `self._units`.
+        - `perturbed`: the same derivatives at a point close by, for estimating their errors.
         """
-        # To first order, the gradient must be a nonnegative combination of the inequalities' gradients (normals).
+        # First order: the gradient must be a nonnegative combination of the inequalities' normals.
         normals, equation_normals = self._split_reliable_normals(expansion, perturbed)
-        multipliers, multipliers_of_unit_normals = self._fit_multipliers(expansion.gradient, normals, equation_normals)
+        multipliers, multipliers_times_norms = self._fit_multipliers(expansion.gradient, normals, equation_normals)
         slope_error = self._estimate_slope_error(expansion, equation_normals)
         is_stationary = np.linalg.norm(expansion.gradient - multipliers @ normals) <= slope_error
         if not is_stationary:
             return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece may fall to first order")
         if len(equation_normals) and not self._rises_across_held_kinks(sides, multipliers, equation_normals):
-            # "Them" are the kinks, which the caller's sentence names.
+            # The caller prefixes the reason with a phrase such as "the point is on kinks, and".
             return PieceOutcome(PieceShape.UNKNOWN, "on an adjacent piece the value may fall across one of them")
 
-        # The critical cone is tangent to the equations, and to the inequalities with positive multipliers.
-        is_strongly_active = multipliers_of_unit_normals > _ERROR_MARGIN * slope_error
+        # Second order: the critical cone is tangent to the equations and to the strongly active inequalities.
+        is_strongly_active = multipliers_times_norms > _ERROR_MARGIN * slope_error
         binding_normals = np.concatenate([equation_normals, normals[is_strongly_active]])
 
-        # The directions of symmetries are excluded from the cone, so they must be symmetries of this piece too.
+        # A symmetry is a direction along which the objective is constant. Symmetries are left out of the cone, which is
+        # valid only if this piece is constant along them too.
         if not self._keeps_symmetries(sides, multipliers, null_space(binding_normals), float(slope_error)):
             return PieceOutcome(PieceShape.UNKNOWN, "variables without effect on one piece have one on another")
         scaled_symmetries = self._selection.symmetry_directions * self._units
-        basis = null_space(np.concatenate([binding_normals, scaled_symmetries]))
-        if not basis.size:  # Every direction has a positive slope.
+        cone_basis = null_space(np.concatenate([binding_normals, scaled_symmetries]))
+        if not cone_basis.size:  # Every direction has a positive slope.
             return PieceOutcome(PieceShape.RISES)
 
-        cone = _CriticalCone(basis, weak_normals=normals[~is_strongly_active], normals=normals, multipliers=multipliers)
+        cone = _CriticalCone(
+            cone_basis, weak_normals=normals[~is_strongly_active], normals=normals, multipliers=multipliers
+        )
         return self._classify_curvature(sides, expansion, perturbed, cone)
 
     def _split_reliable_normals(
@@ -497,22 +524,29 @@ class _PieceClassifier:
     def _fit_multipliers(
         self, gradient: np.ndarray, normals: np.ndarray, held_normals: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Fit gradient ≈ Σ λᵢ normalsᵢ with λ ≥ 0 by least squares, in the null space of `held_normals`.
+        """Fit gradient ≈ Σ λᵢ normalsᵢ with λ ≥ 0, by least squares along the equality constraints.
 
-        Return the multipliers λ, and the multipliers that the same normals would have if their length were 1.
+        The rows of `normals` are the gradients of the inequalities. The rows of `held_normals` are the gradients of the
+        equality constraints.
+
+        Return the multipliers λᵢ, and the products λᵢ ‖normalsᵢ‖.
         """
         from scipy.optimize import nnls
 
-        tangents = null_space(held_normals)
-        lengths = np.linalg.norm(normals, axis=1)
-        lengths[lengths == 0] = 1
-        unit_normals = normals @ tangents / lengths[:, None]
+        tangent_basis = null_space(held_normals)
+        norms = np.linalg.norm(normals, axis=1)
+        norms[norms == 0] = 1
+        # Normalize each normal, and project it onto the tangent space of the equality constraints.
+        projected_normals = normals @ tangent_basis / norms[:, None]
 
-        if unit_normals.size:
-            unit_multipliers, _ = nnls(unit_normals.T, gradient @ tangents, maxiter=100 * len(unit_normals))
+        if projected_normals.size:
+            multipliers_times_norms, _ = nnls(
+                projected_normals.T, gradient @ tangent_basis, maxiter=100 * len(projected_normals)
+            )
         else:
-            unit_multipliers = 0 * lengths
-        return unit_multipliers / lengths, unit_multipliers
+            # There is nothing to fit, so all multipliers are 0.
+            multipliers_times_norms = 0 * norms
+        return multipliers_times_norms / norms, multipliers_times_norms
 
     def _estimate_slope_error(self, piece: _PieceExpansion, held_normals: np.ndarray) -> float | np.floating:
         """Estimate the error of the gradient of a piece's Lagrangian.
@@ -525,35 +559,35 @@ class _PieceClassifier:
         return self._slope_tolerance + error_from_point + self._relative_error * size_of_held_terms
 
     def _classify_curvature(
-        self, sides: np.ndarray, piece: _PieceExpansion, perturbed: _PieceExpansion, cone: _CriticalCone
+        self, sides: np.ndarray, expansion: _PieceExpansion, perturbed: _PieceExpansion, cone: _CriticalCone
     ) -> PieceOutcome:
         """Classify a stationary piece by the least curvature of its Lagrangian on the critical cone.
 
-        `sides` selects the piece. `piece` holds its derivatives at the point, and `perturbed` at a point close by. The
-        difference of the two Hessians estimates their error.
+        `sides` holds the signs of the kinks' arguments on the piece. `expansion` holds the piece's derivatives at the
+        point, and `perturbed` at a point close by. The difference of the two Hessians estimates their error.
 
-        **Returns:** an outcome with one of these shapes.
+        **Returns:** one of these outcomes.
         - RISES or CURVES_DOWN: the least curvature is positive or negative.
-        - LEVEL: the least curvature is 0 and the piece is exactly quadratic, so the value cannot fall.
-        - FLAT: the least curvature is 0, and higher derivatives may still lower the value.
+        - LEVEL (a minimum): the least curvature is 0 and the piece is exactly quadratic, so the value cannot fall.
+        - FLAT (undecided): the least curvature is 0, and higher derivatives may still lower the value.
         - UNKNOWN: the search of the cone gave up.
         """
-        lagrangian = self._expand_piece(sides, cone.multipliers) if cone.multipliers.any() else piece
-        hessian_norm = max(np.linalg.norm(lagrangian.hessian, 2), np.linalg.norm(piece.hessian, 2), 1.0)
-        hessian_error = _ERROR_MARGIN * np.linalg.norm(perturbed.hessian - piece.hessian)
-        tolerance = float(self._curvature_tolerance * hessian_norm + hessian_error)
+        lagrangian = self._expand_piece(sides, cone.multipliers) if cone.multipliers.any() else expansion
+        hessian_norm = max(np.linalg.norm(lagrangian.hessian, 2), np.linalg.norm(expansion.hessian, 2), 1.0)
+        hessian_error = _ERROR_MARGIN * np.linalg.norm(perturbed.hessian - expansion.hessian)
+        zero_curvature_threshold = float(self._curvature_tolerance * hessian_norm + hessian_error)
 
-        ray = self._find_least_curved_ray(sides, piece, lagrangian.hessian, cone, tolerance)
-        if ray.curvature > tolerance:
+        ray = self._find_least_curved_ray(sides, expansion, lagrangian.hessian, cone, zero_curvature_threshold)
+        if ray.curvature > zero_curvature_threshold:
             return PieceOutcome(PieceShape.RISES)
-        if ray.curvature >= -tolerance:
+        if ray.curvature >= -zero_curvature_threshold:
             is_nonnegative_up_to_rounding = ray.curvature >= -self._relative_error * hessian_norm
-            cannot_fall = is_nonnegative_up_to_rounding and self._is_quadratic(sides, piece)
+            cannot_fall = is_nonnegative_up_to_rounding and self._is_quadratic(sides, expansion)
             return PieceOutcome(PieceShape.LEVEL if cannot_fall else PieceShape.FLAT)
         if ray.direction is None:  # A search that gives up returns the curvature −∞ and no direction.
             return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece has too many faces to test")
 
-        # Convert the direction of negative curvature to the user's variables.
+        # Convert the direction of negative curvature from the scaled variables x / `_units` to x.
         direction = ray.direction * self._units
         length = float(np.linalg.norm(direction))
         descent_ray = CurvatureRay(curvature=ray.curvature / length**2, direction=direction / length)
@@ -562,35 +596,37 @@ class _PieceClassifier:
     def _find_least_curved_ray(
         self,
         sides: np.ndarray,
-        piece: _PieceExpansion,
+        expansion: _PieceExpansion,
         lagrangian_hessian: np.ndarray,
         cone: _CriticalCone,
         tolerance: float,
     ) -> CurvatureRay:
         """Find the direction in the critical cone along which the Lagrangian of a piece has the least curvature.
 
-        `sides` selects the piece, and `piece` holds its derivatives. `lagrangian_hessian` is for `cone.multipliers`. If
-        the curvature is not above `tolerance`, other valid multipliers are tried, since any of them proves a minimum.
+        A minimum is proved if any valid Lagrange multipliers give a curvature above `tolerance`. The multipliers
+        `cone.multipliers`, which give `lagrangian_hessian`, are tried first.
+
+        `sides` holds the signs of the kinks' arguments on the piece, and `expansion` holds the piece's derivatives.
         """
 
         def find_lowest_ray(matrix: np.ndarray) -> CurvatureRay:
-            # The inequalities that bound the cone are the weakly active ones, whose multipliers are 0.
+            # The cone is the part of the span of `cone.basis` where the weakly active inequalities hold.
             return find_min_curvature_in_cone(matrix, cone.weak_normals, cone.basis, tolerance)
 
         ray = find_lowest_ray(lagrangian_hessian)
         if ray.curvature > tolerance:
             return ray
 
-        # Other multipliers exist only if the gradients of all inequalities are dependent. The search for them does not
-        # handle equality constraints.
+        # Other multipliers exist only if the gradients of the inequalities, `cone.normals`, are linearly dependent. The
+        # search for other multipliers cannot handle kinks that are held at 0 as equality constraints.
         has_unique_multipliers = null_space(cone.normals.T).size == 0
         has_equality_constraints = len(self._selection.held_indices) > 0
         if has_unique_multipliers or has_equality_constraints:
             return ray
 
-        constraint_hessians = self._compute_constraint_hessians(sides, piece.hessian)
+        constraint_hessians = self._compute_constraint_hessians(sides, expansion.hessian)
         return find_best_multipliers(
-            piece.hessian, constraint_hessians, cone.normals, cone.multipliers, find_lowest_ray, tolerance
+            expansion.hessian, constraint_hessians, cone.normals, cone.multipliers, find_lowest_ray, tolerance
         )
 
     def _compute_constraint_hessians(self, sides: np.ndarray, objective_hessian: np.ndarray) -> np.ndarray:
@@ -612,11 +648,11 @@ class _PieceClassifier:
         Return None if there is no jump, and RISES if the value clearly jumps up. Return UNKNOWN if the value jumps
         down, or if the argument of a kink jumps.
         """
-        # The argument of a tested kink should be 0. Its error is |its gradient| · (error of x), plus a multiple of the
-        # amount by which it already misses 0 at the point.
+        # The argument (gap) of each tested kink should be 0. Its tolerance has two terms: the effect of the error of x,
+        # and a multiple of the argument's actual magnitude. Derivatives refer to x / `_units`.
         scaled_point_error = self._point_error / self._units
-        offsets_at_point = np.abs(self._expansion_at_point.gaps)
-        argument_errors = np.abs(expansion.normals) @ scaled_point_error + _ERROR_MARGIN * offsets_at_point
+        argument_magnitudes = np.abs(self._expansion_at_point.gaps)
+        argument_errors = np.abs(expansion.normals) @ scaled_point_error + _ERROR_MARGIN * argument_magnitudes
 
         has_argument_jumped = self._has_argument_jumped(sides, expansion, argument_errors)
         value_error = self._estimate_value_error(expansion, scaled_point_error, argument_errors)

@@ -56,9 +56,12 @@ class ConstraintSurface:
     def __init__(self, problem: Constrained, x: PyTree, lower: np.ndarray | None, upper: np.ndarray | None):
         """Find the active bounds and constraints at `x`, and build the problem along the surface that they define.
 
-        `lower` and `upper` are flat bounds on `x`, or None. Slack variables turn all constraints into equations, in
-        the coordinates v = (x, slacks). The Jacobian has a column for each of these coordinates.
+        Each inequality gets a slack variable, which turns it into an equation. The surface is the set of points v = (x,
+        slacks) that satisfy all equations and stay on the active bounds.
+
+        `lower` and `upper` are flat bounds on `x`, or None.
         """
+        # The Jacobian has a column for each entry of v.
         linearization = (np.asarray(array, np.float64) for array in _linearize_problem(problem, x))
         objective_value, gradient, constraint_values, jacobian = linearization
         self.full_point = x
@@ -77,6 +80,7 @@ class ConstraintSurface:
         # The typical change of a constraint is its change when each variable moves by its own size.
         x_jacobian = jacobian[:, :n]
         typical_changes = np.linalg.norm(x_jacobian * _coordinate_sizes(self.flat_point, dtype), axis=1)
+        # Store the constraints' violations and related measures as attributes.
         self._describe_constraints(constraint_values - feasible_values, typical_changes, x_jacobian, is_equation)
 
         # The slack of an inequality has the limits of that inequality as its bounds.
@@ -85,17 +89,20 @@ class ConstraintSurface:
         v_lower = np.concatenate([np.full(n, -np.inf) if lower is None else lower, constraint_lower[inequalities]])
         v_upper = np.concatenate([np.full(n, np.inf) if upper is None else upper, constraint_upper[inequalities]])
         active_bounds = _find_active_bounds(v, v_lower, v_upper, gradient, jacobian, inequalities, dtype)
+        # Sort the multipliers by the kind of their constraint. `v_lower < v_upper` is False for a fixed variable.
         self.multipliers = self._name_multipliers(active_bounds, v_lower < v_upper, is_equation, inequalities)
 
-        normals, tangent = self._set_up_tangent_coordinates(active_bounds, v_lower, v_upper, jacobian)
-        self.start = np.zeros(tangent.shape[1], dtype)
+        # Build the unconstrained problem in coordinates of the tangent plane. The point x has the coordinates 0.
+        normal_basis, tangent_basis = self._set_up_tangent_coordinates(active_bounds, v_lower, v_upper, jacobian)
+        self.start = np.zeros(tangent_basis.shape[1], dtype)
         constraint_scales = np.maximum(typical_changes, np.abs(constraint_values))
         self.problem = OnSurface(
             inner=problem,
             full_point=x,
+            # `active_bounds.v` is v, moved exactly onto its active bounds.
             origin=active_bounds.v.astype(dtype),
-            tangent=tangent.astype(dtype),
-            normals=normals.astype(dtype),
+            tangent=tangent_basis.astype(dtype),
+            normals=normal_basis.astype(dtype),
             lower=v_lower.astype(dtype),
             upper=v_upper.astype(dtype),
             sizes=np.where(constraint_scales > 0, constraint_scales, 1).astype(dtype),
@@ -120,26 +127,30 @@ class ConstraintSurface:
     def _set_up_tangent_coordinates(
         self, active_bounds: _ActiveBounds, v_lower: np.ndarray, v_upper: np.ndarray, jacobian: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Return bases of the surface's normal space and tangent space, as columns, and store two lengths.
+        """Return bases of the surface's normal space and tangent space, as columns.
 
         The surface lies in the space of v = (x, slacks), whose bounds are `v_lower` and `v_upper`. `jacobian` is the
-        constraints' Jacobian with respect to v. The lengths are `self.sizes` and `self.bound_distance`.
+        constraints' Jacobian with respect to v.
+
+        Also set `self.sizes` and `self.bound_distance`, which have one entry for each tangent coordinate.
         """
         v = active_bounds.v
         has_nonzero_multiplier = active_bounds.is_pushed
         is_fixed = has_nonzero_multiplier | (v_lower == v_upper)
         free_indices = np.flatnonzero(~is_fixed)
-        normals, tangent = _split_normal_and_tangent(jacobian, free_indices, self.length_unit)
+        normal_basis, tangent_basis = _split_normal_and_tangent(jacobian, free_indices, self.length_unit)
 
-        # The size of a tangent coordinate is the shortest step that changes some vᵢ by max(|vᵢ|, 1).
+        # The size of tangent coordinate j is the shortest step that changes some vᵢ by max(|vᵢ|, 1):
+        #     sizes[j] = minᵢ max(|vᵢ|, 1) / |tangent_basis[i, j]|
         with np.errstate(divide="ignore"):
-            self.sizes = np.min(np.maximum(np.abs(v), 1)[:, None] / np.abs(tangent), axis=0)
+            self.sizes = np.min(np.maximum(np.abs(v), 1)[:, None] / np.abs(tangent_basis), axis=0)
 
-        # No tangent step reaches a bound sooner than the straight way to the nearest bound.
+        # The distance to the nearest bound is a safe step for every tangent coordinate. These coordinates count in
+        # multiples of `length_unit` = max(‖x‖, 1).
         distances = np.minimum(v - v_lower, v_upper - v)
         nearest_distance = np.min(distances[free_indices], initial=np.inf) / self.length_unit
-        self.bound_distance = np.full(tangent.shape[1], max(float(nearest_distance), 0.0))
-        return normals, tangent
+        self.bound_distance = np.full(tangent_basis.shape[1], max(float(nearest_distance), 0.0))
+        return normal_basis, tangent_basis
 
     def _name_multipliers(
         self, bounds: _ActiveBounds, can_move: np.ndarray, is_equation: np.ndarray, inequalities: np.ndarray
@@ -230,7 +241,10 @@ def _find_active_bounds(
     inequalities: np.ndarray,
     dtype: np.dtype,
 ) -> _ActiveBounds:
-    """Estimate the multipliers at the point v = (x, slacks), and move v exactly onto its active bounds.
+    """Estimate the multipliers at the point v = (x, slacks), and find the active bounds.
+
+    A bound is active if v lies on it and its multiplier is nonzero. If at least one of these two conditions holds, the
+    returned v is moved exactly onto the bound.
 
     **Arguments:**
     - `lower`, `upper`: the bounds of v.
@@ -244,16 +258,17 @@ def _find_active_bounds(
     to_lower = v - lower
     to_upper = upper - v
     distance = np.minimum(to_lower, to_upper)
+    # A coordinate lies on its bound if their distance is negligible, relative to the size of the coordinate.
     is_on_bound = distance <= eps**_ON_BOUND_EXPONENT * sizes
 
     # A barrier method ends slightly inside of its bounds, so a bound that is only near may have a multiplier too.
     near_distance = np.minimum(eps**_NEAR_BOUND_EXPONENT * sizes, _MAX_NEAR_FRACTION * (upper - lower))
-    may_have_multiplier = is_on_bound | (distance <= near_distance)
-    at_lower = may_have_multiplier & (to_lower <= to_upper)
-    at_upper = may_have_multiplier & (to_upper <= to_lower)
+    is_near_bound = is_on_bound | (distance <= near_distance)
+    is_near_lower = is_near_bound & (to_lower <= to_upper)
+    is_near_upper = is_near_bound & (to_upper <= to_lower)
 
     v_gradient = np.concatenate([gradient, np.zeros(len(inequalities))])  # The objective does not depend on slacks.
-    multipliers, bound_multipliers = _estimate_multipliers(jacobian, v_gradient, at_lower, at_upper)
+    multipliers, bound_multipliers = _estimate_multipliers(jacobian, v_gradient, is_near_lower, is_near_upper)
 
     # A multiplier is nonzero if multiplier · ‖normal‖ exceeds the gradient's error. The normal of a variable's bound
     # has the length 1, and the normal of a slack's bound is the gradient of its constraint.
@@ -261,7 +276,7 @@ def _find_active_bounds(
     gradient_error = _GRADIENT_ERROR_IN_EPSILONS * eps * np.max(np.abs(v_gradient), initial=np.finfo(float).tiny)
     has_nonzero_multiplier = np.abs(bound_multipliers) * normal_lengths > gradient_error
 
-    snapped_v = np.where(at_lower, lower, np.where(at_upper, upper, v))
+    snapped_v = np.where(is_near_lower, lower, np.where(is_near_upper, upper, v))
     return _ActiveBounds(
         v=np.where(has_nonzero_multiplier | is_on_bound, snapped_v, v),
         multipliers=multipliers,
@@ -364,13 +379,15 @@ class OnSurface(Problem):
         constrained_problem = self.inner
         x_template = self.full_point  # gives the pytree structure of x
 
+        # `violation` is the residual of the constraints, written as equations in v. `slack_jacobian` is its Jacobian.
         def newton_step(_: int, v: Array) -> Array:
-            jacobian = constrained_problem.slack_jacobian(v, x_template)  # of the violation, with respect to v
+            jacobian = constrained_problem.slack_jacobian(v, x_template)
             violation = constrained_problem.violation(v, x_template)
             return v - self._normal_step(jacobian, violation)
 
         @jax.custom_jvp
         def lift(u: Array) -> Array:
+            # `self.tangent` is the tangent basis at u = 0, whereas `_tangent_basis(v)` is the basis at v.
             point_on_plane = self.origin + self.tangent @ u
             return jax.lax.fori_loop(0, _MAX_NEWTON_STEPS, newton_step, point_on_plane)
 

@@ -34,8 +34,9 @@ def _are_hinges_continuous(problem: Problem, x: PyTree, steps: Array) -> Array:
     """Return True if all comparisons that may switch near `x` can be shown to leave the objective continuous.
 
     A hinge is an expression `where(a > b, p, q)`, and its margin is a − b. A hinge is continuous if p − q is a multiple
-    of the margin, since both branches then agree at the switch. This is tested at x + step for each row of `steps`,
-    whose first row is 0.
+    of the margin, since p = q then holds where a = b. For example, `where(x > 0, x, 0.1 * x)` has p − q = 0.9 · margin.
+
+    Each row of `steps` is an offset from `x` to a sample point. The first row is 0.
 
     Return False if the test fails, and also if the objective has no hinges or has other comparisons.
     """
@@ -43,14 +44,17 @@ def _are_hinges_continuous(problem: Problem, x: PyTree, steps: Array) -> Array:
     def flat_objective(vector: Array) -> Array:
         return problem.value(trees.unflatten(vector, x))
 
+    # Trace the objective to a list of operations, and look for hinges in that list.
     flat_x = trees.flatten(x)
     jaxpr, constants = trace_inlined(flat_objective, flat_x)
-    program = FlatProgram(jaxpr)
-    can_test = program.hinges and program.compares_only_in_hinges
-    if not can_test:
+    operations = FlatProgram(jaxpr)
+    has_only_hinges = operations.hinges and operations.compares_only_in_hinges
+    if not has_only_hinges:
         return jnp.array(False)
-    evaluator = FlatTrace(program, constants)
-    margins, p, q = _sample_hinges(program, evaluator, flat_x, steps)  # Each has a row for each step.
+    evaluator = FlatTrace(operations, constants)
+
+    # Each array has a row for each sample point, and a column for each comparison.
+    margins, p, q = _sample_hinges(operations, evaluator, flat_x, steps)
 
     # Fit p − q = factor · margin by least squares.
     branch_differences = p - q
@@ -58,7 +62,7 @@ def _are_hinges_continuous(problem: Problem, x: PyTree, steps: Array) -> Array:
     residual = jnp.abs(branch_differences - factor * margins).max(axis=0)
     is_proportional = residual <= _MAX_RESIDUAL * jnp.abs(branch_differences).max(axis=0)
 
-    # A comparison does not switch if its margin at `x` exceeds the range of the margin over the steps.
+    # A comparison is far from switching if its margin at `x` is at least the spread (max − min) of its sampled margins.
     is_far_from_switch = jnp.abs(margins[0]) >= jnp.ptp(margins, axis=0)
     return jnp.all(is_proportional | is_far_from_switch)
 

@@ -53,27 +53,31 @@ def search_negative_curvature(
     - `deflated_rows`: directions to ignore, such as symmetries. If they are given, Newton's step tests the gradient in
       all other directions. If they are None, the gradient is tested only along `v`.
 
-    The result has the curvature in the user's units, and a "not stationary" finding if the gradient is the cause.
+    Return the curvature in the user's units, and whether a lower value exists. If the gradient is the cause, the
+    result's `remaining_decrease` holds a `Finding` with the verdict "not stationary".
     """
+    # The examination's variables are the user's variables times `user_unit`.
     v_in_user_units = v / examination.examined.user_unit
     user_curvature = curvature / float(np.sum(v_in_user_units**2))
+
+    # `has_line_minimum` is True if the best step ends at a minimum along the line.
     descent, has_line_minimum = _search_both_ways(examination, v)
     rounding_error = _VALUE_ERROR_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
     is_significant = descent.decrease > rounding_error
     if not is_significant:
         return CurvatureDescent(user_curvature, has_lower_value=False)
 
-    falls_by_slope = _is_descent_due_to_gradient(examination, descent, curvature)
+    is_due_to_slope = _is_descent_due_to_gradient(examination, descent, curvature)
     spectrum = examination.spectrum
     if deflated_rows is not None and spectrum is not None and spectrum.eigendecomposition is not None:
         newton_step = examine_newton_step(examination, spectrum, deflated_rows)
-        finding = _check_gradient_in_all_directions(
-            examination, newton_step, descent, falls_by_slope=falls_by_slope, has_line_minimum=has_line_minimum
+        not_stationary_finding = _check_gradient_in_all_directions(
+            examination, newton_step, descent, falls_by_slope=is_due_to_slope, has_line_minimum=has_line_minimum
         )
     else:
         examination.record_descent(descent)
-        finding = _blame_gradient(rests_on_values=False) if falls_by_slope else None
-    return CurvatureDescent(user_curvature, has_lower_value=True, remaining_decrease=finding)
+        not_stationary_finding = _blame_gradient(rests_on_values=False) if is_due_to_slope else None
+    return CurvatureDescent(user_curvature, has_lower_value=True, remaining_decrease=not_stationary_finding)
 
 
 def _check_gradient_in_all_directions(
@@ -86,30 +90,37 @@ def _check_gradient_in_all_directions(
 ) -> Finding | None:
     """Return "not stationary" if the gradient lowers the value at a suspected saddle, and None at a true saddle.
 
-    In both cases a lower point is recorded in `examination`.
+    In both cases a lower point is recorded in `examination`. The gradient is tested by Newton's step, by the slope
+    along the negative curvature, and by a line search in the directions of zero curvature.
 
     **Arguments:**
     - `descent`: the best step along the direction of negative curvature.
     - `falls_by_slope`: whether the slope along that direction explains the decrease.
-    - `has_line_minimum`: whether that step ends at a minimum along the line. Its decrease then sets the scale for other
-      decreases, and a much smaller decrease is ignored.
+    - `has_line_minimum`: whether `descent` ends at a minimum along its line. If so, decreases that are much smaller
+      than `descent.decrease` are ignored.
     """
-    min_decrease = _MIN_DEPTH_FRACTION * descent.decrease if has_line_minimum else 0.0
-    if newton_step.predicted_decrease <= min_decrease:
-        why_negligible = NegligibleGainReason.VALUE
+    negligible_decrease = _MIN_DEPTH_FRACTION * descent.decrease if has_line_minimum else 0.0
+
+    # Find a reason to ignore the decrease (gain) that Newton's step predicts. VALUE means that the decrease is too
+    # small to matter, and ROUNDING that rounding errors explain it. None means that there is no such reason.
+    if newton_step.predicted_decrease <= negligible_decrease:
+        reason_to_ignore = NegligibleGainReason.VALUE
     else:
-        why_negligible = explain_negligible_gain(examination, newton_step, has_scale=has_line_minimum)
-    is_newton_decrease_significant = why_negligible is None
-    is_slope_above_rounding = why_negligible is not NegligibleGainReason.ROUNDING
+        reason_to_ignore = explain_negligible_gain(examination, newton_step, has_scale=has_line_minimum)
+    is_newton_decrease_significant = reason_to_ignore is None
+    is_slope_above_rounding = reason_to_ignore is not NegligibleGainReason.ROUNDING
     if is_newton_decrease_significant or (falls_by_slope and is_slope_above_rounding):
         examination.record_descent(descent)
+        # `rests_on_values` says that the verdict is based on the size of a decrease, and not on a slope alone.
         return _blame_gradient(rests_on_values=is_newton_decrease_significant)
 
     # Newton's step leaves out the directions without curvature, so a line search covers these directions.
-    flat_descent = find_first_order_descent(examination, directions=[], newton=newton_step, has_scale=has_line_minimum)
-    if flat_descent is not None and flat_descent.decrease > min_decrease:
-        examination.record_descent(flat_descent)
-        return report_remaining_gain(examination, flat_descent.decrease)
+    zero_curvature_descent = find_first_order_descent(
+        examination, directions=[], newton=newton_step, has_scale=has_line_minimum
+    )
+    if zero_curvature_descent is not None and zero_curvature_descent.decrease > negligible_decrease:
+        examination.record_descent(zero_curvature_descent)
+        return report_remaining_gain(examination, zero_curvature_descent.decrease)
 
     examination.record_descent(descent)
     return None

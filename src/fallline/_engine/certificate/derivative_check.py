@@ -22,11 +22,13 @@ _MAX_ROUNDING_FRACTION = 0.1  # of a mismatch; a difference with a larger roundi
 def describe_hessian_mismatch(examination: Examination, kink_distance: float) -> str:
     """Compare the Hessian with finite differences of the gradient, and describe any mismatch.
 
-    The differences stay within `kink_distance`, the distance to the nearest known kink.
+    The differences stay within `kink_distance`, the distance to the nearest known kink. If the Hessian itself comes
+    from finite differences, only its estimated error is checked.
 
     Return a sentence for the certificate, or an empty string if the Hessian matches.
     """
-    hvp_error = examination.derivative_errors.product  # the error of a Hessian–vector product; 0 with exact derivatives
+    # The error of a Hessian–vector product is nonzero only if the product comes from finite differences.
+    hvp_error = examination.derivative_errors.product
     if hvp_error > _MAX_RELATIVE_PRODUCT_ERROR * examination.hessian_norm:
         return (
             f"differences of the gradient are off by {hvp_error:.1e}: a kink at this point, or functions "
@@ -44,8 +46,8 @@ def describe_hessian_mismatch(examination: Examination, kink_distance: float) ->
 
     # If neighboring floats are farther apart than the required accuracy, the precision is to blame, and not a kink.
     float_spacing = examination.machine_epsilon * examination.point_norm
-    unit_lengths = examination.examined.user_unit  # what a length of 1 in the user's variables is after rescaling
-    required_accuracy = examination.step_tolerance * np.min(unit_lengths)
+    variable_scales = examination.examined.user_unit  # examined variables = user's variables · variable_scales
+    required_accuracy = examination.step_tolerance * np.min(variable_scales)
     if float_spacing > required_accuracy:
         return (
             f"{examination.dtype} does not resolve a point of size {examination.point_norm:.1e} finely enough: "
@@ -66,9 +68,9 @@ def _measure_hessian_mismatch(examination: Examination, kink_distance: float) ->
     """
     eps = examination.machine_epsilon
     hessian_norm = examination.hessian_norm
-    norm_at_least_one = examination.point_scale
+    point_scale = examination.point_scale  # max(‖x‖, 1)
     relative_step = eps ** (1 / 3)  # This relative step is the best for a central difference.
-    first_step = min(relative_step * norm_at_least_one, kink_distance / 2)
+    first_step = min(relative_step * point_scale, kink_distance / 2)
 
     (direction,) = draw_unit_vectors(examination.random, 1, examination.n, examination.dtype)
     distances_to_bounds = examination.examined.bound_distance
@@ -78,30 +80,30 @@ def _measure_hessian_mismatch(examination: Examination, kink_distance: float) ->
         return 0.0
     product = examination.hessian_times(direction) if examination.hessian is None else examination.hessian @ direction
 
-    def mismatch_at(h: float) -> float:
+    def measure_mismatch(h: float) -> float:
         return float(np.linalg.norm(_differentiate_gradient(examination, direction, h) - product))
 
-    # For a smooth gradient, halving the step more than halves the mismatch. At a kink the mismatch does not fall.
-    mismatch = mismatch_at(first_step)
+    # Accept a small mismatch, or a mismatch that halves with the step. At a kink, the mismatch would not fall.
+    first_mismatch = measure_mismatch(first_step)
     tolerance = _TRUNCATION_ALLOWANCE * relative_step * max(hessian_norm, eps)
-    is_within_tolerance = mismatch <= tolerance + _estimate_gradient_error(examination, norm_at_least_one) / first_step
-    if is_within_tolerance or mismatch_at(first_step / 2) <= 0.5 * mismatch:
+    is_within_tolerance = first_mismatch <= tolerance + _estimate_gradient_error(examination, point_scale) / first_step
+    if is_within_tolerance or measure_mismatch(first_step / 2) <= 0.5 * first_mismatch:
         return 0.0
 
-    # The Hessian may change over much shorter distances, so try shorter steps, with the true size of the point. A step
-    # must halve the mismatch. The cap at ‖H‖ keeps a huge first mismatch from making that easy.
-    mismatch_to_halve = min(mismatch, hessian_norm) if np.isfinite(mismatch) else hessian_norm
+    # The Hessian may vary too fast for the first step, so try shorter steps. Accept a step whose mismatch is small and
+    # at most half of the first mismatch. A huge first mismatch would be too easy to halve, so it is capped at ‖H‖.
+    reference_mismatch = min(first_mismatch, hessian_norm) if np.isfinite(first_mismatch) else hessian_norm
     gradient_error = _estimate_gradient_error(examination, examination.point_norm)
     step = first_step
     for _ in range(_MAX_DIFFERENCE_LENGTHS):
         step *= _STEP_SHRINK_FACTOR
         rounding_error = gradient_error / step
-        can_resolve_mismatch = rounding_error < _MAX_ROUNDING_FRACTION * mismatch_to_halve
+        can_resolve_mismatch = rounding_error < _MAX_ROUNDING_FRACTION * reference_mismatch
         if not can_resolve_mismatch:
             break
-        if mismatch_at(step) <= min(tolerance + rounding_error, 0.5 * mismatch_to_halve):
+        if measure_mismatch(step) <= min(tolerance + rounding_error, 0.5 * reference_mismatch):
             return 0.0
-    return mismatch
+    return first_mismatch
 
 
 def _estimate_gradient_error(examination: Examination, point_norm: float) -> float:

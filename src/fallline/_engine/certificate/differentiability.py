@@ -36,8 +36,10 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     neighborhood = ray.neighborhood
     if neighborhood.problem.constraints is not None and not _constraints_follow_linear_model(ray):
         return False
+    # `PROBE_DISTANCES` decrease, so the first distance gives the farthest point of the test.
     if not neighborhood.may_evaluate(ray.point_in_bounds(PROBE_DISTANCES[0])):
-        return True  # the ray leaves a `keep_feasible` constraint, so the objective cannot be tested
+        # The ray violates a constraint that the user has marked `keep_feasible`, so the objective cannot be tested.
+        return True
 
     # The value has its own rounding error, and inherits one from the rounding of the point.
     point_rounding = neighborhood.relative_rounding_error * float(np.abs(gradient) @ np.abs(neighborhood.x))
@@ -45,7 +47,8 @@ def is_differentiable_along(ray: FeasibleRay, gradient: np.ndarray) -> bool:
     if _follows_linear_model(ray, neighborhood.value_change_at, gradient, error):
         return True
 
-    # Measuring the function's noise costs calls, so it is allowed for only after the test has failed without it.
+    # Repeat the test with the function's noise added to the error. This comes last because reading `value_noise`
+    # measures the noise, which costs function calls.
     noise = neighborhood.value_noise
     return noise > 0 and _follows_linear_model(ray, neighborhood.value_change_at, gradient, error + noise)
 
@@ -86,8 +89,9 @@ def _follows_linear_model(
 ) -> bool:
     """Return whether a function follows its linear model along a ray, as a differentiable function does.
 
-    The function is probed at shrinking distances. The remainder of the linear model must fall like the square of the
-    distance, or be within `value_error`. At a kink the remainder falls only like the distance.
+    The function is probed at shrinking distances. The remainder is the part of |actual change − predicted change| that
+    the error of the slope does not explain. It must fall like distance², or be within `value_error`. At a kink the
+    remainder falls only like the distance.
 
     **Arguments:**
     - `change_at`: returns the function's change from the ray's origin to a point.
@@ -101,23 +105,25 @@ def _follows_linear_model(
 
     origin = ray.neighborhood.x
     earlier_remainders: list[float] = []
-    was_quadratic = False
+    was_last_decay_quadratic = False
     for distance in PROBE_DISTANCES:
         point = ray.point_in_bounds(distance)
-        predicted = float(gradient @ (point - origin))
-        remainder = abs(change_at(point) - predicted) - derivative_error * distance
+        predicted_change = float(gradient @ (point - origin))
+        remainder = abs(change_at(point) - predicted_change) - derivative_error * distance
         if remainder <= value_error:
-            # The remainder at a kink also ends below the error, but only after a slow, linear decay.
-            if was_quadratic or len(earlier_remainders) < 2:  # One earlier remainder shows no rate of decay.
+            # Even at a kink, the remainder finally drops below the error. So check how it got there.
+            if was_last_decay_quadratic or len(earlier_remainders) < 2:  # One earlier remainder shows no rate of decay.
                 return True
+
+            # A linear decay reaches the error in a small drop, so the previous remainder was not far above the error.
             has_decayed_linearly = earlier_remainders[-1] <= _MAX_LINEAR_DECAY * value_error
             return not has_decayed_linearly
 
-        # Over one step, a large curvature may hide the slope of a kink. So two steps in a row must be quadratic.
+        # Near a kink with a large curvature, one decay can look quadratic. So require two quadratic decays in a row.
         can_compare = len(earlier_remainders) > 0 and bool(np.isfinite(earlier_remainders[-1]))
-        is_quadratic = can_compare and remainder <= earlier_remainders[-1] / _MIN_SMOOTH_DECAY
-        if is_quadratic and was_quadratic:
+        is_decay_quadratic = can_compare and remainder <= earlier_remainders[-1] / _MIN_SMOOTH_DECAY
+        if is_decay_quadratic and was_last_decay_quadratic:
             return True
-        was_quadratic = is_quadratic
+        was_last_decay_quadratic = is_decay_quadratic
         earlier_remainders.append(remainder)
     return False

@@ -75,7 +75,8 @@ def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.
 
     Return the lower point, or None.
     """
-    # Choose a scale for each variable, so that no variable dominates the random directions.
+    # Choose a scale for each variable. In a small problem, make all variables change the objective about equally, and
+    # then adjust the scales so that steps can satisfy the equality constraints.
     is_small = len(neighborhood.x) <= MAX_DENSE_VARIABLES
     if is_small:
         scales_for_objective = _balance_lengths(neighborhood, distance)
@@ -86,7 +87,8 @@ def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.
     directions = list(_draw_directions(neighborhood, scales, random))
     changes = np.array([_feasible_change(neighborhood, direction, distance) for direction in directions])
 
-    # The point may lie slightly beside a kink. Tell the line searches how much decrease that alone can explain.
+    # If the point lies slightly beside a kink, a step onto the kink lowers the value a little. Store the size of this
+    # effect in `neighborhood`, so that the line searches ignore such a decrease.
     _record_kink_offset_error(neighborhood, changes, distance)
 
     ranked_directions = [directions[index] for index in np.argsort(changes)]
@@ -94,11 +96,13 @@ def _search_at_distance(neighborhood: Neighborhood, distance: float, random: np.
         if lower_point := _follow_if_descending(neighborhood, direction, distance):
             return lower_point
 
-    # SLSQP visits infeasible points. The mask `kept` marks the constraints that forbid this by `keep_feasible`.
+    # SLSQP visits infeasible points, so it cannot run if any constraint has `keep_feasible` set (the mask `kept`).
     constraints = neighborhood.problem.constraints
     must_stay_feasible = constraints is not None and constraints.kept.any()
     if not is_small or must_stay_feasible:
         return None
+
+    # Run SLSQP on two hyperplanes of directions.
     return _search_two_hyperplanes(
         neighborhood, scales, random_direction=directions[0], best_direction=ranked_directions[0], distance=distance
     )
@@ -166,19 +170,19 @@ def _choose_distance(neighborhood: Neighborhood, random: np.random.Generator) ->
 
 
 def _balance_lengths(neighborhood: Neighborhood, distance: float) -> np.ndarray:
-    """Return a length for each variable, such that all variables change the value by about the same amount.
+    """Return a scale for each variable, such that all variables change the value by about the same amount.
 
-    Each variable is moved alone, by `distance` times its length in `neighborhood.length_scales`. The smallest change of
-    the value is the target. The lengths of the variables with larger changes are shortened to meet the target.
+    Each variable is moved alone, by `distance` times its scale in `neighborhood.length_scales`. The smallest change of
+    the value is the target. The scales of the variables with larger changes are reduced to meet the target.
     """
-    # Each axis points away from its variable's bound. The inward sign is 0 for a variable at no bound.
-    lengths = neighborhood.length_scales
+    # Make one ray along each coordinate axis. At a bound, the ray points inward. Elsewhere the inward sign is 0.
+    scales = neighborhood.length_scales
     is_at_bound = neighborhood.inward_signs != 0
     signs = np.where(is_at_bound, neighborhood.inward_signs, 1)
-    axes = [FeasibleRay(neighborhood, direction) for direction in np.diag(signs * lengths)]
+    axis_rays = [FeasibleRay(neighborhood, direction) for direction in np.diag(signs * scales)]
 
-    def measure_changes(step_length: float) -> np.ndarray:
-        points = [axis.point_in_bounds(step_length) for axis in axes]
+    def measure_changes(trial_distance: float) -> np.ndarray:
+        points = [ray.point_in_bounds(trial_distance) for ray in axis_rays]
         return np.abs([neighborhood.value_change_at(point) for point in points])
 
     changes = measure_changes(distance)
@@ -186,37 +190,41 @@ def _balance_lengths(neighborhood: Neighborhood, distance: float) -> np.ndarray:
     value_error = neighborhood.value_rounding_error + neighborhood.value_noise
     is_measured = np.isfinite(changes) & (halfway_changes > _MIN_MEASURED_CHANGE_TO_ERROR * value_error)
 
-    # Along each axis the change grows like length**order. The order is 1 for a slope, and 2 for a curvature.
-    orders = np.clip(np.log2(changes / halfway_changes), _MIN_GROWTH_ORDER, None)
-    has_slope = orders < _MAX_SLOPE_ORDER
+    # Assume change ∝ distance**exponent, and solve for the exponent. It is 1 for a slope, and 2 for a curvature.
+    growth_exponents = np.clip(np.log2(changes / halfway_changes), _MIN_GROWTH_ORDER, None)
+    has_slope = growth_exponents < _MAX_SLOPE_ORDER
 
-    # Only variables at a bound or with a slope may set the target. The changes of the other variables are tiny.
+    # A free variable without a slope changes the value very little, so it would make the target too small.
     may_set_target = is_measured & (is_at_bound | has_slope)
     if not may_set_target.any():
-        return lengths
+        return scales
     target_change = changes[may_set_target].min()
 
-    # Dividing a length by a factor divides the change by factor**order. So solve change / factor**order = target.
-    shrink_factors = np.where(is_measured, (changes / target_change) ** (1 / orders), 1)
-    return lengths / np.clip(shrink_factors, 1, _MAX_LENGTH_RATIO)
+    # Choose each factor such that change / factor**exponent = target_change.
+    shrink_factors = np.where(is_measured, (changes / target_change) ** (1 / growth_exponents), 1)
+    return scales / np.clip(shrink_factors, 1, _MAX_LENGTH_RATIO)
 
 
-def _adapt_units_to_equations(neighborhood: Neighborhood, units: np.ndarray, distance: float) -> np.ndarray:
-    """Rescale the variables' step lengths `units`, so that the free variables can restore the equality constraints.
+def _adapt_units_to_equations(neighborhood: Neighborhood, scales: np.ndarray, distance: float) -> np.ndarray:
+    """Rescale the variables, so that steps of the free variables can keep the equality constraints satisfied.
 
-    For example, take 100·x + y = 0, with x at a bound and y free. A step in x needs a step in y that is 100 times as
-    long. This ratio is the imbalance. It is removed by lengthening the free variables' units, and by shortening the
-    other units if need be. The caller will take steps of `distance` · units.
+    The caller will take steps of `distance` · `scales`. For example, take 100·x + y = 0, with x at a bound and y free.
+    A step in x must be offset by a step in y that is 100 times as long. This ratio, 100, is the imbalance.
+
+    Return new scales, in which the free variables have grown by the imbalance relative to the variables at bounds.
     """
     constraints = neighborhood.problem.constraints
     if constraints is None:
-        return units
+        return scales
 
+    # The inward sign is ±1 for a variable at a bound, and otherwise 0.
     is_at_bound = neighborhood.inward_signs != 0
     is_free = ~is_at_bound
+
+    # Estimate how much each of these two groups of variables can change each constraint.
     absolute_jacobian = abs(neighborhood.constraint_jacobian)
-    change_by_free = absolute_jacobian @ (units * is_free)
-    change_by_bounded = absolute_jacobian @ (units * is_at_bound)
+    change_by_free = absolute_jacobian @ (scales * is_free)
+    change_by_bounded = absolute_jacobian @ (scales * is_at_bound)
 
     # Only an equation that involves free variables can be balanced.
     is_equation = constraints.least == constraints.most  # Its lower and upper limits are equal.
@@ -224,11 +232,12 @@ def _adapt_units_to_equations(neighborhood: Neighborhood, units: np.ndarray, dis
     ratios = change_by_bounded[can_balance] / change_by_free[can_balance]
     imbalance = min(np.max(ratios, initial=1), _MAX_LENGTH_RATIO)
 
-    # The two factors have the ratio `imbalance`. The lengthened steps must not exceed the longest search distance.
+    # Enlarge the free variables' scales by `imbalance`, but keep their steps within the longest search distance. Shrink
+    # the other scales to make up for the rest of the imbalance.
     max_factor = max(_CANDIDATE_DISTANCES) / distance
     factor_if_free = min(imbalance, max_factor)
     factor_if_at_bound = factor_if_free / imbalance
-    return units * np.where(is_free, factor_if_free, factor_if_at_bound)
+    return scales * np.where(is_free, factor_if_free, factor_if_at_bound)
 
 
 def _draw_directions(
@@ -272,35 +281,36 @@ def _feasible_change(neighborhood: Neighborhood, direction: np.ndarray, distance
 
 
 def _minimize_over_directions(
-    neighborhood: Neighborhood, units: np.ndarray, start: np.ndarray, normal: np.ndarray, distance: float
+    neighborhood: Neighborhood, scales: np.ndarray, start_direction: np.ndarray, normal: np.ndarray, distance: float
 ) -> list[np.ndarray]:
     """Minimize the objective at x + distance · d over the directions d, by SLSQP.
 
-    SLSQP works with the scaled direction z = d / units. Fixed variables have the unit 0, and are left out. The initial
-    guess z0 is the direction `start`, scaled to a largest entry of 1. To keep z away from 0, z is restricted to the
-    hyperplane normal · (z − z0) = 0.
+    SLSQP works with the scaled direction z = d / `scales`. Fixed variables have the scale 0, and are left out. The
+    initial guess z0 is `start_direction`, scaled to a largest entry of 1. To keep z away from 0, z is restricted to the
+    hyperplane through z0 that is orthogonal to `normal`.
 
     Return the directions of all iterates, since at a kink the last iterate may not be the best.
     """
     from scipy.optimize import Bounds, minimize
 
     problem = neighborhood.problem
-    is_free = units > 0
+    is_free = scales > 0
     free_normal = normal[is_free]
-    scaled_start = start[is_free] / units[is_free]
+    scaled_start = start_direction[is_free] / scales[is_free]
     z0 = scaled_start / np.abs(scaled_start).max()
 
     def direction_of(z: np.ndarray) -> np.ndarray:
-        direction = np.zeros(len(units))
-        direction[is_free] = z * units[is_free]
+        direction = np.zeros(len(scales))
+        direction[is_free] = z * scales[is_free]
         return direction
 
     def point_of(z: np.ndarray) -> np.ndarray:
         return problem.inside(neighborhood.x + distance * direction_of(z))  # `inside` clips to the bounds.
 
-    # Normalize the objective to a size of about 1. Its change along z0 may be 0, so sample a second direction too.
-    tilted_z0 = z0 * np.linspace(0, 1, len(z0))
-    sample_changes = [neighborhood.value_change_at(point_of(z)) for z in (z0, tilted_z0)]
+    # Normalize the objective to a size of about 1. Its change along z0 may be 0, so sample a second direction too. The
+    # size is the largest change that is not NaN, or 1 if that is 0.
+    second_z = z0 * np.linspace(0, 1, len(z0))
+    sample_changes = [neighborhood.value_change_at(point_of(z)) for z in (z0, second_z)]
     typical_change = float(np.nanmax(np.abs([*sample_changes, 0]))) or 1.0
 
     def objective(z: np.ndarray) -> float:
@@ -309,18 +319,25 @@ def _minimize_over_directions(
         return float(np.nan_to_num(change, nan=penalty, posinf=penalty, neginf=-penalty))
 
     # The solver must stay on the hyperplane, and within the user's constraints.
-    conditions = [{"type": "eq", "fun": lambda z: free_normal @ (z - z0), "jac": lambda z: free_normal}]
+    slsqp_constraints = [{"type": "eq", "fun": lambda z: free_normal @ (z - z0), "jac": lambda z: free_normal}]
     if problem.constraints is not None:
-        equations, slacks = _scaled_constraints(neighborhood, distance * units)
-        conditions.append({"type": "eq", "fun": lambda z: equations(point_of(z))})
-        conditions.append({"type": "ineq", "fun": lambda z: slacks(point_of(z)) - _INEQUALITY_MARGIN})
+        equations, inequalities = _scaled_constraints(neighborhood, distance * scales)
+        slsqp_constraints.append({"type": "eq", "fun": lambda z: equations(point_of(z))})
+        slsqp_constraints.append({"type": "ineq", "fun": lambda z: inequalities(point_of(z)) - _INEQUALITY_MARGIN})
 
-    box = Bounds(*_limits_of_directions(neighborhood, distance * units, is_free))  # pyright: ignore[reportArgumentType]
+    # Convert the bounds on x to bounds on z.
+    box = Bounds(*_limits_of_directions(neighborhood, distance * scales, is_free))  # pyright: ignore[reportArgumentType]
     iterates = [z0]
     options = {"maxiter": _MAX_SLSQP_ITERATIONS, "eps": _DIFFERENCE_STEP, "ftol": 1e-8}
     with recorded_warnings():  # SLSQP warns when it clips a step to the bounds.
         result = minimize(
-            objective, z0, method="SLSQP", bounds=box, constraints=conditions, callback=iterates.append, options=options
+            objective,
+            z0,
+            method="SLSQP",
+            bounds=box,
+            constraints=slsqp_constraints,
+            callback=iterates.append,
+            options=options,
         )
     return [direction_of(z) for z in (*iterates, result.x) if np.isfinite(z).all()]
 

@@ -98,8 +98,8 @@ class Examination:
         self.n = trees.flat_size(self.point)
         self.step_tolerance = float(np.sqrt(settings.tolerance))
 
-        # Values come from `full_objective`, and derivatives from `problem`. If the point lies on kinks, a later test
-        # replaces `problem` by a smooth function that agrees with the objective along these kinks.
+        # Both attributes start as the same problem. If the point lies on kinks, a later test replaces `problem` by a
+        # smooth stand-in for computing derivatives. `full_objective` always remains the true objective.
         self.full_objective = examined.problem
         self.problem = examined.problem
         self.hessian = examined.hessian  # None unless the caller has computed it already
@@ -119,8 +119,10 @@ class Examination:
         self.value = float(value)
         self.gradient = np.asarray(gradient)
         self.flat_point = np.asarray(flat_point, np.float64)
-        largest = float(np.max(np.abs(self.flat_point), initial=1.0))
-        self.point_norm = largest * float(np.linalg.norm(self.flat_point / largest))  # without overflow
+
+        # Divide by the largest entry (at least 1) before squaring, so that the norm cannot overflow.
+        overflow_guard = float(np.max(np.abs(self.flat_point), initial=1.0))
+        self.point_norm = overflow_guard * float(np.linalg.norm(self.flat_point / overflow_guard))
         self.point_scale = max(self.point_norm, 1.0)
         self.lower_bound = None if self.problem.lower_bound is None else float(self.problem.lower_bound)
 

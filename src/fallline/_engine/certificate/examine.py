@@ -52,12 +52,13 @@ def certify_point(
     """
     previous_calls = problem.objective.calls.copy()
 
-    # There are two tests: one for points on kinks, and a general one. The general test is skipped if the first test
-    # proves a minimum.
+    # The test for points on kinks comes first, and returns None if it does not apply. Unless it proves a minimum, the
+    # general test `_examine_by_plan` runs too.
     kink_certificate = _certify_if_on_kinks(problem, x, limits, start_time)
     if kink_certificate is None:
         certificate, model = _examine_by_plan(problem, x, multipliers, limits, start_time)
     elif kink_certificate.is_minimum:
+        # The kink test builds no quadratic model, so `model` gets the default None.
         certificate, model = CertificateWithModel(kink_certificate)
     else:
         general_result = _examine_by_plan(problem, x, multipliers, limits, start_time)
@@ -103,11 +104,11 @@ def _cross_check_with_values(
 ) -> Certificate:
     """Return the certificate, with a weaker verdict if values of the user's function contradict the derivatives.
 
-    `model` is the quadratic model behind the certificate, if any. `has_tested_kinks` says that the certificate comes
-    from the exact test for points on kinks, and so does not assume a derivative at `x`.
+    `model` is the quadratic model behind the certificate, if any. `has_tested_kinks` is True if the certificate comes
+    from the exact test for points on kinks.
     """
-    is_minimum_or_flat = certificate.is_minimum or certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
-    if not is_minimum_or_flat:
+    has_passed_derivative_tests = certificate.is_minimum or certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
+    if not has_passed_derivative_tests:
         # At a jump or on a plateau, finite differences show a slope or a curvature that does not exist.
         is_feasible = (certificate.infeasibility or 0) <= certificate.tolerance
         may_be_artifact = certificate.verdict in (Verdict.NOT_STATIONARY, Verdict.INCONCLUSIVE)
@@ -116,16 +117,19 @@ def _cross_check_with_values(
             return check_discontinuity(problem, x, certificate)
         return certificate
 
-    # The verdict is about the compiled functions. It is void if the user's plain functions return other values here.
+    # The derivatives come from JAX's compiled version of the user's functions. The verdict is void if direct calls of
+    # these functions return other values.
     if not _agrees_with_plain_calls(problem, x):
         return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=_TRACING_MISMATCH_REASON)
 
+    # A certificate has a `step` only if it knows a lower point.
     has_found_lower_point = certificate.step is not None
     if has_found_lower_point:
         return certificate
 
-    are_kinks_accounted_for = has_tested_kinks or _holds_without_derivatives(problem, certificate)
-    return check_by_values(problem, x, certificate, model, has_tested_kinks=are_kinks_accounted_for)
+    # Values need not confirm that f is differentiable if the verdict does not assume a derivative at `x`.
+    is_valid_at_kinks = has_tested_kinks or _holds_without_derivatives(problem, certificate)
+    return check_by_values(problem, x, certificate, model, has_tested_kinks=is_valid_at_kinks)
 
 
 def _holds_without_derivatives(problem: HostProblem, certificate: Certificate) -> bool:
@@ -203,6 +207,7 @@ def _examine_by_factorization(
     Return the certificate and the quadratic model at the point.
     """
     with np.errstate(all="ignore"):
+        # Choose the step lengths of any finite differences anew for this point.
         _reset_difference_steps(problem, x)
         lacks_multipliers = problem.constraints is not None and multipliers is None
         if lacks_multipliers:
@@ -211,13 +216,14 @@ def _examine_by_factorization(
         model = ActiveSetModel(problem, x, multipliers)
         certificate = certify_by_factorization(model, limits.tolerance, limits.curvature_tolerance)
 
-        # Where the variables have very different units, the error of estimated multipliers looks like a slope.
+        # Errors of estimated multipliers can make a minimum look nonstationary, if the variables have very different
+        # units. So if no step to a lower point confirms this verdict, try again with refined multipliers.
         has_lower_point = certificate.step is not None
-        has_unconfirmed_slope = certificate.verdict is Verdict.NOT_STATIONARY and not has_lower_point
-        if lacks_multipliers and has_unconfirmed_slope:
-            second_result = _prove_minimum_with_refined_multipliers(model, limits)
-            if second_result is not None:
-                return second_result
+        is_nonstationarity_unconfirmed = certificate.verdict is Verdict.NOT_STATIONARY and not has_lower_point
+        if lacks_multipliers and is_nonstationarity_unconfirmed:
+            refined_result = _prove_minimum_with_refined_multipliers(model, limits)
+            if refined_result is not None:
+                return refined_result
         return CertificateWithModel(note_dependent_constraints(certificate, model), model)
 
 
@@ -308,8 +314,8 @@ def _examine_by_spectrum(
     jax_problem = problem.traced()
     assert jax_problem is not None
 
-    # If a sparse factorization would fill in too much, force Lanczos' method. The dense Hessian takes n products, so
-    # a budget of n − 1 products rules it out.
+    # Avoid the dense Hessian if a sparse factorization would fill in too much. The dense Hessian takes n Hessian–vector
+    # products, so a limit of n − 1 products forces Lanczos' method.
     if problem.objective.function.has_large_fill_in:
         limits = dataclasses.replace(limits, max_hvp=min(limits.max_hvp, len(x) - 1))
 
@@ -325,9 +331,11 @@ def _examine_by_spectrum(
         if can_factorize_instead:
             return factorization_result or _examine_by_factorization(problem, x, multipliers, limits)
         raise
+
+    # `calls` is a `Counter`, so `update` adds to its counts.
     problem.objective.calls.update(certificate.calls.as_dict())
 
-    # As NumPy arrays, the direction keeps its precision outside the run's 64-bit mode.
+    # Convert to NumPy, since JAX would round a float64 direction to float32 once its 64-bit mode is off.
     if certificate.direction is not None:
         certificate = dataclasses.replace(certificate, direction=jax.tree.map(np.asarray, certificate.direction))
 

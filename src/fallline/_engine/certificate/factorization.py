@@ -75,8 +75,8 @@ def certify_by_factorization(
 ) -> Certificate:
     """Certify the point of a quadratic model, with the tolerances of `certify`.
 
-    A weakly active bound or inequality, whose multiplier is negligible, may hide negative curvature. So a minimum is
-    tested a second time, with such constraints treated as inactive ("released").
+    A bound or inequality is weakly active if its multiplier is negligible. Such a constraint may hide negative
+    curvature. So a minimum is tested a second time, with the weakly active constraints treated as inactive.
     """
     problem = model.problem
     if tolerance is None:
@@ -84,31 +84,34 @@ def certify_by_factorization(
 
     with np.errstate(all="ignore"):
         certificate = _certify_model(model, tolerance, curvature_tolerance)
+        # Only a minimum with constraints or bounds, and thus with multipliers, needs the second test.
         if not certificate.is_minimum or not certificate.multipliers:
             return certificate
 
-        # A bound's multiplier is the Lagrangian's gradient. Subtracting its error gives the least possible magnitude.
+        # A bound's multiplier is an entry of the Lagrangian's gradient. The margin |multiplier| − error is negative if
+        # even the sign of the multiplier is uncertain.
         multiplier_errors = _GRADIENT_ERROR_MARGIN * problem.objective.gradient_error(model.x)
-        min_bound_multipliers = np.abs(model.lagrangian_gradient) - multiplier_errors
-        is_weak_bound, is_weak_constraint = _find_weakly_active(model, min_bound_multipliers, tolerance)
+        multiplier_margins = np.abs(model.lagrangian_gradient) - multiplier_errors
+        is_weak_bound, is_weak_constraint = _find_weakly_active(model, multiplier_margins, tolerance)
         if not (is_weak_bound.any() or is_weak_constraint.any()):
             return certificate
 
-        # The multiplier 0 releases a constraint. The mask `may_be_held` marks the bounds that may stay active.
+        # The model ignores a constraint whose multiplier is 0, and a bound for which `may_be_held` is False.
         strong_multipliers = np.where(is_weak_constraint, 0, model.multipliers)
-        released_model = ActiveSetModel(problem, model.x, strong_multipliers, may_be_held=~is_weak_bound)
-        second_certificate = _certify_model(released_model, tolerance, curvature_tolerance)
+        relaxed_model = ActiveSetModel(problem, model.x, strong_multipliers, may_be_held=~is_weak_bound)
+        relaxed_certificate = _certify_model(relaxed_model, tolerance, curvature_tolerance)
 
-    has_found_lower_point = second_certificate.step is not None
+    has_found_lower_point = relaxed_certificate.step is not None
     if has_found_lower_point:
-        return second_certificate
+        return relaxed_certificate
 
-    # A multiplier that is smaller than its error may have the wrong sign. A strict minimum must not depend on it.
-    has_uncertain_sign = bool(np.any(is_weak_bound & (min_bound_multipliers < 0)))
+    # If the minimum is strict only because of a bound whose multiplier may have the wrong sign, report the weaker
+    # verdict.
+    has_uncertain_sign = bool(np.any(is_weak_bound & (multiplier_margins < 0)))
     was_strict_minimum = certificate.verdict is Verdict.LOCAL_MINIMUM
-    has_flat_direction = second_certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
+    has_flat_direction = relaxed_certificate.verdict is Verdict.SECOND_ORDER_STATIONARY
     if has_uncertain_sign and was_strict_minimum and has_flat_direction:
-        return second_certificate
+        return relaxed_certificate
     return certificate
 
 
@@ -260,20 +263,22 @@ class _FactorizationEvidence(Evidence):
         if self._prove_positive_definite():
             return CurvatureSign.POSITIVE
         if model.eigenvalue_error > _MAX_HESSIAN_ERROR:
+            # The Hessian comes from finite differences, and its estimated error is too large.
             reason = "second differences do not agree: a kink at this point, or a function too inexact for them"
             fields["obstacle"] = "kink"  # This field names what has prevented a verdict.
             return self._judge_without_derivatives(reason)
 
-        # The curvature counts as 0 if a shift within the tolerance suffices. Try a tiny shift first, because a smaller
-        # shift distorts Newton's step less.
+        # The curvature counts as 0 if a shift up to `max_flat_shift` makes the Hessian positive definite. Try a tiny
+        # shift first, because a smaller shift distorts Newton's step less.
         error_allowance = _EIGENVALUE_ERROR_MARGIN * model.eigenvalue_error
-        tolerated_shift = self.curvature_tolerance + error_allowance
-        tiny_shift = min(_TINY_CURVATURE + error_allowance, tolerated_shift)
-        doubled_shift = 2 * tolerated_shift
-        factor = model.factorize_shifted(tiny_shift) or model.factorize_shifted(tolerated_shift)
+        max_flat_shift = self.curvature_tolerance + error_allowance
+        tiny_shift = min(_TINY_CURVATURE + error_allowance, max_flat_shift)
+        twice_max_flat_shift = 2 * max_flat_shift
+        factor = model.factorize_shifted(tiny_shift) or model.factorize_shifted(max_flat_shift)
         if factor is not None:
-            # A factorization has rounding errors of its own, so confirm a weaker bound that leaves room for them.
-            if not model.proves_curvature_above(-doubled_shift):
+            # Rounding errors can let a factorization succeed wrongly. So verify the result, with a factor of 2 to
+            # spare.
+            if not model.proves_curvature_above(-twice_max_flat_shift):
                 return Finding(Verdict.INCONCLUSIVE, "the factorization of the Hessian is too inexact for a verdict")
             self._factor = factor
             tolerance_in_user_units = fields["curvature_tolerance"]
@@ -281,7 +286,7 @@ class _FactorizationEvidence(Evidence):
             return CurvatureSign.FLAT
 
         # The curvature is negative. Double the shift until a factorization exists, which then yields the direction.
-        shift = doubled_shift
+        shift = twice_max_flat_shift
         while shift <= _MAX_SHIFT:
             factor = model.factorize_shifted(shift)
             if factor is not None:
@@ -295,13 +300,16 @@ class _FactorizationEvidence(Evidence):
         hessian = self._hessian_in_user_variables()
         self._estimate_value_errors(hessian)
 
-        # All eigenvalues lie in ±norm_bound. So norm_bound estimates the least eigenvalue (the field `rayleigh`) with
-        # an error (the field `residual`) of at most 2 · norm_bound.
+        # Start with crude values of three fields of the certificate. They are valid since all eigenvalues lie in
+        # ±norm_bound.
+        # - `rayleigh`: an estimate of the least eigenvalue.
+        # - `residual`: the error of that estimate.
+        # - `largest`: the norm of the Hessian.
         fields = self.certificate_fields
         norm_bound = max_absolute_row_sum(hessian)
         fields.update(rayleigh=norm_bound, residual=2 * norm_bound, largest=norm_bound, method="factorization")
 
-        # For a small Hessian, exact eigenvalues overwrite these three rough fields.
+        # For a small Hessian, overwrite all three fields with exact values.
         if self.model.num_free <= MAX_DENSE_VARIABLES:
             self._record_eigenvalues(hessian)
         self._record_derivative_errors(hessian_norm=fields["largest"])
@@ -380,27 +388,30 @@ class _FactorizationEvidence(Evidence):
         if factor is None:  # The Hessian is not positive definite, even with this tiny shift.
             return False
 
-        # The direction is tangent to the active constraints, unless they fix all variables (a vertex). At a vertex
-        # there is no curvature to estimate, and every bound is true.
-        direction, estimate = model.estimate_min_curvature(factor)
+        # If the direction is not tangent to the active constraints, no tangent exists: the point is a vertex. There any
+        # lower bound on the curvature holds, so a typical value serves as the candidate.
+        direction, estimated_curvature = model.estimate_min_curvature(factor)
         has_active_constraints = model.num_active > 0
         is_vertex = has_active_constraints and np.linalg.norm(model.jacobian @ direction) > _MAX_TANGENT_RESIDUAL
-        candidates = [_TYPICAL_CURVATURE] if is_vertex else [estimate / divisor for divisor in _ESTIMATE_DIVISORS]
-        bound = self._find_provable_bound(candidates)
-        if bound is None:
+        candidate_bounds = (
+            [_TYPICAL_CURVATURE] if is_vertex else [estimated_curvature / divisor for divisor in _ESTIMATE_DIVISORS]
+        )
+        curvature_bound = self._find_provable_bound(candidate_bounds)
+        if curvature_bound is None:
             return False
 
         self._factor = factor
-        self._proved_curvature = bound - model.eigenvalue_error
+        self._proved_curvature = curvature_bound - model.eigenvalue_error
         self._lowest_direction = None if is_vertex else direction
 
-        # Inexact multipliers can turn a curvature of 0 into a tiny positive one. So trust a tiny bound only at a point
-        # that has converged.
-        may_be_spurious = has_active_constraints and bound < _TINY_CURVATURE
+        # Inexact multipliers can turn a curvature of 0 into a tiny positive one. So undo the assignments above if the
+        # bound is tiny and Newton's method has not converged: its step still lowers the value, or is long.
+        may_be_spurious = has_active_constraints and curvature_bound < _TINY_CURVATURE
         if may_be_spurious and (self._has_significant_gain() or not self._is_newton_step_short()):
             self._withdraw_curvature_bound()
             return False
 
+        # Copy the bound into the certificate, in the user's units.
         self._record_curvature_bound()
         return True
 
@@ -446,20 +457,26 @@ class _FactorizationEvidence(Evidence):
             scaling_norm = np.linalg.norm(model.whitening_basis * model.scales)
         fields["lower"] = self._proved_curvature / float(scaling_norm) ** 2
 
-        v = self._lowest_direction
-        if v is None:
+        lowest_direction = self._lowest_direction
+        if lowest_direction is None:
             return
-        was_diagonalized = model.num_free <= MAX_DENSE_VARIABLES
-        if was_diagonalized:
-            # The computed eigenvalue minus its errors may be a closer bound.
+
+        # For a small Hessian, `_record_eigenvalues` has already stored exact eigenvalues in the certificate's fields.
+        has_exact_eigenvalues = model.num_free <= MAX_DENSE_VARIABLES
+        if has_exact_eigenvalues:
+            # The computed eigenvalue minus its errors may be a closer bound. `eigenvalue_error` is relative to ‖H‖.
             least_eigenvalue = fields["rayleigh"]
             rounding_error = fields["residual"]
             hessian_norm = fields["largest"]
             error = rounding_error + model.eigenvalue_error * hessian_norm
             fields["lower"] = max(fields["lower"], least_eigenvalue - error)
         else:
-            # No eigenvalue is known yet, so record the Rayleigh quotient of v as an estimate.
-            fields["rayleigh"] = float(v @ (model.hessian @ v) / np.sum(model.step_to_user_units(v) ** 2))
+            # Estimate the least eigenvalue by the Rayleigh quotient zᵀHz / ‖S z‖², which is in the user's units.
+            fields["rayleigh"] = float(
+                lowest_direction
+                @ (model.hessian @ lowest_direction)
+                / np.sum(model.step_to_user_units(lowest_direction) ** 2)
+            )
 
     # ---- Newton's step -----------------------------------------------------------------------------
 
@@ -509,28 +526,31 @@ class _FactorizationEvidence(Evidence):
         length of the step decides instead.
         """
         model = self.model
+
+        # Accept if both the step and the value are negligible.
         step_sizes = np.abs(self._newton_step.change)
         if np.max(step_sizes) <= _NEGLIGIBLE_STEP and abs(model.value) <= _NEGLIGIBLE_VALUE:
             return True
 
-        # If the step removes only a small part of the value, the value at the minimum is not 0.
+        # Reject if the step removes only a small part of the value, since the value at the minimum is then not 0.
         if self._newton_step.predicted_decrease < _MIN_GAIN_FRACTION * abs(model.value):
             return False
 
-        # Accept a step that finite differences cannot resolve. Their relative accuracy is about that of the Hessian's
-        # eigenvalues, and it may not excuse more than the step tolerance.
+        # Accept a step that is too short for finite differences to resolve. The relative error of the Hessian's
+        # eigenvalues serves as their resolution, capped at the tolerance for steps.
         step_tolerance = self.tolerance**0.5
         relative_resolution = min(model.eigenvalue_error, step_tolerance)
-        variable_sizes = np.minimum(np.abs(model.x), 1)
-        if self._has_inexact_gradient() and np.all(step_sizes <= relative_resolution * variable_sizes):
+        capped_magnitudes = np.minimum(np.abs(model.x), 1)
+        if self._has_inexact_gradient() and np.all(step_sizes <= relative_resolution * capped_magnitudes):
             return True
 
-        # The last test measures lengths along each variable, so the model's coordinates must not mix the variables.
+        # The last test needs a positive definite Hessian, and coordinates that only rescale each variable.
         has_mixed_coordinates = model.whitening_basis is not None
         if not self._is_positive_definite or has_mixed_coordinates:
             return False
 
-        # All lower points of the quadratic model must be close, and the model must be accurate along the step.
+        # Accept if the region where the quadratic model is below the current value is small, and the Hessian hardly
+        # changes along the step.
         if not self._is_sublevel_set_small(step_tolerance):
             return False
         return self._relative_hessian_change <= _MAX_HESSIAN_CHANGE_NEAR_ZERO
@@ -565,30 +585,33 @@ class _FactorizationEvidence(Evidence):
     def _check_decrease_with_singular_hessian(self) -> Finding | None:
         """Return a finding if the value can still fall at a point whose Hessian is singular, and otherwise None.
 
-        Newton's step then comes from a regularized Hessian, and its predicted decrease (gain) is unreliable. So a line
-        search along the step decides in doubtful cases.
+        Newton's step then comes from a regularized Hessian, and the decrease ("gain") that it predicts is unreliable.
+        In doubtful cases, `_search_for_gain` measures the true decrease by a line search along the step.
         """
         model = self.model
-        step, _, predicted_gain = self._newton_step
+        step, _, predicted_decrease = self._newton_step
+        # Dividing the step by this length gives a step that changes some variable by its own size.
         relative_length = float(np.max(np.abs(step) / variable_sizes_of(model.x)))
 
         # If the value itself is below its noise, finite differences predict a gain that does not exist.
         is_value_in_noise = abs(model.value) < self.problem.objective.noise(model.x)
         has_inexact_gradient = self._has_inexact_gradient()
-        is_gain_spurious = is_value_in_noise and has_inexact_gradient
-        if not self._has_significant_gain() or is_gain_spurious:
-            # The regularization shortens the step, so a longer step may still gain much.
-            may_gain_more = relative_length > 0 and not self.meets_lower_bound()
-            return self._search_for_gain(step / relative_length) if may_gain_more else None
+        is_prediction_noise = is_value_in_noise and has_inexact_gradient
+        if not self._has_significant_gain() or is_prediction_noise:
+            # Case 1: no real decrease is predicted. But regularization shortens the step, so try longer steps.
+            may_fall_further = relative_length > 0 and not self.meets_lower_bound()
+            return self._search_for_gain(step / relative_length) if may_fall_further else None
 
-        # An inexact gradient can predict any gain where there is no curvature, so a line search must confirm the gain.
+        # Case 2: finite differences predict a decrease. Their error may be the cause, so a line search must confirm it.
         if has_inexact_gradient and step.any():
             if finding := self._search_for_gain(step / relative_length):
                 return finding
             reason = "differences show a slope, but no value along it is lower: a kink, or the edge of a plateau"
             self.certificate_fields["obstacle"] = "kink"
             return Finding(Verdict.INCONCLUSIVE, reason)
-        return self._report_gain(predicted_gain)
+
+        # Case 3: the predicted decrease can be trusted.
+        return self._report_gain(predicted_decrease)
 
     def _search_for_gain(self, longest_step: np.ndarray) -> Finding | None:
         """Try fractions of `longest_step`. Return "not stationary" if the value falls significantly, and else None."""
@@ -662,37 +685,40 @@ class _FactorizationEvidence(Evidence):
     # ---- values around the point -------------------------------------------------------------------
 
     def confirm_by_values(self, finding: Finding) -> Finding:
-        """Return the finding, unless values around the point contradict a positive definite Hessian.
+        """Check a finding that rests on a positive definite Hessian against values around the point.
 
-        For a local minimum, also record a bound on the distance to the exact minimum, from Kantorovich's theorem.
+        Return "inconclusive" if the values do not rise as the Hessian predicts, and otherwise the finding. For a local
+        minimum, also record a bound on the distance to the exact minimum, from Kantorovich's theorem.
         """
         if not self._is_positive_definite or finding.verdict is Verdict.GLOBAL_MINIMUM:
             return finding
         if not self._rises_as_predicted():
             reason = "the values around the point do not rise as the derivatives say: it may be a kink"
-            self.certificate_fields["obstacle"] = "kink"
+            self.certificate_fields["obstacle"] = "kink"  # This field names what has prevented a verdict.
             return Finding(Verdict.INCONCLUSIVE, reason)
         if finding.verdict is not Verdict.LOCAL_MINIMUM:
             return finding
 
+        # The bound is a multiple of the length of Newton's step, with an allowance for rounding errors.
         step_length = float(np.linalg.norm(self._newton_step_plus_rounding))
         self.certificate_fields["distance"] = _KANTOROVICH_FACTOR * step_length
 
-        # At a vertex, the active constraints fix all variables. The reason must then not speak of curvature.
+        # There is no direction of least curvature if the active constraints fix all variables (a vertex). Then replace
+        # the explanation, which speaks of curvature, by the explanation for a vertex.
         has_free_direction = self._lowest_direction is not None
         return finding if has_free_direction else finding._replace(reason=self.vertex_reason)
 
     def _rises_as_predicted(self) -> bool:
         """Return whether the Lagrangian rises as the quadratic model predicts, which it does not at a kink.
 
-        Two directions are tested: the direction of least curvature, and a pseudorandom direction. Several step lengths
-        are tried along each direction, and one match is enough.
+        Two directions are tested: the direction of least curvature, and a pseudorandom direction. Each direction must
+        match the prediction for at least one of several step lengths. Return True also if no test is possible.
         """
         model = self.model
         if self._lowest_direction is None:  # The active constraints leave no direction to test.
             return True
 
-        # The trial points may be infeasible. The mask `kept` marks the constraints that forbid this by `keep_feasible`.
+        # The trial points may be infeasible, so skip the test if any constraint has `keep_feasible` set (mask `kept`).
         constraints = self.problem.constraints
         if constraints is not None and constraints.kept.any():
             return True
@@ -754,27 +780,32 @@ class _FactorizationEvidence(Evidence):
         """
         model = self.model
         fields = self.certificate_fields
-        was_diagonalized = model.num_free <= MAX_DENSE_VARIABLES
-        if was_diagonalized:
+
+        # For a small Hessian, exact eigenvalues are known, and give a lower bound for the certificate.
+        has_exact_eigenvalues = model.num_free <= MAX_DENSE_VARIABLES
+        if has_exact_eigenvalues:
             self._bound_least_eigenvalue()
 
-        # A saddle needs an accurate direction. At other points, any direction of descent will do.
+        # A saddle needs an accurate direction, and thus more iterations. Elsewhere any direction of descent will do.
+        # The iterations use the stored factorization, in the scaled variables of the quadratic `model`.
         is_stationary = not self._has_significant_gain()
         if is_stationary:
-            v, scaled_curvature = model.estimate_min_curvature(self._factor, _SADDLE_ITERATIONS)
+            scaled_direction, scaled_curvature = model.estimate_min_curvature(self._factor, _SADDLE_ITERATIONS)
         else:
-            v, scaled_curvature = model.estimate_min_curvature(self._factor)
-        direction = model.step_to_user_units(v)
+            scaled_direction, scaled_curvature = model.estimate_min_curvature(self._factor)
+        direction = model.step_to_user_units(scaled_direction)
         curvature = scaled_curvature / float(direction @ direction)
         fields["rayleigh"] = curvature  # the Rayleigh quotient of the direction, in the user's units
 
         # Scale the direction so that the variable that moves most does so by its own size.
         direction /= np.max(np.abs(direction) / variable_sizes_of(model.x))
         has_lower_value = scaled_curvature < 0 and self._find_lower_value([direction, -direction], tolerance=0.0)
+
+        # A stationary point may be a saddle. Any other point is reported as not stationary.
         if not self._has_significant_gain():
             return CurvatureDescent(curvature, has_lower_value)
-        gain = self._newton_step.predicted_decrease
-        reason = f"negative curvature, and the value can fall by {gain:.1e}: keep minimizing"
+        predicted_decrease = self._newton_step.predicted_decrease
+        reason = f"negative curvature, and the value can fall by {predicted_decrease:.1e}: keep minimizing"
         return CurvatureDescent(curvature, has_lower_value, Finding(Verdict.NOT_STATIONARY, reason))
 
     def _bound_least_eigenvalue(self) -> None:
@@ -791,10 +822,12 @@ class _FactorizationEvidence(Evidence):
         The decrease must exceed `tolerance` · |value| plus the errors of the value. The lowest point is recorded in the
         fields of the certificate, as a unit `direction`, the length of the `step`, and the `decrease`.
         """
-        model = self.model
+        model = self.model  # the quadratic model at the certified point
         problem = self.problem
+
+        # Subtract the tolerance, the noise of the value, and the effect of rounding x on the value.
         noise_allowance = _NOISE_MARGIN_FOR_SEARCHES * self._value_noise
-        value_to_beat = model.value - tolerance * abs(model.value) - noise_allowance - self._error_from_rounding_x
+        merit_to_beat = model.value - tolerance * abs(model.value) - noise_allowance - self._error_from_rounding_x
         lagrangian_offset = model.value - model.lagrangian(model.x)
 
         best_point = None
@@ -804,15 +837,15 @@ class _FactorizationEvidence(Evidence):
                 x = self._restore_feasibility(clipped_point)
                 if x is None:
                     continue
-                value = problem.objective.value(x)
+                merit = problem.objective.value(x)
 
-                # A slight violation of the constraints can lower the objective, but not the Lagrangian. So both must
-                # fall. The offset makes the two equal at the model's point.
+                # A slight violation of the constraints can lower the objective, but not the Lagrangian. So judge by the
+                # larger of the two. The offset makes the Lagrangian equal to the objective at `model.x`.
                 if problem.constraints is not None:
-                    value = max(value, model.lagrangian(x) + lagrangian_offset)
-                if value < value_to_beat:
+                    merit = max(merit, model.lagrangian(x) + lagrangian_offset)
+                if merit < merit_to_beat:
                     best_point = x
-                    value_to_beat = value
+                    merit_to_beat = merit
         if best_point is None:
             return False
 
@@ -825,8 +858,8 @@ class _FactorizationEvidence(Evidence):
     def _restore_feasibility(self, x: np.ndarray) -> np.ndarray | None:
         """Move `x` back to the active constraints, and return it. Return None if any constraint stays violated.
 
-        The chord method makes a fixed number of Newton corrections, all with the factorization from the model's point.
-        Only the test at the end judges the result.
+        The chord method makes a fixed number of Newton corrections, all with the factorization at `model.x`. A
+        correction is skipped if the constraints are not finite. Feasibility is tested once, after all corrections.
         """
         model = self.model
         constraints = self.problem.constraints
@@ -834,7 +867,8 @@ class _FactorizationEvidence(Evidence):
             return x
         clip_to_bounds = self.problem.inside
 
-        # Each active constraint should satisfy c(x) = target. The model stores c − target at its own point.
+        # Each active constraint should satisfy c(x) = target, where the target is its active limit. The model stores
+        # the residuals c(model.x) − target, so the targets follow by subtraction.
         targets = constraints.function.values(model.x)[model.is_active] - model.constraint_residuals
         for _ in range(_MAX_CHORD_STEPS):
             residuals = constraints.function.values(x)[model.is_active] - targets

@@ -24,26 +24,27 @@ class FreeVariables:
     """
 
     def __init__(self, problem: Problem, x: PyTree, lower: np.ndarray, upper: np.ndarray):
-        """Find the variables that the flat bounds hold at `x`, and restrict the problem to the others.
+        """Restrict the problem to the variables that no bound blocks at `x`.
 
-        `self.problem` is then a function of the vector of free variables, whose values at `x` are `self.start`.
+        `lower` and `upper` are vectors of bounds for the flattened `x`. Afterward, `self.problem` is a function of the
+        vector of free variables, whose values at `x` are `self.start`.
         """
         self.full_point = x
         self.lower = lower
         self.upper = upper
 
         # Evaluate at `x` itself (a shift of 0), which also yields `x` as one vector.
-        value, gradient, flat = shifted_value_and_gradient(problem, x, np.zeros_like(lower))
+        value, gradient, flat_x = shifted_value_and_gradient(problem, x, np.zeros_like(lower))
         self.value = float(value)
-        self.flat_point = np.asarray(flat)
+        self.flat_point = np.asarray(flat_x)
         gradient = np.asarray(gradient)
 
-        # A bound holds a variable if descent would cross it. Its multiplier is then the gradient's entry.
-        is_pushed_out = ((self.flat_point <= lower) & (gradient > 0)) | ((self.flat_point >= upper) & (gradient < 0))
+        # A bound blocks a variable if a descent step would cross the bound. Its multiplier is the gradient's entry.
+        is_blocked = ((self.flat_point <= lower) & (gradient > 0)) | ((self.flat_point >= upper) & (gradient < 0))
         names = trees.coordinate_names(x)
-        self.multipliers = {names[i]: float(gradient[i]) for i in np.flatnonzero(is_pushed_out & (lower < upper))}
+        self.multipliers = {names[i]: float(gradient[i]) for i in np.flatnonzero(is_blocked & (lower < upper))}
 
-        is_free = ~(is_pushed_out | (lower == upper))
+        is_free = ~(is_blocked | (lower == upper))
         self.free_indices = np.flatnonzero(is_free)
         self.start = self.flat_point[is_free]
         self.bound_distance = np.minimum(self.flat_point - lower, upper - self.flat_point)[is_free]

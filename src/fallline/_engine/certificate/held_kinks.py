@@ -65,28 +65,33 @@ def check_kinks_at_active_limits(
     if finding.verdict not in _VERDICTS_WITHOUT_DESCENT or not problem.kinks(point):
         return finding, Calls()
 
-    # Add 0 · |slack| to the objective for each limit. The active limits are then located like any other kink.
+    # To locate the active bounds and constraints with the search for kinks, add the term 0 · |slack| for each of them.
+    # The term does not change the value, but it is a kink where slack = 0.
     flat_point = np.asarray(trees.flatten(point))
     lower = np.full_like(flat_point, -np.inf) if lower is None else lower
     upper = np.full_like(flat_point, np.inf) if upper is None else upper
     with_slacks = _WithSlacks(problem, lower, upper)
     kinks = nearest_kinks(with_slacks, point, settings.random, size=float(np.linalg.norm(flat_point)))
-    indices_at_point = kinks.places
+    indices_at_point = kinks.places  # the indices of the kinks that the point lies on
     if indices_at_point is None:  # Some operation at the point cannot be split into smooth pieces.
         return Finding(Verdict.INCONCLUSIVE, "kinks at the active bounds or constraints cannot be tested"), Calls()
 
     eps = float(np.finfo(flat_point.dtype).eps)
     pieces = AdjacentPieces(with_slacks, point, eps, settings.tolerance, settings.curvature_tolerance)
 
-    # The added kinks have the last indices. Each variable and each constraint has a lower and an upper limit.
+    # The kinks of the slacks come last. There are two for each variable and each constraint: one for the lower limit,
+    # and one for the upper limit. `pieces.gaps` holds the arguments of all kinks.
     num_constraints = len(problem.least) if isinstance(problem, Constrained) else 0
     num_kinks = len(pieces.gaps)
-    first_slack = num_kinks - 2 * (len(flat_point) + num_constraints)
-    is_only_on_added_kinks = np.all(indices_at_point >= first_slack)
-    if is_only_on_added_kinks:
+    first_slack_index = num_kinks - 2 * (len(flat_point) + num_constraints)
+    is_only_on_slack_kinks = np.all(indices_at_point >= first_slack_index)
+    if is_only_on_slack_kinks:
         return finding, pieces.calls
 
-    weaker_finding = _test_feasible_pieces(pieces, indices_at_point, first_slack, _unit_vectors_at(lower == upper))
+    # The test skips the coordinate directions of the fixed variables, whose two bounds are equal.
+    weaker_finding = _test_feasible_pieces(
+        pieces, indices_at_point, first_slack_index, _unit_vectors_at(lower == upper)
+    )
     return weaker_finding or finding, pieces.calls
 
 
@@ -99,28 +104,30 @@ def _unit_vectors_at(mask: np.ndarray) -> np.ndarray:
 
 
 def _test_feasible_pieces(
-    pieces: AdjacentPieces, kink_indices: np.ndarray, first_slack: int, fixed_axes: np.ndarray
+    pieces: AdjacentPieces, indices_at_point: np.ndarray, first_constraint_index: int, fixed_axes: np.ndarray
 ) -> Finding | None:
     """Test whether a point is a minimum of each feasible smooth piece of the objective that meets there.
 
     **Arguments:**
-    - `kink_indices`: the indices of the kinks and of the active limits that the point is known to lie on.
-    - `first_slack`: the first index that stands for a bound or a constraint. Lower indices stand for kinks.
+    - `indices_at_point`: the indices of the kinks and of the active constraints that the point is known to lie on.
+    - `first_constraint_index`: indices from this one on stand for bounds or constraints, and lower ones for kinks.
     - `fixed_axes`: the unit vectors of the fixed variables, as rows.
 
-    Return None if all pieces pass, and otherwise a finding that is weaker than a minimum.
+    Return None if all pieces pass. Otherwise return a finding: "second-order stationary" or "inconclusive".
     """
     situation = "the point is on kinks at active bounds or constraints"
-    overlooked_indices = pieces.find_hidden_kinks(kink_indices)
-    if overlooked_indices is None:
+    hidden_indices = pieces.find_hidden_kinks(indices_at_point)
+    if hidden_indices is None:
         return Finding(Verdict.INCONCLUSIVE, f"{situation}, some of which cannot be tested")
 
-    # Both sides of a kink are tested, but only the feasible side of a limit. The objective is constant along a fixed
-    # variable, so the test skips that axis as it skips a symmetry.
-    indices = np.concatenate([kink_indices, overlooked_indices])
-    is_limit = indices >= first_slack
+    # Both sides of a kink are tested, but only the feasible side of a constraint. The test skips all
+    # `symmetry_directions`, so pass the axes of the fixed variables under that name.
+    indices = np.concatenate([indices_at_point, hidden_indices])
+    is_constraint = indices >= first_constraint_index
     selection = KinkSelection(
-        two_sided_indices=indices[~is_limit], symmetry_directions=fixed_axes, positive_side_indices=indices[is_limit]
+        two_sided_indices=indices[~is_constraint],
+        symmetry_directions=fixed_axes,
+        positive_side_indices=indices[is_constraint],
     )
     outcome = pieces.find_worst_outcome(selection)
     if outcome.shape is PieceShape.FLAT:  # Some feasible direction has neither slope nor curvature.

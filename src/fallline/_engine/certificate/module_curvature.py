@@ -163,19 +163,20 @@ class _ModuleEvidence(Evidence):
         return None
 
     def classify_curvature(self) -> CurvatureSign | Finding:
-        """Find the sign of the least curvature by Lanczos' method. It is never proved to be positive.
+        """Test for negative curvature by Lanczos' method.
 
-        The direction of a negative curvature is stored in `self.negative_curvature_direction`.
-
-        Return the sign, or a `Finding` if the sign stays unknown.
+        **Returns:** one of these results. POSITIVE is never returned, since a positive curvature is not proved.
+        - NEGATIVE: a direction of negative curvature was found, and is stored in `self.negative_curvature_direction`.
+        - FLAT: no curvature is significantly negative. The explanation is stored in `self.flat_reason`.
+        - A `Finding`: the sign stays unknown.
         """
         with self._hessian_product() as product:
             estimate = self._run_lanczos(product)
             if estimate is None or not np.isfinite(estimate.ritz_value):
                 return Finding(Verdict.INCONCLUSIVE, "the Hessian is not finite here")
             if estimate.ritz_value < -estimate.tolerance:
-                # The Ritz vector is a linear combination of the Lanczos vectors. These were not stored, so
-                # `combination` computes them again from the same start.
+                # The Ritz vector is Σ coefficientᵢ · (Lanczos vector i). The Lanczos vectors were not stored, so
+                # `combination` repeats the iteration from the same start to form this sum.
                 ritz_vector = combination(product, self._draw_lanczos_start(), estimate.coefficients)
                 self.negative_curvature_direction = ritz_vector
                 return CurvatureSign.NEGATIVE
@@ -240,11 +241,12 @@ class _ModuleEvidence(Evidence):
         eps = self.model.machine_epsilon
         max_steps = max(1, min(_MAX_KRYLOV_DIMENSION, self.limits.max_hvp // _NEWTON_BUDGET_DIVISOR))
 
-        # Run Lanczos' recurrence from the gradient. `alive` turns False when the recurrence breaks down.
+        # Run Lanczos' iteration from the gradient: `start_in_place` creates its state, and `follow_in_place` takes one
+        # step in the same memory. `alive` turns False on a breakdown.
         lanczos: PyTree = start_in_place(self._compute_gradient(), max_steps)
-        with self._hessian_product() as product:
+        with self._hessian_product() as hessian_times:
             while lanczos.steps < max_steps and lanczos.alive:
-                lanczos = follow_in_place(lanczos, product(lanczos.current))  # one step, which reuses its vectors
+                lanczos = follow_in_place(lanczos, hessian_times(lanczos.current))
             if not np.isfinite(lanczos.diagonal).all():
                 return 0.0
             ritz_values, ritz_vectors, _ = tridiagonal_eigh(lanczos)
@@ -254,21 +256,22 @@ class _ModuleEvidence(Evidence):
             if not self.hessian_norm:
                 return 0.0
 
-            # The first Lanczos vector is g / ‖g‖, so the first row holds its coordinates in the basis of Ritz vectors.
-            unit_gradient = ritz_vectors[0]
+            # The first Lanczos vector is g / ‖g‖. So row 0 of `ritz_vectors` is g / ‖g‖ in the basis of Ritz vectors.
+            gradient_coordinates = ritz_vectors[0]
             curvatures = np.maximum(np.abs(ritz_values), eps * self.hessian_norm)
-            mean_inverse_curvature = float(unit_gradient**2 @ (1 / curvatures))
+            mean_inverse_curvature = float(gradient_coordinates**2 @ (1 / curvatures))
             predicted_decrease = self.gradient_norm**2 * mean_inverse_curvature / 2  # ½ gᵀ|H|⁻¹g
             min_decrease = self._max_negligible_decrease()
             if predicted_decrease <= min_decrease:
                 return 0.0
 
             # `combination` computes the Lanczos vectors again, and sums them with these coefficients.
-            coefficients = -self.gradient_norm * ritz_vectors @ (unit_gradient / curvatures)
-            step = combination(product, self._compute_gradient(), coefficients)
+            coefficients = -self.gradient_norm * ritz_vectors @ (gradient_coordinates / curvatures)
+            step = combination(hessian_times, self._compute_gradient(), coefficients)
 
-        step_along_gradient = float(coefficients[0])
-        decrease = self._search_along_step(step, linear_decrease=-self.gradient_norm * step_along_gradient)
+        # The first coefficient belongs to g / ‖g‖, so it gives the first-order decrease of the step.
+        step_component_along_gradient = float(coefficients[0])
+        decrease = self._search_along_step(step, linear_decrease=-self.gradient_norm * step_component_along_gradient)
         is_at_minimum_of_value_zero = self._is_short_step_to_zero(step)
         return 0.0 if is_at_minimum_of_value_zero or decrease <= min_decrease else decrease
 
@@ -314,19 +317,21 @@ class _ModuleEvidence(Evidence):
         max_steps = max(1, min((limits.max_hvp - int(self.calls.hvp)) // 2, _MAX_LANCZOS_STEPS))
         num_checks = max_steps // _CHECK_INTERVAL + 1
 
-        # The bound can fail at each check and at both ends of the spectrum, so these share the failure probability.
+        # Each check computes a probabilistic bound for both ends of the spectrum. Divide the allowed probability of a
+        # wrong bound among all these bounds.
         failure_per_check = limits.failure_probability / (2 * num_checks)
 
         # Products by finite differences are inexact, and estimating their error takes evaluations.
         derivative_errors = self.problem.errors(self.point)
         self.calls += derivative_errors.calls
-        hvp_error = derivative_errors.product
+        hvp_error = derivative_errors.product  # the error of one Hessian–vector product
 
+        # `start_in_place` creates the state of Lanczos' iteration, and `follow_in_place` takes one step.
         lanczos: PyTree = start_in_place(self._draw_lanczos_start(), max_steps)
         while True:
-            lanczos = follow_in_place(lanczos, product(lanczos.current))  # one step, which reuses its vectors
+            lanczos = follow_in_place(lanczos, product(lanczos.current))
             if not np.isfinite(lanczos.diagonal).all():
-                self.certificate_fields.update(rayleigh=np.nan)  # The certificate reports an unknown eigenvalue.
+                self.certificate_fields.update(rayleigh=np.nan)  # `rayleigh` is the estimate of the least eigenvalue.
                 return None
             has_broken_down = not lanczos.alive
             is_last_step = lanczos.steps >= max_steps or has_broken_down
@@ -379,24 +384,27 @@ class _ModuleEvidence(Evidence):
         The point is a saddle only if the curvature makes the value fall. If the gradient is the cause instead, the
         result includes a "not stationary" finding.
         """
-        v = self.negative_curvature_direction
-        v /= inner(v, v) ** 0.5  # in place, to save memory
-        slope = inner(v, self._compute_gradient())
-        least_ritz_value = self.certificate_fields["rayleigh"]
+        direction = self.negative_curvature_direction
+        direction /= inner(direction, direction) ** 0.5  # in place, to save memory
+        slope = inner(direction, self._compute_gradient())
+        least_ritz_value = self.certificate_fields["rayleigh"]  # recorded by Lanczos' method
 
         downhill_sign = -1 if slope > 0 else 1
         trial_steps = [float(step) for step in downhill_sign * self.point_scale * _LINE_SEARCH_STEPS]
-        decreases = [self._measure_decrease(v, step) for step in trial_steps]
+        decreases = [self._measure_decrease(direction, step) for step in trial_steps]
         best_decrease, best_step = max(zip(decreases, trial_steps, strict=True))
         is_significant = best_decrease > _VALUE_ERROR_IN_EPSILONS * self.model.machine_epsilon * abs(self.value)
         if not is_significant:
             return CurvatureDescent(least_ritz_value, has_lower_value=False)
-        self.certificate_fields.update(direction=self.model.split_by_name(v), step=best_step, decrease=best_decrease)
+        self.certificate_fields.update(
+            direction=self.model.split_by_name(direction), step=best_step, decrease=best_decrease
+        )
 
+        # The gradient is the cause if the slope explains more than half of the decrease, or if the gradient is large.
         decrease_from_slope = -slope * best_step
-        slope_explains_half = 2 * decrease_from_slope > best_decrease
-        if slope_explains_half or self._is_gradient_large():
+        is_mostly_due_to_slope = 2 * decrease_from_slope > best_decrease
+        if is_mostly_due_to_slope or self._is_gradient_large():
             reason = "negative curvature, but the value falls because of the gradient: keep minimizing"
-            finding = Finding(Verdict.NOT_STATIONARY, reason)
-            return CurvatureDescent(least_ritz_value, has_lower_value=True, remaining_decrease=finding)
+            not_stationary_finding = Finding(Verdict.NOT_STATIONARY, reason)
+            return CurvatureDescent(least_ritz_value, has_lower_value=True, remaining_decrease=not_stationary_finding)
         return CurvatureDescent(least_ritz_value, has_lower_value=True)

@@ -59,23 +59,24 @@ class Neighborhood:
         self._known_jacobian = jacobian
         self._values: dict[bytes, float] = {}  # a cache of the objective, by the bytes of the point
 
-        # The inward sign points away from a variable's bound. It is 0 for a free variable and for a fixed variable.
+        # The inward sign is +1 at a lower bound and −1 at an upper bound. It is 0 for a free or fixed variable.
         snapped_x, _ = snap_to_nearby_bounds(problem, x)
         is_at_lower = snapped_x == problem.lower
         is_at_upper = snapped_x == problem.upper
         self.inward_signs = np.select([is_at_lower & is_at_upper, is_at_lower, is_at_upper], [0.0, 1.0, -1.0], 0.0)
 
-        # A variable at 0 or at a bound has no meaningful magnitude, so it gets a default size of at least 1.
-        has_own_size = (np.abs(x) > _NEGLIGIBLE_VARIABLE_SIZE) & (self.inward_signs == 0)
-        sizes = np.where(has_own_size, np.abs(x), variable_sizes_of(x))
-        self.length_scales = np.minimum(sizes, problem.upper - problem.lower)
+        # A variable's length scale is |xᵢ|. At 0 or at a bound, |xᵢ| is meaningless, so max(|xᵢ|, 1) is used instead.
+        # No scale may exceed the distance between the variable's bounds.
+        is_magnitude_meaningful = (np.abs(x) > _NEGLIGIBLE_VARIABLE_SIZE) & (self.inward_signs == 0)
+        uncapped_scales = np.where(is_magnitude_meaningful, np.abs(x), variable_sizes_of(x))
+        self.length_scales = np.minimum(uncapped_scales, problem.upper - problem.lower)
 
         machine_epsilon = problem.rounding
         self.relative_rounding_error = _ROUNDING_ERROR_IN_EPSILONS * machine_epsilon
         self.value_rounding_error = self.relative_rounding_error * abs(value)
 
-        # If `x` lies slightly beside a kink, the value on the kink is slightly lower. A later search estimates by how
-        # much, and stores that here.
+        # If `x` narrowly misses a minimum on a kink, nearby values are slightly lower than `value`. A later search
+        # stores the size of this harmless decrease here.
         self.kink_offset_error = 0.0
 
     def draw_direction(self, random: np.random.Generator) -> np.ndarray:
@@ -199,11 +200,11 @@ class FeasibleRay:
         return self.neighborhood.problem.inside(self.neighborhood.x + distance * self.direction)
 
     def feasible_point(self, distance: float) -> np.ndarray | None:
-        """Return the ray's point at a distance, moved back onto the constraints. Return None if that fails.
+        """Return the point at `distance` along this ray, projected onto the constraints, or None if that fails.
 
-        The chord method repeats least-norm corrections, all with the Jacobian of the constraints that are active at the
-        ray's origin. The Jacobian's rows are divided by `_typical_constraint_changes`, and its columns are multiplied
-        by `_variable_weights`, so that the units of constraints and variables do not matter.
+        The projection repeats least-norm Newton corrections with a fixed Jacobian (the chord method). This is the
+        Jacobian of the active constraints at the ray's origin. Its rows and columns are scaled, so that the units of
+        constraints and variables do not matter.
         """
         neighborhood = self.neighborhood
         point = self.point_in_bounds(distance)
@@ -211,7 +212,8 @@ class FeasibleRay:
             return point
         clip_to_bounds = neighborhood.problem.inside
 
-        # A constraint counts as met within the rounding errors of its value and of the step.
+        # A constraint counts as met within two rounding errors: that of its value at the origin, and that of its change
+        # over the step. This change is about distance · row_scales.
         row_scales = self._typical_constraint_changes
         step_rounding = neighborhood.relative_rounding_error * distance * row_scales
         for _ in range(_MAX_CHORD_STEPS):
@@ -222,7 +224,7 @@ class FeasibleRay:
             if not np.isfinite(violation).all():
                 return None
 
-            # The corrections cannot repair a constraint that is inactive at the ray's origin.
+            # Give up if the violated constraint is not part of the Jacobian, or if there is no solver for the Jacobian.
             is_active = neighborhood.is_constraint_active
             violates_inactive_constraint = np.any(~is_met & ~is_active)
             if violates_inactive_constraint or self._chord_solver is None:
@@ -259,33 +261,34 @@ class FeasibleRay:
         neighborhood = self.neighborhood
         lowest_point = None
         lowest_change = 0.0  # Each change is the value at a point minus the value at the ray's origin.
-        did_last_step_fall = False
+        is_still_falling = False
         for distance in _WALK_DISTANCES:
-            # A slow fall may need a long way to exceed the tolerance. Far points are tried only for that purpose.
+            # Go beyond the near range only while the value is still falling but is not yet clearly lower.
             if distance > _NEAR_DISTANCE:
-                if lowest_point is None or not did_last_step_fall:
+                if lowest_point is None or not is_still_falling:
                     break
-                has_succeeded = neighborhood.is_clearly_lower(lowest_point)
-                if has_succeeded:
+                is_already_clearly_lower = neighborhood.is_clearly_lower(lowest_point)
+                if is_already_clearly_lower:
                     break
 
             point = self.feasible_point(distance)
             if point is None:
-                did_last_step_fall = False
+                is_still_falling = False
                 continue
 
             change = neighborhood.value_change_at(point)
-            errors = (
+            value_error = (
                 neighborhood.value_rounding_error
                 + neighborhood.value_noise
                 + neighborhood.relative_rounding_error * abs(lowest_change)
             )
 
-            # If the origin lies slightly beside a kink, that alone can shift the value by `kink_offset_error`.
-            has_risen = change > lowest_change + errors + neighborhood.kink_offset_error
+            # A rise must also exceed `kink_offset_error`, the change that comes from the origin narrowly missing a
+            # kink.
+            has_risen = change > lowest_change + value_error + neighborhood.kink_offset_error
             if has_risen:
                 break
-            did_last_step_fall = change < lowest_change - errors
+            is_still_falling = change < lowest_change - value_error
             if change < lowest_change:
                 lowest_point = point
                 lowest_change = change

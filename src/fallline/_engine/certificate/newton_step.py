@@ -118,41 +118,47 @@ def take_newton_step(
     cutoff = 0 if is_positive_definite else np.sqrt(np.finfo(dtype).eps) * hessian_norm
     is_curved = np.abs(eigenvalues) > cutoff
     curvatures = np.abs(eigenvalues[is_curved])
-    basis = eigenvectors[:, is_curved]
-    has_no_flat_part = np.linalg.norm(eigenvectors[:, ~is_curved], axis=1) <= _MAX_FLAT_PART  # for each variable
+    curved_basis = eigenvectors[:, is_curved]
 
-    gradient_in_basis = basis.T @ np.asarray(gradient, np.float64)
-    step = -basis @ (gradient_in_basis / eigenvalues[is_curved])
+    # The minimum determines a variable only if the flat directions have no component along that variable.
+    is_determined = np.linalg.norm(eigenvectors[:, ~is_curved], axis=1) <= _MAX_FLAT_PART
+
+    gradient_in_basis = curved_basis.T @ np.asarray(gradient, np.float64)
+    step = -curved_basis @ (gradient_in_basis / eigenvalues[is_curved])
     value_after_step, next_gradient, _ = shifted_value_and_gradient(problem, x, step.astype(dtype))
     calls = Calls(gradient=1)
 
     # The Newton decrement ‖H^(−1/2) g‖ before and after the step shows how quickly the method contracts.
     decrement = np.linalg.norm(gradient_in_basis / np.sqrt(curvatures))
-    next_decrement = np.linalg.norm(basis.T @ np.asarray(next_gradient, np.float64) / np.sqrt(curvatures))
+    next_decrement = np.linalg.norm(curved_basis.T @ np.asarray(next_gradient, np.float64) / np.sqrt(curvatures))
     has_converged = float(np.linalg.norm(next_gradient)) <= gradient_noise
 
     # Kantorovich's theorem bounds the distance to a minimum, if the Hessian is positive definite and hardly changes.
     hessian_change = np.inf
-    distance = np.inf
+    distance_to_minimum = np.inf
     if is_positive_definite:
-        worst_case_step = _lengthen_by_noise(step, gradient_noise, curvatures, basis).astype(dtype)
-        hessian_change, change_calls = _measure_hessian_change(problem, x, worst_case_step, curvatures, basis, random)
+        # The error of the gradient may make the true step longer, so measure along the longest plausible step.
+        worst_case_step = _lengthen_by_noise(step, gradient_noise, curvatures, curved_basis).astype(dtype)
+        hessian_change, change_calls = _measure_hessian_change(
+            problem, x, worst_case_step, curvatures, curved_basis, random
+        )
         calls += change_calls
-        distance = _bound_distance_to_minimum(worst_case_step, curvatures, basis, hessian_change)
+        distance_to_minimum = _bound_distance_to_minimum(worst_case_step, curvatures, curved_basis, hessian_change)
 
-    # The points that are no higher than `x` form an ellipsoid. Its half-width in variable i is decrement · √(H⁻¹)ᵢᵢ.
-    inverse_diagonal = basis**2 @ (1 / np.maximum(curvatures, _MIN_RELATIVE_CURVATURE * hessian_norm))
-    ellipsoid_half_widths = decrement * np.sqrt(inverse_diagonal)
+    # The valley is the ellipsoid on which the quadratic model is no higher than at `x`. Its half-width in variable i is
+    # decrement · √(H⁻¹)ᵢᵢ.
+    inverse_diagonal = curved_basis**2 @ (1 / np.maximum(curvatures, _MIN_RELATIVE_CURVATURE * hessian_norm))
+    valley_widths = decrement * np.sqrt(inverse_diagonal)
     result = NewtonStep(
         step=step,
         predicted_decrease=float(decrement**2) / 2,
         value_after_step=float(value_after_step),
         hessian_change=float(hessian_change),
         contraction=0.0 if has_converged else _divide_norms(next_decrement, decrement),
-        distance_to_minimum=float(distance),
+        distance_to_minimum=float(distance_to_minimum),
         min_curvature=float(np.min(curvatures, initial=np.inf)),
-        valley_widths=ellipsoid_half_widths,
-        is_determined=has_no_flat_part,
+        valley_widths=valley_widths,
+        is_determined=is_determined,
     )
     return result, calls
 
@@ -282,18 +288,20 @@ def _newton_by_products(
     """
     dtype = deflated_rows.dtype
     is_positive_definite = spectrum.lower > 0
-    excluded = np.asarray(deflated_rows)
+    deflated_basis = np.asarray(deflated_rows)
 
     def project(v: np.ndarray | Array) -> np.ndarray:
-        return np.asarray(v) - excluded.T @ (excluded @ np.asarray(v))
+        """Remove the components of `v` along the deflated directions."""
+        return np.asarray(v) - deflated_basis.T @ (deflated_basis @ np.asarray(v))
 
     projected_gradient = project(gradient)
-    step, num_products = map(np.asarray, _solve_newton_equation(problem, x, excluded, -projected_gradient))
+    step, num_products = map(np.asarray, _solve_newton_equation(problem, x, deflated_basis, -projected_gradient))
     value_after_step, next_gradient, _ = shifted_value_and_gradient(problem, x, step)
     calls = Calls(gradient=1, hvp=int(num_products))
     predicted_decrease = -0.5 * float(np.vdot(projected_gradient, step))
 
-    # The contraction is the factor by which the step shrinks the gradient. It is 0 if only errors remain.
+    # The contraction is ‖new gradient‖ / ‖old gradient‖. It is set to 0 if the new gradient is within the noise or the
+    # accuracy of conjugate gradients.
     gradient_norm = float(np.linalg.norm(projected_gradient))
     next_gradient_norm = float(np.linalg.norm(project(next_gradient)))
     has_converged = next_gradient_norm <= max(gradient_noise, 2 * _CG_TOLERANCE * gradient_norm)
@@ -303,28 +311,32 @@ def _newton_by_products(
     curvature_floor = float(np.sqrt(np.finfo(dtype).eps)) * spectrum.largest
     min_curvature = max(spectrum.lower, curvature_floor, float(np.finfo(dtype).tiny))
 
-    # The error of the gradient may lengthen the step by noise / λ_min.
+    # The error of the gradient may lengthen the step by noise / λ_min. A zero step is lengthened in a random direction.
     step_error = gradient_noise / min_curvature
-    length = float(np.linalg.norm(step))
+    step_length = float(np.linalg.norm(step))
     (random_direction,) = draw_unit_vectors(random, 1, projected_gradient.size, dtype)
-    direction = step / dtype.type(length) if length > 0 else random_direction
+    direction = step / dtype.type(step_length) if step_length > 0 else random_direction
     worst_case_step = step + dtype.type(step_error) * direction
 
     # Kantorovich's theorem needs the relative change ‖H(x + step) − H(x)‖ / λ_min. An infinite change proves nothing.
-    hessian_change = np.inf
+    relative_hessian_change = np.inf
     if is_positive_definite:
-        change_norm, change_calls = _norm_of_hessian_change(problem, x, worst_case_step, excluded, random_direction)
+        # The random direction also serves as the start for estimating this norm.
+        change_norm, change_calls = _norm_of_hessian_change(
+            problem, x, worst_case_step, deflated_basis, random_direction
+        )
         calls += change_calls
-        hessian_change = change_norm / min_curvature if np.isfinite(change_norm) else np.inf
+        relative_hessian_change = change_norm / min_curvature if np.isfinite(change_norm) else np.inf
 
     result = NewtonStep(
         step=step,
         predicted_decrease=predicted_decrease,
         value_after_step=float(value_after_step),
-        hessian_change=hessian_change,
+        hessian_change=relative_hessian_change,
         contraction=contraction,
-        distance_to_minimum=_kantorovich_factor(hessian_change) * (length + step_error),
+        distance_to_minimum=_kantorovich_factor(relative_hessian_change) * (step_length + step_error),
         min_curvature=min_curvature,
+        # The valley is the region in which the quadratic model is no higher than at `x`.
         valley_widths=_radius_of_sublevel_set(predicted_decrease, min_curvature, hessian_norm=spectrum.largest),
         is_determined=is_positive_definite,  # Without flat directions, the minimum determines every variable.
     )

@@ -86,16 +86,18 @@ def can_test_kinks_exactly(examination: Examination, kinks: Kinks) -> bool:
 def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Finding | None:
     """Test the first-order optimality conditions at a point on kinks, and return the verdict if they settle it.
 
-    Otherwise return None. The `examination` is then restricted to the kinks, ready for the second-order tests.
+    Otherwise return None. The `examination` then uses a smooth function that equals the objective along the kinks,
+    ready for the second-order tests.
     """
     situation = f"the point is on kinks ({_describe_kinks(kinks)})"
-    kink_counts = kinks.on  # by the name of the operation
+    kink_counts = kinks.on  # the number of kinks at the point, by the name of the operation
 
     slope_tolerance = _choose_slope_tolerance(examination)
     initial_conditions = _compute_kink_conditions(examination, kinks, slope_tolerance)
     _record_gradient_along_kinks(examination, initial_conditions, slope_tolerance)
 
-    # If the conditions are not applicable, a later test can still cover a few kinks by trying all their sides.
+    # If the conditions do not apply (`unclear` gives the reason), the only exact test left is to try all sides of the
+    # kinks. If that is too expensive, fall back on a derivative-free search for lower values.
     why_inapplicable = initial_conditions.unclear
     if why_inapplicable and not _are_pieces_cheap_to_test(examination, sum(kink_counts.values())):
         return examination.judge_by_values(f"{situation}, and {why_inapplicable}")
@@ -107,8 +109,11 @@ def judge_first_order_on_kinks(examination: Examination, kinks: Kinks) -> Findin
             reason = f"{situation}, and one piece falls to first order, but the objective may jump"
             return examination.judge_by_values(reason)
         reason_with_advice = _record_kink_descent(examination, descent.direction, situation)
+
+        # `is_measured` says that a line search has confirmed the descent, which makes the verdict final.
         return Finding(Verdict.NOT_STATIONARY, reason_with_advice, rests_on_values=descent.is_measured)
 
+    # The point may only be near the kinks. The smooth function along the kinks is then lower than the objective.
     if not _piece_has_same_value(examination, conditions):
         reason = "the point is close to kinks, but the value can still fall on the way to them: rescale small variables"
         return Finding(Verdict.INCONCLUSIVE, reason, rests_on_values=True)
@@ -179,59 +184,67 @@ def _find_descent_across_kinks(
 ) -> tuple[KinkConditions, _KinkDescent | None]:
     """Look for a direction of first-order descent at a point on kinks.
 
-    `conditions` are the first-order conditions, in which slopes up to `slope_tolerance` count as 0. Their `descent` is
-    a direction in which the value falls, or None. In a close case, the conditions are computed again with a tolerance
-    that is based on the value.
+    `conditions` are the first-order conditions, in which slopes up to `slope_tolerance` count as 0. Their attribute
+    `second_descent` is a direction in which the value falls, or None. If the outcome may depend on the tolerance, the
+    conditions are computed again with a second tolerance, which does not depend on the variables' units.
 
-    Return the conditions to go on with, and the descent or None.
+    Return two things: the conditions for the later tests, and the descent that was found or None. The second conditions
+    replace the given ones only if they show no descent.
     """
 
-    def measure(direction: np.ndarray) -> _KinkDescent:
+    def run_line_search(direction: np.ndarray) -> _KinkDescent:
+        """Return the direction, and whether a line search along it really finds a lower value (`is_measured`)."""
         lower_point = find_first_order_descent(examination, [direction])
         return _KinkDescent(direction, is_measured=lower_point is not None)
 
-    # The first tolerance depends on the variables' units. So its descent is accepted at once only in the user's units.
+    # `slope_tolerance` depends on the variables' units, so trust its descent at once only if they were not rescaled.
     if conditions.descent is not None and not examination.examined.is_rescaled:
-        return conditions, measure(conditions.descent)
+        return conditions, run_line_search(conditions.descent)
 
-    rechecked = _recheck_close_case(examination, kinks, conditions, slope_tolerance)
-    if rechecked is not None:
-        if rechecked.descent is None:
-            return rechecked, None
-        descent = measure(rechecked.descent)
-        if descent.is_measured:
-            return conditions, descent
+    second_conditions = _recheck_close_case(examination, kinks, conditions, slope_tolerance)
+    # Accept the second result if it shows no descent, or a descent that a line search confirms.
+    if second_conditions is not None:
+        if second_conditions.descent is None:
+            return second_conditions, None
+        second_descent = run_line_search(second_conditions.descent)
+        if second_descent.is_measured:
+            return conditions, second_descent
 
     # The second test has settled nothing, so the first result stands.
     if conditions.descent is None:
         return conditions, None
-    return conditions, measure(conditions.descent)
+    return conditions, run_line_search(conditions.descent)
 
 
 def _recheck_close_case(
     examination: Examination, kinks: Kinks, conditions: KinkConditions, old_tolerance: float
 ) -> KinkConditions | None:
-    """Compute the first-order conditions at the kinks again, with a tolerance for slopes that is based on the value.
+    """Compute the first-order conditions at the kinks again, if another tolerance for slopes may change them.
 
-    A slope s lowers the value by at least s² / 2‖H‖. So s matters if that exceeds tolerance · |f|. The given
-    `conditions` have ignored slopes up to `old_tolerance` instead.
+    The given `conditions` have ignored slopes up to `old_tolerance`. The new tolerance is the slope s whose guaranteed
+    decrease s² / 2‖H‖ equals tolerance · |f|.
 
-    Return None if the new tolerance could not change the outcome, or if the new conditions are not applicable.
+    Return the new conditions. Return None if they cannot differ from the old ones, or if they are not applicable.
     """
-    tolerance = examination.settings.tolerance
-    significant_slope = float(np.sqrt(2 * examination.hessian_norm * tolerance * abs(examination.value)))
+    value_tolerance = examination.settings.tolerance
+    significant_slope = float(np.sqrt(2 * examination.hessian_norm * value_tolerance * abs(examination.value)))
 
-    # Newton's step judges the gradient along the kinks later, so the new tolerance must accept that gradient.
+    # The conditions split the gradient into a part across the kinks and a `rest` along the kinks. A later test judges
+    # this rest, so keep the new tolerance above its norm.
     gradient_along_kinks = conditions.rest
     slope_along_kinks = float(np.linalg.norm(gradient_along_kinks))
     new_tolerance = max(significant_slope, examination.gradient_noise, _SLOPE_HEADROOM * slope_along_kinks)
-    does_tolerance_matter = new_tolerance < old_tolerance or slope_along_kinks > old_tolerance
 
+    # The new tolerance can matter if it is stricter, or if it accepts a rest that the old tolerance has rejected.
+    can_new_tolerance_matter = new_tolerance < old_tolerance or slope_along_kinks > old_tolerance
+
+    # The outcome is sensitive to the tolerance if a kink has no slope on one side (`flat`), if there is a descent, or
+    # if the slope does not increase across some kink. `limits` holds the jumps of the slopes.
     kinks_with_flat_side = conditions.flat
     slope_jumps = conditions.limits
     has_nonconvex_kink = (slope_jumps <= 0).any()
-    is_close_case = bool(kinks_with_flat_side) or conditions.descent is not None or has_nonconvex_kink
-    if not (does_tolerance_matter and is_close_case):
+    is_outcome_sensitive = bool(kinks_with_flat_side) or conditions.descent is not None or has_nonconvex_kink
+    if not (can_new_tolerance_matter and is_outcome_sensitive):
         return None
 
     new_conditions = _compute_kink_conditions(examination, kinks, new_tolerance)
@@ -240,21 +253,21 @@ def _recheck_close_case(
 
 
 def _piece_has_same_value(examination: Examination, kink_conditions: KinkConditions) -> bool:
-    """Return whether the smooth function along the kinks (the piece) is as high as the objective, up to the tolerance.
+    """Return whether moving the point exactly onto its kinks would lower the value only negligibly.
 
-    On the kinks, the two agree. But a point can be mistaken for one on kinks: |x| at x = 1e-12 looks like |x| at 0.
-    The piece is then lower than the objective.
+    A point near a kink can be mistaken for a point on it: |x| at x = 1e-12 looks like |x| at 0. To detect this, the
+    objective is compared with `kink_conditions.piece`, the smooth function that equals the objective on the kinks.
     """
     no_shift = np.zeros(examination.n, examination.dtype)
     value, _, _ = shifted_value_and_gradient(kink_conditions.piece, examination.point, no_shift)
-    piece_value = float(value)
+    value_on_kinks = float(value)
     examination.calls += Calls(gradient=1)
     tolerance = examination.settings.tolerance
     eps = examination.machine_epsilon
 
-    # Each variable has an error in proportion to its own size. If the value on the kinks is practically 0, a variable
-    # at 0 would then be allowed no error at all. In that case, the norm of the point serves as every variable's size.
-    is_zero_on_kinks = abs(piece_value) <= tolerance * abs(examination.value)
+    # Assume that the error of each variable is proportional to its magnitude. If the value on the kinks is practically
+    # 0, that is too strict for variables near 0, so use the norm of the whole point instead.
+    is_zero_on_kinks = abs(value_on_kinks) <= tolerance * abs(examination.value)
     sizes = np.full(examination.n, examination.point_norm) if is_zero_on_kinks else np.abs(examination.flat_point)
 
     # An error δx changes the argument of a kink by normal · δx, and the value by that times the jump of the slope.
@@ -264,8 +277,8 @@ def _piece_has_same_value(examination: Examination, kink_conditions: KinkConditi
     absolute_floor = eps**2
     value_error = relative_error * sensitivity + absolute_floor
 
-    decrease_to_kinks = examination.value - piece_value
-    return bool(is_gain_negligible(decrease_to_kinks, examination.value, tolerance, value_error))
+    possible_decrease = examination.value - value_on_kinks
+    return bool(is_gain_negligible(possible_decrease, examination.value, tolerance, value_error))
 
 
 def judge_nonstationary_point(examination: Examination, kinks: Kinks) -> Finding:
@@ -275,15 +288,15 @@ def judge_nonstationary_point(examination: Examination, kinks: Kinks) -> Finding
     """
     downhill = -examination.gradient / examination.gradient_norm
     kink_names = _describe_kinks(kinks)
-    is_on_kink = bool(kinks.on)
-    distance_to_next_kink = kinks.radius
+    is_on_kink = bool(kinks.on)  # `on` counts the kinks at the point.
+    distance_to_next_kink = kinks.radius  # to the nearest kink that is not at the point
 
-    # On a kink, the value must fall right from the start.
+    # On a kink, the first measurable change along −∇f must be a decrease. Otherwise the kink blocks the descent.
     if is_on_kink and not _is_first_change_a_decrease(examination, downhill):
         reason = f"no step along −∇f lowers the value: there is a kink at the point ({kink_names})"
         return examination.judge_by_values(reason)
 
-    # Near a kink, it is enough that a step of any length lowers the value.
+    # With a kink nearby, the requirement is weaker: some step along −∇f, of any length, must lower the value.
     if distance_to_next_kink < examination.point_scale and not _does_any_step_lower_value(examination, downhill):
         location = f"at the point ({kink_names})" if kink_names else f"about {distance_to_next_kink:.1e} away"
         return examination.judge_by_values(f"no step along −∇f lowers the value: there is a kink {location}")
@@ -332,14 +345,17 @@ def check_adjacent_pieces(
     - `deflated_rows`: an orthonormal basis, as rows, of the kinks' normals and the symmetries together. By default
       there are no symmetries.
 
-    Return None if the point is on no kink, or if it is a minimum of all pieces. Otherwise return a weaker finding.
+    Return None if the point is on no kink, or if it is a minimum of all pieces. Otherwise return the finding that
+    replaces the verdict "minimum".
     """
     if examination.kink_conditions is None:
         return None
 
-    # The kinks of network units whose weights are all 0 are listed separately.
+    # Collect the normals of all kinks. `asleep` has those of the network units whose weights are all 0.
     normals_of_zero_units = examination.kink_conditions.asleep
     normals = row_basis(np.concatenate([examination.kink_conditions.normals, normals_of_zero_units]), _RANK_TOLERANCE)
+
+    # Removing the normals from the deflated directions leaves the symmetries.
     normals_and_symmetries = normals if deflated_rows is None else deflated_rows
     symmetries = _remove_subspace(normals_and_symmetries, normals)
 
@@ -350,14 +366,17 @@ def check_adjacent_pieces(
         examination.settings.tolerance,
         curvature_tolerance,
     )
-    worst = _test_uncovered_pieces(examination, pieces, symmetries)
+
+    # Test the pieces on which the first-order conditions do not already prove a rise.
+    worst_outcome = _test_uncovered_pieces(examination, pieces, symmetries)
     examination.calls += pieces.calls
 
-    # A LEVEL piece is constant in some direction, but never falls. It passes only if no direction runs along the kinks.
-    are_all_directions_across_kinks = len(normals_and_symmetries) == examination.n
-    if worst.shape is PieceShape.RISES or (worst.shape is PieceShape.LEVEL and are_all_directions_across_kinks):
+    # On a LEVEL piece the value never falls, but is constant in some direction. Accept such a piece only if the kinks
+    # and symmetries leave no direction free.
+    has_no_free_direction = len(normals_and_symmetries) == examination.n
+    if worst_outcome.shape is PieceShape.RISES or (worst_outcome.shape is PieceShape.LEVEL and has_no_free_direction):
         return None
-    return _judge_failed_piece(examination, worst)
+    return _judge_failed_piece(examination, worst_outcome)
 
 
 def _remove_subspace(basis: np.ndarray, subspace: np.ndarray) -> np.ndarray:
@@ -370,21 +389,27 @@ def _remove_subspace(basis: np.ndarray, subspace: np.ndarray) -> np.ndarray:
 
 
 def _judge_failed_piece(examination: Examination, outcome: PieceOutcome) -> Finding:
-    """Return the verdict on a point on kinks, given the `outcome` of an adjacent piece that does not clearly rise."""
+    """Return the verdict on a point on kinks, after one smooth piece beside the kinks has failed to prove a rise.
+
+    `outcome` is the result of the test of that piece.
+    """
     # Negative curvature of the piece makes a saddle if the objective itself falls in that direction.
     ray = outcome.descent_ray
     if ray is not None and ray.direction is not None and _is_first_change_a_decrease(examination, ray.direction):
         return judge_negative_curvature(examination, ray.direction.astype(examination.dtype), ray.curvature)
 
+    # FLAT and LEVEL both mean that the least curvature is 0. A LEVEL piece is also exactly quadratic.
     has_zero_curvature = outcome.shape in (PieceShape.FLAT, PieceShape.LEVEL)
     if has_zero_curvature:
         reason = "no curvature is negative, but beside a kink the value is flat; higher derivatives decide"
         return Finding(Verdict.SECOND_ORDER_STATIONARY, reason)
 
-    # Derivatives decide nothing, so search for lower values. A failure of the first-order test is the better reason.
+    # Derivatives decide nothing. If the first-order conditions did not apply, report their reason (`unclear`).
     why_first_order_failed = examination.kink_conditions.unclear
     why_undecided = why_first_order_failed or outcome.reason
     reason = f"the point is on kinks ({_describe_kinks(examination.kinks)}), and {why_undecided}"
+
+    # Search for lower values. A network with units whose weights are all 0 has a specialized search.
     return judge_zero_weight_units(examination) or examination.judge_by_values(reason)
 
 
@@ -394,55 +419,64 @@ def _are_pieces_cheap_to_test(examination: Examination, kinks: int) -> bool:
 
 
 def _test_uncovered_pieces(examination: Examination, pieces: AdjacentPieces, symmetries: np.ndarray) -> PieceOutcome:
-    """Test the smooth pieces around a point on kinks, and return the outcome of the piece that is least like a minimum.
+    """Test the smooth pieces around a point on kinks that the first-order conditions do not already cover.
 
-    A kink is called held if the value has a positive slope on both of its sides, as |x| does. A minimum stays on such
-    a kink, so its sides need no test. The rows of `symmetries` are directions that need no test either.
+    A kink is "held" if these conditions show that the value rises to first order on both of its sides, as for |x|.
+    Usually the test stays on the held kinks, and tries both sides of each other kink. The rows of `symmetries` are
+    directions that need no test.
+
+    Return the outcome of the piece that is least like a minimum.
     """
     conditions = examination.kink_conditions
-    known_kinks = examination.kinks.places  # Kinks are identified by indices.
+
+    # Collect the indices of all kinks at the point: the known ones, and any that the first search has missed.
+    known_kinks = examination.kinks.places
     assert known_kinks is not None
-    overlooked_kinks = pieces.find_hidden_kinks(known_kinks)
-    if overlooked_kinks is None:
+    hidden_kinks = pieces.find_hidden_kinks(known_kinks)
+    if hidden_kinks is None:
         return PieceOutcome(PieceShape.UNKNOWN, "an adjacent piece has kinks that cannot be tested")
-    all_kinks = np.concatenate([known_kinks, overlooked_kinks])
+    all_kinks = np.concatenate([known_kinks, hidden_kinks])
 
-    # The first-order conditions list their kinks in an array that is padded at its end.
+    # Split the kinks into held ones and the rest. `is_held` has an entry for each kink that the first-order conditions
+    # have used. `piece.places` has the indices of these kinks, followed by padding.
     is_held = _mark_held_kinks(examination, conditions)
-    padded_kinks = np.asarray(conditions.piece.places)
-    kinks_of_conditions = padded_kinks[: len(is_held)]
-    held_kinks = kinks_of_conditions[is_held]
-    other_kinks = np.setdiff1d(all_kinks, held_kinks)
+    padded_indices = np.asarray(conditions.piece.places)
+    used_kinks = padded_indices[: len(is_held)]
+    held_kinks = used_kinks[is_held]
+    unheld_kinks = np.setdiff1d(all_kinks, held_kinks)
 
-    if _should_test_all_sides(examination, num_kinks=len(all_kinks), are_all_held=len(other_kinks) == 0):
+    # Test both sides of the held kinks too, if the conditions are unreliable or if that is cheaper.
+    if _should_test_all_sides(examination, num_kinks=len(all_kinks), are_all_held=len(unheld_kinks) == 0):
         return pieces.find_worst_outcome(KinkSelection(all_kinks, symmetries))
-    if not len(other_kinks):
+    if not len(unheld_kinks):
         return PieceOutcome(PieceShape.RISES)
     held_multipliers = conditions.multipliers[is_held]
-    selection = KinkSelection(other_kinks, symmetries, held_indices=held_kinks, held_multipliers=held_multipliers)
+    selection = KinkSelection(unheld_kinks, symmetries, held_indices=held_kinks, held_multipliers=held_multipliers)
     return pieces.find_worst_outcome(selection)
 
 
 def _should_test_all_sides(examination: Examination, *, num_kinks: int, are_all_held: bool) -> bool:
     """Return whether to test both sides of every kink, instead of relying on the first-order conditions.
 
-    `are_all_held` says that, by these conditions, the value rises on both sides of every kink. The conditions are valid
-    only if the objective is continuous.
+    `are_all_held` is True if these conditions show that the value rises on both sides of every kink. The conditions are
+    valid only if the objective is continuous.
     """
     why_conditions_are_inapplicable = examination.kink_conditions.unclear
     if why_conditions_are_inapplicable:
         return True
 
-    # Only a comparison such as x > 0 can make the objective jump.
+    # Only a comparison such as x > 0 can make the objective jump. `kinks.on` is keyed by the names of operations.
     operations_at_point = examination.kinks.on
     may_jump = "comparison" in operations_at_point
 
-    # With few kinks, testing all sides is quicker than compiling a more selective test.
+    # If some test of the sides is needed and the kinks are few, testing all sides is quicker than a selective test.
     needs_further_test = may_jump or not are_all_held
     if needs_further_test and _are_pieces_cheap_to_test(examination, num_kinks):
         return True
     if not may_jump:
         return False
+
+    # With many kinks, test all sides only if the comparisons cannot be shown to leave the objective continuous.
     distance_to_other_kinks = examination.kinks.clearance
     return not are_switches_continuous(examination.full_objective, examination.point, distance_to_other_kinks)
 
@@ -494,31 +528,33 @@ def _are_variables_without_effect(examination: Examination, is_unused: np.ndarra
 
     Their first and second derivatives are 0, but that is not enough. In x² − x·y² at 0, the variable y has an effect
     of third order. So these variables are moved at random, and the gradient must stay the same. At a point on kinks,
-    the gradient may change across the kinks.
+    the gradient may change only along the normals of the kinks.
     """
-    lengths = _PROBE_LENGTH * (np.abs(examination.flat_point) + 1)
+    max_offsets = _PROBE_LENGTH * (np.abs(examination.flat_point) + 1)
 
-    # The step must not cross a kink. At a point on kinks, `examination.problem` is a smooth stand-in without any.
+    # Away from kinks, there are no `kink_conditions`, and the step must not reach a kink. Dividing by √n bounds its
+    # Euclidean norm. On kinks, `examination.problem` is a smooth stand-in, so no limit is needed.
     if examination.kink_conditions is None:
         distance_to_nearest_kink = examination.kinks.clearance
-        lengths = np.minimum(lengths, distance_to_nearest_kink / np.sqrt(examination.n))
-    step = (is_unused * lengths * np.random.default_rng(0).uniform(-1, 1, examination.n)).astype(examination.dtype)
+        max_offsets = np.minimum(max_offsets, distance_to_nearest_kink / np.sqrt(examination.n))
+    step = (is_unused * max_offsets * np.random.default_rng(0).uniform(-1, 1, examination.n)).astype(examination.dtype)
 
     no_step = 0 * step
     _, gradient, _ = shifted_value_and_gradient(examination.problem, examination.point, no_step)
     _, gradient_after, _ = shifted_value_and_gradient(examination.problem, examination.point, step)
     examination.calls += Calls(gradient=2)
-    change = np.asarray(gradient_after) - np.asarray(gradient)
-    if change[is_unused].any():
+    gradient_change = np.asarray(gradient_after) - np.asarray(gradient)
+    if gradient_change[is_unused].any():
         return False
 
+    # Project the change of the gradient onto the complement of the kinks' normals. This part must be negligible.
     if examination.kink_conditions is None:
         orthonormal_normals = np.zeros((0, examination.n))
     else:
         orthonormal_normals = row_basis(examination.kink_conditions.normals, _RANK_TOLERANCE)
-    normal_coordinates = orthonormal_normals @ change
-    change_along_kinks = change - normal_coordinates @ orthonormal_normals
-    return bool(np.linalg.norm(change_along_kinks) <= _RANK_TOLERANCE * np.linalg.norm(change))
+    normal_coordinates = orthonormal_normals @ gradient_change
+    tangential_change = gradient_change - normal_coordinates @ orthonormal_normals
+    return bool(np.linalg.norm(tangential_change) <= _RANK_TOLERANCE * np.linalg.norm(gradient_change))
 
 
 def _may_be_relu_network(examination: Examination) -> bool:
@@ -533,9 +569,13 @@ def _may_be_relu_network(examination: Examination) -> bool:
 def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.ndarray:
     """Return, as rows, the directions in which a ReLU network stays the same function.
 
-    These are the axes of the weights of inactive units, and the rescalings that multiply a unit's input weights and
-    divide its output weights. There are no rows if the problem is no such network. Inactive units are noted in
-    `examination.reason_suffix`, for the certificate's reason.
+    There are two kinds of such directions:
+
+    - The unit vector of each weight of an inactive unit.
+    - A rescaling, which multiplies a unit's input weights and divides its output weights by the same factor.
+
+    There are no rows if the problem is no ReLU network. As a side effect, a remark on the inactive units is appended to
+    the certificate's explanation.
     """
     no_directions = np.zeros((0, examination.n))
     if not _may_be_relu_network(examination):
@@ -544,6 +584,7 @@ def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.nd
 
     # A variable is unused if it appears neither in the gradient, nor in the Hessian, nor in the normal of a kink.
     conditions = examination.kink_conditions
+    # Away from kinks, a row of zeros stands in for the normals.
     normals = np.zeros((1, examination.n)) if conditions is None else conditions.normals
     is_used = hessian.any(axis=0) | normals.any(axis=0) | (np.asarray(examination.gradient) != 0)
     is_unused = ~is_used
@@ -558,21 +599,23 @@ def find_relu_symmetries(examination: Examination, hessian: np.ndarray) -> np.nd
         listed_names = join_first_names(names, _MAX_NAMES_SHOWN)
         examination.reason_suffix += f"; units are inactive, so that {listed_names} have no effect here"
 
-    # The unused variables get their own axes, so remove them from the rescalings. Drop the rescalings that vanish.
-    unused_axes = np.eye(len(is_unused))[is_unused]
+    # Each unused variable gets its own unit vector, so zero its entry in the rescalings. Drop rescalings that vanish.
+    unused_unit_vectors = np.eye(len(is_unused))[is_unused]
     all_rescalings = find_rescaling_directions(examination.full_objective, examination.point, examination.random)
     rescalings = all_rescalings * is_used
     is_nonzero = np.linalg.norm(rescalings, axis=1) > _MIN_RESCALING_LENGTH * examination.point_scale
-    return np.concatenate([unused_axes, rescalings[is_nonzero]])
+    return np.concatenate([unused_unit_vectors, rescalings[is_nonzero]])
 
 
 def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum) -> np.ndarray:
     """Return, as rows, the directions in which duplicate units of a ReLU network can redistribute their weights.
 
-    If two units compute the same function, weight can move from one unit to the other along a circle, without any
-    change of the value. The tangents of such circles are sought among the null vectors of the Hessian's `spectrum`.
+    For example, two parallel units under weight decay can trade weight as long as their total squared norm is fixed.
+    Their weights then move along a circle on which the value is constant. The tangents of such circles are sought among
+    the null vectors of the Hessian.
 
-    The result is empty if the problem is no ReLU network. If it is not empty, the certificate's reason says so.
+    The result is empty if the problem is no ReLU network. If tangents are found, a remark on duplicate units is
+    appended to the certificate's explanation.
     """
     no_directions = np.zeros((0, examination.n))
     if not _may_be_relu_network(examination) or spectrum.eigendecomposition is None:
@@ -586,6 +629,7 @@ def find_duplicate_unit_symmetries(examination: Examination, spectrum: Spectrum)
 
     def measure_rises(displacements: np.ndarray) -> np.ndarray:
         """Return f(x + d) − f(x) for each row d, and exactly 0 for a rounding error."""
+        # `measure_decreases` returns f(x) − f(x + step · d) for each step and each direction d.
         full_step = np.ones(1)
         rises = -examination.measure_decreases(directions=displacements, steps=full_step).ravel()
         return np.where(np.abs(rises) <= _SAME_VALUE_TOLERANCE * abs(examination.value), 0, rises)
@@ -606,11 +650,14 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
     """
     if examination.kink_conditions is None:
         return None
+
+    # `asleep` has rows only if the network has units whose weights are all 0.
     directions_of_zero_units = examination.kink_conditions.asleep
     if not len(directions_of_zero_units):
         return None
     from ...landscape.unit_scalings import name_unused_slices
 
+    # Search over the weights that are practically 0.
     is_zero = np.abs(examination.flat_point) <= _ZERO_WEIGHT_SIZE * examination.point_scale
     if not is_zero.any():
         return None
@@ -623,17 +670,18 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
         random=examination.random,
     )
     examination.calls += calls
-    names = join_first_names(name_unused_slices(examination.point, is_zero), _MAX_NAMES_SHOWN)
+    zero_weight_names = join_first_names(name_unused_slices(examination.point, is_zero), _MAX_NAMES_SHOWN)
 
     if descent is not None:
         curvature = -2 * descent.decrease / descent.step**2  # of the parabola through the lower point
         finding = judge_negative_curvature(examination, descent.direction, curvature)
-        reason = f"units have no weights, {names} are 0, but small ones lower the value: {finding.reason}"
+        reason = f"units have no weights, {zero_weight_names} are 0, but small ones lower the value: {finding.reason}"
         return Finding(finding.verdict, reason)
 
+    # `reason_suffix` holds remarks that earlier tests have added to the explanation, such as on symmetries.
     earlier_remarks = examination.reason_suffix
     reason = (
-        f"without the units that have no weights, {names}, this is a local minimum{earlier_remarks}; a search found "
+        f"without the units that have no weights, {zero_weight_names}, this is a local minimum{earlier_remarks}; a search found "
         "no weights for them that lower the value, which proves nothing: remove these units to certify the rest"
     )
     return Finding(Verdict.INCONCLUSIVE, reason)

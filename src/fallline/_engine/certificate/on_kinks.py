@@ -34,10 +34,11 @@ _POINT_ERROR_IN_EPSILONS = 30  # the relative error of each variable
 
 
 def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateLimits) -> Certificate | None:
-    """Certify a minimum or a flat point on kinks. Return None for any other point: then other tests decide.
+    """Certify a point on kinks as a minimum or as second-order stationary. Return None if it is neither.
 
     `relaxation` describes the convex kinks of the user's problem, such as |z|. Each kink is replaced by θ·z, with a
-    subgradient θ that makes `x` stationary. The resulting smooth problem is certified subject to z = 0.
+    subgradient θ that makes `x` stationary. This gives a smooth problem, which is certified subject to z = 0. The
+    certificate is then translated back to the user's problem.
     """
     start_time = time.perf_counter()
     problem = relaxation.problem
@@ -48,6 +49,7 @@ def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateL
 
         # Find the kinks at the point. Solve the first-order conditions for the subgradients and the user's multipliers.
         location = locate_kinks(relaxation, x)
+        # `term_sizes` is 0 for an argument z that does not vary with x. Such a kink does not count.
         has_varying_argument = location.term_sizes > 0
         is_on_kink = np.any(location.is_on_kink & has_varying_argument)
         solution = solve_kink_conditions(relaxation, x, location, tolerance) if is_on_kink else None
@@ -55,13 +57,15 @@ def certify_on_kinks(relaxation: Relaxation, x: np.ndarray, limits: CertificateL
             return None
 
         smooth_problem = relaxation.relaxed_problem(solution.relaxation_state)
+        # The smooth problem must agree with the user's problem around `x`.
         if not _piece_matches_problem(problem, smooth_problem, x, solution, tolerance):
             return None
         restricted_problem = _restrict_to_kinks(smooth_problem, x, solution)
         if restricted_problem is None:
             return None
 
-        # The equations z = 0 follow the user's constraints. Their multipliers are 0, since θ·z already plays that part.
+        # The equations z = 0 come after the user's constraints. Their multipliers are 0, since θ·z already acts as
+        # their term in the Lagrangian. `constraints.least` has one lower limit for each constraint.
         constraints = restricted_problem.constraints
         num_constraints = 0 if constraints is None else len(constraints.least)
         num_kink_equations = num_constraints - len(solution.multipliers)
@@ -91,16 +95,19 @@ def _holds_for_problem(
 def _restate_for_problem(
     certificate: Certificate, problem: HostProblem, model: ActiveSetModel, kink_solution: Face, tolerance: float
 ) -> Certificate:
-    """Restate the certificate of the smooth problem along the kinks for the user's nonsmooth `problem`.
+    """Translate the certificate of a smooth stand-in into a certificate of the user's nonsmooth `problem`.
 
-    The reason mentions the kinks. The value, the lower bound and the infeasibility become those of `problem`.
+    The stand-in agrees with `problem` on the kinks. The new explanation mentions the kinks. The value, the lower bound
+    and the infeasibility become those of `problem`.
 
     **Arguments:**
-    - `model`: the quadratic model of the smooth problem. It has the user's constraints, and then equations for kinks.
+    - `model`: the quadratic model of the stand-in. It has the user's constraints, and then equations for kinks.
     - `kink_solution`: the solution of the first-order conditions, with the multipliers of the user's constraints.
     """
     verdict = certificate.verdict
     reason = certificate.reason
+
+    # `dimension` counts the directions along the kinks. `normals` has a row for each kink across which the value rises.
     has_direction_along_kinks = bool(certificate.dimension)
     num_kinks_with_rising_sides, _ = kink_solution.normals.shape
     if verdict is Verdict.LOCAL_MINIMUM and not has_direction_along_kinks:
@@ -150,17 +157,21 @@ def _piece_matches_problem(
 def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, kink_solution: Face) -> HostProblem | None:
     """Return `smooth_problem`, restricted to the tangent space of the kinks at `x`.
 
-    The rows of `kink_solution.normals` are the gradients of the kinks' arguments. The kinks' curvature is part of the
-    smooth problem already, so the linear equations normals · (x' − x) = 0 suffice.
+    The rows of `kink_solution.normals` are the gradients of the kinks' arguments z. The objective of `smooth_problem`
+    contains the terms θ·z, and thus the curvature of the kinks. So linear equations suffice for the restriction:
+
+        normals · (x' − x) = 0.
 
     Return None if the Hessian would be too large.
     """
-    # A kink in a single variable fixes that variable, which keeps the matrices small.
+    # A kink in a single variable is handled by fixing that variable, which keeps the matrices small.
     normals = as_csr(kink_solution.normals)
     normals.eliminate_zeros()
     entries_per_row = np.diff(normals.indptr)
     row_starts = normals.indptr[:-1]
-    fixed_variables = normals.indices[row_starts[entries_per_row == 1]]  # the columns of the rows with one entry
+
+    # In the CSR format, `indices[row_start]` is the column of the row's first entry.
+    fixed_variables = normals.indices[row_starts[entries_per_row == 1]]
     is_fixed = np.isin(np.arange(len(x)), fixed_variables)
     lower = np.where(is_fixed, x, smooth_problem.lower)
     upper = np.where(is_fixed, x, smooth_problem.upper)
@@ -177,6 +188,7 @@ def _restrict_to_kinks(smooth_problem: HostProblem, x: np.ndarray, kink_solution
         objective = Scalar(function_with_hessian)
         objective.calls = smooth_problem.objective.calls  # Both objectives share one counter.
 
+    # The kinks in several variables become linear equations.
     constraints = smooth_problem.constraints
     if remaining_normals.shape[0]:
         equations = _make_tangent_equations(remaining_normals, x)
@@ -238,21 +250,25 @@ def _has_wrong_gradient(problem: HostProblem, model: ActiveSetModel, kink_soluti
 
         missing slope = (L(x + d) − L(x) − ∇L·d) / distance.
 
-    With a correct gradient, this shrinks with the distance. With a wrong gradient, it stays the same. At least two
-    distances must agree. `kink_solution` provides the rounding error of the value.
+    With a correct gradient, the missing slope shrinks with the distance. With a wrong gradient, it stays the same. So
+    return True if it is measurable at two or more distances, and is about the same at all of them.
+
+    `kink_solution` provides the rounding error of the value.
     """
     x = model.x
     lagrangian_at_x = model.lagrangian(x)
     rounding_error = problem.rounding * abs(lagrangian_at_x) + kink_solution.value_rounding_error
     missing_slopes = list[float]()
     for distance in _GRADIENT_CHECK_DISTANCES:
-        point = next(draw_nearby_points(problem, x, distance * variable_sizes_of(x)))  # the same direction each time
+        # `draw_nearby_points` has a fixed seed, so its first point lies in the same direction at every distance.
+        point = next(draw_nearby_points(problem, x, distance * variable_sizes_of(x)))
         remainder = model.lagrangian(point) - lagrangian_at_x - float(model.lagrangian_gradient @ (point - x))
 
         # A gradient in low precision leaves a remainder too, but only a small fraction of the objective's change.
         objective_change = abs(problem.objective.value(point) - model.value)
         min_remainder = _REMAINDER_ERROR_MARGIN * rounding_error + _MIN_REMAINDER_FRACTION * objective_change
         is_measurable = abs(remainder) > min_remainder
+        # Shorter distances would not be measurable either, so judge by the slopes so far.
         if not is_measurable:
             break
 
@@ -269,7 +285,9 @@ def _holds_after_newton_step(
     """Return whether the first-order conditions on the kinks still hold after Newton's step along the kinks.
 
     `kink_solution` solves these conditions at the current point, and defines a smooth problem along the kinks. `model`
-    is the quadratic model of that problem. Without a step, or with a negligible step, the answer is True.
+    is the quadratic model of that problem.
+
+    Return True also if there is nothing to test, because no Newton step exists or the step is negligible.
     """
     problem = relaxation.problem
     machine_epsilon = problem.rounding
@@ -281,12 +299,13 @@ def _holds_after_newton_step(
     scaled_step, _ = model.newton_step(factor)
     step = model.step_to_user_units(scaled_step)
 
-    # The kinks were located only to some accuracy, so a shorter step changes nothing.
+    # A step that is shorter than the accuracy of the kinks' location is negligible.
     relative_accuracy = max(_MIN_KINK_ACCURACY, _POINT_ERROR_IN_EPSILONS * machine_epsilon)
     variable_sizes = rounding_length_scales(model.x)
     if np.all(np.abs(step) <= relative_accuracy * variable_sizes):
         return True
 
+    # The new point must still lie on kinks, and the conditions must have a solution there.
     new_x = problem.inside(model.x + step)  # `inside` clips to the bounds.
     location = locate_kinks(relaxation, new_x)
     if not location.is_on_kink.any():
@@ -295,6 +314,6 @@ def _holds_after_newton_step(
     if new_solution is None:
         return False
 
-    # If the smooth problem still agrees with the user's problem there, the step has crossed no other kink.
+    # The original smooth problem must still agree with the user's problem, or else the step has crossed another kink.
     smooth_problem = relaxation.relaxed_problem(kink_solution.relaxation_state)
     return _piece_matches_problem(problem, smooth_problem, new_x, kink_solution, tolerance)

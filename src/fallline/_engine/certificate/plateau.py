@@ -49,17 +49,19 @@ def check_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certif
     """
     value = problem.objective.uncounted_value(x)  # This evaluation is not added to the count of calls.
 
-    # Probe both ways along one random direction, but always away from the bounds that `x` is at.
+    # Make two directions from one random vector, with the signs +1 and −1. A variable at a bound moves inward in both
+    # directions.
     inward_signs = np.select([x <= problem.lower, x >= problem.upper], [1, -1], default=0)
-    lengths = np.random.default_rng(0).uniform(0.5, 1, len(x)) * variable_sizes_of(x)
-    directions = [np.where(inward_signs != 0, inward_signs, sign) * lengths for sign in (1, -1)]
+    random_offsets = np.random.default_rng(0).uniform(0.5, 1, len(x)) * variable_sizes_of(x)
+    directions = [np.where(inward_signs != 0, inward_signs, sign) * random_offsets for sign in (1, -1)]
 
     # `changes` has a column for each direction and a row for each distance. The shortest distance comes last.
-    rows = []
+    values_by_distance = []
     for distance in _JUMP_DISTANCES:
+        # `inside` clips a point to the bounds.
         clipped_points = [problem.inside(x + distance * direction) for direction in directions]
-        rows.append([problem.objective.value(point) for point in clipped_points])
-    changes = np.array(rows) - value
+        values_by_distance.append([problem.objective.value(point) for point in clipped_points])
+    changes = np.array(values_by_distance) - value
 
     nearest_changes = np.abs(changes[-1])
     is_same_at_all_distances = np.ptp(changes, axis=0) < _MAX_JUMP_VARIATION * nearest_changes
@@ -70,6 +72,7 @@ def check_discontinuity(problem: HostProblem, x: np.ndarray, certificate: Certif
         reason = f"the objective jumps by {height:.2g} at this point; global_minimize needs no slope"
         return dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason, obstacle=None)
 
+    # The objective is constant on one side if, in some direction, the change is 0 at all distances.
     is_constant_on_one_side = (changes == 0).all(axis=0).any()
     return _mark_plateau(certificate) if is_constant_on_one_side else certificate
 
@@ -83,7 +86,9 @@ def check_plateau(
 ) -> Certificate:
     """Return the certificate of a flat point, made inconclusive if the objective is constant around `x` (a plateau).
 
-    A lower point is added if one is found. `start` is the first point of the run, and `first_value` is the value there.
+    A lower point is added if one is found. A point that is on no plateau is tested for an asymptote instead. `start` is
+    the first point of the run, and `first_value` is the value there.
+
     Two kinds of plateau are genuine minima, and keep their verdict:
 
     - The run has brought a positive value down to 0, as with a hinge loss.
@@ -101,6 +106,7 @@ def check_plateau(
     if not was_marked_as_plateau and not _is_constant_nearby(problem, x, value, directions, value_error):
         return _check_asymptote(problem, x, value, certificate)
 
+    # The point is on a plateau. Look far away for a lower value, and for any sign that the objective varies at all.
     far_points = _list_far_points(problem, x, directions)
     changes = np.nan_to_num([problem.objective.value(point) - value for point in far_points], nan=np.inf)
     lowest = int(np.argmin(changes))
@@ -109,7 +115,8 @@ def check_plateau(
     if changes[lowest] < -value_error:
         return with_lower_point(_mark_plateau(certificate), problem, far_points[lowest] - x, -float(changes[lowest]))
 
-    # A plateau of value 0 is no failure of the run. What remains in doubt is its edge, which may be a kink.
+    # A run that has fallen to 0 has succeeded. If an earlier test has blamed the plateau, blame instead the kink that
+    # may lie at the plateau's edge. The field `obstacle` names what has prevented a verdict.
     has_fallen_to_zero = value == 0 and first_value > 0
     if has_fallen_to_zero and was_marked_as_plateau:
         return dataclasses.replace(certificate, reason=_ZERO_PLATEAU_REASON, obstacle="kink")
@@ -149,10 +156,11 @@ def _check_asymptote(problem: HostProblem, x: np.ndarray, value: float, certific
     """Return the certificate of a flat point, made inconclusive if large variables have run off along an asymptote.
 
     For example, 1 + 1/x looks flat at x = 1e12, but has no minimum. To detect this, the large variables are divided by
-    10, by 100, and so on. The objective at these points is compared with its `value` at `x`. There are two symptoms:
+    10, by 100, and so on. The objective at these points is compared with its `value` at `x`. The verdict becomes
+    inconclusive in two cases:
 
-    - The objective is clearly lower at one of the points.
-    - The objective is measurably higher, but only slightly, over many powers of 10.
+    - The objective is lower at one of the points, by more than a small threshold.
+    - At many of the points, the objective is higher by more than the noise, but by less than that threshold.
     """
     is_large = np.abs(x) > _RUNAWAY_SIZE
     if problem.constraints is not None or not is_large.any():
@@ -167,11 +175,13 @@ def _check_asymptote(problem: HostProblem, x: np.ndarray, value: float, certific
 
     reason = "the objective levels off as variables grow without bound: start elsewhere, or bound them"
     inconclusive = dataclasses.replace(certificate, verdict=Verdict.INCONCLUSIVE, reason=reason)
-    clear_change = _CLEAR_RELATIVE_CHANGE * abs(value)
-    if changes[lowest] < -clear_change:
+    threshold = _CLEAR_RELATIVE_CHANGE * abs(value)
+    if changes[lowest] < -threshold:
         return with_lower_point(inconclusive, problem, points[lowest] - x, -float(changes[lowest]))
 
     machine_epsilon = problem.rounding
     noise = _NOISE_EPSILONS * machine_epsilon * abs(value)
-    rises_slightly = (changes > noise) & (changes < clear_change)
+    rises_slightly = (changes > noise) & (changes < threshold)
+
+    # The points are at least a factor of 10 apart, so their count is a lower bound on the number of decades.
     return inconclusive if np.count_nonzero(rises_slightly) >= _MIN_ASYMPTOTE_DECADES else certificate

@@ -188,34 +188,37 @@ def decide_verdict(evidence: Evidence) -> Finding:
     if finding := evidence.check_first_order():
         return finding
 
-    curvature = evidence.classify_curvature()
-    if isinstance(curvature, Finding):  # The sign of the curvature is not known.
-        return curvature
-    if curvature is CurvatureSign.NEGATIVE:
+    sign_or_finding = evidence.classify_curvature()
+    if isinstance(sign_or_finding, Finding):  # The sign of the curvature is not known.
+        return sign_or_finding
+    if sign_or_finding is CurvatureSign.NEGATIVE:
         return judge_curvature_descent(evidence.search_curvature_descent())
 
-    # If constraints, kinks and symmetries leave no direction to move in, there is no curvature to test.
-    minimum = Verdict.MINIMUM_MODULO_SYMMETRY if evidence.has_symmetry else Verdict.LOCAL_MINIMUM
-    if curvature is CurvatureSign.NO_DIRECTION:
+    # If constraints, kinks and symmetries leave no direction to move in (a vertex), there is no curvature to test.
+    minimum_verdict = Verdict.MINIMUM_MODULO_SYMMETRY if evidence.has_symmetry else Verdict.LOCAL_MINIMUM
+    if sign_or_finding is CurvatureSign.NO_DIRECTION:
         why_no_direction = evidence.vertex_reason
-        return evidence.confirm_by_values(Finding(minimum, why_no_direction))
+        return evidence.confirm_by_values(Finding(minimum_verdict, why_no_direction))
 
-    # A value that reaches the declared lower bound exactly is a global minimum, whatever the gradient.
+    # The strict test of the declared lower bound: a value at the bound is a global minimum, whatever the gradient.
     global_minimum = Finding(Verdict.GLOBAL_MINIMUM, "the value meets the declared lower bound")
     if evidence.is_at_lower_bound():
         return evidence.confirm_by_values(global_minimum)
 
-    # Any other point must be stationary. Then it is enough to reach the bound up to the errors of the value.
+    # Any other point must be stationary: Newton's step may not promise a significant decrease.
     if finding := evidence.check_remaining_decrease():
         return finding
+
+    # The lenient test of the lower bound: at a stationary point, the value may miss the bound by its errors.
     if evidence.meets_lower_bound():
         return evidence.confirm_by_values(global_minimum)
-    if curvature is CurvatureSign.FLAT:
+    if sign_or_finding is CurvatureSign.FLAT:
         return evidence.confirm_by_values(Finding(Verdict.SECOND_ORDER_STATIONARY, evidence.flat_reason))
 
+    # The curvature is positive. The predicted minimum must also be close to the point.
     if finding := evidence.check_remaining_distance():
         return finding
-    return evidence.confirm_by_values(_apply_kantorovich_test(evidence, minimum))
+    return evidence.confirm_by_values(_apply_kantorovich_test(evidence, minimum_verdict))
 
 
 def _apply_kantorovich_test(evidence: Evidence, minimum: Verdict) -> Finding:

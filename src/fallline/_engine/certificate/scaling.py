@@ -130,21 +130,24 @@ def _convert_descent_fields(scaled_fields: dict[str, Any], units: np.ndarray, te
     return {"direction": trees.unflatten(change / length, template), "step": length, "decrease": decrease}
 
 
-def _convert_curvature_fields(scaled_fields: dict[str, Any], units: np.ndarray, v: np.ndarray) -> dict[str, Any]:
-    """Convert the fields about the least eigenvalue from the variables u = x / units to x.
+def _convert_curvature_fields(scaled_fields: dict[str, Any], scales: np.ndarray, v: np.ndarray) -> dict[str, Any]:
+    """Convert a certificate's fields about the least eigenvalue from the variables u = x / scales to x.
 
-    With D = diag(units) ≥ I, the Hessian in u is A = D H D. Its approximate unit eigenvector `v` becomes w = D v in x.
+    Let D = diag(scales), with all scales at least 1. If H is the Hessian in x, the Hessian in u is A = D H D. The
+    approximate eigenvector `v` of A has the norm 1, and corresponds to the direction w = D v in x.
     """
     rayleigh_quotient = scaled_fields["rayleigh"]  # ρ = vᵀAv, which equals wᵀHw
     residual_norm = scaled_fields["residual"]  # ‖Av − ρv‖
     eigenvalue_bound = scaled_fields["lower"]  # a lower bound on the least eigenvalue of A
-    squared_length = float(np.sum((units * v) ** 2))  # ‖w‖²
+    squared_length = float(np.sum((scales * v) ** 2))  # ‖w‖²
 
-    # The residual of w is at most ‖Hw‖ = ‖D⁻¹Av‖ ≤ ‖Av‖ ≤ |ρ| + ‖Av − ρv‖.
+    # The residual of w is at most ‖Hw‖ = ‖D⁻¹Av‖. Since D ≥ I, that is at most ‖Av‖, and thus at most |ρ| + ‖Av − ρv‖.
     residual_bound = abs(rayleigh_quotient) + residual_norm
 
-    # A positive bound shrinks by at most the square of the largest unit. A negative bound stays valid.
-    shrink_factor = float(units.max()) ** 2 if eigenvalue_bound > 0 else 1
+    # A positive bound shrinks by at most the square of the largest scale. A negative bound stays valid.
+    shrink_factor = float(scales.max()) ** 2 if eigenvalue_bound > 0 else 1
+
+    # Normalizing w divides each curvature by ‖w‖², including the tolerance, and the residual by ‖w‖.
     return {
         "rayleigh": rayleigh_quotient / squared_length,
         "curvature_tolerance": scaled_fields["curvature_tolerance"] / squared_length,

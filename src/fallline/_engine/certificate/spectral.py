@@ -71,10 +71,14 @@ class SpectralCertificate(NamedTuple):
 def certify_by_spectrum(
     prepared: PreparedProblem, lower: Any, upper: Any, limits: CertificateLimits, start_time: float
 ) -> SpectralCertificate:
-    """Certify the point of a problem that was prepared in `full_precision`, by the spectrum of its Hessian.
+    """Certify a point by the spectrum of its Hessian.
 
-    Active bounds and constraints are eliminated first, which gives an unconstrained problem in fewer variables. `lower`
-    and `upper` are flat bounds, or both None. The time limit counts from `start_time`.
+    Active bounds and constraints are eliminated first, which gives an unconstrained problem in fewer variables.
+
+    **Arguments:**
+    - `prepared`: the problem and its point. They must have been prepared inside of `full_precision`.
+    - `lower`, `upper`: vectors of bounds, or both None.
+    - `limits`: the tolerances and budgets of the test. Its time limit counts from `start_time`.
 
     Return the certificate, and the Hessian's diagonal if it was computed for all variables.
     """
@@ -83,34 +87,37 @@ def certify_by_spectrum(
     user_point = prepared.rebuild(parameters)  # with the user's own structure around the parameters
     tolerance = limits.tolerance_for_dtype(trees.real_dtype(parameters))
 
+    # Reduce the problem: to the surface of the active constraints, or else to the variables that no bound blocks.
+    # Without constraints and bounds, `reduced_problem` is None.
     surface = ConstraintSurface(problem, parameters, lower, upper) if isinstance(problem, Constrained) else None
     if surface is not None and surface.max_relative_violation > tolerance:
         return SpectralCertificate(_certify_infeasible_point(surface, user_point, tolerance))
-    reduced = surface
+    reduced_problem = surface
     if surface is None and lower is not None:  # There are bounds, but no constraints.
-        reduced = FreeVariables(problem, parameters, lower, upper)
-    dimension = trees.flat_size(parameters if reduced is None else reduced.start)
-    has_all_variables = surface is None and dimension == trees.flat_size(parameters)
+        reduced_problem = FreeVariables(problem, parameters, lower, upper)
+    dimension = trees.flat_size(parameters if reduced_problem is None else reduced_problem.start)
+    is_nothing_eliminated = surface is None and dimension == trees.flat_size(parameters)
 
     with _settings_with_progress(prepared, dimension, limits, start_time) as settings:
         machine_epsilon = float(np.finfo(trees.real_dtype(parameters)).eps)
-        if reduced is None:
+        if reduced_problem is None:
             result = _examine_unconstrained(prepared, machine_epsilon, settings)
         else:
-            result = _examine_reduced(reduced, machine_epsilon, settings)
+            result = _examine_reduced(reduced_problem, machine_epsilon, settings)
 
         # The reduced problem does not see kinks in the directions that were eliminated.
-        if not has_all_variables:
+        if not is_nothing_eliminated:
             with np.errstate(all="ignore"):
                 finding, calls = check_kinks_at_active_limits(
                     result.finding, problem, parameters, lower, upper, settings
                 )
             result = result._replace(finding=finding, calls=result.calls + calls)
 
-    # The gradient's scale stays unknown (NaN) if the tests end before they measure the Hessian.
-    defaults = {"gradient_scale": float("nan"), "tolerance": tolerance, "dimension": dimension}
-    certificate = _assemble_certificate(result, defaults, reduced, user_point, start_time)
-    if has_all_variables and result.hessian is not None:
+    # These fields of the certificate apply unless the tests have set them. The gradient's scale stays NaN if the tests
+    # end before they measure the Hessian.
+    default_fields = {"gradient_scale": float("nan"), "tolerance": tolerance, "dimension": dimension}
+    certificate = _assemble_certificate(result, default_fields, reduced_problem, user_point, start_time)
+    if is_nothing_eliminated and result.hessian is not None:
         return SpectralCertificate(certificate, hessian_diagonal=np.diagonal(result.hessian))
     return SpectralCertificate(certificate)
 
@@ -224,11 +231,11 @@ class _ExaminationResult(NamedTuple):
 def _examine_reduced(
     reduced: ConstraintSurface | FreeVariables, machine_epsilon: float, settings: ExaminationSettings
 ) -> _ExaminationResult:
-    """Test a problem from which the active bounds and constraints have been eliminated.
+    """Test for a minimum of a problem from which the active bounds and constraints have been eliminated.
 
-    A declared symmetry is ignored here, because its directions may violate the constraints.
+    No declared symmetry is passed on to the test, because its directions may violate the constraints.
     """
-    reduced_point = reduced.start
+    reduced_point = reduced.start  # the point to be certified, in the reduced variables
     if not reduced_point.size:
         reason = "every variable is fixed by an active bound or constraint"
         return _ExaminationResult(Finding(Verdict.LOCAL_MINIMUM, reason), certificate_fields={})
@@ -238,7 +245,7 @@ def _examine_reduced(
         reduced.problem, reduced_point, machine_epsilon, bound_distance=reduced.bound_distance, has_named_arrays=False
     )
     if isinstance(reduced, ConstraintSurface):
-        # A surface coordinate of 1 is a length of `length_unit` for the user. `user_unit` is the inverse conversion.
+        # surface coordinates = user's lengths / length_unit, and `user_unit` is the factor of this conversion.
         examined = dataclasses.replace(
             examined, is_unconstrained=False, user_unit=1 / reduced.length_unit, variable_sizes=reduced.sizes
         )
@@ -402,16 +409,17 @@ def _hessian_if_rescaling_may_help(examination: Examination, finding: Finding) -
 
 
 def _rescale_examined_problem(
-    original: ExaminedProblem, first_test: Examination, hessian: np.ndarray, units: np.ndarray
+    original: ExaminedProblem, unscaled_examination: Examination, hessian: np.ndarray, units: np.ndarray
 ) -> ExaminedProblem:
     """Return the `original` problem and its point in the variables u = x / units.
 
-    `first_test` holds the measurements in the variables x, and `hessian` is the Hessian that it has computed.
+    `unscaled_examination` holds the measurements in the variables x, and `hessian` is its Hessian.
     """
-    # On kinks, the first test has differentiated a smooth stand-in for the objective. That Hessian cannot be reused.
-    is_on_kinks = first_test.kink_conditions is not None
-    scaled_hessian = None if is_on_kinks else (hessian * units * units[:, None]).astype(first_test.dtype)
+    # On kinks, `hessian` belongs to a smooth stand-in and not to the objective, so it cannot be reused.
+    is_on_kinks = unscaled_examination.kink_conditions is not None
+    scaled_hessian = None if is_on_kinks else (hessian * units * units[:, None]).astype(unscaled_examination.dtype)
 
+    # `symmetry_tangents` is a function that returns the directions of the declared symmetries, or is None.
     compute_tangents = original.symmetry_tangents
 
     def compute_scaled_tangents() -> np.ndarray:
@@ -421,8 +429,8 @@ def _rescale_examined_problem(
     # `user_unit`, `bound_distance` and `variable_sizes` hold a length for each variable, and so are scaled like x.
     return dataclasses.replace(
         original,
-        problem=Rescaled(original.problem, units.astype(first_test.dtype)),
-        point=trees.unflatten(first_test.flat_point / units, original.point),
+        problem=Rescaled(original.problem, units.astype(unscaled_examination.dtype)),
+        point=trees.unflatten(unscaled_examination.flat_point / units, original.point),
         symmetry_tangents=None if compute_tangents is None else compute_scaled_tangents,
         user_unit=original.user_unit / units,
         bound_distance=original.bound_distance / units,

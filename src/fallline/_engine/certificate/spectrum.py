@@ -233,7 +233,8 @@ def lanczos_spectrum(
     - `tolerance`: a curvature counts as negative if it is below −`tolerance` · ‖H‖.
     - `failure_probability`: the allowed probability that the lower bound on the eigenvalue is wrong.
 
-    Return the `Spectrum`, the largest measured ‖Ht‖ over deflated unit vectors t, and the count of products.
+    Return the `Spectrum`, the largest measured ‖Ht‖ for unit vectors t in the span of `deflated_rows`, and the count of
+    products.
     """
     num_deflated, n = deflated_rows.shape
     dimension = n - num_deflated
@@ -243,39 +244,42 @@ def lanczos_spectrum(
     products_for_passes = max_products - int(calls.hvp) - 1
     max_steps = max(1, min(products_for_passes // 2, _MAX_LANCZOS_STEPS, dimension))
 
-    # Every check may fail, at both ends of the spectrum, so the failure probability is divided among all of them.
+    # After certain numbers of steps, a check computes probabilistic bounds for both ends of the spectrum. Divide the
+    # allowed probability of a wrong bound among all these bounds.
     checked_steps = [*(steps for steps in _CHECKED_STEPS if steps < max_steps), max_steps]
     failure_per_check = failure_probability / (2 * len(checked_steps))
 
-    run = _start_lanczos(deflated_rows, draw_unit_vectors(random, 1, n, deflated_rows.dtype)[0])
-    start = run.current
+    lanczos = _start_lanczos(deflated_rows, draw_unit_vectors(random, 1, n, deflated_rows.dtype)[0])
+    start_vector = lanczos.current
     spectrum = Spectrum()
     ritz_coefficients = np.zeros(0)
     steps_per_report = _FIRST_STEPS_PER_REPORT
     for next_check in checked_steps:
-        # Advance to the next check in chunks that take about `_REPORT_SECONDS`. `alive` turns False on a breakdown.
-        while int(run.steps) < next_check and bool(run.alive):
-            previous_steps = int(run.steps)
+        # Advance to the next check. `alive` turns False on a breakdown. The steps run in chunks only for the sake of
+        # the progress reports: each chunk is sized to take about `_REPORT_SECONDS`.
+        while int(lanczos.steps) < next_check and bool(lanczos.alive):
+            previous_steps = int(lanczos.steps)
             end_of_chunk = np.int32(min(next_check, previous_steps + steps_per_report))
             start_time = time.perf_counter()
-            run = _continue_lanczos(problem, x, deflated_rows, run, end_of_chunk)
-            seconds_per_step = (time.perf_counter() - start_time) / max(1, int(run.steps) - previous_steps)
+            lanczos = _continue_lanczos(problem, x, deflated_rows, lanczos, end_of_chunk)
+            seconds_per_step = (time.perf_counter() - start_time) / max(1, int(lanczos.steps) - previous_steps)
             steps_per_report = max(1, int(_REPORT_SECONDS / seconds_per_step))
-            report_progress(int(run.steps), max_steps)
-        if not np.isfinite(run.diagonal).all():
-            return Spectrum(method="lanczos"), deflated_curvature, calls + Calls(hvp=int(run.steps))
+            report_progress(int(lanczos.steps), max_steps)
+        if not np.isfinite(lanczos.diagonal).all():
+            return Spectrum(method="lanczos"), deflated_curvature, calls + Calls(hvp=int(lanczos.steps))
 
         spectrum, ritz_coefficients = _ritz_spectrum(
-            run, dimension, hessian_norm, failure_per_check, deflated_rows.dtype
+            lanczos, dimension, hessian_norm, failure_per_check, deflated_rows.dtype
         )
-        if _is_sign_clear(spectrum, tolerance) or not run.alive:
+        if _is_sign_clear(spectrum, tolerance) or not lanczos.alive:
             break
     calls += Calls(hvp=spectrum.steps)
 
+    # If the least Ritz value is negative, run the second pass.
     least_ritz_value = spectrum.rayleigh
     updated_hessian_norm = spectrum.largest
     if least_ritz_value < -tolerance * updated_hessian_norm:
-        spectrum = _add_ritz_vector(spectrum, problem, x, deflated_rows, start, ritz_coefficients)
+        spectrum = _add_ritz_vector(spectrum, problem, x, deflated_rows, start_vector, ritz_coefficients)
         calls += Calls(hvp=spectrum.steps + 1)
     return spectrum, deflated_curvature, calls
 

@@ -59,10 +59,10 @@ class _SpectralEvidence(Evidence):
         self._why_gain_is_negligible: NegligibleGainReason | None = None  # why the gain of Newton's step does not count
 
     def check_first_order(self) -> Finding | None:
-        """Return the finding that needs no eigenvalue: from kinks, a large gradient, or unusable derivatives.
+        """Run the tests that need no eigenvalue, and return a finding if they settle the verdict.
 
-        Return None if the curvature must decide. At a point on kinks, the examination then continues with a smooth
-        function that agrees with the objective along these kinks.
+        These tests cover values that are not finite, kinks, a large gradient and unusable derivatives. Return None if
+        the curvature must decide.
         """
         examination = self.examination
         if not np.isfinite(examination.value):
@@ -74,13 +74,14 @@ class _SpectralEvidence(Evidence):
 
         kinks = nonsmooth.locate_nearby_kinks(examination)
         if nonsmooth.can_test_kinks_exactly(examination, kinks):
+            # If this test passes, it replaces the examined objective by a smooth function that equals it on the kinks.
             if finding := _test_and_restrict_to_kinks(examination, kinks):
                 return finding
 
-            # The smooth function has no kinks at the point. Keep only the distance to the nearest other kink.
+            # The smooth function has no kinks at the point. Keep only `radius`, the distance to the nearest other kink.
             kinks = Kinks(radius=kinks.radius)
 
-        self._kink_distance = kinks.clearance  # `clearance` is the estimated `radius` with a safety margin.
+        self._kink_distance = kinks.clearance  # `radius`, reduced by a safety margin
         return self._check_derivatives(kinks)
 
     def _check_derivatives(self, kinks: Kinks) -> Finding | None:
@@ -140,6 +141,7 @@ class _SpectralEvidence(Evidence):
         # The certificate states the probability with which the bound on the curvature may be wrong.
         examination.certificate_fields.update(failure_probability=examination.settings.failure_probability)
 
+        # Deflate (leave out) the declared symmetries.
         symmetries = _symmetry_basis(examination)
         self._set_deflated_rows(symmetries, num_symmetries=len(symmetries))
         if len(symmetries) == examination.n:
@@ -147,7 +149,7 @@ class _SpectralEvidence(Evidence):
             return self._report_no_direction("every direction is a symmetry", is_modulo_symmetry=True)
 
         if examination.kink_conditions is not None:
-            # The kinks of network units whose weights are all 0 are listed separately.
+            # Deflate the normals of the kinks too. `asleep` has those of the network units whose weights are all 0.
             normals_of_zero_units = examination.kink_conditions.asleep
             rows = _orthonormal_basis([symmetries, examination.kink_conditions.normals, normals_of_zero_units])
             self._set_deflated_rows(rows, num_symmetries=len(symmetries))
@@ -155,11 +157,13 @@ class _SpectralEvidence(Evidence):
                 reason = "the value rises across kinks in all directions"
                 return self._report_no_direction(reason, is_modulo_symmetry=False)
 
+        # The dense method also looks for undeclared symmetries of a ReLU network. It returns None if these leave no
+        # direction to test.
         result = self._lanczos_spectrum() if examination.hessian is None else self._dense_spectrum(examination.hessian)
-        if result is None:  # The symmetries of a ReLU network have taken up all remaining directions.
+        if result is None:
             reason = "every direction is a symmetry, or the value rises across a kink"
             return self._report_no_direction(reason, is_modulo_symmetry=True)
-        spectrum, deflated_curvature = result
+        spectrum, deflated_curvature = result  # The second entry is the curvature along the deflated directions.
         return self._classify_spectrum(spectrum, deflated_curvature)
 
     def _report_no_direction(self, reason: str, *, is_modulo_symmetry: bool) -> CurvatureSign:
@@ -171,31 +175,35 @@ class _SpectralEvidence(Evidence):
     def _classify_spectrum(self, spectrum: Spectrum, deflated_curvature: float) -> CurvatureSign | Finding:
         """Record a spectrum, and return the sign of its least eigenvalue, or a finding if that sign is unknown.
 
-        `deflated_curvature` is the largest ‖Ht‖ over the unit vectors t that the spectrum leaves out.
+        The spectrum leaves out (deflates) the symmetries and the normals of kinks. `deflated_curvature` is the largest
+        ‖Ht‖ for unit vectors t in these directions.
         """
         examination = self.examination
         if not spectrum.is_finite:
             return _NONFINITE_HESSIAN_FINDING
         self._spectrum = spectrum
-        max_zero_curvature = _record_spectrum(examination, spectrum)  # A smaller magnitude counts as 0.
-        least_curvature_found = spectrum.rayleigh
-        lower_bound = spectrum.lower
 
-        # Away from kinks, only symmetries are left out. Their curvature must be 0.
+        # Recording the spectrum in the certificate also yields the threshold below which a curvature counts as 0.
+        zero_threshold = _record_spectrum(examination, spectrum)
+        least_curvature_found = spectrum.rayleigh
+        eigenvalue_lower_bound = spectrum.lower
+
+        # Away from kinks, all deflated directions are symmetries, so their curvature must be 0.
         is_on_kinks = examination.kink_conditions is not None
         if self.has_symmetry and not is_on_kinks:
-            self._check_declared_symmetry(deflated_curvature, max_zero_curvature)
+            self._check_declared_symmetry(deflated_curvature, zero_threshold)
 
-        if least_curvature_found < -max_zero_curvature and spectrum.direction is not None:
+        if least_curvature_found < -zero_threshold and spectrum.direction is not None:
             # On kinks, the negative curvature may belong to a smooth branch that the objective does not follow.
             finding_if_spurious = nonsmooth.check_saddle_on_kinks(examination, spectrum.direction)
             return CurvatureSign.NEGATIVE if finding_if_spurious is None else finding_if_spurious
-        if lower_bound < -max_zero_curvature:
-            reason = f"no negative curvature was found, but λ_min may be as low as {lower_bound:.2e}; raise max_hvp"
+        if eigenvalue_lower_bound < -zero_threshold:
+            reason = f"no negative curvature was found, but λ_min may be as low as {eigenvalue_lower_bound:.2e}; raise max_hvp"
             return Finding(Verdict.INCONCLUSIVE, reason)
 
-        self._prepare_reason_texts(max_zero_curvature)
-        return CurvatureSign.POSITIVE if lower_bound > 0 else CurvatureSign.FLAT
+        # Store the sentences with which a later verdict will describe the curvature.
+        self._prepare_reason_texts(zero_threshold)
+        return CurvatureSign.POSITIVE if eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
 
     def _check_declared_symmetry(self, symmetry_curvature: float, max_zero_curvature: float) -> None:
         """Record the largest ‖Ht‖ along the declared symmetry, and raise an `InputError` if it is clearly not 0.
@@ -276,22 +284,26 @@ class _SpectralEvidence(Evidence):
         self._set_deflated_rows(rows, num_symmetries=len(rows) - num_normals)
 
     def _lanczos_spectrum(self) -> tuple[Spectrum, float]:
-        """Run Lanczos' method with the remaining products. Return the spectrum, and the curvature along symmetries."""
-        exam = self.examination
-        settings = exam.settings
-        spectrum, tangent_curvature, calls = lanczos_spectrum(
-            exam.problem,
-            exam.point,
+        """Run Lanczos' method with the Hessian–vector products that are left in the budget `max_hvp`.
+
+        The method leaves out the directions in `self._deflated_rows`: the symmetries, and the normals of kinks. Return
+        the spectrum, and the curvature along these directions.
+        """
+        examination = self.examination
+        settings = examination.settings
+        spectrum, deflated_curvature, calls = lanczos_spectrum(
+            examination.problem,
+            examination.point,
             self._deflated_rows,
-            exam.random,
-            hessian_norm=exam.hessian_norm,
+            examination.random,
+            hessian_norm=examination.hessian_norm,
             tolerance=settings.curvature_tolerance,
             failure_probability=settings.failure_probability,
-            max_products=settings.max_hvp - int(exam.calls.hvp),
+            max_products=settings.max_hvp - int(examination.calls.hvp),
             report_progress=settings.report_progress,
         )
-        exam.calls += calls
-        return spectrum, tangent_curvature
+        examination.calls += calls
+        return spectrum, deflated_curvature
 
     def search_curvature_descent(self) -> CurvatureDescent:
         assert self._spectrum.direction is not None
@@ -318,14 +330,17 @@ class _SpectralEvidence(Evidence):
     def check_remaining_decrease(self) -> Finding | None:
         """Return a finding if the value can still fall significantly, and None if the point is stationary.
 
-        The decrease (gain) that Newton's step predicts is tested first. The reason for dismissing that gain, or None,
-        is stored for later tests. If rounding errors are the only such reason, the verdict may be inconclusive.
+        The "gain" is the decrease that Newton's step predicts. If only rounding errors make the gain look negligible,
+        the finding may be "inconclusive".
         """
         examination = self.examination
         newton = self._newton_step
+
+        # Later tests need this result too. It is a reason to ignore the gain, or None if the gain is significant.
         self._why_gain_is_negligible = explain_negligible_gain(examination, newton)
         is_gain_significant = self._why_gain_is_negligible is None
 
+        # With a positive definite Hessian, the prediction is reliable. Otherwise line searches measure the decrease.
         eigenvalue_lower_bound = self._spectrum.lower
         may_be_singular = eigenvalue_lower_bound <= 0
         if may_be_singular:
@@ -343,22 +358,24 @@ class _SpectralEvidence(Evidence):
     def _measure_remaining_decrease(self, *, is_gain_significant: bool) -> Finding | None:
         """Search for lower values at a point whose Hessian may be singular. Return "not stationary", or None.
 
-        Newton's step says nothing about directions without curvature, so measured values decide. The step itself is
-        tried only if `is_gain_significant`, which says that it predicts a significant decrease.
+        Newton's step says nothing about directions without curvature, so measured values decide. `is_gain_significant`
+        is True if Newton's step predicts a significant decrease. Only then is that step tried too.
         """
         examination = self.examination
         newton = self._newton_step
+
+        # First look for signs that the value falls forever. Each method returns a sentence, or an empty string.
         why_there_may_be_no_minimum = examination.describe_endless_descent() or describe_falling_variable(examination)
         if why_there_may_be_no_minimum:
             return Finding(Verdict.NOT_STATIONARY, why_there_may_be_no_minimum)
 
-        # This line search covers the directions without curvature, and any extra directions.
+        # Given `newton`, the line search covers the directions without curvature, in addition to `extra_directions`.
         extra_directions = [newton.step] if is_gain_significant else []
         if lower_point := find_first_order_descent(examination, extra_directions, newton):
             examination.record_descent(lower_point)
             return report_remaining_gain(examination, lower_point.decrease)
 
-        # The full Newton step counts if it achieves at least half of its predicted decrease.
+        # Accept the full Newton step if its decrease is significant, and is more than half of the predicted decrease.
         error_from_rounding_x = examination.rise_from_rounding(num_epsilons=_POINT_ERROR_IN_EPSILONS)
         min_decrease = examination.settings.tolerance * abs(examination.value) + error_from_rounding_x
         measured_decrease = examination.value - newton.value_after_step
@@ -389,15 +406,15 @@ class _SpectralEvidence(Evidence):
         if bound is None:
             return False
 
-        # Allow for rounding errors, and for what further steps could gain. For a data fit, the settings cap this sum.
-        gain_of_further_steps = _RELATIVE_GAIN_ERROR * newton.predicted_decrease
-        estimated_error = examination.value_rounding_error(bound) + gain_of_further_steps
+        # Allow for rounding errors, and for the error of the predicted decrease, up to a cap from the settings.
+        prediction_error = _RELATIVE_GAIN_ERROR * newton.predicted_decrease
+        estimated_error = examination.value_rounding_error(bound) + prediction_error
         allowed_error = min(estimated_error, examination.settings.max_excess_over_bound)
         examination.certificate_fields.update(value_tolerance=allowed_error)
 
-        # `check_remaining_decrease` has stored a reason if the decrease that Newton's step predicts is negligible.
-        is_gain_negligible = self._why_gain_is_negligible is not None
-        is_stationary = is_gain_negligible and is_newton_step_short(examination, newton)
+        # `check_remaining_decrease` has run before. It has stored None here if the predicted decrease is significant.
+        is_predicted_decrease_negligible = self._why_gain_is_negligible is not None
+        is_stationary = is_predicted_decrease_negligible and is_newton_step_short(examination, newton)
         return is_stationary and min(examination.value, newton.value_after_step) <= bound + allowed_error
 
     def check_remaining_distance(self) -> Finding | None:
@@ -414,7 +431,7 @@ class _SpectralEvidence(Evidence):
         return self._newton_step.hessian_change, self._newton_step.contraction
 
     def confirm_by_values(self, finding: Finding) -> Finding:
-        """Return the finding of a minimum or a flat point, weakened if one of three last tests contradicts it.
+        """Run three last tests on a minimum or a second-order stationary point, and weaken the finding if one fails.
 
         1. No kink may lie between the point and the predicted minimum.
         2. At a point on kinks, the smooth pieces on all sides of the kinks must rise.
@@ -426,25 +443,27 @@ class _SpectralEvidence(Evidence):
 
         is_local_minimum = finding.verdict in (Verdict.LOCAL_MINIMUM, Verdict.MINIMUM_MODULO_SYMMETRY)
         if is_local_minimum and newton_step is not None and newton_step.distance_to_minimum > self._kink_distance:
+            # `confidence_text` qualifies the claim, for example by its probability.
             reason = (
                 f"all curvature is positive{self.confidence_text}, "
                 "but there is a kink closer than the predicted minimum"
             )
             return Finding(Verdict.INCONCLUSIVE, reason)
 
-        # A value at the declared lower bound needs no test of the pieces.
+        # A global minimum is proved by the declared lower bound, so its pieces need no test.
         piece_finding = None
         if finding.verdict is not Verdict.GLOBAL_MINIMUM:
             curvature_tolerance = examination.settings.curvature_tolerance
             piece_finding = nonsmooth.check_adjacent_pieces(examination, curvature_tolerance, excluded_directions)
         if piece_finding is not None:
-            is_piece_flat = piece_finding.verdict is Verdict.SECOND_ORDER_STATIONARY
-            if not is_piece_flat:  # The piece falls, or cannot be tested.
+            has_zero_curvature_piece = piece_finding.verdict is Verdict.SECOND_ORDER_STATIONARY
+            if not has_zero_curvature_piece:  # The piece falls, or cannot be tested.
                 return piece_finding
 
-            # A flat piece turns a minimum into a flat point, for which Newton's step predicts nothing.
-            was_flat_already = finding.verdict is Verdict.SECOND_ORDER_STATIONARY
-            if not was_flat_already:
+            # One piece has zero curvature, so downgrade a minimum to "second-order stationary". The last search must
+            # then not rely on Newton's step.
+            is_already_downgraded = finding.verdict is Verdict.SECOND_ORDER_STATIONARY
+            if not is_already_downgraded:
                 finding = piece_finding
                 newton_step = None
 

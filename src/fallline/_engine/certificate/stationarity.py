@@ -99,8 +99,8 @@ def explain_negligible_gain(
     """Return the reason why the decrease that Newton's step predicts is negligible, or None if it is significant.
 
     - VALUE: the decrease is small relative to the value.
-    - STEP: the point is very close to the minimum. This is a fallback for a value near 0, to which nothing can be
-      relative. `has_scale` turns it off, for a caller that has another decrease to compare with.
+    - STEP: Newton's step is tiny. This covers a minimum of value 0, where the test VALUE cannot pass. A caller that has
+      its own scale for decreases sets `has_scale`, which skips this test.
     - ROUNDING: the decrease is lost in rounding errors.
     """
     predicted_decrease = newton.predicted_decrease
@@ -110,14 +110,16 @@ def explain_negligible_gain(
     if is_gain_negligible(predicted_decrease, examination.value, examination.settings.tolerance, spurious_decrease):
         return NegligibleGainReason.VALUE
 
-    # Both the step and the whole set of lower points must be small in each variable.
+    # The step must be a reliable distance to the minimum. Both the step and the region in which the quadratic model is
+    # lower (its "valley") must then be small in each variable.
     if not has_scale and _does_step_measure_distance(examination, newton):
         sublevel_set_widths = newton.valley_widths
         uncertainty = np.maximum(np.abs(newton.step), sublevel_set_widths)
         if _is_within_step_tolerance(examination, newton, uncertainty):
             return NegligibleGainReason.STEP
 
-    # `rise_from_rounding(k)` is the rise of the value if each variable is off by k machine epsilons.
+    # `rise_from_rounding(k)` is the rise of the value if each variable is off by k machine epsilons. The measured
+    # decrease must pass with a smaller k than the predicted decrease.
     measured_decrease = examination.value - newton.value_after_step
     is_prediction_tiny = predicted_decrease <= examination.rise_from_rounding(_POINT_ERROR_IN_EPSILONS)
     if is_prediction_tiny and measured_decrease <= examination.rise_from_rounding(_SMALL_POINT_ERROR_IN_EPSILONS):
@@ -145,17 +147,17 @@ def _is_within_step_tolerance(examination: Examination, newton: NewtonStep, step
 
 
 def _choose_reference_lengths(examination: Examination, newton: NewtonStep) -> np.ndarray:
-    """Return a length for each variable, to which the tolerance for Newton's step is relative.
+    """Return a reference length for each variable. Newton's step is judged relative to these lengths.
 
     A variable's length is usually its own magnitude, capped at 1 in the user's units. That fails for a variable that
-    may be 0 at the minimum, or that the minimum does not determine. Such a variable i borrows from the other variables:
-    its length makes √Hᵢᵢ · length as large as it typically is for them.
+    may be 0 at the minimum, or that the minimum does not determine. Such a variable i gets the length c / √Hᵢᵢ, where c
+    is the typical value of √Hⱼⱼ · lengthⱼ among the other variables j.
     """
     magnitudes_at_minimum = np.abs(examination.flat_point + newton.step)
-    magnitudes = np.maximum(np.abs(examination.flat_point), magnitudes_at_minimum)
+    larger_magnitudes = np.maximum(np.abs(examination.flat_point), magnitudes_at_minimum)
 
-    # The end of the step misses the true minimum by more if the function is less quadratic. Two measures of that are
-    # the ratio of the second Newton step to the first (`contraction`), and the Hessian's relative change.
+    # Estimate the relative error of Newton's step, which grows as the function departs from a quadratic. Two signs of
+    # that are the ratio of the next step to this one (`contraction`), and the Hessian's relative change.
     hessian_change = newton.hessian_change if np.isfinite(newton.hessian_change) else 0
     relative_step_error = max(
         _MIN_RELATIVE_STEP_ERROR,
@@ -169,8 +171,10 @@ def _choose_reference_lengths(examination: Examination, newton: NewtonStep) -> n
     if examination.hessian is not None:
         root_curvatures = np.sqrt(np.abs(np.diagonal(examination.hessian), dtype=np.float64))
     has_own_length = is_clearly_nonzero & newton.is_determined & (root_curvatures > 0)
-    max_lengths = examination.examined.user_unit  # what a length of 1 in the user's variables is after rescaling
-    return length_scales(magnitudes, root_curvatures, has_own_length, max_lengths)
+    max_lengths = examination.examined.user_unit  # the user's length 1, in the examined variables
+
+    # `length_scales` keeps the magnitudes where `has_own_length` is True, and applies c / √Hᵢᵢ elsewhere.
+    return length_scales(larger_magnitudes, root_curvatures, has_own_length, max_lengths)
 
 
 def report_remaining_gain(examination: Examination, gain: float) -> Finding:
@@ -194,12 +198,12 @@ def report_remaining_gain(examination: Examination, gain: float) -> Finding:
 def find_first_order_descent(
     examination: Examination, directions: list[np.ndarray], newton: NewtonStep | None = None, *, has_scale: bool = False
 ) -> DescentStep | None:
-    """Run line searches along `directions` for a significant decrease that is linear in the step length.
+    """Run line searches along `directions` for a significant decrease that comes from a slope, not from curvature.
 
     **Arguments:**
-    - `newton`: if Newton's step is given, the directions without curvature are searched too. Two kinds of decrease are
-      then ignored: one that the gradient does not explain, and one over a tiny step near a minimum of value 0.
-    - `has_scale`: if True, the second kind counts after all, since the caller compares it with another decrease.
+    - `newton`: Newton's step, if it is known. It adds the directions without curvature to the search, and turns on the
+      two filters at the end of the loop.
+    - `has_scale`: True if the caller has its own scale for decreases. The filter for a minimum of value 0 is then off.
 
     Return the step with the largest decrease, or None.
     """
@@ -225,10 +229,13 @@ def find_first_order_descent(
         step, decrease = result
 
         if newton is not None:
-            # Near a minimum of value 0, the decrease is at most about the value itself.
+            # Filter 1: ignore a tiny step toward a minimum of value 0. Its decrease is at most about |f|, and the
+            # factor 2 is a margin.
             may_end_at_zero = not has_scale and decrease <= 2 * abs(examination.value)
             if may_end_at_zero and _is_within_step_tolerance(examination, newton, step * direction):
                 continue
+
+            # Filter 2: ignore a decrease that is too large to come from the gradient.
             if _exceeds_gradient_prediction(examination, direction, step, decrease):
                 continue
         if best is None or decrease > best.decrease:
@@ -313,7 +320,9 @@ def describe_falling_variable(examination: Examination) -> str:
     """
     if examination.n > MAX_AXES_SEARCHED:
         return ""
-    unit_lengths = examination.examined.user_unit  # what a length of 1 in the user's variables is after rescaling
+    unit_lengths = examination.examined.user_unit  # the user's length 1, in the examined variables
+
+    # A variable's size is its magnitude, but at least the user's length 1. `_PATH_LENGTH` is a tenth.
     lengths = _PATH_LENGTH * np.maximum(np.abs(examination.flat_point), unit_lengths)
     downhill_steps = np.diag(-np.sign(examination.gradient) * lengths)
 
@@ -322,18 +331,19 @@ def describe_falling_variable(examination: Examination) -> str:
     decreases = np.nan_to_num(examination.measure_decreases(downhill_steps, _PATH_FRACTIONS), neginf=0)
     total_decreases = decreases[:, -1]
 
+    # The total decrease must exceed rounding errors, and must be a fair part of the linear prediction.
     is_measurable = total_decreases > _MIN_FALL_IN_EPSILONS * examination.machine_epsilon * abs(examination.value)
-    keeps_slope = total_decreases > _MIN_FRACTION_OF_PREDICTED_FALL * np.abs(examination.gradient) * lengths
+    follows_gradient = total_decreases > _MIN_FRACTION_OF_PREDICTED_FALL * np.abs(examination.gradient) * lengths
 
-    # A uniform fall would reach fraction · total at each fraction of the way. The true fall may not lag far behind.
+    # A linear fall would reach fraction · total at each fraction of the way. Require a fixed share of that.
     min_decreases = _MIN_FRACTION_OF_UNIFORM_FALL * _PATH_FRACTIONS * total_decreases[:, None]
     falls_all_the_way = (decreases >= min_decreases).all(axis=1)
-    is_steady = is_measurable & keeps_slope & falls_all_the_way
+    is_steady = is_measurable & follows_gradient & falls_all_the_way
     if not is_steady.any():
         return ""
 
     # Report the variable with the largest fall, in the user's units.
-    steepest = int(np.argmax(np.where(is_steady, total_decreases, 0)))
-    name = trees.coordinate_names(examination.point)[steepest]
-    coordinate = (examination.flat_point / unit_lengths)[steepest]
+    index = int(np.argmax(np.where(is_steady, total_decreases, 0)))
+    name = trees.coordinate_names(examination.point)[index]
+    coordinate = (examination.flat_point / unit_lengths)[index]
     return f"the value falls steadily along {name} = {coordinate:.3g}: keep minimizing; it may have no minimum"

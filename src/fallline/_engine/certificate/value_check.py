@@ -45,14 +45,15 @@ def check_by_values(
 ) -> Certificate:
     """Return the certificate of a minimum or a flat point, unless values around `x` contradict it.
 
-    If the verdict is trustworthy, a few values on random rays suffice. Otherwise all feasible directions are searched.
-    A lower point turns the verdict into "not stationary".
+    The effort depends on whether the derivatives behind the verdict can be trusted. If so, a few values on random rays
+    suffice. If not, all feasible directions are searched. Finding a lower value changes the verdict to "not
+    stationary".
 
     **Arguments:**
     - `model`: the quadratic model behind the verdict, or None. Its point may be `x` moved onto nearby bounds, and is
       the center of the search.
-    - `has_tested_kinks`: whether the verdict already accounts for kinks at `x`. If not, the verdict is trustworthy only
-      if the function is differentiable along the rays.
+    - `has_tested_kinks`: whether the verdict already accounts for kinks at `x`, and so can be trusted. Otherwise it is
+      trusted only if the function is differentiable along the rays.
     """
     if np.all(problem.lower == problem.upper):  # Every variable is fixed.
         return certificate
@@ -64,21 +65,25 @@ def check_by_values(
 
     if has_tested_kinks:
         rays = [FeasibleRay(neighborhood, neighborhood.draw_direction(random)) for _ in range(_NUM_RAYS_ON_KINKS)]
-        is_trustworthy = True
+        are_derivatives_trusted = True
     else:
         gradient = _objective_gradient(neighborhood, model)
+
+        # Test a generic direction, and a direction that leaves the active bounds.
         generic_direction, direction_off_bounds = _draw_two_directions(neighborhood, gradient, random)
         ray_off_bounds = FeasibleRay(neighborhood, direction_off_bounds)
         rays = [FeasibleRay(neighborhood, generic_direction), ray_off_bounds]
         is_differentiable = all(is_differentiable_along(ray, gradient) for ray in rays)
 
-        # In a corner of the bounds, the verdict also needs slopes that outweigh the higher-order terms.
-        is_trustworthy = is_differentiable and not _is_degenerate_corner(ray_off_bounds, gradient)
+        # Where bounds meet, a slope into the feasible region may be so small that higher-order terms overturn it.
+        are_derivatives_trusted = is_differentiable and not _is_degenerate_corner(ray_off_bounds, gradient)
 
-    lower_point = _probe_rays(rays) if is_trustworthy else search_descent_directions(neighborhood, random)
-    if lower_point is not None:
-        return _refute_minimum(certificate, problem, x, lower_point)
-    return certificate if is_trustworthy else _base_verdict_on_search(certificate, problem)
+    better_point = _probe_rays(rays) if are_derivatives_trusted else search_descent_directions(neighborhood, random)
+    if better_point is not None:
+        return _refute_minimum(certificate, problem, x, better_point)
+
+    # Nothing lower was found. Without trusted derivatives, the certificate must say that it rests on the search.
+    return certificate if are_derivatives_trusted else _base_verdict_on_search(certificate, problem)
 
 
 def check_module_by_values(

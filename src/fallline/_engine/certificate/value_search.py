@@ -97,8 +97,10 @@ def search_rays_for_descent(
     Return the step to the lowest point on such rays or None, and the count of evaluations.
     """
     distances = point_scale * _choose_relative_distances(directions.dtype)
-    steps = np.concatenate([distances, -distances])
-    values = np.asarray(evaluate_along_rays(problem, x, directions, steps.astype(directions.dtype)), np.float64)
+    signed_distances = np.concatenate([distances, -distances])
+    values = np.asarray(
+        evaluate_along_rays(problem, x, directions, signed_distances.astype(directions.dtype)), np.float64
+    )
     calls = Calls(value=values.size)
 
     # These arrays have the axes (direction, forward or backward, distance).
@@ -108,24 +110,28 @@ def search_rays_for_descent(
 
     # Where large terms cancel, rounding errors are larger than the value suggests. The changes over the shortest
     # distances consist of these errors.
-    shortest_changes = np.abs(changes[..., :_NUM_NOISE_DISTANCES])
-    measured_noise = _NOISE_MARGIN * float(np.quantile(shortest_changes, _NOISE_QUANTILE))
+    changes_near_x = np.abs(changes[..., :_NUM_NOISE_DISTANCES])
+    measured_noise = _NOISE_MARGIN * float(np.quantile(changes_near_x, _NOISE_QUANTILE))
     noise = max(min_decrease, measured_noise)
 
-    # The caller has already accepted the gradient as small. So a decrease that the slope explains does not count.
+    # The caller has already accepted the gradient as small. So ignore changes up to twice the decrease that the slope
+    # explains.
     decreases_from_slope = np.maximum(0, -slopes * distances)
     is_significant = np.abs(changes) > noise + 2 * decreases_from_slope
-    first_significant = np.argmax(is_significant, axis=-1, keepdims=True)
-    first_changes = np.take_along_axis(changes, first_significant, axis=-1)
-    falls_first = is_significant.any(axis=-1, keepdims=True) & (first_changes < 0)
-    if not falls_first.any():
+
+    # On each ray, find the nearest significant change: `argmax` gives the first True. The ray counts as falling if that
+    # change is negative.
+    first_significant_index = np.argmax(is_significant, axis=-1, keepdims=True)
+    first_changes = np.take_along_axis(changes, first_significant_index, axis=-1)
+    is_falling_ray = is_significant.any(axis=-1, keepdims=True) & (first_changes < 0)
+    if not is_falling_ray.any():
         return None, calls
 
-    # Take the lowest point on the rays that fall first.
-    lowest = np.unravel_index(np.argmin(np.where(falls_first, changes, np.inf)), changes.shape)
-    direction_index, sign_index, distance_index = lowest
+    # Take the lowest point on all falling rays.
+    lowest_index = np.unravel_index(np.argmin(np.where(is_falling_ray, changes, np.inf)), changes.shape)
+    direction_index, sign_index, distance_index = lowest_index
     step = ray_signs[int(sign_index)] * float(distances[distance_index])
-    return DescentStep(directions[direction_index], step=step, decrease=-float(changes[lowest])), calls
+    return DescentStep(directions[direction_index], step=step, decrease=-float(changes[lowest_index])), calls
 
 
 def _choose_relative_distances(dtype: np.dtype) -> np.ndarray:
@@ -205,12 +211,13 @@ def _list_downhill_groups(array_sizes: list[int], flat_point: np.ndarray, gradie
 def search_zero_weights_for_descent(
     problem: Problem, x: PyTree, value: float, indices: np.ndarray, point_scale: float, random: np.random.Generator
 ) -> tuple[DescentStep | None, Calls]:
-    """Try to lower the objective's `value` by giving small nonzero weights to the network units that have none.
+    """Try to lower the objective's `value` by giving small nonzero weights to units whose weights are all 0.
 
-    `indices` lists the weights that are 0 in `x`, and `point_scale` is the norm of `x`. A ReLU unit's output is the
-    product of its output weight and a function that is linear in the size of its input weights. So a step t·v changes
-    the value by about t² times a function of the direction v, and only v matters. It is optimized by gradient steps on
-    the unit sphere, from a few random starts.
+    `indices` lists the weights that are 0 in `x`, and `point_scale` is the norm of `x`.
+
+    A ReLU unit computes b · relu(a·z). If a step t·v sets both a and b, the output is proportional to t². So the length
+    t does not matter, and only the direction v is optimized: by gradient steps on the unit sphere, from a few random
+    starts.
 
     Return the step to a lower point or None, and the count of evaluations.
     """
@@ -226,6 +233,8 @@ def search_zero_weights_for_descent(
         v[indices] = random.standard_normal(len(indices))
         for iteration in range(_SPHERE_STEPS):
             v /= np.linalg.norm(v)
+
+            # Evaluate at x + distance · v.
             trial_value, gradient, _ = shifted_value_and_gradient(problem, x, (distance * v).astype(dtype))
             if float(trial_value) < best_value:
                 best_direction = v.copy()

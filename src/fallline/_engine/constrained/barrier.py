@@ -214,15 +214,17 @@ class _BarrierMethod:
         violation_scale = max(1.0, point.violation_norm)
         controls = _BarrierControls(
             attempt=attempt,
+            # `barrier` is the barrier parameter μ.
             barrier=0.1 if slack_problem.num_bounds else 0.0,
             max_violation=1e4 * violation_scale,
             small_violation=1e-4 * violation_scale,
         )
         run = _BarrierMethod(slack_problem, point, controls, monitor)
 
-        # A restart does not count as an iteration, so its start is reported only if the point is not finite.
-        is_history_empty = monitor.step < 0
-        if is_history_empty or not point.is_finite:
+        # Report the start only for the first run, in which no iteration has been recorded yet. After a restart, report
+        # it only if it is not finite, so that the monitor ends the run.
+        is_first_report = monitor.step < 0
+        if is_first_report or not point.is_finite:
             has_ended = run._report_iteration()
             if has_ended:
                 return run
@@ -287,14 +289,17 @@ class _BarrierMethod:
     # ---- the iteration: Algorithm A ----------------------------------------------------------------
 
     def solve(self) -> bool:
-        """Run the main loop of Wächter and Biegler's method, and return whether the run has ended infeasible.
+        """Run the main loop of Wächter and Biegler's method. Return True if it fails to become feasible.
 
         Each iteration lowers the barrier parameter if possible, and moves `self.current` by a line search along
-        Newton's step. If the search fails, a restoration phase lowers only the violation of the constraints. The run
-        ends infeasible if that phase makes no progress.
+        Newton's step. If the search fails, a restoration phase lowers only the violation of the constraints.
+
+        Return True if that phase fails or repeats in a cycle. Return False for any other end, including convergence.
         """
         while not self.monitor.has_ended and self._is_below_divergence_threshold():
             self._lower_barrier()
+
+            # `_lower_barrier` clears `is_settled` whenever it starts a new barrier problem.
             is_last_barrier_problem_solved = self.controls.is_settled
             if is_last_barrier_problem_solved:
                 return False
@@ -315,6 +320,7 @@ class _BarrierMethod:
 
             has_ended = self._report_iteration()
             if has_moved and not has_ended:
+                # Pass the method itself, so that the monitor can collect the state if it needs it.
                 self.monitor.mark_restart_point(self._restart_state)
         return False
 
@@ -329,24 +335,33 @@ class _BarrierMethod:
         """
         slack_problem = self.slack_problem
         point = self.current
-        eps = slack_problem.problem.rounding
+        machine_epsilon = slack_problem.problem.rounding
 
-        gradient = point.gradient + slack_problem.barrier_gradient(point.v, self.controls.barrier)
-        lagrangian_gradient = gradient + slack_problem.constraint_gradient(point, self.multipliers)
+        # The barrier function is the objective plus the barrier term. Its variables are v = (x, slacks).
+        barrier_function_gradient = point.gradient + slack_problem.barrier_gradient(point.v, self.controls.barrier)
+        lagrangian_gradient = barrier_function_gradient + slack_problem.constraint_gradient(point, self.multipliers)
         step = solve_newton_system(lagrangian_gradient, point.violation)
         self._adapt_dual_regularization(step)
 
+        # The noise of the value is 10 rounding errors, plus the noise of the user's function.
         infeasibility = slack_problem.infeasibility(point)
-        value_noise = 10 * eps * max(abs(point.value), 1e-16) + slack_problem.value_noise(point)
-        is_near_solution, is_solution = self._test_convergence(step, gradient, infeasibility, value_noise)
+        value_noise = 10 * machine_epsilon * max(abs(point.value), 1e-16) + slack_problem.value_noise(point)
+        is_near_solution, is_solution = self._test_convergence(
+            step, barrier_function_gradient, infeasibility, value_noise
+        )
         self._record_convergence(is_near_solution=is_near_solution, is_solution=is_solution)
-        is_stagnant = self._update_violation_stagnation(infeasibility)
-        has_moved = not is_stagnant and self._line_search(solve_newton_system, step, gradient, value_noise)
 
-        # If no step helps and only rounding errors are left, the barrier problem counts as solved.
+        # Skip the line search if the violation has stopped falling over the last iterations.
+        is_stagnant = self._update_violation_stagnation(infeasibility)
+        has_moved = not is_stagnant and self._line_search(
+            solve_newton_system, step, barrier_function_gradient, value_noise
+        )
+
+        # If the point has not moved, the barrier problem counts as solved (`is_settled`) when the point is near a
+        # solution or is feasible up to rounding. Otherwise feasibility must be restored.
         needs_restoration = False
         if not has_moved:
-            if is_near_solution or infeasibility <= max(1e-9, 100 * eps):
+            if is_near_solution or infeasibility <= max(1e-9, 100 * machine_epsilon):
                 self.controls.is_settled = True
             else:
                 needs_restoration = True
@@ -370,21 +385,24 @@ class _BarrierMethod:
             μ ← max(final μ, min(factor · μ, μ^exponent)).
         """
         controls = self.controls
-        final_barrier = self._final_barrier()
+        final_mu = self._final_barrier()
 
-        # A last decrease by less than the margin is not worth another barrier problem.
-        while controls.barrier > _FINAL_BARRIER_MARGIN * final_barrier:
-            barrier = controls.barrier
-            has_converged = controls.is_settled  # This is the result of the last iteration's test.
-            is_solved = has_converged or self._optimality_error() <= _SOLVED_ERROR_FACTOR * barrier
+        # Stop once μ is within a small factor of its final value, since a further decrease would gain little.
+        while controls.barrier > _FINAL_BARRIER_MARGIN * final_mu:
+            mu = controls.barrier
+
+            # The barrier problem is solved if the last iteration has said so, or if the KKT error is of order μ.
+            was_declared_solved = controls.is_settled
+            is_solved = was_declared_solved or self._optimality_error() <= _SOLVED_ERROR_FACTOR * mu
             if not is_solved:
                 return
 
             # Keep the Hessian of the barrier term. At the end, its growth with 1/μ identifies the active bounds.
-            self.past_barriers_and_hessians.append((barrier, self._barrier_hessian()))
-            controls.barrier = max(final_barrier, min(_BARRIER_FACTOR * barrier, barrier**_BARRIER_EXPONENT))
+            self.past_barriers_and_hessians.append((mu, self._barrier_hessian()))
+            controls.barrier = max(final_mu, min(_BARRIER_FACTOR * mu, mu**_BARRIER_EXPONENT))
 
-            # The new barrier problem starts with an empty filter, and with a full countdown of final iterations.
+            # Start the new barrier problem with an empty filter. Reset `patience`, the number of iterations that are
+            # still allowed once the point is near the solution.
             self.filter = []
             controls.is_settled = False
             controls.patience = _FINAL_ITERATIONS
@@ -430,7 +448,9 @@ class _BarrierMethod:
     def _test_convergence(
         self, step: _NewtonStep, gradient: np.ndarray, infeasibility: float, value_noise: float
     ) -> tuple[bool, bool]:
-        """Return whether the current point is near the solution of the barrier problem, and whether it is a solution.
+        """Return two flags: whether the current point nearly solves the barrier problem, and whether it solves it.
+
+        Both tests limit the infeasibility, and the change of the value (gain) that Newton's step predicts.
 
         **Arguments:**
         - `step`: Newton's step.
@@ -439,23 +459,25 @@ class _BarrierMethod:
         - `value_noise`: the error of the objective's value.
         """
         point = self.current
-        barrier = self.controls.barrier
-        eps = self.slack_problem.problem.rounding
+        mu = self.controls.barrier
+        machine_epsilon = self.slack_problem.problem.rounding
         predicted_gain = abs(gradient @ step.v) + np.abs(self.multipliers * point.violation).sum()
         value_scale = max(abs(point.value), _MIN_VALUE_SCALE)
 
-        loose_gain_limit = _NEAR_GAIN * max(value_scale, _NEAR_MIN_VALUE_SCALE) + _NEAR_NOISE_FACTOR * value_noise
-        loose_infeasibility_limit = max(_NEAR_INFEASIBILITY, _NEAR_NOISE_FACTOR * eps)
-        passes_loose_test = predicted_gain <= loose_gain_limit and infeasibility <= loose_infeasibility_limit
+        # The loose test, for "nearly solved", allows for a multiple of the noise.
+        near_gain_limit = _NEAR_GAIN * max(value_scale, _NEAR_MIN_VALUE_SCALE) + _NEAR_NOISE_FACTOR * value_noise
+        near_infeasibility_limit = max(_NEAR_INFEASIBILITY, _NEAR_NOISE_FACTOR * machine_epsilon)
+        is_nearly_solved = predicted_gain <= near_gain_limit and infeasibility <= near_infeasibility_limit
 
-        strict_gain_limit = _SOLVED_GAIN * value_scale + value_noise + _SOLVED_BARRIER_FRACTION * barrier
-        strict_infeasibility_limit = max(_SOLVED_INFEASIBILITY, barrier)
-        passes_strict_test = predicted_gain <= strict_gain_limit and infeasibility <= strict_infeasibility_limit
+        # The strict test, for "solved". Its limits also grow with the barrier parameter μ.
+        solved_gain_limit = _SOLVED_GAIN * value_scale + value_noise + _SOLVED_BARRIER_FRACTION * mu
+        solved_infeasibility_limit = max(_SOLVED_INFEASIBILITY, mu)
+        is_solved = predicted_gain <= solved_gain_limit and infeasibility <= solved_infeasibility_limit
 
         # A step at the level of rounding errors also marks a solution (Wächter and Biegler, section 3.9).
         relative_step = np.max(np.abs(step.v) / (1 + np.abs(point.v)))
-        has_tiny_step = relative_step <= _TINY_STEP_ROUNDINGS * eps and infeasibility <= _NEAR_INFEASIBILITY
-        return bool(passes_loose_test), bool(passes_strict_test or has_tiny_step)
+        has_tiny_step = relative_step <= _TINY_STEP_ROUNDINGS * machine_epsilon and infeasibility <= _NEAR_INFEASIBILITY
+        return bool(is_nearly_solved), bool(is_solved or has_tiny_step)
 
     def _record_convergence(self, *, is_near_solution: bool, is_solution: bool) -> None:
         """Mark the barrier problem as settled at a solution, or after several iterations in a row near the solution."""
@@ -503,11 +525,14 @@ class _BarrierMethod:
 
         def solve(gradient: np.ndarray, violation: np.ndarray) -> _NewtonStep:
             """Return Newton's step of v = (x, slacks) and of the multipliers, for this gradient and violation."""
+            # `gradient` is ordered (x, slacks). The reduced system is ordered (x, multipliers), so its row n + i
+            # belongs to constraint i.
             slack_gradient = gradient[n:]
             right_side = -np.concatenate([gradient[:n], violation])
             right_side[n + inequalities] -= slack_gradient / slack_diagonal
-            solution = factor.refined(right_side)
+            solution = factor.refined(right_side)  # a solve with iterative refinement
 
+            # Recover the steps of the slacks: Δs = (Δλ − gradient) / D.
             variable_step = solution[:n] * is_free
             slack_step = (solution[n + inequalities] - slack_gradient) / slack_diagonal
             return _NewtonStep(v=np.concatenate([variable_step, slack_step]), multipliers=solution[n:])
@@ -539,22 +564,24 @@ class _BarrierMethod:
         kkt = saddle_matrix(self.slack_problem.hessian(self.current, self.multipliers), self.current.jacobian)
         diagonal = self._barrier_hessian().sum(axis=0)  # over the lower and the upper bounds
 
-        # A shift that an earlier iteration needed is a good guess, so the search starts near it and grows slowly.
+        # `controls.shift` is 0 until some iteration needs a shift. Afterward, start a little below that last shift and
+        # grow in smaller factors. The four numbers are the defaults of Wächter and Biegler.
         if controls.shift:
             first_shift = max(controls.shift / 3, _REGULARIZATION)
-            growth = 8
+            growth_factor = 8
         else:
             first_shift = 1e-4
-            growth = 100
+            growth_factor = 100
 
-        # The first try has no shift.
-        shift = 0.0
-        while shift < _DIVERGENCE_THRESHOLD:
-            solve = self._factorize(kkt, diagonal + shift + _REGULARIZATION, controls.dual_regularization)
+        # Try the shifts 0, first_shift, first_shift · growth, and so on, up to a huge limit.
+        trial_shift = 0.0
+        while trial_shift < _DIVERGENCE_THRESHOLD:
+            solve = self._factorize(kkt, diagonal + trial_shift + _REGULARIZATION, controls.dual_regularization)
             if solve is not None:
-                controls.shift = shift or controls.shift
+                # A shift of 0 leaves the remembered shift unchanged.
+                controls.shift = trial_shift or controls.shift
                 return solve
-            shift = shift * growth if shift else first_shift
+            trial_shift = trial_shift * growth_factor if trial_shift else first_shift
         return None
 
     # ---- the line search ---------------------------------------------------------------------------
@@ -581,24 +608,32 @@ class _BarrierMethod:
         Return whether the iterate has moved.
         """
         point = self.current
+
+        # `step.v` is the step of the variables v = (x, slacks).
         slope = float(gradient @ step.v)
         if not np.isfinite(slope):
             return False
+
+        # The barrier function has the objective's noise, plus 10 rounding errors of its own.
         barrier_noise = value_noise + 10 * _EPS * abs(self._barrier_value(point))
         max_fraction = self._max_step_fraction(step)
         min_fraction = min(self._min_step_fraction(slope), max_fraction)
 
         def accepts_correction(trial: SlackPoint) -> bool:
+            """Test a corrected version of the longest step, and update the filter if that step is accepted."""
             return self._test_and_update_filter(trial, max_fraction, slope, barrier_noise)
 
         fraction = max_fraction
         while fraction >= min_fraction and fraction > 0:
             trial = self.slack_problem.evaluate(point.v + fraction * step.v)
             is_acceptable = self._test_and_update_filter(trial, fraction, slope, barrier_noise)
+
+            # `_accept_trial` moves to the trial point, but fails if the derivatives there are not finite.
             if is_acceptable and self._accept_trial(trial, step, fraction):
                 return True
 
-            # If the longest step raises the violation, the cause may be the curvature of the constraints.
+            # If the longest step has a finite violation that is no lower than before, the cause may be the curvature of
+            # the constraints. Second-order corrections compensate for that.
             needs_correction = fraction == max_fraction and point.violation_norm <= trial.violation_norm < np.inf
             if needs_correction and self._try_second_order_corrections(
                 solve_newton_system, gradient, trial, fraction, accepts_correction
@@ -826,15 +861,18 @@ class _BarrierMethod:
         slack_problem = self.slack_problem
         point = self.current
         to_lower, to_upper = slack_problem.distances_to_bounds(point.v)
-        gradient = slack_problem.constraint_gradient(point, point.violation)  # Jᵀh
+        violation_gradient = slack_problem.constraint_gradient(point, point.violation)  # Jᵀh
 
         # A variable that is pushed toward a near bound is damped more (Coleman and Li 1996).
-        diagonal = damping + np.abs(gradient) / np.where(gradient > 0, to_lower, to_upper)
+        diagonal = damping + np.abs(violation_gradient) / np.where(violation_gradient > 0, to_lower, to_upper)
 
-        # The least-squares problem is the Newton system with a zero Hessian, a zero gradient and this regularization.
+        # The minimizer solves [[D, Jᵀ], [J, −I]] (d, λ) = (0, −h), which is a Newton system without Hessian and
+        # gradient. If the factorization fails, the step is 0, and is rejected below.
         solve = self._factorize_without_hessian(diagonal, dual_regularization=1.0)
-        zeros = np.zeros_like(gradient)
-        step = zeros if solve is None else solve(zeros, point.violation).v
+        zero_vector = np.zeros_like(violation_gradient)
+        step = zero_vector if solve is None else solve(zero_vector, point.violation).v
+
+        # Go at most 99% of the way to each bound.
         interior_step = np.clip(step, -0.99 * to_lower, 0.99 * to_upper)
 
         trial = slack_problem.evaluate(point.v + interior_step)

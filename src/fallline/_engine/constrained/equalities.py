@@ -91,15 +91,16 @@ class Equations(Solver):
         fallback_calls = Calls() if fallback_state is None else fallback_state.calls
         return EquationsState(
             calls=lagrangian_state.calls + fallback_calls,
-            # The two methods run in this order.
+            # `first` is the state of the method that runs first, and `second` is the state of the fallback.
             first=lagrangian_state,
             second=fallback_state,
-            # The augmented Lagrangian has taken no step yet, and has not failed.
+            # `tries` counts the steps of the augmented Lagrangian.
             tries=jnp.int32(0),
             has_failed=jnp.bool_(False),
             # The initial value and the initial norm of x are scales for the test of convergence.
             first_value=lagrangian_state.value,
             first_norm=trees.norm(x),
+            # Copy the fields that the loop reports to the user, such as x and the value.
             **_reported_fields(lagrangian_state),
         )
 
@@ -148,19 +149,20 @@ def _is_solved(
     gradient, violation = residual[:n], residual[n:]
     step = jnp.linalg.solve(system.matrix, residual)[:n]
 
-    # The size of the value has a floor for a minimum at 0. The KKT system divides the objective by `objective_unit`.
+    # Measure the gain relative to |f|, but at least eps · |initial f|, since f may be 0 at the minimum. The KKT system
+    # uses the scaled objective f / objective_unit, so scale this reference too.
     initial_value = old_state.first_value
-    value_size = jnp.maximum(jnp.abs(new_state.value), eps * jnp.abs(initial_value))
+    reference_value = jnp.maximum(jnp.abs(new_state.value), eps * jnp.abs(initial_value))
     objective_unit, _ = new_state.units
-    scaled_value_size = value_size / objective_unit
+    scaled_reference_value = reference_value / objective_unit
 
-    # The violation may be as large as the effect of rounding errors in x.
-    variable_sizes = jnp.maximum(jnp.abs(flat_x), jnp.abs(trees.flatten(old_state.x)))
-    max_violation = (_VIOLATION_ROUNDINGS * eps * jnp.abs(system.jacobian)) @ variable_sizes
+    # The violation may be as large as the effect of a few rounding errors in x: |J| · eps · |x|.
+    x_magnitudes = jnp.maximum(jnp.abs(flat_x), jnp.abs(trees.flatten(old_state.x)))
+    max_violation = (_VIOLATION_ROUNDINGS * eps * jnp.abs(system.jacobian)) @ x_magnitudes
     is_feasible = jnp.all(jnp.abs(violation) <= max_violation)
 
-    has_negligible_gain = jnp.abs(jnp.vdot(gradient, step)) <= eps * scaled_value_size
-    has_negligible_step = jnp.all(jnp.abs(step) <= _STEP_ROUNDINGS * eps * variable_sizes)
+    has_negligible_gain = jnp.abs(jnp.vdot(gradient, step)) <= eps * scaled_reference_value
+    has_negligible_step = jnp.all(jnp.abs(step) <= _STEP_ROUNDINGS * eps * x_magnitudes)
     return is_feasible & (has_negligible_gain | has_negligible_step)
 
 

@@ -253,11 +253,13 @@ class InteriorPoint(Solver):
         flat_x = trees.flatten(x)
         lower, upper = self.bounds(problem, flat_x)
         constraint_values = problem.constraint(x).astype(flat_x.dtype)
-        inequalities = jnp.asarray(problem.inequalities, jnp.int32)
-        inverse_constraint_sizes = _violation_weights(problem, flat_x, constraint_values, problem.jacobian(x))
+        inequality_indices = jnp.asarray(problem.inequalities, jnp.int32)
 
-        v = jnp.concatenate([flat_x, constraint_values[inequalities]])
-        typical_sizes = _coordinate_sizes(problem, v, inverse_constraint_sizes)
+        # Each constraint is weighted by 1 / (its typical size).
+        constraint_weights = _violation_weights(problem, flat_x, constraint_values, problem.jacobian(x))
+
+        v = jnp.concatenate([flat_x, constraint_values[inequality_indices]])
+        typical_sizes = _coordinate_sizes(problem, v, constraint_weights)
         point = self._evaluate(problem, _move_strictly_inside(v, lower, upper, typical_sizes), template=x)
         multipliers = -jnp.linalg.lstsq(point.jacobian.T, point.gradient)[0]  # least squares for ∇f + Jᵀλ = 0
         barrier, bound_multipliers = _choose_first_barrier(problem, point, multipliers, lower, upper, typical_sizes)
@@ -268,10 +270,10 @@ class InteriorPoint(Solver):
         state = InteriorPointState(
             x=x,
             calls=Calls(gradient=1, constraint=1, hvp=0, value=0),
-            here=point,
+            here=point,  # the current point, with its values and derivatives
             multipliers=multipliers,
             forces=bound_multipliers,
-            weights=inverse_constraint_sizes,
+            weights=constraint_weights,
             radius=unlimited_radius,
             barrier=barrier,
             first_barrier=barrier,
@@ -285,19 +287,19 @@ class InteriorPoint(Solver):
         return self._with_metrics(problem, state)
 
     def _with_metrics(self, problem: Constrained, state: InteriorPointState) -> InteriorPointState:
-        """Return the state with its reported fields: x without the slacks, value, stationarity and infeasibility.
-
-        `state.here` is the current point, whose `place` is v = (x, slacks), and `state.forces` are the bound
-        multipliers. `problem.least` and `problem.most` are the limits of the constraints.
-        """
-        point = state.here
+        """Return the state with its reported fields: x without the slacks, value, stationarity and infeasibility."""
+        point = state.here  # the current point, with its values and derivatives
         n = trees.flat_size(state.x)
+
+        # The stationarity is the norm of the Lagrangian's gradient. `forces` are the multipliers of the bounds.
         dual_residual = _dual_residual(point, state.multipliers, state.forces)
+
+        # The infeasibility is the distance of c(x) from the interval lower ≤ c(x) ≤ upper.
         constraint_values = _constraint_values(problem, point)
         lower, upper = (jnp.asarray(limit, constraint_values.dtype) for limit in (problem.least, problem.most))
         return dataclasses.replace(
             state,
-            x=trees.unflatten(point.place[:n], state.x),
+            x=trees.unflatten(point.place[:n], state.x),  # `place` is the vector (x, slacks).
             value=point.value,
             stationarity=jnp.linalg.norm(dual_residual),
             infeasibility=jnp.linalg.norm(constraint_values - jnp.clip(constraint_values, lower, upper)),
@@ -322,6 +324,7 @@ class InteriorPoint(Solver):
         )
 
         # The step has evaluated the Hessian, the merit function at two points, and the derivatives at the new point.
+        # Each of the last three evaluations includes the constraints.
         calls = Calls(gradient=1, constraint=3, hvp=trees.flat_size(state.x), value=2)
         stepped_state = dataclasses.replace(
             state,
@@ -334,9 +337,12 @@ class InteriorPoint(Solver):
             penalty=jnp.where(is_barrier_lowered, 0, trial.penalty),  # A new barrier problem chooses its own penalty.
             done=is_last_step,
         )
+
+        # Before the run ends, check that the scaling of the constraints still fits the point. If not, the run goes on.
         checked_state, lagrangian_size = self._continue_if_scaling_is_stale(problem, state, stepped_state)
 
-        # The final radius tells the caller whether the method has converged or given up.
+        # The state has no status field. So at the end, a special value of the radius tells the caller whether the
+        # method has converged or given up.
         lagrangian_gradient = jnp.where(bounds.is_free, _dual_residual(point, multipliers, bound_multipliers), 0)
         scaled_gradient = lagrangian_gradient / model.scale
         is_stationary = _is_stationary(scaled_gradient, model.scale, _value_scale(state), lagrangian_size)
@@ -346,25 +352,31 @@ class InteriorPoint(Solver):
     def _continue_if_scaling_is_stale(
         self, problem: Constrained, old_state: InteriorPointState, new_state: InteriorPointState
     ) -> tuple[InteriorPointState, Array]:
-        """Scale the constraints anew if a step has ended the run, and go on if the old scaling was far off.
+        """Undo the end of a run if the weights of the constraints no longer fit the current point.
 
-        The step has led from `old_state` to `new_state`. Return the corrected new state, and the typical size of the
-        Lagrangian f + λᵀh.
+        Each constraint is weighted by 1 / (its typical size). These sizes were measured at an earlier point. If the
+        step from `old_state` to `new_state` has ended the run, the weights are replaced by fresh ones. If the old
+        weights were far off, the run continues, but at most `_MAX_RESCALINGS` times.
+
+        Return the corrected `new_state`, and the typical size of the Lagrangian f + λᵀh.
         """
-        point = new_state.here
+        point = new_state.here  # the current point, whose variables are v = (x, slacks)
         n = trees.flat_size(new_state.x)
         constraint_values = _constraint_values(problem, point)
-        inverse_constraint_sizes = _violation_weights(problem, point.v[:n], constraint_values, point.jacobian[:, :n])
-        lagrangian_size = _value_scale(old_state) + jnp.linalg.norm(new_state.multipliers / inverse_constraint_sizes)
+        fresh_weights = _violation_weights(problem, point.v[:n], constraint_values, point.jacobian[:, :n])
+
+        # size of the Lagrangian = size of f + ‖λ · sizes of h‖, and the sizes of h are 1 / weights.
+        lagrangian_size = _value_scale(old_state) + jnp.linalg.norm(new_state.multipliers / fresh_weights)
 
         has_ended = jnp.asarray(new_state.done)
         num_rescalings = old_state.renewals
-        is_stale = _has_stale_scaling(old_state, inverse_constraint_sizes, lagrangian_size)
+        is_stale = _has_stale_scaling(old_state, fresh_weights, lagrangian_size)
         must_continue = has_ended & is_stale & (num_rescalings < _MAX_RESCALINGS)
         corrected_state = dataclasses.replace(
             new_state,
+            # A continued run chooses the penalty of its merit function anew, starting from 0.
             penalty=jnp.where(must_continue, 0, new_state.penalty),
-            weights=jnp.where(has_ended, inverse_constraint_sizes, old_state.weights),
+            weights=jnp.where(has_ended, fresh_weights, old_state.weights),
             renewals=num_rescalings + must_continue,
             done=has_ended & ~must_continue,
         )
@@ -378,40 +390,45 @@ class InteriorPoint(Solver):
         The merit function is the barrier function plus a penalty times the norm of the constraints' violation.
         """
         point, bound_multipliers, constraint_scales = state.here, state.forces, state.weights
-        scaled_step = _composite_step(model, state.radius)
-        step = scaled_step.change / model.scale
 
-        # Shorten the step so that it keeps a margin from the bounds. The margin falls with the barrier parameter.
+        # Solve the trust-region subproblem. Its variables are scale · v, and `change` is the step in these variables.
+        scaled_solution = _composite_step(model, state.radius)
+        step = scaled_solution.change / model.scale
+
+        # Shorten the step so that it keeps a margin from the bounds. The margin shrinks along with the barrier
+        # parameter.
         distances = bounds.distances(point.v)
         margin = jnp.minimum(_BOUNDARY_MARGIN, _MARGIN_PER_PROGRESS * _barrier_progress(state))
         fraction = _fraction_to_boundary(distances, step, margin)
-        prediction = _predict_merit_reduction(model, scaled_step, fraction, state.penalty, _value_scale(state))
+        prediction = _predict_merit_reduction(model, scaled_solution, fraction, state.penalty, _value_scale(state))
 
         # Evaluate the end of the step, where a second-order correction may help.
         merit = _MeritFunction(problem, state, bounds, prediction.penalty)
         old_merit = merit.combine(point.v, point.value, model.violation)
         uncorrected_v = point.v + fraction * step
         new_v, new_merit = _correct_poor_step(
-            merit, uncorrected_v, scaled_step.pseudoinverse, model.scale, old_merit, predicted=prediction.reduction
+            merit, uncorrected_v, scaled_solution.pseudoinverse, model.scale, old_merit, predicted=prediction.reduction
         )
+
+        # Compare the actual with the predicted reduction. A prediction within rounding errors counts as met.
         merit_error = merit.rounding_error()
         is_measurable = prediction.reduction > merit_error
-        ratio = jnp.where(is_measurable, (old_merit - new_merit) / prediction.reduction, 1)
+        reduction_ratio = jnp.where(is_measurable, (old_merit - new_merit) / prediction.reduction, 1)
 
         new_point = self._evaluate(problem, new_v, template=state.x)
-        is_lower = (ratio > _MIN_REDUCTION_RATIO) & (new_merit <= old_merit + merit_error)
+        is_lower = (reduction_ratio > _MIN_REDUCTION_RATIO) & (new_merit <= old_merit + merit_error)
         is_accepted = new_point.has_finite_derivatives & jnp.isfinite(new_merit) & is_lower
         radius = next_radius(
-            radius=scaled_step.radius,
-            length=fraction * jnp.linalg.norm(scaled_step.change),
-            on_boundary=scaled_step.on_boundary,
-            ratio=jnp.where(is_accepted, ratio, _REJECTED_RATIO),
+            radius=scaled_solution.radius,
+            length=fraction * jnp.linalg.norm(scaled_solution.change),
+            on_boundary=scaled_solution.on_boundary,
+            ratio=jnp.where(is_accepted, reduction_ratio, _REJECTED_RATIO),
             slope=fraction * prediction.directional_derivative,
-            change=new_merit - old_merit,
+            change=new_merit - old_merit,  # the change of the merit function
         )
 
         # The model's multipliers belong to the scaled constraints, and are converted back.
-        multiplier_step = scaled_step.multipliers * constraint_scales - state.multipliers
+        multiplier_step = scaled_solution.multipliers * constraint_scales - state.multipliers
         return _Trial(
             point=new_point,
             multipliers=state.multipliers + fraction * multiplier_step,
@@ -419,7 +436,7 @@ class InteriorPoint(Solver):
                 bound_multipliers, state.barrier, distances, bounds.distances(new_v), change=step, margin=margin
             ),
             change=step,
-            on_boundary=scaled_step.on_boundary,
+            on_boundary=scaled_solution.on_boundary,
             is_accepted=is_accepted,
             is_unmeasurable=~is_measurable,
             merit_error=merit_error,
@@ -436,8 +453,10 @@ class InteriorPoint(Solver):
         - `distances`: two rows with the distances of v = (x, slacks) to its lower and to its upper bounds.
         - `is_free`: the mask of the coordinates of v that are not fixed.
         """
-        point, bound_multipliers, constraint_scales = state.here, state.forces, state.weights
+        point, bound_multipliers, constraint_weights = state.here, state.forces, state.weights
         to_lower, to_upper = distances
+
+        # This is the gradient of f − μ Σ log(distances), where `state.barrier` is the barrier parameter μ.
         gradient = point.gradient - state.barrier / to_lower + state.barrier / to_upper
 
         # The Lagrangian is linear in the slacks. The barrier term adds its curvature in primal-dual form.
@@ -445,23 +464,32 @@ class InteriorPoint(Solver):
         num_slacks = gradient.size - len(x_hessian)
         hessian = jnp.pad(x_hessian, (0, num_slacks)) + jnp.diag(jnp.sum(bound_multipliers / distances, axis=0))
 
-        # The model's variables are scale · v, where the scale is the square root of each coordinate's curvature.
-        typical_v = _coordinate_sizes(problem, point.v, constraint_scales)
-        scale = _choose_model_scale(hessian, gradient, typical_v, is_free, eps=jnp.finfo(point.v.dtype).eps)
+        # The model's variables are variable_scales · v. Each scale is the square root of that coordinate's curvature.
+        typical_magnitudes = _coordinate_sizes(problem, point.v, constraint_weights)
+        variable_scales = _choose_model_scale(
+            hessian, gradient, typical_magnitudes, is_free, eps=jnp.finfo(point.v.dtype).eps
+        )
 
         # A fixed coordinate gets unit curvature and no derivatives, so that no step moves it.
-        scaled_hessian = jnp.where(jnp.outer(is_free, is_free), hessian / jnp.outer(scale, scale), jnp.eye(scale.size))
-        scaled_gradient = jnp.where(is_free, gradient / scale, 0)
-        scaled_jacobian = jnp.where(is_free, point.jacobian / scale, 0) * constraint_scales[:, None]
+        scaled_hessian = jnp.where(
+            jnp.outer(is_free, is_free),
+            hessian / jnp.outer(variable_scales, variable_scales),
+            jnp.eye(variable_scales.size),
+        )
+        scaled_gradient = jnp.where(is_free, gradient / variable_scales, 0)
+        scaled_jacobian = jnp.where(is_free, point.jacobian / variable_scales, 0) * constraint_weights[:, None]
 
-        # This length replaces an infinite radius. It is the norm of the scaled point, but at least a gradient step.
-        default_radius = jnp.maximum(jnp.linalg.norm(scale * typical_v), jnp.linalg.norm(scaled_gradient))
+        # The first step has no radius yet, and uses this default: the larger of the norms of the scaled point and of
+        # the scaled gradient.
+        default_radius = jnp.maximum(
+            jnp.linalg.norm(variable_scales * typical_magnitudes), jnp.linalg.norm(scaled_gradient)
+        )
         return BarrierModel(
             hessian=scaled_hessian,
             jacobian=scaled_jacobian,
             gradient=scaled_gradient,
-            violation=constraint_scales * point.violation,
-            scale=scale,
+            violation=constraint_weights * point.violation,
+            scale=variable_scales,
             default_radius=default_radius,
         )
 
@@ -556,27 +584,31 @@ def _choose_final_radius(trial: _Trial, is_stationary: Array) -> Array:
 
 
 def _choose_first_barrier(
-    problem: Constrained, point: Point, multipliers: Array, lower: Array, upper: Array, sizes: Array
+    problem: Constrained, point: Point, multipliers: Array, lower: Array, upper: Array, typical_magnitudes: Array
 ) -> tuple[Array, Array]:
     """Choose the first barrier parameter μ and the first bound multipliers.
 
-    μ is a fraction of the Lagrangian's first-order change on the way to the bounds, divided by the number of bounds.
-    Without bounds, μ is 0. `lower`, `upper` and `sizes` are the bounds and the typical magnitudes of v = (x, slacks).
+    Moving vᵢ to a bound changes the Lagrangian L by about |∂L/∂vᵢ| · distance. μ is a fraction of the mean of these
+    changes. Without bounds, μ is 0.
+
+    **Arguments:**
+    - `multipliers`: the multipliers of the equations, which define L.
+    - `lower`, `upper`, `typical_magnitudes`: the bounds and the typical magnitudes of v = (x, slacks).
 
     Return μ and the multipliers μ / distance, with one row for the lower bounds and one row for the upper bounds.
     """
     v = point.v
     distances = jnp.stack([v - lower, upper - v])
-    is_free = lower < upper
-    has_bound = jnp.isfinite(distances) & is_free
-    derivative_sizes = jnp.abs(point.gradient + multipliers @ point.jacobian)
-    total_change = jnp.sum(jnp.where(has_bound, derivative_sizes * distances, 0))
+    can_move = lower < upper
+    has_bound = jnp.isfinite(distances) & can_move
+    absolute_slopes = jnp.abs(point.gradient + multipliers @ point.jacobian)
+    total_change = jnp.sum(jnp.where(has_bound, absolute_slopes * distances, 0))
 
     # An inequality such as ‖x‖ ≤ 1 also confines coordinates that have no bounds. For each such coordinate, add the
     # change over a distance of its typical magnitude.
     if problem.inequalities:
-        is_unbounded = is_free & ~jnp.any(has_bound, axis=0)
-        total_change += jnp.sum(jnp.where(is_unbounded, derivative_sizes * sizes, 0))
+        is_unbounded = can_move & ~jnp.any(has_bound, axis=0)
+        total_change += jnp.sum(jnp.where(is_unbounded, absolute_slopes * typical_magnitudes, 0))
 
     # The floor keeps μ well above the rounding error of the value, even where the gradient vanishes.
     eps = jnp.finfo(v.dtype).eps
@@ -608,51 +640,56 @@ def _update_barrier(
 
     Return whether the barrier problem is solved, whether μ is lowered, and the new μ.
     """
-    barrier = state.barrier
+    mu = state.barrier
     distances = bounds.distances(trial.point.v)
     num_bounds = jnp.sum(jnp.isfinite(distances))
     is_solved = _solves_barrier_problem(state, trial, scale, bounds.is_free, distances)
 
-    # The barrier changes the value by about μ for each bound. That change need not fall below the rounding error.
+    # The barrier term changes the value by about μ for each bound. So lower μ only until this total reaches the
+    # rounding error of the value. That error has a floor, from the initial value, for a minimum of value 0.
     eps = jnp.finfo(trial.point.v.dtype).eps
     initial_value = state.first_value
     value_size = jnp.maximum(_value_scale(state), eps * jnp.abs(initial_value))
     value_error = _VALUE_ROUNDINGS * eps * value_size
-    min_barrier = value_error / jnp.maximum(num_bounds, 1)
+    min_mu = value_error / jnp.maximum(num_bounds, 1)
 
-    # With the initial parameter μ₀, the factor is at most √(μ / μ₀), so that μ falls ever faster.
+    # `_barrier_progress` is √(μ / μ₀), with the initial parameter μ₀. So the factor shrinks as μ falls.
     reduction_factor = jnp.minimum(_BARRIER_FACTOR, _barrier_progress(state))
-    smaller_barrier = jnp.maximum(reduction_factor * barrier, min_barrier)
-    is_lowered = is_solved & (barrier > min_barrier)
-    return is_solved, is_lowered, jnp.where(is_lowered, smaller_barrier, barrier)
+    smaller_mu = jnp.maximum(reduction_factor * mu, min_mu)
+    is_lowered = is_solved & (mu > min_mu)
+    return is_solved, is_lowered, jnp.where(is_lowered, smaller_mu, mu)
 
 
 def _solves_barrier_problem(
     state: InteriorPointState, trial: _Trial, scale: Array, is_free: Array, distances: Array
 ) -> Array:
-    """Return whether a trial point solves the problem for the barrier parameter μ, or steps gain only rounding errors.
+    """Return whether a trial point solves the barrier problem for the current parameter μ.
+
+    The answer is also True if the step's predicted reduction is lost in rounding errors.
 
     **Arguments:**
     - `scale`: the square roots of the curvatures along the coordinates.
     - `is_free`: the mask of the coordinates that are not fixed.
     - `distances`: the distances of the trial point to its lower and upper bounds.
     """
-    barrier, constraint_scales = state.barrier, state.weights
+    mu, constraint_weights = state.barrier, state.weights
     has_bound = jnp.isfinite(distances)
 
-    # The remaining gain must be less than the effect of the barrier on the value, which is about μ for each bound.
+    # Estimate how much the merit function can still fall: by Newton's step, ½‖scaled gradient‖², and by removing the
+    # penalized violation. The sum must be below the effect of the barrier term, which is about μ for each bound, or
+    # below the rounding error of the merit function.
     scaled_gradient = _dual_residual(trial.point, trial.multipliers, trial.bound_multipliers) / scale
-    gain_by_descent = jnp.sum(jnp.where(is_free, scaled_gradient, 0) ** 2) / 2
-    gain_by_feasibility = trial.penalty * jnp.linalg.norm(trial.point.violation * constraint_scales)
-    max_gain = jnp.maximum(barrier * jnp.sum(has_bound), trial.merit_error)
-    has_small_gain = gain_by_descent + gain_by_feasibility <= max_gain
+    newton_decrease = jnp.sum(jnp.where(is_free, scaled_gradient, 0) ** 2) / 2
+    penalty_term = trial.penalty * jnp.linalg.norm(trial.point.violation * constraint_weights)
+    max_decrease = jnp.maximum(mu * jnp.sum(has_bound), trial.merit_error)
+    has_small_decrease = newton_decrease + penalty_term <= max_decrease
 
     # For each bound, the product multiplier · distance must be near μ.
-    centering_error = trial.bound_multipliers * jnp.where(has_bound, distances, 0) - barrier
-    is_centered = jnp.max(jnp.where(has_bound, jnp.abs(centering_error), 0)) <= _COMPLEMENTARITY_FACTOR * barrier
+    centering_error = trial.bound_multipliers * jnp.where(has_bound, distances, 0) - mu
+    is_centered = jnp.max(jnp.where(has_bound, jnp.abs(centering_error), 0)) <= _COMPLEMENTARITY_FACTOR * mu
 
-    gains_only_rounding_errors = trial.is_unmeasurable
-    return (trial.is_accepted & has_small_gain & is_centered) | gains_only_rounding_errors
+    is_lost_in_rounding = trial.is_unmeasurable
+    return (trial.is_accepted & has_small_decrease & is_centered) | is_lost_in_rounding
 
 
 def _fraction_to_boundary(distances: Array, change: Array, margin: Array) -> Array:
@@ -761,22 +798,26 @@ def _composite_step(model: BarrierModel, radius: Array) -> CompositeStep:
     schur_factor = jax.scipy.linalg.cho_factor(jacobian @ m_inverse_jt, lower=True)
     multipliers_plus_violation = jax.scipy.linalg.cho_solve(schur_factor, violation - jacobian @ m_inverse_g)
     full_step = -m_inverse_g - m_inverse_jt @ multipliers_plus_violation
-    pseudoinverse = jax.scipy.linalg.cho_solve(schur_factor, m_inverse_jt.T).T  # M⁻¹JᵀS⁻¹
+
+    # M⁻¹JᵀS⁻¹ is a right inverse of J. The caller needs it for second-order corrections.
+    right_inverse = jax.scipy.linalg.cho_solve(schur_factor, m_inverse_jt.T).T
 
     length = jnp.linalg.norm(full_step)
     newton_step = CompositeStep(
         change=full_step * jnp.minimum(1, radius / jnp.where(length > 0, length, 1)),
         multipliers=multipliers_plus_violation - violation,
-        pseudoinverse=pseudoinverse,
+        pseudoinverse=right_inverse,
         radius=radius,
         on_boundary=length > radius,
     )
 
-    # A failed factorization gives NaN. If H is 0, rounding errors alone may let a factorization succeed.
-    has_factors = jnp.isfinite(length) & jnp.all(jnp.isfinite(pseudoinverse)) & jnp.any(hessian != 0)
+    # A failed factorization gives NaN. Reject H = 0 too: M is then only JᵀJ, whose factorization may succeed merely
+    # through rounding errors.
+    is_newton_step_valid = jnp.isfinite(length) & jnp.all(jnp.isfinite(right_inverse)) & jnp.any(hessian != 0)
 
-    # This is `newton_step if has_factors else _byrd_omojokun_step(model, radius)`, in a form that is cheap in `vmap`.
-    return rarely(~has_factors, _byrd_omojokun_step, newton_step, model, radius)
+    # Return `newton_step` if it is valid, and else `_byrd_omojokun_step(model, radius)`. `rarely` is a conditional that
+    # stays cheap under `vmap`.
+    return rarely(~is_newton_step_valid, _byrd_omojokun_step, newton_step, model, radius)
 
 
 def _byrd_omojokun_step(model: BarrierModel, radius: Array) -> CompositeStep:

@@ -37,27 +37,28 @@ def interior_point_on_host(problem: HostProblem, x: np.ndarray, monitor: Iterati
     The `monitor` records each iterate, and ends the run. No multipliers are returned, because the iterates stay off
     their bounds and so the multipliers would not show the active set.
     """
-    jax_form = problem.traced()
-    assert jax_form is not None
-    jax_problem = jax_form.problem
+    # The host problem works on flat NumPy vectors. The compiled method needs its JAX form, which works on pytrees.
+    prepared = problem.traced()
+    assert prepared is not None
+    jax_problem = prepared.problem
     method = InteriorPoint(*problem.traced_bounds)
     x0_pytree = problem.tree(x)
     state = jax.device_get(_compiled_init(jax_problem, x0_pytree, method))
 
-    checkpoint = monitor.restart_state
-    if checkpoint is None:
+    saved_arrays = monitor.restart_state
+    if saved_arrays is None:
         _report_state(problem, monitor, state, previous_calls={})
     else:
         # Fill the structure of the initial state with the checkpoint's arrays.
         structure = jax.tree.structure(state)
-        state = structure.unflatten([checkpoint[str(index)] for index in range(structure.num_leaves)])
+        state = structure.unflatten([saved_arrays[str(index)] for index in range(structure.num_leaves)])
 
     while not monitor.has_ended:
         previous_calls = state.calls.as_dict()
-        # The step takes the initial point only because its size selects the compiler's level of optimization.
+        # `x0_pytree` does not affect the step. Its size only selects how much the compiler optimizes.
         state = jax.device_get(_compiled_step(jax_problem, x0_pytree, method, state))
-        has_ended = _report_state(problem, monitor, state, previous_calls)
-        if not has_ended:
+        was_last_step = _report_state(problem, monitor, state, previous_calls)
+        if not was_last_step:
             monitor.mark_restart_point(functools.partial(_checkpoint_arrays, state))
 
 

@@ -23,7 +23,7 @@ def move_onto_nearby_bounds(problem: HostProblem, x: np.ndarray) -> np.ndarray:
 
 
 def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) -> np.ndarray:
-    """Return the constraints' multipliers, of the right signs, that minimize the gradient of the Lagrangian at `x`.
+    """Estimate the constraints' multipliers at `x` by least squares: minimize ‖∇L‖, subject to the right signs.
 
     They are the multipliers of the projection of −∇f onto the cone of feasible directions d:
 
@@ -38,7 +38,7 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     jacobian = constraints.function.jacobian(x)
     multipliers = np.zeros(len(is_active))
 
-    # Each entry of d is relative to the size of its variable, so the columns of the derivatives are scaled.
+    # Measure each variable relative to its size: multiply the gradient and the Jacobian's columns by the sizes.
     variable_sizes = variable_sizes_of(x)
     gradient = np.nan_to_num(problem.objective.gradient(x) * variable_sizes, posinf=0, neginf=0)
     active_jacobian = scaled(submatrix(jacobian, rows=is_active, columns=None), right=variable_sizes)
@@ -46,10 +46,11 @@ def estimate_multipliers(problem: HostProblem, x: np.ndarray, tolerance: float) 
     if not is_active.any() or gradient_norm == 0 or not np.isfinite(entries(active_jacobian)).all():
         return multipliers
 
-    # d must not lower a constraint that is at its lower limit, nor raise a constraint that is at its upper limit.
+    # Describe the cone. A direction d must not lower a constraint that is at its lower limit, nor raise a constraint
+    # that is at its upper limit.
     lower_limits = np.where(at_lower, 0, -np.inf)[is_active]
     upper_limits = np.where(at_upper, 0, np.inf)[is_active]
-    keep_feasible = np.zeros(len(lower_limits), bool)
+    keep_feasible = np.zeros(len(lower_limits), bool)  # The projection may visit points outside the cone.
     cone = Constraints(Linear(active_jacobian), lower_limits, upper_limits, keep_feasible)
 
     # The multipliers are proportional to the gradient, so the projection is computed for a gradient of the norm 1.

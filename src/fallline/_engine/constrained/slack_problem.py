@@ -50,24 +50,27 @@ class Scaling(NamedTuple):
 def choose_scaling(problem: HostProblem, x: np.ndarray) -> Scaling:
     """Choose the scaling of the variables, the objective and the constraints for a barrier run from `x`.
 
-    The unit of a variable is its size, but at most the width of its bounds. In these units, the largest derivative
-    becomes about 10 for the objective, and about 1 for each constraint.
+    Each variable is divided by its size max(|xᵢ|, 1), or by the width of its bounds if that is smaller. The objective
+    and the constraints are then multiplied by factors. These make the largest derivative about 10 for the objective,
+    and about 1 for each constraint.
     """
     constraints = problem.constraints
     assert constraints is not None
     start = _move_off_bounds(problem, x)
     sizes = np.minimum(variable_sizes_of(start), problem.upper - problem.lower)
-    objective_change = _estimate_objective_change(problem, start, sizes)
+    objective_slope = _estimate_objective_change(problem, start, sizes)
 
+    # Find the largest magnitude in each row of the scaled Jacobian. Replace NaN and infinity by 0.
     scaled_jacobian = scaled(constraints.function.jacobian(start), right=sizes)
     largest_derivatives = np.nan_to_num(dense(abs(scaled_jacobian).max(axis=1)), posinf=0).ravel()
 
-    # A constraint that is far from satisfied is scaled down further, so that no scaled violation starts above 100.
-    constraint_changes = np.fmax(largest_derivatives, 1e-2 * np.abs(constraints.excess(start)))
+    # Each constraint is divided by its largest derivative, or by a hundredth of its violation if that is larger. No
+    # scaled violation then starts above 100.
+    constraint_divisors = np.fmax(largest_derivatives, 1e-2 * np.abs(constraints.excess(start)))
     return Scaling(
         sizes=sizes,
-        objective=10 / objective_change if objective_change > 0 else 1.0,
-        rows=1 / np.where(constraint_changes > 0, constraint_changes, 1),
+        objective=10 / objective_slope if objective_slope > 0 else 1.0,
+        rows=1 / np.where(constraint_divisors > 0, constraint_divisors, 1),  # a factor for each constraint
     )
 
 
@@ -121,19 +124,19 @@ class SlackProblem:
         self.n = len(problem.lower)
 
         lower_limits, upper_limits, keep_feasible = constraints.least, constraints.most, constraints.kept
-        inequalities = np.flatnonzero(lower_limits < upper_limits)
-        self.inequality_indices = inequalities
-        self._keep_feasible_slack_indices = np.flatnonzero(keep_feasible[inequalities])
+        inequality_indices = np.flatnonzero(lower_limits < upper_limits)
+        self.inequality_indices = inequality_indices
+        self._keep_feasible_slack_indices = np.flatnonzero(keep_feasible[inequality_indices])
 
-        # Each entry of v is measured in its own unit. A fixed variable has the size 0, and gets the unit 1. A slack has
-        # the same unit as its constraint.
+        # Scale x by dividing by `self.units`. The units are the sizes from `scaling`, except that a fixed variable has
+        # the size 0 and gets the unit 1. Scale each slack by the same factor as its constraint.
         constraint_factors = scaling.rows
         self.units = np.where(scaling.sizes > 0, scaling.sizes, 1)
-        slack_units = 1 / constraint_factors[inequalities]
+        slack_units = 1 / constraint_factors[inequality_indices]
 
         # A slack is bounded by the limits of its inequality.
-        lower = np.concatenate([problem.lower, lower_limits[inequalities]])
-        upper = np.concatenate([problem.upper, upper_limits[inequalities]])
+        lower = np.concatenate([problem.lower, lower_limits[inequality_indices]])
+        upper = np.concatenate([problem.upper, upper_limits[inequality_indices]])
         self.bounds = np.array([lower, upper]) / np.concatenate([self.units, slack_units])
 
         # Only the finite bounds of variables that are not fixed need a barrier. Like `bounds`, the mask has a row for
@@ -187,6 +190,8 @@ class SlackProblem:
         if not np.isfinite(v).all():
             return SlackPoint(v, value=np.inf, violation=np.full(len(constraint_factors), np.inf))
         x = self.to_user_point(v)
+
+        # One counter, stored on the objective, counts the calls of all functions.
         self.problem.objective.calls["constraint"] += 1
         constraint_values = self.constraints.function.values(x) * constraint_factors
 
@@ -200,6 +205,8 @@ class SlackProblem:
         targets = lower_limits * constraint_factors
         targets[self.inequality_indices] = v[self.n :]
 
+        # The objective may be called only where the `keep_feasible` constraints hold. `scaling.objective` is its
+        # factor.
         may_evaluate_objective = self.meets_kept_constraints(x)
         value = self.scaling.objective * self.problem.objective.value(x) if may_evaluate_objective else np.inf
         return SlackPoint(v, value, violation=constraint_values - targets)

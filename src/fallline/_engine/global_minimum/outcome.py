@@ -52,8 +52,10 @@ def _inconclusive_certificate(solver: DefaultSolver, best_result: Solved) -> Cer
     """Return an inconclusive certificate for a result whose point was never tested for optimality."""
     problem = solver.problem
     run = best_result.run
-    parameters = problem.tree(run.x)  # the flat vector as a pytree of arrays
-    user_point = problem.rebuild(parameters)  # these arrays within the structure of the user's starting point
+
+    # The run's point is a flat vector. Split it into arrays, and then put these into the user's own container.
+    arrays = problem.tree(run.x)
+    user_point = problem.rebuild(arrays)
     machine_epsilon = problem.rounding
     return Certificate(
         verdict=Verdict.INCONCLUSIVE,

@@ -239,22 +239,24 @@ class _GlobalRun:
     def _find_local_minima(self, starts: Points, main_run_seconds: float) -> None:
         """Run the local solver to the end from the best point, and then from other points, and certify each result.
 
-        The run from the best point may take `main_run_seconds`. The other runs start at the ends of earlier short runs
-        and at the rows of `starts`. Together they get a fixed fraction of the time that has passed so far.
+        The run from the best point may take `main_run_seconds`. The other runs start from the rows of `starts`, and
+        from points where the search has earlier cut off a local run after a few steps.
         """
-        incumbent = self._incumbent  # It holds the best feasible point, and runs and records the local solver.
+        incumbent = self._incumbent  # This object tracks the best feasible point `x`, and can run the local solver.
         if incumbent.x is not None:
             incumbent.run_and_certify(incumbent.x, main_run_seconds)
 
-        other_runs_seconds = max(_MIN_SHORT_RUN_SECONDS, _LOCAL_SOLVER_FRACTION * self._elapsed_seconds)
-        other_runs_deadline = self._elapsed_seconds + other_runs_seconds
+        # The other runs share a budget, which is a fraction of the time so far. No run starts after the budget has
+        # passed, and no single run may take longer than the whole budget.
+        budget_seconds = max(_MIN_SHORT_RUN_SECONDS, _LOCAL_SOLVER_FRACTION * self._elapsed_seconds)
+        deadline = self._elapsed_seconds + budget_seconds
         for start in [*incumbent.short_run_endpoints()[:MAX_MINIMA], *starts[:MAX_MINIMA]]:
             # Until a feasible point is known, the deadline is waived, and each run is treated like the main run.
             has_feasible_point = incumbent.x is not None
-            if self._must_stop() or (has_feasible_point and self._elapsed_seconds > other_runs_deadline):
+            if self._must_stop() or (has_feasible_point and self._elapsed_seconds > deadline):
                 return
             if not incumbent.is_near_minimum(start):
-                incumbent.run_and_certify(start, other_runs_seconds if has_feasible_point else main_run_seconds)
+                incumbent.run_and_certify(start, budget_seconds if has_feasible_point else main_run_seconds)
 
     def _minimize_without_proof(self) -> None:
         """Minimize without a proof of global optimality: by one derivative-free search, and then by the local solver.
@@ -314,8 +316,9 @@ class _GlobalRun:
         starts = self._search_without_derivatives(int(max_calls), _SEARCH_FRACTION * self._options.seconds)
         self._run_short_descents(starts[:_NUM_FIRST_STARTS])
 
-        # The tolerance depends on the best point, and may shrink during a pass. The boxes that were discarded early may
-        # then have been discarded too readily. In that case the gap is not closed, and another pass follows.
+        # The proof is complete when the gap, best value − lower bound, is within the tolerance. This tolerance depends
+        # on the best point, and may shrink during a pass. Boxes that were discarded under the looser tolerance then
+        # leave the gap open, and another pass follows.
         while True:
             tree = BranchAndBound(bounder, *_box_widened_for_rounding(self._problem))
             why_stopped_early = self._run_branch_and_bound(tree, bounder)
@@ -324,13 +327,15 @@ class _GlobalRun:
             if why_stopped_early or self._is_gap_closed:
                 break
 
-        # Polish the best point, even if the time limit has passed.
+        # Run the local solver to convergence from the best point and from other starts, even if time is up.
         self._find_local_minima(starts, main_run_seconds=_OVERTIME_SECONDS)
         self._record_history()
         if why_stopped_early and not self._is_gap_closed:
             return why_stopped_early
-        flaw_or_empty = self._find_rounding_flaw(bounder)
-        return flaw_or_empty
+
+        # The gap is closed, so only rounding errors can still void the proof.
+        why_proof_is_void = self._find_rounding_flaw(bounder)
+        return why_proof_is_void
 
     @property
     def _is_gap_closed(self) -> bool:
@@ -341,33 +346,35 @@ class _GlobalRun:
         """Run branch and bound until no box is left.
 
         Each step discards the boxes whose lower bound is above the cutoff, which is the best value minus the tolerance.
-        Between the steps, local runs and further searches look for lower points. Each of these two activities gets a
-        fixed fraction of the time.
+        Between the steps, two activities look for lower points: local runs from the midpoints of boxes, and
+        derivative-free searches. Each activity may take the fraction `_SEARCH_FRACTION` of the time.
 
         Return the reason if the run stops early, or else an empty string.
         """
         start_time = self._elapsed_seconds
-        descent_seconds = 0.0
+        local_run_seconds = 0.0
         search_seconds = 0.0
         while not branch_and_bound.is_empty:
-            if obstacle := self._reason_to_stop(branch_and_bound):
-                return obstacle
+            if reason := self._reason_to_stop(branch_and_bound):
+                return reason
             self._adapt_gap_tolerance(bounder)
             midpoints = branch_and_bound.step(self._cutoff)
             self._lower_bound = max(self._lower_bound, branch_and_bound.lower_bound)
             self._record_history()
 
+            # Activity 1: local runs from the midpoints.
             allowed_seconds = _SEARCH_FRACTION * (self._elapsed_seconds - start_time)
-            descent_start = self._elapsed_seconds
-            self._try_midpoints(midpoints, may_explore=descent_seconds < allowed_seconds)
-            descent_seconds += self._elapsed_seconds - descent_start
+            local_run_start = self._elapsed_seconds
+            self._try_midpoints(midpoints, may_explore=local_run_seconds < allowed_seconds)
+            local_run_seconds += self._elapsed_seconds - local_run_start
 
-            # A further search doubles the number of calls so far, within the user's limit.
-            calls = min(self._search_calls, (self._options.calls or math.inf) - self._search_calls)
+            # Activity 2: a derivative-free search. It gets as many calls as all earlier searches together, but no more
+            # than the user's limit has left.
+            call_budget = min(self._search_calls, (self._options.calls or math.inf) - self._search_calls)
             has_time = search_seconds + _MIN_SHORT_RUN_SECONDS < allowed_seconds
-            if has_time and calls > 0 and not branch_and_bound.is_empty:
+            if has_time and call_budget > 0 and not branch_and_bound.is_empty:
                 search_start = self._elapsed_seconds
-                starts = self._search_without_derivatives(int(calls), allowed_seconds)
+                starts = self._search_without_derivatives(int(call_budget), allowed_seconds)
                 self._run_short_descents(starts[:_NUM_FIRST_STARTS])
                 search_seconds += self._elapsed_seconds - search_start
 
@@ -424,7 +431,7 @@ class _GlobalRun:
         return ""
 
     def _find_rounding_flaw(self, bounder: IntervalBounder) -> str:
-        """Check that rounding errors do not void the proof.
+        """Check that rounding errors do not void the proof. This may withdraw the lower bound, or widen the tolerance.
 
         The best value was computed in floating point, while the lower bound holds in exact arithmetic. So the exact
         value at the reported point is enclosed by interval arithmetic. The exact value may exceed the computed value by
@@ -439,16 +446,16 @@ class _GlobalRun:
         x, computed_value = result.run.x, result.run.value
         _, max_exact_value = bounder.value_range(x)
 
-        # The lower bound holds at every feasible point where the exact function is defined. With constraints, a point
-        # below the bound may just be slightly infeasible. Without constraints, the exact function must be undefined at
-        # that point, and the bound is withdrawn.
+        # Without constraints, no exact value can be below the lower bound. If one seems to be, the exact function is
+        # undefined at x, and only rounding gave it a value. So withdraw the bound. With constraints, x may just be
+        # slightly infeasible.
         if max_exact_value < self._lower_bound and self._problem.constraints is None:
             self._lower_bound = -np.inf
             return (
                 "the best point contradicts the bound: it has a value in floating point, but none in exact arithmetic"
             )
 
-        # Widen the tolerance (`_allowed_gap`) by the rounding errors that are normal at this point, and then compare.
+        # Allow for the rounding errors that are normal at this point. This call updates `self._allowed_gap`.
         self._gap_tolerance.allow_rounding_at(x, computed_value, bounder)
         error = max_exact_value - computed_value
         return "" if error <= self._allowed_gap else f"rounding errors may have lowered the value by {error:.2g}"
@@ -472,10 +479,14 @@ class _GlobalRun:
         `no_proof_reason` is a sentence that says why the proof is incomplete, or is empty. Raise an `InputError` if no
         point had a finite value.
         """
-        incumbent = self._incumbent
-        solution = self._best_result() or self._make_last_resort_solution()
+        incumbent = self._incumbent  # This object tracks the best feasible point, and the local minima.
+
+        # Report the best result of the local solver, or a fallback if there is no such result.
+        best_solution = self._best_result() or self._make_last_resort_solution()
         has_feasible_point = incumbent.x is not None
-        value = solution.run.value if has_feasible_point else np.inf
+        value = best_solution.run.value if has_feasible_point else np.inf
+
+        # The lower bound can never exceed a value that has been attained.
         lower_bound = min(self._lower_bound, incumbent.value)
 
         # A lower bound of +∞ is a complete proof that the problem is infeasible.
@@ -483,8 +494,8 @@ class _GlobalRun:
         if not has_feasible_point and may_be_feasible:
             no_proof_reason = no_proof_reason or "no feasible point was found"
 
-        seconds, values, bounds = np.transpose(self._history)
-        history = {"seconds": seconds, "value": values, "lower_bound": bounds}
+        times, values, lower_bounds = np.transpose(self._history)
+        history = {"seconds": times, "value": values, "lower_bound": lower_bounds}
         proof = Proof(
             lower_bound=float(lower_bound),
             value=float(value),
@@ -494,7 +505,7 @@ class _GlobalRun:
             history=history,
         )
 
-        final_solution = conclude_run(incumbent.solver, solution, proof, was_interrupted=self._is_interrupted())
+        final_solution = conclude_run(incumbent.solver, best_solution, proof, was_interrupted=self._is_interrupted())
         return GlobalResult(final_solution, incumbent.distinct_minima(final_solution), proof)
 
     def _make_last_resort_solution(self) -> Solved:

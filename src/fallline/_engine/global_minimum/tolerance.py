@@ -115,21 +115,26 @@ class GapTolerance:
     ) -> float:
         """Estimate the rounding error of the `value` at `x`, as the width of an interval that encloses the exact value.
 
-        If the objective jumps at `x`, that interval is as wide as the jump. So its width is capped at a large multiple
-        of an ordinary error. An ordinary error is the width at a nearby point, plus `error_from_x`.
+        If the objective jumps at `x`, that interval is as wide as the jump, which is no rounding error. So the width is
+        capped at
+
+            _MAX_WIDTH_RATIO · (width at a nearby point + error_from_x).
+
+        `error_from_x` is the error of the value that comes from the inaccuracy of `x` itself.
         """
         problem = self._problem
-        lower, upper = bounder.value_range(x)
+        min_value, max_value = bounder.value_range(x)
 
+        # Take the first of the nearby points. `np.ptp` of its pair (min, max) is the width of its interval.
         tiny_steps = _LOCAL_SOLVER_ACCURACY * (problem.upper - problem.lower)
         nearby_point, *_ = self._points_around(x, tiny_steps)
         nearby_width = np.ptp(bounder.value_range(nearby_point))
-        capped_width = np.fmin(upper - lower, _MAX_WIDTH_RATIO * (nearby_width + error_from_x))
+        capped_width = np.fmin(max_value - min_value, _MAX_WIDTH_RATIO * (nearby_width + error_from_x))
         if problem.dtype == np.float64:
             return capped_width
 
         # The interval is computed in float64, so a value in lower precision may lie outside of it.
-        distance_to_interval = max(lower - value, value - upper, 0)
+        distance_to_interval = max(min_value - value, value - max_value, 0)
         return capped_width + distance_to_interval
 
     def _smallest_change(self, x: np.ndarray, steps: np.ndarray) -> float:

@@ -85,33 +85,40 @@ def solve_kink_conditions(
 ) -> Face | None:
     """Find subgradients of the kinks at `x`, and multipliers, with which the gradient of the Lagrangian vanishes.
 
-    `location` says which kinks `x` lies on. A constraint counts as active within `tolerance` of a limit.
+    Each kink σ(z), such as |z|, is replaced by θ·z, with a subgradient θ. `relaxation` holds the problem and its kinks,
+    and `location` says which kinks `x` lies on. A constraint counts as active within `tolerance` of a limit.
 
-    Return the solution, with the tangent space of the kinks on which a minimum must stay. Return None if there is no
-    solution, or if a kink at `x` is not convex.
+    Return a `Face`, which holds the subgradients, the multipliers, and the normals of the kinks across which the value
+    rises. Return None if there is no solution, or if a kink at `x` is not convex.
     """
-    slope_error = max(_MIN_RELATIVE_ERROR, _SLOPE_ROUNDINGS * relaxation.problem.rounding)
-    solution = _solve_stationarity(relaxation, x, location, tolerance, slope_error)
+    # The subgradients may be off by a multiple of the machine epsilon `problem.rounding`.
+    subgradient_error = max(_MIN_RELATIVE_ERROR, _SLOPE_ROUNDINGS * relaxation.problem.rounding)
+    solution = _solve_stationarity(relaxation, x, location, tolerance, subgradient_error)
     if solution is None:
         return None
-    state, multipliers, weights, argument_gradients = solution
 
-    if not _are_kinks_convex(relaxation, x, state, multipliers, weights, location):
+    # `state.slopes` holds the subgradients θ. The weight of a kink is ∂L/∂σ, and `argument_gradients` holds ∇z.
+    state, multipliers, kink_weights, argument_gradients = solution
+
+    if not _are_kinks_convex(relaxation, x, state, multipliers, kink_weights, location):
         return None
 
     # A hinge is a `where` that has been treated as the maximum of its branches. That assumption must hold at `x`.
     if relaxation.has_hinges and not _hinges_are_maxima(relaxation, x, state, location):
         return None
 
-    # Leaving a kink raises the value if the kink's subgradient is strictly inside its subdifferential. Each such kink
-    # gives an equation, and the gradients of these equations are normal to the tangent space.
-    min_margin = _CLEAR_EXCESS * slope_error
-    equations = _select_held_equations(relaxation.layout, location, state.slopes, weights, min_margin=min_margin)
+    # If θ is strictly inside its subdifferential, the value rises on leaving the kink, so a minimum stays on it. Each
+    # such kink gives a linear equation in the arguments, such as z = 0. Its gradient is a normal.
+    min_margin = _CLEAR_EXCESS * subgradient_error
+    equation_matrix = _select_held_equations(
+        relaxation.layout, location, state.slopes, kink_weights, min_margin=min_margin
+    )
     return Face(
         relaxation_state=state,
         multipliers=multipliers,
-        normals=equations @ argument_gradients,
-        value_rounding_error=_value_error_from_gaps(relaxation, x, location, weights),
+        normals=equation_matrix @ argument_gradients,
+        # This is the error of the objective that comes from arguments (gaps) that are not exactly 0.
+        value_rounding_error=_value_error_from_gaps(relaxation, x, location, kink_weights),
     )
 
 
@@ -125,37 +132,42 @@ class _StationaryPoint(NamedTuple):
 
 
 def _solve_stationarity(
-    relaxation: Relaxation, x: np.ndarray, location: KinkLocation, tolerance: float, slope_error: float
+    relaxation: Relaxation, x: np.ndarray, location: KinkLocation, tolerance: float, subgradient_error: float
 ) -> _StationaryPoint | None:
     """Solve ∇L = 0 for the subgradients θ and the multipliers by Newton's method. Return None if that fails.
 
     In the Lagrangian L, each kink σ(z) is replaced by θ·z. The equations are linear in θ unless kinks are nested, so
     the iteration ends when their Jacobian no longer changes.
 
-    `tolerance` decides which constraints are active, and `slope_error` is the error that θ may have.
+    `tolerance` decides which constraints are active, and `subgradient_error` is the error that θ may have.
     """
     is_on_kink = location.is_on_kink
+
+    # `state.slopes` holds the subgradients θ.
     state = _linearize_kinks(relaxation, location)
     allowed_signs = _allowed_multiplier_signs(relaxation.problem, x, tolerance)
     multipliers = _guess_multipliers(relaxation.relaxed_problem(state), x, allowed_signs)
 
     last_jacobian = None
-    is_stationary = False
+    did_last_solve_succeed = False
     for _ in range(_MAX_NEWTON_ROUNDS):
-        # By the chain rule, the derivative of ∇L with respect to θ is (∂L/∂σ) ∇z.
+        # Row i of the Jacobian is ∂(∇L)/∂θᵢ = weightᵢ · ∇zᵢ, where the weight is ∂L/∂σᵢ. "Gap" is another word for z.
         weights = relaxation.kink_weights(x, state, multipliers)
         argument_gradients = relaxation.gap_gradients(x, state, is_on_kink)
         jacobian = scaled(argument_gradients, left=weights[is_on_kink])
         if not np.isfinite(entries(jacobian)).all():
             return None
 
-        # If the Jacobian is unchanged, the outcome of the last solve is final.
-        if last_jacobian is not None and abs(jacobian - last_jacobian).max() <= slope_error * abs(jacobian).max():
-            return _StationaryPoint(state, multipliers, weights, argument_gradients) if is_stationary else None
+        # If the previous round's solve has not changed the Jacobian, the equations were linear, and that solve is
+        # final.
+        if last_jacobian is not None and abs(jacobian - last_jacobian).max() <= subgradient_error * abs(jacobian).max():
+            return _StationaryPoint(state, multipliers, weights, argument_gradients) if did_last_solve_succeed else None
 
         smooth_problem = relaxation.relaxed_problem(state)
         equations = _StationarityEquations(smooth_problem, x, relaxation.layout, is_on_kink, jacobian, allowed_signs)
-        subgradients, multipliers, is_stationary = equations.solve(state.slopes, multipliers, slope_error)
+        subgradients, multipliers, did_last_solve_succeed = equations.solve(
+            state.slopes, multipliers, subgradient_error
+        )
         state = state._replace(slopes=subgradients)
         last_jacobian = jacobian
     return None
@@ -222,36 +234,45 @@ def _are_kinks_convex(
 ) -> bool:
     """Return whether each kink at `x` is convex, like +|z|, or has no effect on the Lagrangian L.
 
-    The weight of a kink σ(z) is ∂L/∂σ, such as 3 in 3|z|. `weights` holds the weights at `x`, for the subgradients in
-    `state` and these `multipliers`. A kink is convex if its weight stays positive under a small perturbation.
+    The weight of a kink σ(z) is ∂L/∂σ, such as 3 in 3|z|. A kink passes in any of three cases: its weight stays
+    positive, its weight stays 0, or its argument z is constant. Each case is tested by perturbing both `x` and the
+    arguments of the kinks.
+
+    `weights` holds the weights at `x`, for the subgradients in `state` and the constraints' `multipliers`.
     """
     is_on_kink = location.is_on_kink
 
-    # The first perturbation is just larger than the errors of `x` and of the kinks' arguments.
-    distance = max(_MIN_RELATIVE_ERROR, _POINT_ROUNDINGS * relaxation.problem.rounding)
-    near_point, near_offsets = _perturb_point_and_kinks(
-        relaxation, x, is_on_kink, lengths=distance * rounding_length_scales(x), changes=distance * location.term_sizes
+    # Case 1: the weight stays positive under a perturbation that is just larger than the rounding errors. `lengths` are
+    # the sizes of the moves of x. `changes` are the sizes of the offsets that are added to the arguments.
+    relative_distance = max(_MIN_RELATIVE_ERROR, _POINT_ROUNDINGS * relaxation.problem.rounding)
+    near_point, near_argument_offsets = _perturb_point_and_kinks(
+        relaxation,
+        x,
+        is_on_kink,
+        lengths=relative_distance * rounding_length_scales(x),
+        changes=relative_distance * location.term_sizes,
     )
-    near_weights = relaxation.kink_weights(near_point, state, multipliers, near_offsets)
+    near_weights = relaxation.kink_weights(near_point, state, multipliers, near_argument_offsets)
     stays_positive = (weights > 0) & (np.abs(near_weights - weights) <= weights / 2)
     if stays_positive[is_on_kink].all():
         return True
 
-    # A kink has no effect if its weight is 0 even after a larger perturbation.
+    # Case 2: the weight stays 0 even under a larger perturbation. "Gap" is another word for argument.
     sizes = variable_sizes_of(x)
-    far_changes = _FAR_PROBE_DISTANCE * relaxation.typical_gap_changes(x, sizes)
-    far_point, far_offsets = _perturb_point_and_kinks(
-        relaxation, x, is_on_kink, lengths=_FAR_PROBE_DISTANCE * sizes, changes=far_changes
+    far_offset_sizes = _FAR_PROBE_DISTANCE * relaxation.typical_gap_changes(x, sizes)
+    far_point, far_argument_offsets = _perturb_point_and_kinks(
+        relaxation, x, is_on_kink, lengths=_FAR_PROBE_DISTANCE * sizes, changes=far_offset_sizes
     )
-    far_weights = relaxation.kink_weights(far_point, state, multipliers, far_offsets)
+    far_weights = relaxation.kink_weights(far_point, state, multipliers, far_argument_offsets)
     stays_zero = (weights == 0) & (near_weights == 0) & (far_weights == 0)
     if (stays_positive | stays_zero)[is_on_kink].all():
         return True
 
-    # A kink also has no effect if none of its arguments z changes.
-    far_arguments = relaxation.offset_gaps(far_point, state, far_offsets)
-    arguments = relaxation.offset_gaps(x, state, offsets=0 * far_offsets)
-    is_constant = relaxation.layout.max_per_kink(np.abs(far_arguments - arguments)) == 0
+    # Case 3: no argument of the kink changes under the larger perturbation. `offset_gaps` evaluates the arguments with
+    # the given offsets. `max_per_kink` takes the maximum over the arguments of each kink, such as a and b in max(a, b).
+    far_arguments = relaxation.offset_gaps(far_point, state, far_argument_offsets)
+    arguments_at_x = relaxation.offset_gaps(x, state, offsets=0 * far_argument_offsets)
+    is_constant = relaxation.layout.max_per_kink(np.abs(far_arguments - arguments_at_x)) == 0
     return bool((stays_positive | stays_zero | is_constant)[is_on_kink].all())
 
 
@@ -279,19 +300,21 @@ def _hinges_are_maxima(relaxation: Relaxation, x: np.ndarray, state: RelaxationS
     This holds if p − q is a nonnegative multiple of a − b. A `where` that does not switch near `x` passes too. Both
     differences are sampled at random perturbations of `x`, with the subgradients in `state`.
     """
-    # Each array has a row for each sample, and a column for each kink. The first sample is `x` itself.
+    # A sample is a point, together with offsets for the arguments of the kinks. The first sample is `x` itself. The
+    # next two arrays have a row for each sample, and a column for each kink.
     samples = _draw_perturbations(relaxation, x, location)
     p_minus_q = np.array([relaxation.offset_gaps(point, state, offsets, output="gaps") for point, offsets in samples])
     a_minus_b = np.array(
         [relaxation.offset_gaps(point, state, offsets, output="comparison_margins") for point, offsets in samples]
     )
 
-    # A `where` is far from its switch if |a − b| at `x` is not negligible beside its spread over the samples.
+    # A `where` is far from its switch if |a − b| at `x` exceeds a small fraction of its spread over the samples.
     distances_to_switch = np.abs(a_minus_b[0])
-    negligible_distances = _FAR_PROBE_DISTANCE * np.ptp(a_minus_b, axis=0)
-    is_far_from_switch = ~location.is_on_kink & (distances_to_switch > negligible_distances)
+    thresholds = _FAR_PROBE_DISTANCE * np.ptp(a_minus_b, axis=0)
+    is_far_from_switch = ~location.is_on_kink & (distances_to_switch > thresholds)
 
-    # The differences are only as large as the perturbations, which magnifies their relative rounding error.
+    # The differences have the relative size `_FAR_PROBE_DISTANCE` of the perturbations. So divide the rounding error of
+    # a long sum by that size.
     relative_error = _LONG_SUM_ROUNDINGS * relaxation.problem.rounding / _FAR_PROBE_DISTANCE
     is_multiple = _is_nonnegative_multiple(p_minus_q, a_minus_b, tolerance=max(relative_error, _MIN_RELATIVE_ERROR))
     return bool(np.all(is_far_from_switch | is_multiple))
@@ -373,36 +396,44 @@ class _StationarityEquations:
     ):
         """Assemble and factorize the linear equations ∇L = 0 for the subgradients and the active multipliers.
 
+        A kink σ(z), such as |z| or max(a, b, c), has one or more arguments z. Each argument has a subgradient θ, also
+        called its slope. The unknowns are some of the θ, followed by the multipliers of the active constraints and
+        bounds.
+
         **Arguments:**
         - `smooth_problem`: the problem with each kink σ(z) replaced by θ·z. Its Lagrangian is L.
-        - `layout`: describes the vector of all kinks' arguments z. For example, max(a, b, c) has three arguments.
-        - `is_on_kink`: marks the arguments whose subgradient θ is unknown, because `x` is on their kink.
-        - `slope_derivatives`: the derivative of ∇L with respect to each unknown subgradient, as rows.
-        - `allowed_signs`: two masks over the constraints and then the bounds. The first mask says where a multiplier
-          may be negative, and the second mask where it may be positive.
+        - `layout`: says which entries of the vector of all arguments belong to which kink.
+        - `is_on_kink`: a mask over all arguments. It marks those whose θ is unknown, because `x` is on their kink.
+        - `slope_derivatives`: the derivative of ∇L with respect to each unknown θ, as rows.
+        - `allowed_signs`: the pair of masks (may be negative, may be positive) for the multipliers. Each mask covers
+          the constraints, followed by the bounds.
         """
         self.smooth_problem = smooth_problem
         self.x = x
         self.is_on_kink = is_on_kink
         self.num_slopes = slope_derivatives.shape[0]
 
+        # A multiplier that may have neither sign is 0, and its constraint is inactive.
         may_be_negative, may_be_positive = allowed_signs
         self.is_active = may_be_negative | may_be_positive
         lower_limits = np.where(may_be_negative[self.is_active], -np.inf, 0)
         upper_limits = np.where(may_be_positive[self.is_active], np.inf, 0)
         self.multiplier_limits = lower_limits, upper_limits
 
-        # Keep all arguments of each kink at `x`. In max(a, b, c) with a = b > c, only a and b have free subgradients.
-        belongs_to_kink_at_x = layout.max_per_kink(is_on_kink)
-        self.layout = _restrict_layout(layout, belongs_to_kink_at_x)
-        self.is_free = is_on_kink[belongs_to_kink_at_x]
+        # Drop the kinks that have no unknown θ, but keep all arguments of the other kinks. `max_per_kink` marks a whole
+        # kink if any of its arguments is marked. Among the kept arguments, `is_free` marks the unknown θ: in max(a, b,
+        # c) with a = b > c, all three are kept, and a and b are free.
+        is_kept_argument = layout.max_per_kink(is_on_kink)
+        self.layout = _restrict_layout(layout, is_kept_argument)
+        self.is_free = is_on_kink[is_kept_argument]
 
-        # The transposed Jacobian has a row for each unknown, and a column for each equation ∂L/∂xᵢ = 0.
+        # Scale the equations ∂L/∂xᵢ = 0 by `row_scales`, and the unknowns by `unknown_scales`. The transposed Jacobian
+        # has a row for each unknown, so `left=` scales the unknowns.
         transposed_jacobian, self.row_scales = self._stack_and_scale_derivatives(slope_derivatives)
         self.unknown_scales = self._choose_unknown_scales(transposed_jacobian)
         jacobian = scaled(transposed_jacobian, left=1 / self.unknown_scales).T
 
-        # Further equations keep the sum of each maximum's subgradients at 1.
+        # Append the equations which say that the subgradients of each maximum sum to 1.
         self.matrix = stacked([jacobian, self._build_simplex_sums()])
         self.least_norm_solver = LeastNormSolver(self.matrix)
 
@@ -487,18 +518,22 @@ class _StationarityEquations:
 
         Return the new subgradients and multipliers, and whether they solve the equations in the least-squares sense.
         """
+        # This is ∇L at the guess. The smooth problem already contains the guessed subgradients.
         residual = self._compute_residual(multipliers)
-        all_multipliers = np.pad(multipliers, (0, len(self.x)))  # The multipliers of the bounds start at 0.
 
-        # The unknowns are the subgradients of the kinks at the point, followed by the active multipliers.
+        # Append a multiplier for the bounds of each variable. These start at 0, and are not returned.
+        all_multipliers = np.pad(multipliers, (0, len(self.x)))
+
+        # The unknowns are the subgradients of the kinks at the point (`num_slopes` of them), followed by the active
+        # multipliers. The solver works on the unknowns times their scales, `unknown_scales`.
         guess = np.concatenate([subgradients[self.is_on_kink], all_multipliers[self.is_active]])
         scaled_solution, is_solved = self._solve_scaled(self.unknown_scales * guess, residual, subgradient_error)
         solution = self._zero_tiny_multipliers(scaled_solution) / self.unknown_scales
-        free_subgradients, active_multipliers = np.split(solution, [self.num_slopes])
+        solved_subgradients, solved_multipliers = np.split(solution, [self.num_slopes])
 
         new_subgradients = subgradients.copy()
-        new_subgradients[self.is_on_kink] = free_subgradients
-        all_multipliers[self.is_active] = active_multipliers
+        new_subgradients[self.is_on_kink] = solved_subgradients
+        all_multipliers[self.is_active] = solved_multipliers
         return new_subgradients, all_multipliers[: len(multipliers)], is_solved
 
     def _solve_scaled(
@@ -506,22 +541,26 @@ class _StationarityEquations:
     ) -> tuple[np.ndarray, bool]:
         """Solve A (u − start) + residual = 0 for the scaled unknowns u, each within its convex set.
 
-        A is `self.matrix`. The unknowns are subgradients and then multipliers. Return u, and whether u is a solution.
+        A is `self.matrix`. The first `self.num_slopes` unknowns are subgradients, and the others are multipliers. Each
+        entry of u is an unknown times its entry of `self.unknown_scales`.
+
+        Return u, and whether u is a solution.
         """
 
         def project_onto_equations(unknowns: np.ndarray) -> np.ndarray:
             """Return the least-squares solution of the equations that is nearest to `unknowns`."""
             return unknowns - self.least_norm_solver(self.matrix @ (unknowns - start) + residual)
 
-        # A subgradient has a size of about 1, but a multiplier has no natural size. So the multipliers get the largest
-        # tolerance of a subgradient.
+        # A subgradient has a size of about 1, so its scaled tolerance is error · scale. A multiplier has no natural
+        # size, and uses the largest scale of the subgradients, or of all unknowns if there are no subgradients.
         is_subgradient = np.arange(len(start)) < self.num_slopes
         largest_scale = np.max(self.unknown_scales[: self.num_slopes] if self.num_slopes else self.unknown_scales)
         tolerances = subgradient_error * np.where(is_subgradient, self.unknown_scales, largest_scale)
         unknowns, is_solved, margin = self._douglas_rachford(project_onto_equations, start, tolerances)
 
-        # The search keeps the subgradients inside their sets by a margin. If a constraint forces a subgradient onto the
-        # boundary, a tiny margin remains and leaves a residual. Alternating projections remove that residual.
+        # The search shrinks the sets by a margin, which it lowers as needed. If a constraint forces a subgradient onto
+        # the boundary of its set, the margin ends tiny but not 0, and leaves a residual. Remove that residual by
+        # alternating projections without a margin.
         has_tiny_margin = margin <= _CLEAR_EXCESS * subgradient_error
         has_multipliers = not is_subgradient.all()
         if is_solved and has_tiny_margin and has_multipliers:
@@ -553,8 +592,9 @@ class _StationarityEquations:
     ) -> tuple[np.ndarray, bool, float]:
         """Look for a solution of the linear equations within a convex set C, by Douglas–Rachford splitting.
 
-        C restricts the subgradients to their subdifferentials, and the multipliers to their signs. The iteration uses
-        a copy of C that is shrunk by a falling margin, so that the solution lies well inside C if possible.
+        In C, each subgradient lies in its subdifferential, and each multiplier has an allowed sign. To find a solution
+        well inside C, the iteration uses a copy of C that is shrunk by a margin. The margin falls quickly when it is
+        proved to be too wide, and slowly otherwise.
 
         Return the last point in C, whether that point is within `tolerances` of a solution, and the last margin.
         """
@@ -571,17 +611,21 @@ class _StationarityEquations:
             if np.all(distances <= tolerances):
                 return feasible_point, True, margin
 
-            # The margin is too wide if a hyperplane separates all solutions from the shrunk set.
+            # From time to time, look for a hyperplane between the solutions and the shrunk set. It proves that the
+            # margin is too wide.
             is_margin_too_wide = iteration % _SEPARATION_INTERVAL == 0 and self._is_separated(solution, margin)
             if is_margin_too_wide:
                 is_far_outside = np.any(distances > _CLEAR_EXCESS * tolerances)
                 if is_far_outside and self._is_separated(solution, margin=0.0):
                     break  # Even the whole of C contains no solution.
+
+                # Restart the iteration with a much smaller margin.
                 margin /= _MARGIN_DIVISOR
                 iterate = solution
-            elif iteration % _MARGIN_HALVING_INTERVAL == 0:  # Without such a proof, the margin falls slowly.
+            elif iteration % _MARGIN_HALVING_INTERVAL == 0:
                 margin /= 2
 
+            # This is the Douglas–Rachford step.
             reflection = 2 * solution - iterate
             iterate = iterate + self._project_onto_sets(reflection, margin) - solution
         return feasible_point, False, margin

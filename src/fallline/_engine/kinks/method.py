@@ -74,7 +74,9 @@ def solve_with_kinks(
 ) -> np.ndarray | None:
     """Run a method for smooth problems from `x`, and switch to a method for kinks if the run comes near a kink.
 
-    The `monitor` records the iterates and ends the run. `monitor.x` is the latest iterate.
+    The method for kinks is the method of multipliers. It solves a sequence of problems in which the kinks are smoothed,
+    and a `Relaxation` builds these problems. The `monitor` records the iterates and ends the run. `monitor.x` is the
+    latest iterate.
 
     Return the Lagrange multipliers of the constraints, or None if they are not known.
     """
@@ -82,11 +84,12 @@ def solve_with_kinks(
     if relaxation is None:  # The problem has no kinks that can be smoothed.
         return smooth_method(problem, x, monitor)
 
-    # Only the method for kinks writes slopes into a checkpoint.
+    # Resume the method for kinks if it wrote the checkpoint. Only that method stores "slopes" (subgradients).
     checkpoint = monitor.restart_state
     if checkpoint is not None and "slopes" in checkpoint:
         return _MethodOfMultipliers(relaxation, monitor, SmoothingStage.from_checkpoint(checkpoint)).solve()
 
+    # In some problems, it is better to skip the smooth method.
     if _should_start_relaxed(relaxation, x):
         return _run_kink_method(relaxation, x, monitor)
 
@@ -94,7 +97,8 @@ def solve_with_kinks(
     if not is_near_kink:
         return multipliers
 
-    # The run cannot be reopened if a limit or a stopping rule of the user has ended it.
+    # The smooth method has ended the monitor's run, so reopen it. That fails if the end came from a limit or from a
+    # stopping rule of the user.
     may_continue = monitor.reopen()
     return _run_kink_method(relaxation, monitor.x, monitor) if may_continue else multipliers
 
@@ -104,10 +108,12 @@ def _run_until_near_kink(
 ) -> tuple[np.ndarray | None, bool]:
     """Run a method for smooth problems from `x0`, until it ends or a periodic check finds it near a kink.
 
+
     Return the method's Lagrange multipliers, and whether its last iterate `monitor.x` is near a kink.
     """
 
     def periodic_check_finds_kink() -> bool:
+        # Steps count from 0, so the number of recorded iterates is step + 1.
         is_check_due = (monitor.step + 1) % _KINK_CHECK_INTERVAL == 0
         return is_check_due and _has_met_kink(relaxation, x0, monitor.x, fraction=_APPROACHED_KINK_FRACTION)
 
@@ -115,6 +121,8 @@ def _run_until_near_kink(
     monitor.should_hand_over = periodic_check_finds_kink
     multipliers = smooth_method(problem, x0, monitor)
     monitor.should_hand_over = lambda: False
+
+    # The monitor does not say why the method has ended, so repeat the check at the last iterate.
     if periodic_check_finds_kink():
         return multipliers, True
 
@@ -134,7 +142,7 @@ def _should_start_relaxed(relaxation: Relaxation, x: np.ndarray) -> bool:
     problem = relaxation.problem
     location = locate_kinks(relaxation, x)
 
-    # A smooth method cannot start on a kink. A kink whose argument is constant does not count.
+    # A smooth method cannot start on a kink. A kink whose argument is constant (`term_sizes` = 0) does not count.
     has_varying_argument = location.term_sizes > 0
     if np.any(location.is_on_kink & has_varying_argument):
         return True
@@ -143,14 +151,16 @@ def _should_start_relaxed(relaxation: Relaxation, x: np.ndarray) -> bool:
     if len(x) > MAX_DENSE_VARIABLES:
         return not all(function.is_smooth for function in problem.functions)
 
-    # A model fit starts with Gauss–Newton steps, which find the way from a poor start.
+    # A model fit starts with Gauss–Newton steps, which cope well with a poor start. Only a fit has `statistics`.
     is_model_fit = problem.statistics is not None
     if is_model_fit or problem.constraints is not None:
         return False
 
-    # Among many kinks, as in a ReLU network, the smooth method's long steps would switch neurons off.
+    # In a ReLU network, the smooth method's long steps would switch neurons off. Recognize such a problem by its many
+    # ReLU or |z| kinks: more than one for each variable, on each side of z = 0.
+
     is_relu_or_abs = relaxation.layout.has_slope_set(SubgradientSet.INTERVAL)
-    arguments = location.gaps[is_relu_or_abs]
+    arguments = location.gaps[is_relu_or_abs]  # the arguments z of these kinks
     num_positive = np.count_nonzero(arguments > 0)
     num_negative = np.count_nonzero(arguments < 0)
     has_many_kinks = min(num_positive, num_negative) > len(x)
@@ -227,33 +237,39 @@ class _MethodOfMultipliers:
     def _run_stage(self) -> bool:
         """Minimize one smoothed problem, and update `self.stage` for the next. Return whether the method has ended."""
         stage = self.stage
+
+        # The inner run calls `update_curvature` after each accepted step.
         smoothed_problem, update_curvature = self._smooth_kinks()
         unconstrained_problem = move_constraints_to_objective(smoothed_problem, stage.multipliers, stage.penalties)
+
+        # Add a proximal term, which keeps the solution near the stage's starting point.
         proximal_weight = stage.anchor
-        proximal_curvatures = proximal_weight / variable_sizes_of(stage.x) ** 2
-        subproblem = add_proximal_term(unconstrained_problem, center=stage.x, stiffness=proximal_curvatures)
+        proximal_stiffness = proximal_weight / variable_sizes_of(stage.x) ** 2
+        subproblem = add_proximal_term(unconstrained_problem, center=stage.x, stiffness=proximal_stiffness)
 
         inner_run = self._solve_subproblem(subproblem, update_curvature)
         if self.monitor.has_ended or inner_run.termination is Ending.DIVERGED:
             return True
 
-        # Each update changes `stage` in place, and returns whether the updated quantities have converged.
         x = inner_run.x
-        is_solved = inner_run.step < _MAX_STAGE_STEPS
+        ended_before_step_limit = inner_run.step < _MAX_STAGE_STEPS
+
         has_moved = not np.array_equal(x, stage.x)
-        have_updates_converged, has_narrowed = self._update_slopes_and_widths(x, is_solved)
+
+        # Update the parameters in `stage`. Each method also returns whether its parameters have converged.
+        have_parameters_converged, has_narrowed = self._update_slopes_and_widths(x, ended_before_step_limit)
         if proximal_weight != 0:
             smoothed_value = smoothed_problem.objective.uncounted_value(x)  # This adds nothing to the count of calls.
-            have_updates_converged &= self._update_proximal_weight(x, smoothed_value)
+            have_parameters_converged &= self._update_proximal_weight(x, smoothed_value)
 
         # The objective has become an augmented Lagrangian only if the problem has constraints.
         objective_function = unconstrained_problem.objective.function
         if isinstance(objective_function, AugmentedLagrangian):
-            have_updates_converged &= self._update_multipliers(x, objective_function, is_solved)
+            have_parameters_converged &= self._update_multipliers(x, objective_function, ended_before_step_limit)
         stage.x = x
         stage.number += 1
 
-        has_converged = have_updates_converged and inner_run.termination is Ending.CONVERGED
+        has_converged = have_parameters_converged and inner_run.termination is Ending.CONVERGED
         is_stuck = not has_moved and not has_narrowed
         return has_converged or is_stuck or stage.number >= _MAX_STAGES
 
@@ -282,34 +298,37 @@ class _MethodOfMultipliers:
         Each inner iteration is reported as an iteration of the whole run. After each accepted step,
         `update_curvature(x, fraction)` is called with the fraction of the step that the line search has kept.
         """
-        # The gradient of a smoothed problem vanishes in each stage, which must not trigger the user's stopping rule.
-        # So the reported norm may fall only as fast as the widths of the smoothing do.
+        # Each stage drives its own gradient to 0, although the original problem is not yet solved. That must not
+        # trigger the user's stopping rule. So the reported norm may fall by only a fixed factor in each stage.
         min_reported_norm = _WIDTH_NARROWING_FACTOR * self._last_gradient_norm()
         options = RunOptions(stop=None, progress=False)
-        inner_run = IterationMonitor(name="", problem=subproblem, max_steps=_MAX_STAGE_STEPS, options=options)
+        inner_monitor = IterationMonitor(name="", problem=subproblem, max_steps=_MAX_STAGE_STEPS, options=options)
 
         def after_step(x: np.ndarray, smoothed_value: float) -> bool:
             """Report a step, and return whether the stage ends with it."""
-            _, gradient_norm, *_ = inner_run.history_rows[-1]
+            # A row of the history begins with the value and the gradient's norm.
+            _, gradient_norm, *_ = inner_monitor.history_rows[-1]
             has_run_ended = self._report_iteration(x, max(float(gradient_norm), min_reported_norm))
             if has_run_ended:
                 return True
 
-            was_step_accepted = inner_run.method_scalars["is_new"]
+            # `method_scalars` holds the details that the trust-region method has reported about its last step.
+            was_step_accepted = inner_monitor.method_scalars["is_new"]
             if was_step_accepted:
-                update_curvature(x, float(inner_run.method_scalars["fraction"]))
+                update_curvature(x, float(inner_monitor.method_scalars["fraction"]))
 
-            exact_value = self.last_value  # The report has evaluated the original objective at `x`.
-            return self._is_progress_negligible(inner_run, smoothed_value, exact_value)
+            # `_report_iteration` has evaluated the original objective at `x`, and stored the value.
+            exact_value = self.last_value
+            return self._is_progress_negligible(inner_monitor, smoothed_value, exact_value)
 
-        inner_run.step_callback = after_step
-        with inner_run.loop:
-            trust_region_on_host(subproblem, self.stage.x, inner_run)
+        inner_monitor.step_callback = after_step
+        with inner_monitor.loop:
+            trust_region_on_host(subproblem, self.stage.x, inner_monitor)
 
         # Pass an interruption on to the whole run, so that an unfinished stage does not become a restart point.
-        if inner_run.loop.stop_reason:
-            self.monitor.termination = inner_run.loop.stop_reason
-        return inner_run
+        if inner_monitor.loop.stop_reason:
+            self.monitor.termination = inner_monitor.loop.stop_reason
+        return inner_monitor
 
     @staticmethod
     def _is_progress_negligible(inner_run: IterationMonitor, smoothed_value: float, exact_value: float) -> bool:
@@ -330,39 +349,45 @@ class _MethodOfMultipliers:
         return float(self.monitor.history_rows[-1][1])
 
     def _update_slopes_and_widths(self, x: np.ndarray, is_solved: bool) -> tuple[bool, bool]:
-        """Update the kinks' subgradients (slopes) in `self.stage`, and narrow the smoothing if the stage `is_solved`.
+        """Update the kinks' subgradients in `self.stage`, and narrow the smoothing if the stage `is_solved`.
 
-        With a kink's argument z at `x`, and the projection P onto the kink's subdifferential, the update is
+        Let z be a kink's argument at `x`, and P the projection onto the kink's subdifferential. The update is
 
             θ ← P(θ + z / width).
 
-        Return whether the slopes have converged, and whether any width has become narrower.
+        The attributes call θ a "slope", and z a "gap".
+
+        Return whether the subgradients have converged, and whether any width has become narrower.
         """
         stage = self.stage
         layout = self.relaxation.layout
-        eps = self.problem.rounding
+        machine_epsilon = self.problem.rounding
 
-        # The arguments of a maximum are measured from the largest of them. Other arguments stay as they are.
+        # `map_blocks` applies a function to each kink. `ascent_direction` subtracts the largest argument from the
+        # arguments of a maximum, and leaves other arguments unchanged.
         raw_arguments = self.relaxation.gaps(x, stage.relaxation_state)
         arguments = layout.map_blocks(SubgradientSet.ascent_direction, raw_arguments)
-        new_slopes = layout.map_blocks(SubgradientSet.project, stage.slopes + arguments / stage.widths)
-        slope_changes = np.abs(new_slopes - stage.slopes)
+        new_subgradients = layout.map_blocks(SubgradientSet.project, stage.slopes + arguments / stage.widths)
+        subgradient_changes = np.abs(new_subgradients - stage.slopes)
 
-        # Where P has no effect, |z| = width · |Δθ|. A kink has converged if this distance or Δθ itself is negligible.
+        # A kink has converged if x is on it, which means that |z| = width · |Δθ| is negligible, or if θ hardly changes.
+        # The tolerances depend on the machine epsilon.
         argument_scales = self.relaxation.typical_gap_changes(x, rounding_length_scales(x))
-        is_on_kink = stage.widths * slope_changes <= _ARGUMENT_TOLERANCE.at_precision(eps) * argument_scales
-        has_fixed_slope = slope_changes <= _SUBGRADIENT_TOLERANCE.at_precision(eps)
+        is_on_kink = (
+            stage.widths * subgradient_changes <= _ARGUMENT_TOLERANCE.at_precision(machine_epsilon) * argument_scales
+        )
+        has_fixed_subgradient = subgradient_changes <= _SUBGRADIENT_TOLERANCE.at_precision(machine_epsilon)
 
         # A width shrinks by a fixed factor down to its minimum, and never grows.
         new_widths = stage.widths
         if is_solved:
-            min_widths = _MIN_RELATIVE_WIDTH.at_precision(eps) * argument_scales
+            min_widths = _MIN_RELATIVE_WIDTH.at_precision(machine_epsilon) * argument_scales
             new_widths = np.minimum(np.maximum(min_widths, _WIDTH_NARROWING_FACTOR * stage.widths), stage.widths)
         has_narrowed = not np.array_equal(new_widths, stage.widths)
 
-        stage.slopes = new_slopes
+        stage.slopes = new_subgradients
         stage.widths = new_widths
-        return bool(np.all(is_on_kink | has_fixed_slope)), has_narrowed
+        return bool(np.all(is_on_kink | has_fixed_subgradient)), has_narrowed
 
     def _update_proximal_weight(self, x: np.ndarray, relaxed_value: float) -> bool:
         """Let the proximal weight follow the error of the smoothing. Return whether its pull was negligible."""
@@ -387,24 +412,25 @@ class _MethodOfMultipliers:
         return are_met
 
     def _finish_on_kinks(self) -> None:
-        """Project the stage's last point exactly onto its kinks, and end the run there unless a better point is known.
+        """End the run at the last point, projected exactly onto its kinks, unless an earlier point is clearly better.
 
-        If an earlier point is clearly better, the method starts again from that point with a narrower smoothing. After
+        If an earlier point is better, the method starts again from that point with a narrower smoothing. After
         `_MAX_RETRIES` such attempts, the run ends at the earlier point.
         """
-        stage = self.stage
+        stage = self.stage  # the current state of the method
         best_point = stage.best
-        final_point = project_onto_kinks(self.relaxation, stage, self.constraint_tolerance)
+        projected_point = project_onto_kinks(self.relaxation, stage, self.constraint_tolerance)
 
-        if self._is_as_good_as_best_point(final_point):
-            self._report_iteration(final_point, self._last_gradient_norm(), done=True)
+        # A report with `done=True` ends the run at the given point.
+        if self._is_as_good_as_best_point(projected_point):
+            self._report_iteration(projected_point, self._last_gradient_norm(), done=True)
         elif stage.retries >= _MAX_RETRIES:
             self._report_iteration(best_point, self._last_gradient_norm(), done=True)
         else:
-            # The new first stage remembers the best value and the number of retries.
+            # Reset the state, but carry over the best value and the number of retries.
             retries = stage.retries + 1
-            first_stage = SmoothingStage.initial(self.relaxation, best_point, width_factor=_RETRY_WIDTH_FACTOR**retries)
-            self.stage = dataclasses.replace(first_stage, best_value=stage.best_value, retries=retries)
+            fresh_stage = SmoothingStage.initial(self.relaxation, best_point, width_factor=_RETRY_WIDTH_FACTOR**retries)
+            self.stage = dataclasses.replace(fresh_stage, best_value=stage.best_value, retries=retries)
 
     def _is_as_good_as_best_point(self, x: np.ndarray) -> bool:
         """Return whether `x` has about the best value so far, or equals the best point to half of the digits."""

@@ -28,15 +28,18 @@ def project_onto_kinks(relaxation: Relaxation, stage: SmoothingStage, tolerance:
     """
     problem = relaxation.problem
     x = stage.x
-    is_active_kink = _find_held_kinks(relaxation, stage)
+
+    # The mask has an entry for each argument of each kink. Elsewhere, active kinks are called "held", and arguments are
+    # called "gaps".
+    is_active_argument = _find_held_kinks(relaxation, stage)
 
     # The kinks' equations are T z(x) = 0, for a constant matrix T and the vector z of all kinks' arguments.
-    kink_matrix = relaxation.layout.held_kink_equations(is_active_kink)
+    kink_matrix = relaxation.layout.held_kink_equations(is_active_argument)
     num_equations, _ = kink_matrix.shape
     if num_equations == 0:
         return x
-    argument_gradients = relaxation.gap_gradients(x, stage.relaxation_state, is_active_kink)
-    kink_jacobian = as_csr(kink_matrix[:, np.flatnonzero(is_active_kink)] @ argument_gradients)
+    argument_gradients = relaxation.gap_gradients(x, stage.relaxation_state, is_active_argument)
+    kink_jacobian = as_csr(kink_matrix[:, np.flatnonzero(is_active_argument)] @ argument_gradients)
 
     def kink_residuals(point: np.ndarray) -> np.ndarray:
         return kink_matrix @ relaxation.gaps(point)
@@ -47,7 +50,7 @@ def project_onto_kinks(relaxation: Relaxation, stage: SmoothingStage, tolerance:
         residuals, jacobian = _append_active_constraints(relaxation, stage, tolerance, kink_residuals, kink_jacobian)
     solution = _solve_with_fixed_jacobian(problem, x, residuals, jacobian)
 
-    # A kink in a single variable, as in a lasso, can be met exactly.
+    # If a kink involves a single variable, such as |xᵢ| in a lasso, set that variable exactly onto the kink.
     return _snap_single_variables(problem, solution, kink_jacobian, kink_residuals(solution))
 
 

@@ -169,10 +169,13 @@ def _trace_function_kinks(function: Function, problem: HostProblem, x: np.ndarra
     """
     if not (isinstance(function, Compiled) and _may_have_kinks(function)):
         return None
+
+    # Get the list of the function's operations. Functions with equal signatures and types share this trace.
     data_types = tuple(map(jax.typeof, function.data))
     point_type = jax.ShapeDtypeStruct((function.n,), function.dtype)
     trace = _shared_trace(function.signature, data_types, point_type)
 
+    # Limit the memory by the total number of the kinks' arguments, which are also called gaps.
     num_arguments = 0
     for operation in trace.program.kink_candidates.values():
         num_kinks, arguments_per_kink = operation.block.number, operation.block.length
@@ -213,41 +216,51 @@ def _sample_hinges(function: Compiled, trace: FlatTrace, problem: HostProblem, x
 
     Return one matrix for each `where`. It has a row for each point, with the three vectors side by side.
     """
-    operations = [trace.program.kink_candidates[index] for index in trace.program.hinges]
-    array_sizes = [operation.block.number for operation in operations]
+    # A hinge is such a `where`. It acts on arrays, and `block.number` is their number of elements.
+    hinges = [trace.program.kink_candidates[index] for index in trace.program.hinges]
+    array_sizes = [hinge.block.number for hinge in hinges]
 
-    # Compile the trace's method `hinge_differences`, which returns all of these vectors concatenated.
-    hinge_function = function.derive_function(
+    # Compile a function of x that returns a − b, p and q of all hinges in one long vector. The trace's method
+    # `hinge_differences` computes this vector, from the same data as `function`.
+    compute_hinge_vectors = function.derive_function(
         function_class=Compiled,
         output=_ProgramMethod(trace, name="hinge_differences"),
         problem=Parameters(function.data),
         size=_NUM_HINGE_OUTPUTS * sum(array_sizes),
     )
+
+    # Evaluate that function at each point, and cut the columns into one matrix for each hinge.
     points = draw_nearby_points(problem, x, lengths=_HINGE_STEP * (np.abs(x) + 1))
-    samples = np.array([hinge_function.values_without_derivatives(point) for point in points])
-    split_columns = _NUM_HINGE_OUTPUTS * np.cumsum(array_sizes)[:-1]
-    return np.split(samples, split_columns, axis=1)
+    samples = np.array([compute_hinge_vectors.values_without_derivatives(point) for point in points])
+    split_indices = _NUM_HINGE_OUTPUTS * np.cumsum(array_sizes)[:-1]
+    return np.split(samples, split_indices, axis=1)
 
 
 def _find_signs_of_multiples(
     margins: np.ndarray, if_true: np.ndarray, if_false: np.ndarray, eps: float
 ) -> np.ndarray | None:
-    """Fit if_true − if_false = multiple · margins in each column, by least squares.
+    """Test whether the two branches of `where(a > b, if_true, if_false)` differ by a multiple of a − b.
+
+    `margins` holds a − b. Each array has a row for each sample point, and a column for each element of the `where`. In
+    each column, a least-squares fit determines the multiple in
+
+        if_true − if_false = multiple · margins.
 
     Return the sign of each column's multiple, or None if the residuals exceed the rounding errors. `eps` is the machine
     epsilon.
     """
-    products = np.sum((if_true - if_false) * margins, axis=0)
-    squares = np.sum(margins**2, axis=0)
-    residuals = if_true - if_false - margins * products / np.where(squares > 0, squares, 1)
+    # The fitted multiple is numerators / denominators. It has the sign of its numerator.
+    numerators = np.sum((if_true - if_false) * margins, axis=0)
+    denominators = np.sum(margins**2, axis=0)
+    residuals = if_true - if_false - margins * numerators / np.where(denominators > 0, denominators, 1)
 
     # Half of the digits may cancel in the difference.
     tolerance = eps**0.5 * np.max(np.abs(if_true) + np.abs(if_false), axis=0)
     if not np.all(np.abs(residuals) <= tolerance):
         return None
 
-    # A column whose multiple is 0 takes the sign of the sum over all columns.
-    is_negative = np.where(products != 0, products, products.sum()) < 0
+    # If a multiple is 0, both branches agree and either sign is valid. Use the sign of the sum over all columns.
+    is_negative = np.where(numerators != 0, numerators, numerators.sum()) < 0
     return np.where(is_negative, -1, 1)
 
 
@@ -332,23 +345,28 @@ class Relaxation:
         The copy shares its count of calls with the problem itself, and has no traced form for JAX.
         """
         problem = self.problem
-        smoothed_by_original = self._smooth_functions(state)
+
+        # This dictionary maps each function with kinks to its smoothed version.
+        smoothed_versions = self._smooth_functions(state)
 
         def smooth(function: Function) -> Function:
-            return _substitute_parts(function, substitute=smoothed_by_original.get)
+            return _substitute_parts(function, substitute=smoothed_versions.get)
 
-        # A copy of a sum of squares would keep the cached factorizations of the original residuals, so it is rebuilt.
-        original = problem.objective
-        if isinstance(original, Squares) and original.function in smoothed_by_original:
-            objective = Squares(original.function, original.loss, original.magnitude)
-            objective.calls = original.calls
+        # Duplicate the objective, and then swap in the smoothed function. A shallow copy of a sum of squares would keep
+        # cached factorizations of the original residuals, so construct a new one instead.
+        original_objective = problem.objective
+        if isinstance(original_objective, Squares) and original_objective.function in smoothed_versions:
+            objective = Squares(original_objective.function, original_objective.loss, original_objective.magnitude)
+            objective.calls = original_objective.calls
         else:
-            objective = copy.copy(original)
-        objective.function = smooth(original.function)
+            objective = copy.copy(original_objective)
+        objective.function = smooth(original_objective.function)
 
         constraints = None
         if problem.constraints is not None:
             constraints = dataclasses.replace(problem.constraints, function=smooth(problem.constraints.function))
+
+        # `traced` returns the JAX form of a problem, which the smoothed problem lacks.
         return dataclasses.replace(problem, objective=objective, constraints=constraints, traced=lambda: None)
 
     def _smooth_functions(self, state: RelaxationState) -> dict[Function, Function]:
@@ -391,24 +409,28 @@ class Relaxation:
         return self.layout.max_per_kink(np.nan_to_num(np.fmax.reduce(changes))) / fraction
 
     def gap_gradients(self, x: np.ndarray, state: RelaxationState, is_selected: np.ndarray) -> Matrix:
-        """Return the gradients at `x` of the kinks' arguments that the mask `is_selected` selects, as rows.
+        """Return the Jacobian at `x` of the selected arguments of the kinks.
+
+        The argument z of a kink such as |z| is called its gap. The mask `is_selected` has an entry for each argument,
+        and the result has a row for each selected argument.
 
         An argument may contain another kink, as in ||x| − 1|. `state` says how such a nested kink is smoothed. The
         last result is cached.
         """
+        # The cache is a pair (key, result).
         key = x.tobytes(), is_selected.tobytes(), self._fingerprint_gaps(x, state)
         cached_key, cached_gradients = self._cached_gradients
         if key == cached_key:
             return cached_gradients
 
-        # Each function with kinks contributes the rows of its own selected arguments.
-        blocks = []
-        selections = np.split(is_selected, self._part_ends)
-        for (function, own_state), selection in zip(self._split_state(state), selections, strict=True):
-            if selection.any():
-                parameters = function.program_parameters(own_state)
-                blocks.append(function.gap_function.jacobian_rows(x, selection, parameters))
-        gradients = stacked(blocks)
+        # The vector of all arguments has one part for each function with kinks. Differentiate each part separately.
+        row_blocks = []
+        masks_by_function = np.split(is_selected, self._part_ends)
+        for (function, function_state), mask in zip(self._split_state(state), masks_by_function, strict=True):
+            if mask.any():
+                parameters = function.program_parameters(function_state)
+                row_blocks.append(function.gap_function.jacobian_rows(x, mask, parameters))
+        gradients = stacked(row_blocks)
         self._cached_gradients = key, gradients
         return gradients
 
@@ -481,13 +503,18 @@ class Relaxation:
         """
         distance = np.inf
         for function in self.problem.unstacked_functions:  # the objective and each constraint function
+            # Only a function that JAX has compiled can be searched for kinks.
             if function.is_smooth or not isinstance(function, Compiled):
                 continue
 
+            # The search for kinks needs a scalar function, so sum the outputs. The smoothed kinks are left out.
             scalar_problem = self._sum_without_smoothed_kinks(function, state)
             kinks = nearest_kinks(
                 scalar_problem, x.astype(function.dtype), random=np.random.default_rng(0), size=float(np.linalg.norm(x))
             )
+
+            # `on` lists the kinks at x, and `unknown` those whose position is unknown. `clearance` is a cautious
+            # estimate of the distance to the nearest other kink.
             may_be_on_kink = kinks.on or kinks.unknown
             nearest_distance = 0.0 if may_be_on_kink else kinks.clearance
             distance = min(distance, nearest_distance)

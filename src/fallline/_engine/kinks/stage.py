@@ -53,10 +53,14 @@ class SmoothingStage:
         penalties of the constraints.
         """
         problem = relaxation.problem
+
+        # The argument z of a kink such as |z| is called its gap, and its subgradient is called its slope.
         arguments = relaxation.gaps(x)
         widths = width_factor * SmoothingStage._choose_widths(relaxation, x, arguments)
         penalties = _first_penalties(problem, x) / width_factor
         subgradients = relaxation.layout.map_blocks(SubgradientSet.subgradient, arguments)
+
+        # So far, `x` is also the best point.
         stage = SmoothingStage(
             x=x, slopes=subgradients, widths=widths, multipliers=np.zeros(len(penalties)), penalties=penalties, best=x
         )
@@ -67,10 +71,13 @@ class SmoothingStage:
         if not has_concave_kinks:
             return stage
 
-        # Wide smoothing of concave kinks would change the minima. So use narrow widths, and add a proximal term.
-        argument_sizes = width_factor * relaxation.typical_gap_changes(x, rounding_length_scales(x))
-        has_usable_size = argument_sizes > _NEGLIGIBLE_FRACTION * widths
-        narrow_widths = _CONCAVE_WIDTH * np.where(has_usable_size, argument_sizes, widths)
+        # Wide smoothing of concave kinks would change the minima. So make each width a small fraction of the typical
+        # change of its argument, unless that change is negligible.
+        typical_changes = width_factor * relaxation.typical_gap_changes(x, rounding_length_scales(x))
+        is_change_usable = typical_changes > _NEGLIGIBLE_FRACTION * widths
+        narrow_widths = _CONCAVE_WIDTH * np.where(is_change_usable, typical_changes, widths)
+
+        # Also add a proximal term, whose weight (`anchor`) is proportional to the objective's value.
         proximal_weight = _FIRST_PROXIMAL_COST * abs(problem.objective.value(x))
         return dataclasses.replace(stage, widths=narrow_widths, anchor=proximal_weight)
 

@@ -169,9 +169,10 @@ class ActiveSetModel:
         self.lagrangian_gradient = self.lagrangian_gradient + self.multipliers @ self.constraint_jacobian
 
     def _is_at_open_bound(self) -> np.ndarray | bool:
-        """Return the mask of the variables that are minimized just inside a bound at which the objective is undefined.
+        """Return the mask of the variables whose minimum is very near a bound at which the objective is undefined.
 
-        An example is p = 1e-11 in p·log p with the bound p ≥ 0. False stands for a mask without any variable.
+        An example is p = 1e-11 in p·log p with the bound p ≥ 0. If there is no such variable, the result may be the
+        scalar False.
         """
         problem = self.problem
         x = self.x
@@ -180,10 +181,13 @@ class ActiveSetModel:
 
         # Move each variable that is within a small threshold of a bound onto that bound.
         snapped_x, thresholds = snap_to_nearby_bounds(problem, x)
+
+        # Stop if no variable has moved.
         if not np.sign(x - snapped_x).any():
             return False
 
-        accepted_x = problem.keep_if_defined(x, snapped_x)  # This is `x` if the objective is undefined at `snapped_x`.
+        # Stop if the objective is defined on the bounds. `keep_if_defined` returns `x` itself only if it is not.
+        accepted_x = problem.keep_if_defined(x, snapped_x)
         if accepted_x is not x:
             return False
         return self._is_minimum_beside_bound(snapped_x, thresholds)
@@ -191,23 +195,24 @@ class ActiveSetModel:
     def _is_minimum_beside_bound(self, snapped_x: np.ndarray, thresholds: np.ndarray) -> np.ndarray:
         """Return the mask of the variables whose minimum lies within the distance `thresholds` of their bound.
 
-        `snapped_x` is the current point with the variables that are that close moved onto their bounds.
+        `snapped_x` is a copy of the current point. In this copy, each variable within the threshold lies on its bound.
         """
         x = self.x
         inward = np.sign(x - snapped_x)  # +1 beside a lower bound, −1 beside an upper bound, and 0 elsewhere
 
-        # A downhill move must gain almost nothing. It goes toward the bound if the value rises inward.
-        inward_derivative = inward * self.lagrangian_gradient
-        gain_toward_bound = inward_derivative * np.abs(x - snapped_x)
-        gain_toward_inside = -inward_derivative * thresholds
-        gain = np.where(inward_derivative > 0, gain_toward_bound, gain_toward_inside)
-        is_gain_negligible = gain <= _NEGLIGIBLE_CHANGE * abs(self.value)
+        # A downhill move must lower the value only negligibly. The decrease is |slope| · distance. If the value rises
+        # inward, the move goes as far as the bound. Otherwise it goes inward by one threshold.
+        inward_slope = inward * self.lagrangian_gradient
+        decrease_toward_bound = inward_slope * np.abs(x - snapped_x)
+        decrease_toward_inside = -inward_slope * thresholds
+        decrease = np.where(inward_slope > 0, decrease_toward_bound, decrease_toward_inside)
+        is_decrease_negligible = decrease <= _NEGLIGIBLE_CHANGE * abs(self.value)
 
         # One threshold further inside, the value must rise.
         inner_point = x + inward * thresholds
         inner_gradient = self.problem.objective.gradient(inner_point) + self.multipliers @ self.constraint_jacobian
         rises_inside = inward * inner_gradient > 0
-        return rises_inside & is_gain_negligible
+        return rises_inside & is_decrease_negligible
 
     def _whiten(self, gram_factor: np.ndarray) -> None:
         """Set `whitening_basis` to a basis in which JᵀJ is the identity, where J is the Jacobian of the residuals.
@@ -219,16 +224,23 @@ class ActiveSetModel:
         No basis is set if J is nearly singular. `jacobian_error` and `jacobian_condition` are set for J D⁻¹.
         """
         column_norms = np.linalg.norm(gram_factor, axis=0)
-        errors = np.broadcast_to(self.problem.objective.function.jacobian_error(self.x), len(self.x))[self.is_free]
 
-        # The relative errors are capped, so that one very inexact column does not make all columns seem dependent.
-        relative_errors = np.minimum(errors / column_norms, 1e-3)
+        # Get the error of each free column of J. The function may return one number for all columns.
+        column_errors = np.broadcast_to(self.problem.objective.function.jacobian_error(self.x), len(self.x))[
+            self.is_free
+        ]
+
+        # Cap each relative error at 0.1%, so that one very inexact column does not make all columns seem dependent. A
+        # column of zeros is left out of the norm, and then ends this method.
+        relative_errors = np.minimum(column_errors / column_norms, 1e-3)
         self.jacobian_error = float(np.linalg.norm(relative_errors[column_norms > 0]))
         if not (column_norms.all() and np.isfinite(column_norms).all()):
             return
 
         _, singular_values, right_vectors = np.linalg.svd(gram_factor / column_norms, full_matrices=False)
         rounding_error = 100 * len(column_norms) * self.problem.rounding * singular_values[0]
+
+        # J has full rank if its least singular value clearly exceeds both errors. The factors 100 and 3 are margins.
         if singular_values[-1] > rounding_error + 3 * self.jacobian_error:
             self.whitening_basis = np.zeros((len(self.x), len(column_norms)))
             self.whitening_basis[self.is_free] = right_vectors.T / singular_values / column_norms[:, None]
@@ -247,10 +259,11 @@ class ActiveSetModel:
 
         A variable with the curvature c gets a scale of about 1/√c.
         """
-        scales = equilibrated(self.unscaled_hessian)
+        scales = equilibrated(self.unscaled_hessian)  # factors s such that diag(s) H diag(s) has entries of about 1
 
-        # Finite differences cannot resolve a curvature below _NEGLIGIBLE_CHANGE · |value| / size². The scale of that
-        # curvature is the limit, so that errors are not magnified. It applies to the original variables only.
+        # Finite differences cannot resolve a curvature below c = _NEGLIGIBLE_CHANGE · |value| / max(|xᵢ|, 1)². Cap each
+        # scale at 1/√c, so that their errors are not magnified. This formula does not apply if a whitening basis has
+        # mixed the variables.
         uses_differences = self.problem.objective.function.is_approximate
         has_original_variables = self.whitening_basis is None
         if uses_differences and has_original_variables and self.value != 0:
@@ -261,7 +274,7 @@ class ActiveSetModel:
         if self.unscaled_hessian.diagonal().all():
             return scales
 
-        # A variable with a row of zeros is scaled as if it had the curvature |value| / size².
+        # A variable with a row of zeros is scaled as if it had the curvature |value| / max(|xᵢ|, 1)².
         default_scales = variable_sizes_of(self.x[self.is_free]) / np.sqrt(abs(self.value) or 1)
         has_curvature = _absolute_row_sums(self.unscaled_hessian) > 0
         return np.where(has_curvature, scales, default_scales)
@@ -272,23 +285,27 @@ class ActiveSetModel:
         The variables are scaled so that each absolute row sum of the Hessian is about 1. The constraints are then
         scaled so that each absolute row sum of their `jacobian` is 1.
         """
+        # Measure each variable relative to its size. Coordinates in a whitening basis are already normalized.
         sizes = variable_sizes_of(self.x[self.is_free]) if self.whitening_basis is None else np.ones(self.num_free)
-        curvatures = self._measure_curvatures(sizes)
+        hessian_row_sums = self._measure_curvatures(sizes)
 
-        # A variable without curvature gets the typical curvature.
-        typical_curvature = abs(self.value) or 1.0
-        if curvatures.any():
-            typical_curvature = float(np.median(curvatures[curvatures > 0]))
-        has_curvature = curvatures > 1e-12 * typical_curvature
-        scales = sizes / np.sqrt(np.where(has_curvature, curvatures, typical_curvature))
+        # Replace a row sum that is practically 0 by the median of the positive row sums. If all are 0, use |value| or
+        # 1.
+        typical_row_sum = abs(self.value) or 1.0
+        if hessian_row_sums.any():
+            typical_row_sum = float(np.median(hessian_row_sums[hessian_row_sums > 0]))
+        has_curvature = hessian_row_sums > 1e-12 * typical_row_sum
+        scales = sizes / np.sqrt(np.where(has_curvature, hessian_row_sums, typical_row_sum))
 
+        # `scaled(..., right=scales)` multiplies the columns of the Jacobian by the scales.
         row_norms = _absolute_row_sums(scaled(jacobian, right=scales))
         return scales, 1 / np.where(row_norms > 0, row_norms, 1)
 
     def _measure_curvatures(self, sizes: np.ndarray) -> np.ndarray:
         """Return the absolute row sums of the Hessian, with each free variable measured in units of `sizes`.
 
-        The result is kept above the errors of finite differences, so that these are not mistaken for curvature.
+        Errors of finite differences must not be mistaken for curvature. So each row sum is raised to at least a
+        multiple of its error.
         """
         curvatures = _absolute_row_sums(scaled(self.unscaled_hessian, sizes, sizes))
 
@@ -296,15 +313,17 @@ class ActiveSetModel:
         gradient = self.problem.objective.gradient(self.x)
         largest_change = float(np.max(np.abs(gradient) * variable_sizes_of(self.x)))
 
-        # The floor stays below that change, so that the huge errors at a kink remain visible.
-        max_floor = _MAX_FLOOR_FRACTION * largest_change
+        # Cap this floor at a fraction of that change. At a kink the errors are huge, and an uncapped floor would scale
+        # them away, so that the kink would go unnoticed.
+        floor_cap = _MAX_FLOOR_FRACTION * largest_change
         for errors in self._difference_errors:
-            floor = _ERROR_FLOOR_FACTOR * _absolute_row_sums(scaled(errors, sizes, sizes))
-            curvatures = np.maximum(curvatures, np.minimum(floor, max_floor))
+            error_floor = _ERROR_FLOOR_FACTOR * _absolute_row_sums(scaled(errors, sizes, sizes))
+            curvatures = np.maximum(curvatures, np.minimum(error_floor, floor_cap))
 
-        # A constant objective has zero multipliers, so its Lagrangian's Hessian consists of errors only.
-        is_objective_constant = max_floor == 0
-        if self._difference_errors and is_objective_constant:
+        # If the gradient is 0, the cap is 0 too. The multipliers are then 0, and the Hessian consists of errors only.
+        # So use a tiny fraction of |value| as the floor.
+        is_gradient_zero = floor_cap == 0
+        if self._difference_errors and is_gradient_zero:
             return np.maximum(curvatures, _NEGLIGIBLE_CHANGE * (abs(self.value) or 1))
         return curvatures
 
@@ -453,13 +472,17 @@ class ActiveSetModel:
 def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """Refine a nearly optimal point and its multipliers by Newton's method on the active constraints.
 
-    A new iterate is trusted only once the Newton step from it is known: that step must be less than half as long as the
-    previous one, and the iterate must be feasible. Return the last trusted point with its multipliers.
+    Each iterate is judged by the Newton step that starts from it. The iterate is trusted if it is feasible, and if that
+    step is less than half as long as the previous step.
+
+    Return the last trusted point with its multipliers.
     """
     constraints = problem.constraints
     assert constraints is not None
+
+    # Newton's steps may end slightly outside of the constraints, which `keep_feasible` forbids. So do not polish.
     must_stay_feasible = constraints.kept
-    if must_stay_feasible.any():  # A step onto a constraint may cross the constraint.
+    if must_stay_feasible.any():
         return x, multipliers
     lower_limits, upper_limits = constraints.least, constraints.most
     is_inequality = lower_limits < upper_limits
@@ -482,12 +505,16 @@ def polish_by_newton(problem: HostProblem, x: np.ndarray, multipliers: np.ndarra
         last_trusted = (x, multipliers)
         previous_length = relative_length
 
-        # Take the step, unless it is so long that it may change the active set.
+        # A step of more than 1% may change the active set, so do not take it.
         if relative_length > 1e-2:
             break
+
+        # Update the multipliers. An inequality whose multiplier would change its sign gets the multiplier 0.
         has_changed_sign = new_multipliers * multipliers <= 0
         multipliers = np.where(is_inequality & has_changed_sign, 0, new_multipliers)
-        if relative_length <= 1e-13:  # Only rounding errors are left.
+
+        # If the step is only rounding error, the point has converged. Keep it, with the updated multipliers.
+        if relative_length <= 1e-13:
             return x, multipliers
         x = problem.inside(x + change)  # This clips the point to its bounds.
     return last_trusted

@@ -107,16 +107,18 @@ class BlockedSquares(Squares):
         **Arguments:**
         - `function`: the residuals of the whole fit.
         - `magnitude`: the norm of the data, which sets the rounding error of the residuals.
-        - `blocks`: the data, and the fit for one block.
+        - `blocks`: the data, split into blocks, and the fit that computes the residuals of one block.
         - `template`: a point with the pytree structure of the parameters.
         """
         super().__init__(function, loss=None, magnitude=magnitude)
         self._num_residuals = function.num_outputs
 
         def compile_sum(blocked_sum: Callable[[Blocks, PyTree], Array], size: int) -> Compiled:
+            """Compile x ↦ blocked_sum(blocks, x), which returns `size` numbers."""
             return function.derive_function(Compiled, output=blocked_sum, problem=blocks, size=size, template=template)
 
-        # The normal equations are the Gram matrix of [J, r], which has one column more than the n parameters.
+        # The normal equations are the Gram matrix of [J, r], which has one column more than the n parameters. The
+        # dictionary maps each Python function to its compiled version.
         n = function.n
         self._programs = {
             _blocked_value: compile_sum(_blocked_value, size=1),

@@ -98,11 +98,12 @@ class Compiled(Function):
 
         **Arguments:**
         - `like`: a point with the pytree structure of x.
-        - `size`: the length of the output.
+        - `size`: the length of the output, including any padding. The length of x is stored as `self.n`.
         - `lower`, `upper`: the bounds within which finite differences must stay.
-        - `num_outputs`: the number of leading outputs that count. The other outputs are padding.
+        - `num_outputs`: the length of the output without the padding at its end.
         - `is_scalar`: whether the function is an objective.
-        - `magnitude`: the norm of the terms that cancel in the output.
+        - `magnitude`: the size of terms that cancel in the output, such as the data in model − data. It sets the
+          rounding error.
         """
         self.problem = problem
         self.n = len(lower)
@@ -113,7 +114,8 @@ class Compiled(Function):
         self.magnitude = magnitude
         self._bounds = (lower, upper)
 
-        # If the function may differ from its trace, `trace_matches_plain_calls` stores a test of the trace here.
+        # JAX's trace of a function may give other values than direct calls. If that is possible, the check
+        # `trace_matches_plain_calls` stores a function here that compares the two near a given point.
         self.matches_plain_calls_near: Callable[[np.ndarray], bool] | None = None
 
         # Functions with equal signatures share their compiled code, to which the data are arguments.
@@ -124,13 +126,15 @@ class Compiled(Function):
         self.signature = ProgramSignature(output, static, trees.shapes_and_dtypes(data), tree, shapes, settings)
         self.data = _move_to_device(data)
 
-        # A small function is compiled without optimization. If it also has few variables, one program computes both
-        # its values and its Jacobian, which saves a compilation.
+        # The work of a Jacobian is about (work of one call) · (number of variables, up to a cap). If that is small,
+        # compile without optimization. With few variables, one program then computes both the values and the Jacobian,
+        # which saves a compilation.
         self._work_estimate = sum(map(np.size, data)) + size + self.n
         self._uses_quick_compilation = self._work_estimate * min(self.n, _MAX_FUSED_VARIABLES) <= _MAX_QUICK_WORK
         self._fuses_values_with_jacobian = self._uses_quick_compilation and self.n <= _MAX_FUSED_VARIABLES
 
-        self._derivatives: dict[tuple[DifferentiationMode, int], CompiledDerivative] = {}  # by mode and number of seeds
+        # The compiled derivatives are keyed by the mode, and by the number of vectors that they multiply at once.
+        self._derivatives: dict[tuple[DifferentiationMode, int], CompiledDerivative] = {}
         self._missing_modes: set[DifferentiationMode] = set()  # those that JAX cannot take
         self._methods_used: dict[str, None] = {}  # an ordered set of descriptions
 
@@ -157,12 +161,14 @@ class Compiled(Function):
         size: int | None = None,
         template: PyTree = None,
     ) -> Compiled:
-        """Return `output(problem, x)` as a new function with the same variables and bounds as this function.
+        """Compile the new function x ↦ output(problem, x), with the same variables and bounds as this function.
 
         **Arguments:**
         - `function_class`: the class of the result.
-        - `size`: the length of the output. By default, the length and all other properties of the output are copied
-          from this function.
+        - `output`: a JAX function that returns a vector.
+        - `problem`: the first argument of `output`, a pytree that holds the data.
+        - `size`: the length of the returned vector. If it is None, the vector is described like that of this function:
+          the length, the padding, `is_scalar` and `magnitude` are copied.
         - `template`: a point with the pytree structure of x. By default x is a flat vector.
         """
         if template is None:
@@ -270,26 +276,30 @@ class Compiled(Function):
         Return the function's values, if the mode computes them, and the products as rows. Return None if JAX cannot
         differentiate the function in this mode.
         """
+        # Split the seeds into the fewest equal blocks that respect two limits: on memory, and on the number of
+        # products.
         num_seeds = len(seeds)
         max_seeds_in_memory = max(1, _MAX_BLOCK_NUMBERS // self._work_estimate)
         num_blocks = math.ceil(num_seeds / min(_MAX_PRODUCTS_PER_BLOCK, max_seeds_in_memory))
         block_size = math.ceil(num_seeds / num_blocks)
 
-        # The last block is padded, because a smaller block would be compiled separately.
+        # If the last block is short, `np.resize` fills it with repeated seeds, since another size would be compiled
+        # anew.
         padded_seeds = np.resize(seeds, (num_blocks * block_size, seeds.shape[1])) if num_seeds % block_size else seeds
 
         values = None
-        blocks = []
-        for first in range(0, len(padded_seeds), block_size):
-            result = self._run_mode(mode, x, padded_seeds[first : first + block_size], *weights)
+        product_blocks = []
+        for block_start in range(0, len(padded_seeds), block_size):
+            result = self._run_mode(mode, x, padded_seeds[block_start : block_start + block_size], *weights)
+            # None means that JAX lacks this mode.
             if result is None:
                 return None
             values, products = result
-            blocks.append(np.asarray(products, np.float64))
+            product_blocks.append(np.asarray(products, np.float64))
 
-        if len(blocks) == 1:
-            return values, blocks[0]
-        return values, np.concatenate(blocks)[:num_seeds]
+        if len(product_blocks) == 1:
+            return values, product_blocks[0]
+        return values, np.concatenate(product_blocks)[:num_seeds]
 
     # ---- values ------------------------------------------------------------------------------------
 
@@ -324,14 +334,17 @@ class Compiled(Function):
 
         Finite differences are used if JAX cannot compute the Jacobian, or gives NaN although the values are finite.
         """
+        # The cache is a triple: the bytes of the point, the values, and the Jacobian or None.
         point_bytes = x.tobytes()
         cached_bytes, _, _ = self._cached_linearization
         if cached_bytes != point_bytes:
-            self._linearize(x)  # This fills the cache, and marks it as not yet searched for NaN.
+            self._linearize(x)  # This fills the cache, and sets `_may_have_nan` to True.
         _, values, jacobian = self._cached_linearization
 
+        # `_may_have_nan` means that the cached Jacobian has not yet been searched for NaN.
         is_missing = jacobian is None
         if is_missing or (self._may_have_nan and _has_spurious_nan(jacobian, values)):
+            # Note the method for the run's report, and differentiate the values numerically.
             self._note_method("finite differences" if is_missing else "finite differences where automatic ones are NaN")
             differences = self._value_differences.jacobian(x)
 
@@ -370,6 +383,7 @@ class Compiled(Function):
         if coloring is None:
             return None
 
+        # `coloring.seeds` has one vector for each group, which marks the members of that group.
         mode, transposed_mode = (forward_mode, reverse_mode) if coloring.by_columns else (reverse_mode, forward_mode)
         result = self._run_in_blocks(mode, x, coloring.seeds)
         if result is None:
@@ -382,13 +396,15 @@ class Compiled(Function):
             _, transposed_products = transposed_result
             return transposed_products
 
-        # The pattern may have missed an entry. Then `recover_matrix` computes its row by a transposed product.
         self._note_method("automatic differentiation, sparse")
+
+        # Assemble the matrix from the products. A row with an entry that the pattern has missed is computed again by a
+        # transposed product.
         padded_jacobian = coloring.recover_matrix(products, multiply_transposed)
 
-        # The outputs are padded to a standard length. Drop the rows of the padding.
-        is_real_output = np.arange(self.size) < self.num_outputs
-        return values, submatrix(padded_jacobian, rows=is_real_output, columns=None)
+        # The output has `size` entries, of which only the first `num_outputs` count. Drop the rows of the padding.
+        is_kept_row = np.arange(self.size) < self.num_outputs
+        return values, submatrix(padded_jacobian, rows=is_kept_row, columns=None)
 
     def _dense_jacobian(self, x: np.ndarray) -> tuple[Array | None, Matrix] | None:
         """Return the values and the dense Jacobian at `x`, or None if finite differences must be used.
@@ -396,7 +412,7 @@ class Compiled(Function):
         Forward mode takes one product for each column, and reverse mode one for each row. The cheaper mode is tried
         first, and the other mode if JAX lacks the cheaper one.
         """
-        num_rows = self.size  # including the padding of the outputs
+        num_rows = self.size  # The first `self.num_outputs` rows count, and the others are padding.
         num_columns = self.n
         if num_columns > MAX_DENSE_VARIABLES:
             got = f"a dense Jacobian of {num_rows} rows and {num_columns} columns"
@@ -405,13 +421,14 @@ class Compiled(Function):
         prefers_forward = num_rows >= num_columns and not self.is_scalar  # A gradient always takes reverse mode.
         modes = (forward_mode, reverse_mode) if prefers_forward else (reverse_mode, forward_mode)
         for mode in modes:
-            # Without forward mode, a Jacobian with very many rows is far cheaper by finite differences.
+            # Reverse mode is the fallback only if forward mode is missing. It takes one product for each row, so with
+            # very many rows (`_prefers_differences`), finite differences are far cheaper.
             is_fallback = mode is not modes[0]
             if is_fallback and mode is reverse_mode and self._prefers_differences:
                 return None
 
             result = self._run_in_blocks(mode, x, _identity(num_columns if mode is forward_mode else num_rows))
-            if result is None:
+            if result is None:  # JAX lacks this mode.
                 continue
 
             restriction = f", {mode.__name__} mode only" if is_fallback else ""
@@ -427,25 +444,28 @@ class Compiled(Function):
         return self.dtype == np.float64 and self.size > _MAX_REVERSE_PASSES * self.n
 
     def jacobian_rows(self, x: np.ndarray, selected: np.ndarray, problem: PyTree) -> Matrix:
-        """Return the rows of the Jacobian at `x` that the mask `selected` marks, with the data of another `problem`.
+        """Return selected rows of the Jacobian at `x`, evaluated with other data.
 
-        `problem` must have arrays of the same shapes as this function's data, which stay unchanged.
+        `selected` is a mask of the rows. `problem` holds the other data, in arrays of the same shapes as this
+        function's own data. This function is not modified: `with_data` makes a copy.
         """
         rows = np.flatnonzero(selected)
 
-        # For a few rows of a large Jacobian, take one reverse pass for each row.
+        # For a few rows of a large Jacobian, take one reverse pass for each row. The Jacobian is `size` × `n`.
         has_few_rows = len(rows) * max(self.n, self.size) <= _MAX_ROW_ENTRIES
         if self.n > MAX_DENSE_VARIABLES and has_few_rows:
-            # Zero seeds fill up the last block, so that one compiled program serves any number of rows.
+            # Each seed is the unit vector of one row. Zero vectors fill up the last block, so that one compiled program
+            # serves any number of rows.
             num_blocks = math.ceil(len(rows) / _MAX_PRODUCTS_PER_BLOCK)
             seeds = np.zeros((num_blocks * _MAX_PRODUCTS_PER_BLOCK, self.size), self.dtype)
             seeds[np.arange(len(rows)), rows] = 1
             result = self.with_data(problem)._run_in_blocks(reverse_mode, x, seeds)
-            if result is not None:
+            if result is not None:  # None means that JAX lacks reverse mode.
                 _, products = result
                 return as_csr(products[: len(rows)])
 
-        # Otherwise compute the whole Jacobian. The pattern is detected here, so that all copies can share it.
+        # Otherwise compute the whole Jacobian. Detect its sparsity before copying, so that later copies reuse the
+        # pattern.
         self.detect_sparsity(x)
         return submatrix(self.with_data(problem).jacobian(x), rows=selected, columns=None)
 
@@ -462,15 +482,17 @@ class Compiled(Function):
         )
 
     def _curvature_products(self, x: np.ndarray, weights: np.ndarray, seeds: np.ndarray) -> np.ndarray | None:
-        """Multiply the Hessian of the weighted sum of the outputs at `x` with each row of `seeds`.
+        """Multiply the Hessian of Σ weightsᵢ · outputᵢ at `x` with each vector in the rows of `seeds`.
 
         Return the products as rows, or None if finite differences must be used instead.
         """
-        # If the Jacobian comes from finite differences for lack of forward mode, so does the Hessian.
+        # A mode of differentiation is identified by its function, such as `forward_mode`. If the Jacobian comes from
+        # finite differences for lack of that mode, so does the Hessian.
         if forward_mode in self._missing_modes and self._prefers_differences:
             return None
 
-        # The outputs are padded to a standard length, and the padding gets the weight 0.
+        # Give the weight 0 to any padding at the end of the output. `_run_in_blocks` returns the pair (values,
+        # products), or None if JAX lacks the mode.
         padded_weights = self._pad_weights(weights)
         result = self._run_in_blocks(forward_over_reverse, x, seeds, padded_weights)
         self.num_products += len(seeds)
@@ -652,13 +674,17 @@ class Compiled(Function):
         """
         # Detection is slow on dense patterns, so cheap probes come first. The probes use a random point nearby, because
         # many derivatives may vanish at `x` by accident.
-        nearby = self._draw_nearby_point(x)
-        if not self._has_sparse_columns(nearby):
+        nearby_point = self._draw_nearby_point(x)
+        # If the probe finds dense columns, neither pattern is worth detecting.
+        if not self._has_sparse_columns(nearby_point):
             return None, None
 
         point = np.asarray(x, self.dtype)
         jacobian_pattern = None
-        if not self.is_scalar and self._changes_few_outputs(nearby):
+
+        # An objective has only a gradient. Otherwise, trace the Jacobian's pattern if a probe suggests that it is
+        # sparse.
+        if not self.is_scalar and self._changes_few_outputs(nearby_point):
             jacobian_pattern = _keep_if_sparse(detected(self._trace_outputs, point))
         hessian_pattern = _keep_if_sparse(self._detect_hessian_pattern(point, jacobian_pattern))
 

@@ -34,25 +34,27 @@ def host_constraints(problem: HostProblem, constraints: object, args: tuple, *, 
     **Arguments:**
     - `problem`: supplies the initial point and the bounds.
     - `args`: the extra arguments of the user's functions.
-    - `traces`: whether to compile each function that JAX can trace. All other functions get finite differences.
+    - `traces`: if True, compile each function that JAX can trace. All other functions get finite differences.
 
     **Raises:** `InputError` for anything but constraints, for a function that fails at the initial point, and if that
     point violates a constraint with `keep_feasible`.
     """
-    initial_point = problem.like
-    start = problem.form.flatten(initial_point).astype(np.float64)
-    specs = parse_constraints(constraints, len(start))
-    parts = [_convert_constraint(spec, problem, args, len(start), traces=traces) for spec in specs]
+    initial_pytree = problem.like
+    flat_start = problem.form.flatten(initial_pytree).astype(np.float64)
+    specs = parse_constraints(constraints, len(flat_start))
+    converted = [_convert_constraint(spec, problem, args, len(flat_start), traces=traces) for spec in specs]
 
-    functions = [part.function for part in parts]
-    sizes = [len(part.least) for part in parts]
+    # Concatenate the converted constraints. Each has its limits, `least` ≤ c(x) ≤ `most`, and its mask `kept` of the
+    # entries with `keep_feasible`.
+    functions = [constraint.function for constraint in converted]
+    sizes = [len(constraint.least) for constraint in converted]
     function = functions[0] if len(functions) == 1 else Stacked(functions, sizes)
-    lower_limits = np.concatenate([part.least for part in parts])
-    upper_limits = np.concatenate([part.most for part in parts])
-    keeps_feasible = np.concatenate([part.kept for part in parts])
+    lower_limits = np.concatenate([constraint.least for constraint in converted])
+    upper_limits = np.concatenate([constraint.most for constraint in converted])
+    keep_feasible = np.concatenate([constraint.kept for constraint in converted])
 
-    combined = Constraints(function, lower_limits, upper_limits, keeps_feasible)
-    _check_initial_point(combined, start)
+    combined = Constraints(function, lower_limits, upper_limits, keep_feasible)
+    _check_initial_point(combined, flat_start)
     return combined
 
 
@@ -121,37 +123,42 @@ def _compile_constraint(
     gives other values than a plain call.
     """
     initial_point = problem.like
-    traced_args = args if constraint.takes_args else ()
-    trace = functools.partial(
-        trace_constraints, constraint.function, initial_point, problem.rebuild, traced_args, is_checked=False
+    extra_args = args if constraint.takes_args else ()
+
+    # `problem.rebuild` gives a pytree of arrays the form of the user's point. The results are validated by the caller.
+    make_trace = functools.partial(
+        trace_constraints, constraint.function, initial_point, problem.rebuild, extra_args, is_checked=False
     )
     try:
-        traced = trace()
+        traced_constraint = make_trace()
     except InputError:
         return None
 
-    result_types = traced.program.output_types
-    num_values = sum(result.size for result in result_types)
-    compiled = Compiled(_flat_values, traced, initial_point, size=num_values, lower=problem.lower, upper=problem.upper)
-    compiled.is_smooth = not traced.program.nonsmooth_operations()
+    result_shapes = traced_constraint.program.output_types
+    num_values = sum(shape.size for shape in result_shapes)
+    compiled = Compiled(
+        _flat_values, traced_constraint, initial_point, size=num_values, lower=problem.lower, upper=problem.upper
+    )
+    compiled.is_smooth = not traced_constraint.program.nonsmooth_operations()
 
     # An empty or Boolean result cannot be compared below. The caller raises the error for it.
-    if not compiled.size or any(result.dtype == bool for result in result_types):
-        return compiled, result_types
+    if not compiled.size or any(shape.dtype == bool for shape in result_shapes):
+        return compiled, result_shapes
 
+    # Compare the compiled function with direct calls of the user's function, near the initial point.
     def call_plainly(x: PyTree) -> np.ndarray:
         return real_vector(constraint.evaluate(problem.rebuild(x), *args))
 
-    agrees = trace_matches_plain_calls(
+    is_trace_faithful = trace_matches_plain_calls(
         compiled,
         evaluate_traced=compiled.probe,
         evaluate_plain=call_plainly,
         start=initial_point,
         bounds=(problem.lower, problem.upper),
         user_function=constraint.function,
-        retrace=trace,
+        retrace=make_trace,
     )
-    return (compiled, result_types) if agrees else None
+    return (compiled, result_shapes) if is_trace_faithful else None
 
 
 def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args: tuple) -> tuple[Function, _Shapes]:
@@ -165,23 +172,24 @@ def _numerical_constraint(constraint: ConstraintSpec, problem: HostProblem, args
     jacobian = constraint.jacobian
     hessian = constraint.hessian
 
-    def to_point(x: np.ndarray) -> PyTree:
-        """Give a flat vector the form of the user's point."""
+    def to_user_point(x: np.ndarray) -> PyTree:
+        """Convert a flat vector to a pytree of arrays, and then to the form of the user's point."""
         return problem.rebuild(problem.form.unflatten(x))
 
     try:
-        initial_point = to_point(problem.form.flatten(problem.like))
+        # `problem.like` is the initial point. Send it through the same conversion as all later points.
+        initial_point = to_user_point(problem.form.flatten(problem.like))
         first_values = jax.tree.leaves(constraint.evaluate(initial_point, *args))
     except Exception as error:
         got = f"{constraint.label}, which fails at x0 with {summarize_error(error)}"
         raise InputError(constraint.name, got, expected="a function that accepts x0") from error
 
     def flat_values(x: np.ndarray) -> np.ndarray:
-        return real_vector(constraint.evaluate(to_point(x), *args))
+        return real_vector(constraint.evaluate(to_user_point(x), *args))
 
-    # A derivative that the user has not given stays None.
-    flat_jacobian = jacobian and (lambda x: as_matrix(jacobian(to_point(x)), n))
-    flat_hessian = hessian and (lambda x, weights: as_matrix(hessian(to_point(x), weights), n))
+    # Wrap the derivatives that the user has given. `None and ...` leaves a missing derivative as None.
+    flat_jacobian = jacobian and (lambda x: as_matrix(jacobian(to_user_point(x)), n))
+    flat_hessian = hessian and (lambda x, weights: as_matrix(hessian(to_user_point(x), weights), n))
 
     function = Numerical(flat_values, problem.lower, problem.upper, jacobian=flat_jacobian, curvature=flat_hessian)
     shapes = [jax.ShapeDtypeStruct(array.shape, array.dtype) for array in map(np.asarray, first_values)]

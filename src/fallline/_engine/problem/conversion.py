@@ -69,19 +69,20 @@ def host_problem(
     - `x`: the initial point, as a pytree of arrays.
     - `rebuild`: gives such a pytree the user's form.
     - `lower`, `upper`: the bounds, as flat vectors.
-    - `needs_factor`: whether the solver must factorize the Hessian, as under constraints. Otherwise a sparse Hessian
-      whose factor would fill in is used only through products.
+    - `needs_factor`: whether the solver must factorize the Hessian, for example because the caller will add
+      constraints. If not, a sparse Hessian with a nearly dense Cholesky factor is used only through products.
 
     **Raises:** `InputError` if the function works neither with JAX's tracers nor with NumPy's arrays.
     """
+    # `jax_problem` is the form that JAX-based methods use. It is None if the function gets finite differences.
     if isinstance(problem, Oracles):  # The user has given the derivatives.
-        traced_problem = problem
+        jax_problem = problem
         objective = _objective_from_oracles(problem, x, lower, upper)
         compute_aux = _no_aux
     else:
-        traced_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, needs_factor)
-    prepared = None if traced_problem is None else PreparedProblem(traced_problem, x, rebuild, declared=problem)
-    statistics = _describe_statistics(problem)
+        jax_problem, objective, compute_aux = _compile_or_difference(problem, x, rebuild, lower, upper, needs_factor)
+    prepared = None if jax_problem is None else PreparedProblem(jax_problem, x, rebuild, declared=problem)
+    statistics = _describe_statistics(problem)  # None unless the problem is a statistical fit
 
     # Checkpoints identify a problem by its data. Unless a compiled function exposes the data, they are listed here.
     data = None
@@ -92,7 +93,7 @@ def host_problem(
         objective=objective,
         lower=lower,
         upper=upper,
-        like=x,
+        like=x,  # the initial point, which also serves as the template of the pytree
         rebuild=rebuild,
         lower_bound=None if problem.lower_bound is None else float(problem.lower_bound),
         statistics=statistics,
@@ -142,14 +143,14 @@ def _compile_or_difference(
     auxiliary output at a flat point.
     """
 
-    def without_tracing(problem: Objective | Residuals, argument: str) -> tuple[None, Scalar, _AuxFunction]:
+    def use_differences(problem: Objective | Residuals, argument: str) -> tuple[None, Scalar, _AuxFunction]:
         """Return the result with finite differences. An error in the function is reported under `argument`."""
         objective, aux = _numerical_objective(problem, x, rebuild, lower, upper, argument)
         return None, objective, aux
 
-    # A model of `fit` can declare that it must not be traced.
+    # A model of `fit` can forbid tracing by setting `is_traced = False`.
     if isinstance(problem, Residuals) and getattr(problem.model, "is_traced", True) is False:
-        return without_tracing(problem, "model")
+        return use_differences(problem, "model")
 
     try:
         traced = trace_problem(problem, x, rebuild)
@@ -158,19 +159,23 @@ def _compile_or_difference(
         # If the function itself has raised an error on JAX's tracers, it may still work on NumPy's arrays.
         has_failed_on_tracers = error.__cause__ is not None
         if has_failed_on_tracers and isinstance(problem, Objective | Residuals):
-            return without_tracing(problem, error.argument)
+            return use_differences(problem, error.argument)
 
-        # The function's own `except` may have caught a tracer's error, and returned None or an integer.
+        # The function may also catch the tracer's error in its own `except` clause, and return None or an integer.
+        # Tracing then rejects that result, with an error about the argument "problem". Try NumPy's arrays in this case
+        # too, and raise the original error if they fail.
         if isinstance(problem, Objective) and error.argument == "problem" and may_differ_from_trace(problem.fn):
             with contextlib.suppress(InputError):
-                return without_tracing(problem, error.argument)
+                return use_differences(problem, error.argument)
         raise
 
     # A trace whose values differ from those of plain calls is discarded.
     if isinstance(problem, Objective | Residuals) and not _matches_plain_calls(
         problem, objective, x, rebuild, (lower, upper)
     ):
-        return without_tracing(problem, "problem")
+        return use_differences(problem, "problem")
+
+    # Tracing has succeeded.
     if not getattr(traced, "has_aux", False):
         return traced, objective, _no_aux
     return traced, objective, lambda flat: traced.aux(Flattener(x).unflatten(flat, keeps_dtypes=True))
@@ -194,6 +199,8 @@ def _matches_plain_calls(
     """
     compiled = objective.function
     assert isinstance(compiled, Compiled)
+
+    # Fix the arguments that both comparisons share. `retrace` lets the comparison trace the function again.
     compare = functools.partial(
         trace_matches_plain_calls,
         compiled,
@@ -204,13 +211,15 @@ def _matches_plain_calls(
     )
 
     if isinstance(declared_problem, Residuals) and isinstance(objective, Squares):
-        # The plain call gets the padded data too, so that JAX compiles no operation again for each length.
+        # The compiled fit has its data padded to a standard length. Give the plain call the same padded data, because
+        # JAX compiles each operation anew for each length. Then cut the padding off the residuals.
         padded_data = {name: getattr(compiled.problem, name) for name in _DATA_FIELDS}
         padded_residuals = declared_problem.replaced(**padded_data).in_numpy()
 
         def plain_residuals(point: PyTree) -> np.ndarray:
             return real_vector(padded_residuals(rebuild(point)))[: compiled.num_outputs]
 
+        # `compiled.probe` evaluates the compiled residuals.
         return compare(evaluate_traced=compiled.probe, evaluate_plain=plain_residuals)
 
     def traced_value(flat_x: np.ndarray) -> np.ndarray:
@@ -287,7 +296,8 @@ def _compile_objective(
 ) -> Scalar:
     """Compile the traced form of the user's `declared_problem` to an objective for the host solvers.
 
-    The result is the subclass `Squares` for a least-squares problem whose Jacobian fits into memory.
+    The result is a `Scalar`, which is a general objective, or its subclass `Squares` for a least-squares problem whose
+    Jacobian fits into memory.
 
     **Arguments:**
     - `x`: the initial point as a pytree of arrays.
@@ -302,29 +312,33 @@ def _compile_objective(
         function.is_smooth = is_smooth
         return function
 
-    # A large Hessian whose sparse factor would fill in is used only through products, unless a factor is required.
+    # A factorization is required on request, for standard errors, and for kinks. Otherwise, test whether the sparse
+    # factor of a large Hessian would be nearly dense ("fill in"). `compiled_value` stays None without this test.
     has_standard_errors = isinstance(declared_problem, Residuals) or getattr(declared_problem, "is_likelihood", False)
     must_factorize = needs_factor or has_standard_errors or not is_smooth
-    value_function = None
+    compiled_value = None
     factor_fills_in = False
     if not must_factorize and len(lower) >= MIN_ROWS_FOR_FILL_TEST:
-        value_function = compile_value()
-        factor_fills_in = value_function.estimate_fill(start)
+        compiled_value = compile_value()
+        factor_fills_in = compiled_value.estimate_fill(start)
 
-    # A fit is a sum of squares by declaration. Another objective may turn out to be one, which pays only with a factor.
+    # A fit is a sum of squares by declaration. Another objective is searched for that structure too, but the structure
+    # helps only if the Hessian can be factorized.
     squares = None
     if isinstance(declared_problem, Residuals) and isinstance(traced_problem, Residuals):
         squares = _compile_fit(declared_problem, traced_problem, x, rebuild, lower, upper)
     elif not factor_fills_in:
         squares = _compile_unweighted_squares(traced_problem, x, lower, upper, compile_value)
 
-    # `has_matrices` says whether the Jacobian can be stored.
+    # Use the sum of squares only if its Jacobian can be stored.
     if squares is not None and squares.function.has_matrices(start):
         objective = squares
     else:
-        objective = Scalar(value_function or compile_value())
-    if value_function is not None:  # Count the products with which the fill was estimated.
-        objective.calls["hvp"] += value_function.num_products
+        objective = Scalar(compiled_value or compile_value())
+    if compiled_value is not None:  # Count the products with which the fill was estimated.
+        objective.calls["hvp"] += compiled_value.num_products
+
+    # A function of residuals has not been marked yet.
     objective.function.is_smooth = is_smooth
     return objective
 
@@ -337,21 +351,25 @@ def _compile_fit(
     lower: np.ndarray,
     upper: np.ndarray,
 ) -> Squares:
-    """Compile a fit to a sum of squares. `traced_problem` is the traced form of the user's `declared_problem`."""
+    """Compile the residuals of a fit, and return the least-squares objective.
+
+    `declared_problem` is the fit as the user gave it, and `traced_problem` is the same fit after tracing by JAX.
+    """
     # Pad the data to a standard length, so that fits of similar length share their compiled code.
     padded_problem = _pad_data(declared_problem, traced_problem, x, rebuild)
     residual_function = Compiled(
         _flat_residuals,
         padded_problem,
         x,
-        size=_count_residuals(padded_problem),
+        size=_count_residuals(padded_problem),  # with the padding
         lower=lower,
         upper=upper,
-        num_outputs=_count_residuals(traced_problem),
+        num_outputs=_count_residuals(traced_problem),  # without the padding
         magnitude=traced_problem.magnitude,  # the size of the data, which sets the rounding error of the residuals
     )
 
-    # A fit of very many points computes its sums block by block, without storing its Jacobian. Others get None here.
+    # A fit of very many points computes its sums block by block, without storing its Jacobian. For any other fit,
+    # `_blocked_objective` returns None, and the ordinary objective is used.
     blocked_squares = _blocked_objective(declared_problem, traced_problem, residual_function, x, rebuild)
     return blocked_squares or _make_squares_objective(traced_problem, residual_function)
 
@@ -412,8 +430,8 @@ def _resize_data(
 
     Resizing is safe only if the model provably treats each point separately. Otherwise `traced_problem` is returned.
 
-    `declared_problem` is the fit as the user gave it. It is traced again at the parameters `x`, to which `rebuild`
-    gives the user's form.
+    `declared_problem` is the fit as the user gave it. It is traced again at the parameters `x`. `rebuild` converts `x`
+    to the form that the user's model expects.
     """
     num_points = np.size(traced_problem.targets)
     has_one_residual_each = np.ndim(traced_problem.targets) == 1 and num_points == _count_residuals(traced_problem)
@@ -430,27 +448,31 @@ def _resize_data(
     def resize_fields() -> dict[str, PyTree]:
         return {name: jax.tree.map(resize, getattr(traced_problem, name)) for name in _DATA_FIELDS}
 
-    # An earlier call may have verified the model's trace at the new length. The cache is a list of at most one trace.
-    program: Any = traced_problem.model
-    cache = _resized_program_cache(program, length)
+    # An earlier call may have verified the model's trace at the new length. The cache is a list that is either empty or
+    # holds that one trace.
+    traced_model: Any = traced_problem.model
+    cache = _resized_program_cache(traced_model, length)
     if cache:
         return traced_problem.replaced(**resize_fields(), model=cache[0])
 
     num_inputs = len(jax.tree.leaves(traced_problem.inputs))
-    if not treats_rows_independently(program.jaxpr, num_points, num_inputs):
+    if not treats_rows_independently(traced_model.jaxpr, num_points, num_inputs):
         return traced_problem
 
     # Trace the model at the new length. The trace must not depend on the length, as a mean over the points would.
-    data = resize_fields()
+    resized_data = resize_fields()
+    # `replaced` copies the fit with the new data, and `of_arrays` traces the copy.
     try:
-        resized: Any = declared_problem.replaced(**data, integers=()).of_arrays(x, rebuild)
+        retraced_problem: Any = declared_problem.replaced(**resized_data, integers=()).of_arrays(x, rebuild)
     except InputError:
         return traced_problem
-    has_same_constants = trees.shapes_and_dtypes(resized.consts) == trees.shapes_and_dtypes(traced_problem.consts)
-    if not (has_same_constants and has_same_arithmetic(program.jaxpr, resized.model.jaxpr)):
+    has_same_constants = trees.shapes_and_dtypes(retraced_problem.consts) == trees.shapes_and_dtypes(
+        traced_problem.consts
+    )
+    if not (has_same_constants and has_same_arithmetic(traced_model.jaxpr, retraced_problem.model.jaxpr)):
         return traced_problem
-    cache.append(resized.model)
-    return traced_problem.replaced(**data, model=cache[0])
+    cache.append(retraced_problem.model)
+    return traced_problem.replaced(**resized_data, model=cache[0])
 
 
 @functools.lru_cache(maxsize=32)
@@ -473,7 +495,8 @@ def _numerical_objective(
     """Wrap a function that JAX cannot trace as an objective of flat NumPy vectors, with finite differences.
 
     **Arguments:**
-    - `x`: the initial point as a pytree of arrays, to which `rebuild` gives the user's form.
+    - `x`: the initial point as a pytree of arrays.
+    - `rebuild`: converts such a pytree to the form of the user's point.
     - `lower`, `upper`: the bounds within which the differences must stay.
     - `argument_name`: the argument that the `InputError` names if the function fails at `x`.
 
@@ -496,9 +519,11 @@ def _numerical_objective(
         except Exception as error:
             errors.append(error)
     else:
-        # A fit has variants, which pass the data to its model in different forms. The first that works is used.
+        # The problem is a fit, given by its residuals. Its variants pass the data to the model in different forms. Use
+        # the first variant that works.
         for variant in problem.variants():
             try:
+                # Convert the variant's JAX arrays to NumPy, and make a test call.
                 variant = jax.tree.map(lambda leaf: np.asarray(leaf) if isinstance(leaf, jax.Array) else leaf, variant)
                 predicted = inputs.as_unrounded_arrays(variant.predicted(to_point(start), variant.inputs))
             except Exception as error:
@@ -509,6 +534,7 @@ def _numerical_objective(
             variant.check_predictions([np.asarray(leaf) * 1.0 for leaf in jax.tree.leaves(predicted)], x)
             return _numerical_squares(variant, to_point, lower, upper), _no_aux
 
+    # Every test call has failed. Report the first error.
     got = f"{problem.label}, which fails at x0 with {summarize_error(errors[0])}"
     raise InputError(argument_name, got, expected="a function that accepts x0") from errors[0]
 

@@ -134,20 +134,24 @@ class IntervalBounder:
         weights, offset = expand_linear(graph, objective)
         squares = {node: weight for node, weight in weights.items() if weight > 0 and _is_square(graph, node)}
         other_terms = [graph.scale(weight, node) for node, weight in weights.items() if node not in squares]
-        offset_node = graph.scale(offset, graph.constant(1.0))  # A factor stays an exact fraction, unlike a constant.
+
+        # The graph stores constants as floats, but factors as exact fractions. So write the offset as offset · 1.
+        offset_node = graph.scale(offset, graph.constant(1.0))
         remainder = graph.sum([*other_terms, offset_node])
         residuals = [graph.nodes[node].operands[0] for node in squares]
         self._residual_weights = np.array([round_factor(weight) for weight in squares.values()])
         self._limits = limits
 
-        # The schedule evaluates the graph by array operations. A group says where some nodes are found among the
-        # results of one such operation, so a single node makes exactly one group.
+        # The schedule evaluates the graph in steps, each of which computes many nodes as the rows of one array.
         self._schedule = Schedule(graph, [objective, remainder, *residuals, *constraints])
-        find_groups = self._schedule.group_rows
-        self._objective_group = find_groups([objective])[0]
-        self._remainder_group = find_groups([remainder])[0]
-        self._residual_and_constraint_groups = find_groups([*residuals, *constraints])
-        self._constraint_groups = find_groups(constraints)
+
+        # `group_rows(nodes)` locates nodes in these arrays. It returns a list with one group of rows for each step that
+        # is involved. For a single node, the list has one group.
+        group_rows = self._schedule.group_rows
+        self._objective_group = group_rows([objective])[0]
+        self._remainder_group = group_rows([remainder])[0]
+        self._residual_and_constraint_groups = group_rows([*residuals, *constraints])
+        self._constraint_groups = group_rows(constraints)
 
     @property
     def integer_variables(self) -> list[int]:
@@ -171,37 +175,42 @@ class IntervalBounder:
     def __call__(self, boxes: Interval, cutoff: float) -> BoxBounds:
         """Bound the objective from below on boxes, whose corners have the shape (number of boxes, number of variables).
 
-        A box whose bound exceeds `cutoff` will be discarded. The other boxes are called open. The bounds are improved
-        in stages of growing cost, and each stage treats only the boxes that are still open.
+        The caller will discard a box whose bound exceeds `cutoff`. The other boxes are called open. The bounds are
+        improved in place, in stages of growing cost. Each stage treats only the boxes that are still open.
         """
         _, n = boxes.lower.shape
 
-        # Enclose every intermediate result in a Taylor model. The models' ranges give the first bounds.
-        models = enclose_steps(self._schedule.steps, boxes)
-        result = self._bound_by_ranges(models, boxes)
-        objective_bounds = result.lower
+        # Enclose the result of each operation ("step") in a Taylor model. The models' ranges give the first bounds.
+        step_models = enclose_steps(self._schedule.steps, boxes)
+        box_bounds = self._bound_by_ranges(step_models, boxes)
+        objective_bounds = box_bounds.lower
         open_indices = np.flatnonzero(objective_bounds <= cutoff)
         if len(open_indices) == 0:
-            return result
+            return box_bounds
 
-        # Shrink each box to the part that can be feasible and reach the cutoff. That part may be empty.
-        lower_corners, upper_corners = self._narrow_by_propagation(models, boxes, open_indices, cutoff)
-        result.narrowed_boxes.lower[open_indices] = lower_corners
-        result.narrowed_boxes.upper[open_indices] = upper_corners
+        # Shrink each box to the part that can be feasible and reach the cutoff. If nothing is left, the lower corner
+        # ends up above the upper corner, which tells the caller that the box is empty.
+        lower_corners, upper_corners = self._narrow_by_propagation(step_models, boxes, open_indices, cutoff)
+        box_bounds.narrowed_boxes.lower[open_indices] = lower_corners
+        box_bounds.narrowed_boxes.upper[open_indices] = upper_corners
         is_nonempty = (lower_corners <= upper_corners).all(axis=1)
         open_indices = open_indices[is_nonempty]
-        result.split_scores[open_indices] = self._score_variables(models, open_indices, n, cutoff)
+
+        # Score the variables, so that the caller can choose along which variable to split each box.
+        box_bounds.split_scores[open_indices] = self._score_variables(step_models, open_indices, n, cutoff)
         if not np.isfinite(cutoff) or len(open_indices) == 0:
-            return result
+            return box_bounds
 
+        # Improve the bounds by a Lagrangian, which adds multiples of the residuals and the constraints.
         if self._residual_and_constraint_groups:
-            open_indices = self._improve_by_lagrangian(result, models, open_indices, n, cutoff)
+            open_indices = self._improve_by_lagrangian(box_bounds, step_models, open_indices, n, cutoff)
 
-        # Finally, minimize the convex part of a quadratic that lies below the objective itself.
-        quadratic = self._build_minorant(models, open_indices, n)
+        # Finally, find a quadratic below the objective, and an affine function below that quadratic. The minimum of the
+        # affine function on the box is another lower bound.
+        quadratic = self._build_minorant(step_models, open_indices, n)
         affine_minimum, affine_gradient = _bound_by_convexity(quadratic, n, cutoff)
-        result.improve_affine_bounds(open_indices, affine_minimum, affine_gradient)
-        return result
+        box_bounds.improve_affine_bounds(open_indices, affine_minimum, affine_gradient)
+        return box_bounds
 
     def _improve_by_lagrangian(
         self, bounds: BoxBounds, step_models: list[TaylorModel], boxes: np.ndarray, n: int, cutoff: float
@@ -225,20 +234,23 @@ class IntervalBounder:
         return open_boxes
 
     def _bound_by_ranges(self, step_models: list[TaylorModel], boxes: Interval) -> BoxBounds:
-        """Return the first bounds on the `boxes`, from the ranges of the objective and of the constraints alone.
+        """Bound the objective on the `boxes` by the ranges alone, and return a new `BoxBounds`.
 
-        `step_models` holds the Taylor models of all intermediate results. The lower bound is infinite where the
-        objective is defined nowhere or no point is feasible. The other fields get values that later stages improve.
+        `step_models` holds the Taylor models of all intermediate results, each with its range. The lower bound is
+        infinite on a box where the objective is undefined throughout, or where no point is feasible.
         """
         num_boxes, n = boxes.lower.shape
 
-        # The arrays of a model have a row for each function. The objective is a single function.
-        objective = gather_operand_models(step_models, self._objective_group.operand)
-        (range_bound,) = np.where(objective.defined == NOWHERE, np.inf, objective.range.lower)
+        # Pick out the objective's model. Its arrays have the shape (1, boxes), and `(name,) =` removes the first axis.
+        objective_model = gather_operand_models(step_models, self._objective_group.operand)
+        (range_bound,) = np.where(objective_model.defined == NOWHERE, np.inf, objective_model.range.lower)
         lower_bounds = np.where(self._is_infeasible(step_models), np.inf, np.broadcast_to(range_bound, num_boxes))
 
         # The model's constant term estimates the value at the midpoint. Adding the error makes the estimate cautious.
-        (midpoint_estimate,) = objective.center + objective.error
+        (midpoint_estimate,) = objective_model.center + objective_model.error
+
+        # The narrowed boxes, the affine bound and the scores for splitting are placeholders that `__call__` fills in.
+        # `work_per_box` measures the cost by the size of the Taylor models.
         return BoxBounds(
             lower=lower_bounds,
             narrowed_boxes=boxes.map(np.ndarray.copy),
@@ -292,16 +304,19 @@ class IntervalBounder:
     def _build_lagrangian(
         self, step_models: list[TaylorModel], box_indices: np.ndarray, n: int, cutoff: float
     ) -> _Minorant:
-        """Return a quadratic in `n` variables for each selected box that is below the objective at feasible points.
+        """For each selected box, return a quadratic in `n` variables that is below the objective at feasible points.
 
-        The objective is Σ weight · residual² + remainder. Let uᵢ be the residuals, followed by the constraints in the
-        form uᵢ = 0. For any multipliers λ, this Lagrangian is a lower bound:
+        The objective is Σ weight · residual² + remainder, where the remainder is the sum of all other terms. Let uᵢ be
+        the residuals, followed by the constraints. A constraint a ≤ c ≤ b is written as uᵢ = c − t = 0, for some t in
+        [a, b]. For any multipliers λ, this Lagrangian is a lower bound:
 
             remainder + Σ λᵢuᵢ − ½ Σ hᵢλᵢ²,    where h = 1 / (2 weight) for a residual, and h = 0 for a constraint.
 
-        λ is chosen to lift the bound above `cutoff` if possible, which lets the box be discarded. `step_models` holds
-        the Taylor models (polynomial ± error) of all intermediate results.
+        λ is chosen to raise the bound above `cutoff` if possible, which lets the box be discarded. `step_models` holds
+        the Taylor models of all intermediate results.
         """
+        # `remainder` and `u` are Taylor models: center + Σ terms[k] · monomials[k] ± error. `u.magnitude` bounds the
+        # total size of these parts.
         monomials, remainder, u = self._collect_lagrangian_parts(step_models, box_indices, n)
         num_constraints = len(self._limits.lower)
         h = np.concatenate([1 / (2 * self._residual_weights), np.zeros(num_constraints)])
@@ -337,7 +352,10 @@ class IntervalBounder:
         return monomials, remainder, self._subtract_limits(_to_dense(step_models, groups, box_indices, monomials))
 
     def _subtract_limits(self, models: _DenseModels) -> _ShiftedModels:
-        """Rewrite each constraint a ≤ c(x) ≤ b as the equation c(x) − midpoint ± radius = 0, in its Taylor model.
+        """Turn the Taylor model of each constraint a ≤ c(x) ≤ b into the model of a function that must be 0.
+
+        The model is center + Σ terms · monomials ± error. The midpoint of [a, b] is subtracted from its center, and the
+        radius of [a, b] is added to its error. At a feasible point, the new model then contains 0.
 
         `models` holds the residuals and then the constraints, with the axes (box, function). The residuals are not
         shifted. A model that is useless for a Lagrangian bound is replaced by zero.
@@ -353,39 +371,48 @@ class IntervalBounder:
         midpoint = np.hstack([zeros_for_residuals, constraint_midpoint])
         radius = np.hstack([zeros_for_residuals, constraint_radius])
 
-        center = models.center - midpoint
-        error = models.error + radius
-        variation = np.abs(models.terms).sum(axis=2)
-        magnitude = np.abs(models.center) + np.abs(midpoint) + variation + error
+        shifted_center = models.center - midpoint
+        widened_error = models.error + radius
 
-        # If the error exceeds the polynomial everywhere, the function may be 0 everywhere and so proves nothing.
-        is_informative = error < np.abs(center) + variation
+        # Each monomial lies in [−1, 1], so the polynomial differs from its center by at most this sum.
+        max_polynomial_change = np.abs(models.terms).sum(axis=2)
+
+        # The total size of all parts is needed later, to bound rounding errors.
+        magnitude = np.abs(models.center) + np.abs(midpoint) + max_polynomial_change + widened_error
+
+        # If the error exceeds the largest |polynomial|, the model contains 0 at every point, and rules out no point.
+        is_informative = widened_error < np.abs(shifted_center) + max_polynomial_change
         is_useful = is_informative & (magnitude < _MAX_MAGNITUDE)  # A larger model could overflow when it is squared.
         return _ShiftedModels(
-            center=np.where(is_useful, center, 0),
+            center=np.where(is_useful, shifted_center, 0),
             terms=np.where(is_useful[..., None], models.terms, 0),
-            error=np.where(is_useful, error, 0),
+            error=np.where(is_useful, widened_error, 0),
             magnitude=np.where(is_useful, magnitude, 0),
         )
 
     def _choose_multipliers(
         self, remainder: _DenseModels, functions: _ShiftedModels, softness: np.ndarray, num_linear: int, cutoff: float
     ) -> np.ndarray:
-        """Find multipliers λ for each box that lift the minimum of a Lagrangian above `cutoff` if possible.
+        """Find multipliers λ for each box that raise the minimum of a Lagrangian above `cutoff` if possible.
 
         The Lagrangian is
 
             remainder + Σ λᵢ functionsᵢ − ½ Σ softnessᵢ λᵢ².
 
-        `remainder` and `functions` are Taylor models center + terms · monomials ± error, whose first `num_linear`
-        monomials are linear. λ comes from a convex relaxation, in which each monomial varies freely in [−1, 1].
+        **Arguments:**
+        - `remainder`: the Taylor model (center + terms · monomials ± error) of the objective without its squares.
+        - `functions`: the Taylor models of the residuals and the constraints.
+        - `softness`: 1 / (2 · weight) for a residual, and 0 for a constraint.
+        - `num_linear`: the number of linear monomials, which come first.
         """
+        # Treat each kept monomial as an independent variable in [−1, 1], which makes the problem convex. If there are
+        # too many monomials, only the linear ones are kept.
         is_kept = self._select_monomials(functions.terms, num_linear)
         kept = np.flatnonzero(is_kept)
         dropped = np.flatnonzero(~is_kept)
 
-        # The dropped monomials count as errors.
-        relaxation = ConvexRelaxation(
+        # A dropped monomial also lies in [−1, 1], so the magnitude of its coefficient is added to the error.
+        convex_problem = ConvexRelaxation(
             cost=remainder.terms[:, kept],
             matrix=functions.terms[..., kept],
             offset=functions.center,
@@ -393,9 +420,10 @@ class IntervalBounder:
             softness=np.broadcast_to(softness, functions.center.shape),
         )
 
-        # If the relaxation's minimum exceeds this target, the Lagrangian's minimum exceeds the cutoff.
+        # The convex problem omits the remainder's center, its error and its dropped terms. Subtract the lowest value of
+        # these three parts from the cutoff.
         target = cutoff - remainder.center + remainder.error + np.abs(remainder.terms[:, dropped]).sum(axis=1)
-        return find_multipliers(relaxation, target)
+        return find_multipliers(convex_problem, target)
 
     def _select_monomials(self, coefficients: np.ndarray, num_linear: int) -> np.ndarray:
         """Return the mask of the monomials that a convex relaxation keeps as its variables.
@@ -418,34 +446,39 @@ class IntervalBounder:
     def _score_variables(
         self, step_models: list[TaylorModel], box_indices: np.ndarray, n: int, cutoff: float
     ) -> np.ndarray:
-        """Score each of the `n` variables by how much nonlinearity it causes on each selected box, to choose a split.
+        """Score each of the `n` variables on each selected box, to choose the variable along which the box is split.
 
-        The objective is Σ weight · residual² + remainder. The remainder, each residual and each constraint get a rating
-        from 0 to 1, which is shared among the variables that cause their nonlinearity.
+        The objective is Σ weight · residual² + remainder, where the remainder is the sum of all other terms. The
+        remainder, each residual and each constraint get an importance from 0 to 1, which says how much their
+        nonlinearity weakens the bound. A variable's score is
+
+            Σ importance · (fraction of that nonlinearity which the variable causes).
 
         **Arguments:**
         - `step_models`: the Taylor models of all intermediate results.
-        - `cutoff`: the value that a box's bound must exceed. It sets the scale of the ratings.
+        - `cutoff`: a box is discarded if its bound exceeds this value. It sets the scale of the importance.
 
         Return an array of the shape (selected boxes, n).
         """
         scores = np.zeros((len(box_indices), n))
 
-        # An objective without residuals and constraints is bounded by minimizing its quadratic model. That bound is
-        # nearly exact for the quadratic terms, so they count less.
+        # With residuals or constraints, quadratic terms count fully as nonlinearity. Without them, the bound comes from
+        # minimizing the quadratic model, which handles these terms well, so they count less.
         quadratic_weight = 1.0 if self._residual_and_constraint_groups else _CONVEX_WEIGHT
         for group in (self._remainder_group, *self._residual_and_constraint_groups):
             model = _gather_models(step_models, group, box_indices)
             uncapped_nonlinearity = model.error + quadratic_weight * model.quadratic_bound
             nonlinearity = np.fmin(uncapped_nonlinearity, _MAX_MAGNITUDE) + UNDERFLOW_ALLOWANCE
             if group is self._remainder_group:
-                rating = self._rate_remainder(nonlinearity, cutoff)
+                importance = self._rate_remainder(nonlinearity, cutoff)
             else:
-                rating = self._rate_nonlinearity(model, group.positions, nonlinearity, cutoff)
+                # `group.positions` says which of the residuals and constraints this group holds.
+                importance = self._rate_nonlinearity(model, group.positions, nonlinearity, cutoff)
 
-            shares = model.attribute_to_variables(linear_weight=0.0, quadratic_weight=quadratic_weight)
-            for variable, share in shares.items():
-                scores[:, variable] += np.sum(rating * share, axis=0)
+            # The arrays have the axes (function, box). Sum over the functions of the group.
+            fraction_by_variable = model.attribute_to_variables(linear_weight=0.0, quadratic_weight=quadratic_weight)
+            for variable, fraction in fraction_by_variable.items():
+                scores[:, variable] += np.sum(importance * fraction, axis=0)
         return scores
 
     def _rate_remainder(self, nonlinearity: np.ndarray, cutoff: float) -> np.ndarray:
@@ -555,28 +588,32 @@ def _bound_by_convexity(quadratic: _Minorant, n: int, cutoff: float) -> tuple[np
 
     The quadratic is a constant (`center`) plus coefficients (`terms`) times basis functions. The basis consists of the
     dᵢ, which come first, and of products dᵢdⱼ and Chebyshev polynomials 2dᵢ² − 1.
+
+    A costly second attempt is made only on boxes where it might raise the minimum above `cutoff`.
     """
-    # The first affine function keeps the linear terms, and gives each other term its worst value.
+    # First attempt: keep the linear terms, and replace each other term by its lowest value, −|coefficient|.
+    # `quadratic.lower_bound` is the minimum of this affine function.
     minimum = quadratic.lower_bound
     gradient = quadratic.terms[:, :n].copy()
 
-    # At the midpoint d = 0, each 2dᵢ² − 1 is −1 and all other basis functions are 0.
+    # At d = 0, each 2dᵢ² − 1 is −1 and all other basis functions are 0. The tuple (i, i) stands for 2dᵢ² − 1.
     is_square = np.array([len(monomial) == 2 and monomial[0] == monomial[1] for monomial in quadratic.monomials])
-    midpoint_value = quadratic.center - quadratic.terms[:, is_square].sum(axis=1)
+    value_at_zero = quadratic.center - quadratic.terms[:, is_square].sum(axis=1)
 
-    # This bounds the total size of the constant, the gradient and the Hessian, for the rounding errors.
+    # Bound the total size of the constant, the gradient and the Hessian, for the rounding errors. The factor is 4, the
+    # second derivative of 2d² − 1.
     magnitude = np.abs(quadratic.center) + _SQUARE_CURVATURE * np.abs(quadratic.terms).sum(axis=1)
 
-    # A better bound is sought only where it could exceed the cutoff. No bound exceeds the value at the midpoint.
-    candidates = np.flatnonzero((minimum <= cutoff) & (midpoint_value > cutoff) & (magnitude < _MAX_MAGNITUDE))
+    # No lower bound can exceed the value at d = 0. So a second attempt helps only if that value exceeds the cutoff.
+    candidates = np.flatnonzero((minimum <= cutoff) & (value_at_zero > cutoff) & (magnitude < _MAX_MAGNITUDE))
     is_linear = len(quadratic.monomials) == n
     if n > _MAX_CONVEX_VARIABLES or is_linear or len(candidates) == 0:
         return minimum, gradient
 
-    # The second affine function comes from minimizing the convex part of the quadratic.
+    # Second attempt: minimize the convex part of the quadratic. Keep the better result for each box.
     hessian = _assemble_hessians(quadratic.terms[candidates, n:], quadratic.monomials[n:], n)
     new_minimum, new_gradient = _bound_quadratic(
-        midpoint_value[candidates], quadratic.terms[candidates, :n], hessian, magnitude[candidates], cutoff
+        value_at_zero[candidates], quadratic.terms[candidates, :n], hessian, magnitude[candidates], cutoff
     )
     is_better = new_minimum > minimum[candidates]
     improved = candidates[is_better]
@@ -603,11 +640,12 @@ def _bound_quadratic(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Bound constant + gᵀd + ½ dᵀHd from below on d ∈ [−1, 1]ⁿ, for each box on the first axis.
 
-    The Hessian is split as H = FFᵀ + N, into its convex part and a remainder. Any vector y then gives an affine bound:
+    The Hessian is split as H = FFᵀ + N, into its convex part and the rest. For any vector y,
 
         ½ dᵀHd ≥ yᵀFᵀd − ½ yᵀy + ½ dᵀNd
 
-    The search for y stops once the bound exceeds `cutoff`. `magnitude` is the total size of the quadratic's terms.
+    Replacing ½ dᵀNd by a constant below it makes this bound affine in d. The search for y stops once the bound exceeds
+    `cutoff`. `magnitude` is the total size of the quadratic's terms, which bounds the rounding errors.
 
     Return the minimum and the gradient of the affine lower bound.
     """
@@ -617,18 +655,19 @@ def _bound_quadratic(
     factor_transposed = np.ascontiguousarray(factor.transpose(0, 2, 1))
 
     # Each entry of N lowers ½ dᵀNd by at most half its magnitude, and a positive diagonal entry not at all.
-    remainder = hessian - factor @ factor_transposed
-    positive_diagonal = np.maximum(np.einsum("bii->bi", remainder), 0).sum(axis=1)
-    concave_loss = (np.abs(remainder).sum(axis=(1, 2)) - positive_diagonal) / 2
+    nonconvex_part = hessian - factor @ factor_transposed
+    positive_diagonal = np.maximum(np.einsum("bii->bi", nonconvex_part), 0).sum(axis=1)
+    max_drop_from_n = (np.abs(nonconvex_part).sum(axis=(1, 2)) - positive_diagonal) / 2
 
-    # The best y are the multipliers of min gᵀd + ½‖v‖², subject to v = Fᵀd.
+    # The best y are the multipliers of min gᵀd + ½‖v‖², subject to v = Fᵀd. In general, `ConvexRelaxation` minimizes
+    # costᵀd + Σ vᵢ² / (2 · softnessᵢ), with v = offset + matrix · d ± error.
     zeros = np.zeros((num_boxes, n))
     ones = np.ones((num_boxes, n))
-    relaxation = ConvexRelaxation(cost=gradient, matrix=factor_transposed, offset=zeros, error=zeros, softness=ones)
-    y = find_multipliers(relaxation, target_bound=cutoff - constant + concave_loss)
+    convex_problem = ConvexRelaxation(cost=gradient, matrix=factor_transposed, offset=zeros, error=zeros, softness=ones)
+    y = find_multipliers(convex_problem, target_bound=cutoff - constant + max_drop_from_n)
 
     affine_gradient = gradient + (factor @ y[..., None])[..., 0]
-    affine_minimum = constant - concave_loss - np.sum(y * y, axis=1) / 2 - np.abs(affine_gradient).sum(axis=1)
+    affine_minimum = constant - max_drop_from_n - np.sum(y * y, axis=1) / 2 - np.abs(affine_gradient).sum(axis=1)
 
     # For the rounding errors, Σₖ (‖column k of F‖₁ + |yₖ|)² bounds the sizes of all terms of FFᵀ, Fy and yᵀy.
     added_magnitude = np.sum((np.abs(factor).sum(axis=1) + np.abs(y)) ** 2, axis=1)

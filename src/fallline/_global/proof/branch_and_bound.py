@@ -143,21 +143,24 @@ class BranchAndBound:
 
         The bounder's `result` gives two such proofs: an affine lower bound, and boxes from constraint propagation.
 
-        Return the smaller boxes, and each variable's score for being split, which shrinks with the variable's width.
+        Return the smaller boxes and their new split scores. A variable's score says how useful it is to split the box
+        along that variable. Each score shrinks by the same factor as the variable's width.
         """
         old_boxes = Interval(batch.lower, batch.upper)
         cut_lower, cut_upper = _cut_by_affine_bound(old_boxes, result.affine_minimum, result.affine_gradient, cutoff)
 
-        # Intersect with the boxes from propagation. An empty intersection becomes a box without width, which is safe.
-        lower = np.clip(cut_lower, result.narrowed_boxes.lower, result.narrowed_boxes.upper)
-        upper = np.clip(cut_upper, lower, result.narrowed_boxes.upper)
+        # Intersect with the boxes from propagation, by clipping both corners into them. The upper corner is also kept
+        # at or above the new lower corner. So an empty intersection becomes a box without width, which is safe.
+        new_lower = np.clip(cut_lower, result.narrowed_boxes.lower, result.narrowed_boxes.upper)
+        new_upper = np.clip(cut_upper, new_lower, result.narrowed_boxes.upper)
 
-        # The overall bound must also cover the parts that were cut off. Their values exceed the cutoff.
-        if (lower > old_boxes.lower).any() or (upper < old_boxes.upper).any():
+        # The final lower bound must hold on the removed parts too. There, `cutoff` is a lower bound, so record it.
+        if (new_lower > old_boxes.lower).any() or (new_upper < old_boxes.upper).any():
             self._record_discarded_bounds(np.array([cutoff]))
 
-        remaining_fraction = self._relative_widths(Interval(lower, upper)) / self._relative_widths(old_boxes)
-        return batch._replace(lower=lower, upper=upper), result.split_scores * np.fmin(remaining_fraction, 1)
+        # A variable without width gives 0 / 0 = NaN, which `fmin` replaces by 1.
+        remaining_fraction = self._relative_widths(Interval(new_lower, new_upper)) / self._relative_widths(old_boxes)
+        return batch._replace(lower=new_lower, upper=new_upper), result.split_scores * np.fmin(remaining_fraction, 1)
 
     def _relative_widths(self, boxes: Interval) -> np.ndarray:
         """Return the widths relative to the initial box, or to the size of the variable where that is less."""

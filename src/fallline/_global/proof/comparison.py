@@ -40,21 +40,23 @@ _UNKNOWN_RADIUS = np.inf  # the node may have a value, but the interval arithmet
 def compare_with_jax(translation: Translation, box: Interval) -> None:
     """Check the translation of a JAX program into an expression graph, at a few random points of a box.
 
-    Each of its equations (JAX operations) is evaluated by JAX on the graph's values of the operands. Raise
-    `Untranslatable` if a result differs from the graph's.
+    The graph is evaluated first. Then each equation (JAX operation) is tested alone: JAX gets the operands that the
+    graph has computed, and must return the graph's result. Raise `Untranslatable` if it does not.
     """
     fractions = np.random.default_rng(0).random((_NUM_TEST_POINTS, len(box.lower)))
     points = (1 - fractions) * box.lower + fractions * box.upper
 
-    # Collect the graph's nodes that any equation reads or writes. Other operands are constants.
-    nodes: set[int] = set()
+    # Collect the nodes that any equation reads or writes. A `NodeArray` has a node id for each of its entries. Other
+    # arrays are constants.
+    node_ids: set[int] = set()
     for equation in translation.equations:
-        for value in (*equation.operands, *equation.results):
-            if isinstance(value, NodeArray):
-                nodes.update(value.ids.flat)
+        for array in (*equation.operands, *equation.results):
+            if isinstance(array, NodeArray):
+                node_ids.update(array.ids.flat)
 
     with np.errstate(all="ignore"):
-        centers, radii = _evaluate_nodes(translation.graph, sorted(nodes), points)
+        # The graph is evaluated in interval arithmetic, so each node's value is known as center ± radius.
+        centers, radii = _evaluate_nodes(translation.graph, sorted(node_ids), points)
         for equation in translation.equations:
             _check_equation(equation, centers, radii)
 
@@ -86,7 +88,8 @@ def _evaluate_nodes(graph: ExpressionGraph, nodes: Sequence[int], points: np.nda
 
     Return centers and radii of the shape (all nodes of the graph, points), with zeros for the nodes not asked for.
     """
-    # Each step of the schedule computes many nodes at once, as the rows of one Taylor model.
+    # The schedule splits the work into steps. A step is one array operation, whose result has a row for each of its
+    # nodes. Evaluating the steps on boxes that are single points gives an enclosure of each result.
     schedule = Schedule(graph, nodes)
     boxes_without_width = Interval(points, points)
     step_models = enclose_steps(schedule.steps, boxes_without_width)
@@ -94,11 +97,16 @@ def _evaluate_nodes(graph: ExpressionGraph, nodes: Sequence[int], points: np.nda
     centers = np.zeros((len(graph.nodes), len(points)))
     radii = np.zeros_like(centers)
     requested_ids = np.array(nodes, int)
-    for group in schedule.group_rows(nodes):  # A group holds the requested nodes that one step computes.
+
+    # Handle the requested nodes step by step. `group.positions` says which of them a step computes. `group.operand`
+    # says which step that is, and in which rows of its result they are.
+    for group in schedule.group_rows(nodes):
         step_index, rows_in_step = group.operand.step_index, group.operand.rows
         step_centers, step_radii = _to_center_and_radius(step_models[step_index])
         step_shape = schedule.steps[step_index].num_nodes, len(points)
         ids = requested_ids[group.positions]
+
+        # Expand the step's result to its full shape (nodes, points), and copy the requested rows.
         centers[ids] = np.broadcast_to(step_centers, step_shape)[rows_in_step]
         radii[ids] = np.broadcast_to(step_radii, step_shape)[rows_in_step]
     return centers, radii
@@ -116,7 +124,7 @@ def _agrees_at_point(equation: TranslatedEquation, centers: np.ndarray, radii: n
     """Return whether JAX reproduces the graph's results of one equation (JAX operation) at one point.
 
     `centers` ± `radii` are the values of all nodes of the graph at that point. JAX is given the graph's values of the
-    operands. The answer is None if those values are not known well enough.
+    operands. The answer is None if an operand has an infinite radius, or is an integer whose value is in doubt.
     """
     operands_and_error = _read_operands(equation, centers, radii)
     if operands_and_error is None:
@@ -129,17 +137,18 @@ def _agrees_at_point(equation: TranslatedEquation, centers: np.ndarray, radii: n
         if not isinstance(result, NodeArray):  # a constant
             continue
         node_ids = result.ids.astype(int)
-        graph_values, graph_errors = centers[node_ids], radii[node_ids]
+        graph_centers, graph_radii = centers[node_ids], radii[node_ids]
         jax_values = np.asarray(jax_result).astype(np.float64)
         if jax_values.shape != node_ids.shape:
             return False
 
-        tolerance = _absolute_tolerance(equation, error=graph_errors + operand_error)
-        differs = np.abs(jax_values - graph_values) > tolerance + _RELATIVE_TOLERANCE * np.abs(jax_values)
+        tolerance = _absolute_tolerance(equation, error=graph_radii + operand_error)
+        differs = np.abs(jax_values - graph_centers) > tolerance + _RELATIVE_TOLERANCE * np.abs(jax_values)
 
-        # It is a mismatch too if JAX has a value where the graph has none, unless an operand had no value either.
+        # A NaN center with `_UNDEFINED_RADIUS` marks a result that the graph finds undefined, such as log(−1). A finite
+        # result from JAX is then a mismatch, unless an operand was NaN already.
         if not has_nan_operand:
-            differs |= np.isnan(graph_values) & (graph_errors == _UNDEFINED_RADIUS)
+            differs |= np.isnan(graph_centers) & (graph_radii == _UNDEFINED_RADIUS)
         if np.any(np.isfinite(jax_values) & differs):
             return False
     return True
@@ -161,18 +170,21 @@ def _read_operands(
 ) -> tuple[list[Constant], float] | None:
     """Look up the operands of an equation (JAX operation) among the values `centers` ± `radii` of the graph's nodes.
 
-    Return them as arrays, with an estimate of the error that they pass on to the result. Return None if a float has an
-    infinite radius, or if the radius of an integer is so large that it might be either of two integers.
+    Return the operands as arrays, with an estimate of the error that they pass on to the result. Return None if an
+    operand is too uncertain to be used.
     """
     operands: list[Constant] = []
     max_radius = 0.0
     for operand, dtype in zip(equation.operands, equation.dtypes, strict=True):
-        if not isinstance(operand, NodeArray):  # a constant
+        # A `NodeArray` has a node id for each of its entries. Any other operand is a constant array already.
+        if not isinstance(operand, NodeArray):
             operands.append(operand)
             continue
         node_ids = operand.ids.astype(int)
         radius = float(radii[node_ids].max(initial=0))
         is_float = dtype.kind == "f"
+
+        # A float only needs a finite radius. An integer needs a small radius, so that rounding gives the right value.
         is_too_uncertain = radius == np.inf if is_float else radius >= _MAX_INTEGER_RADIUS
         if is_too_uncertain:
             return None

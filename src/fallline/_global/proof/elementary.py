@@ -99,7 +99,8 @@ def _make_power(p: float) -> ElementaryFunction:
     The range on an interval follows from the values at its ends, except for an extremum or a pole at t = 0.
     """
 
-    def value(t: np.ndarray) -> np.ndarray:
+    def power(t: np.ndarray) -> np.ndarray:
+        # For p = ½, use `sqrt` instead of the general power.
         return np.sqrt(np.abs(t)) if p == 0.5 else np.power(t, p)
 
     def third_derivative_bound(t: Interval, radius: np.ndarray) -> np.ndarray:
@@ -111,23 +112,28 @@ def _make_power(p: float) -> ElementaryFunction:
         return abs(p * (p - 1) * (p - 2)) * round_up(worst_t**p) * (radius / worst_t) ** 3
 
     poles = (0.0,) if p < 0 else ()
+
+    # A fractional power is defined only for t ≥ 0. The `abs` keeps `power` from receiving a negative number.
     is_fractional = p % 1 != 0
     if is_fractional:
         return ElementaryFunction(
-            lambda t: value(np.abs(t)), third_derivative_bound, domain=_NONNEGATIVE, image=_NONNEGATIVE, poles=poles
+            lambda t: power(np.abs(t)), third_derivative_bound, domain=_NONNEGATIVE, image=_NONNEGATIVE, poles=poles
         )
 
-    # An odd power is monotone, except that a negative one reaches both infinities at its pole.
+    # An odd power is monotone on each side of 0. For p < 0 it reaches both −∞ and ∞ at 0, so an interval that contains
+    # 0 must have its range widened to these extremes.
     is_odd = p % 2 == 1
     if is_odd:
         add_pole = functools.partial(_add_turning_point, point=0.0, minimum=-math.inf, maximum=math.inf)
         return ElementaryFunction(
-            value, third_derivative_bound, poles=poles, add_extrema=add_pole if poles else _add_no_extrema
+            power, third_derivative_bound, poles=poles, add_extrema=add_pole if poles else _add_no_extrema
         )
 
-    # An even power turns at 0.
-    add_zero = _extremum_at(point=0.0, value=math.inf if p < 0 else 0.0)
-    return ElementaryFunction(value, third_derivative_bound, image=_NONNEGATIVE, poles=poles, add_extrema=add_zero)
+    # An even power has an extremum at t = 0: the minimum 0 for p > 0, and a pole with the value ∞ for p < 0.
+    add_extremum_at_zero = _extremum_at(point=0.0, value=math.inf if p < 0 else 0.0)
+    return ElementaryFunction(
+        power, third_derivative_bound, image=_NONNEGATIVE, poles=poles, add_extrema=add_extremum_at_zero
+    )
 
 
 def _extremum_at(*, point: float, value: float) -> Callable[[Interval, Interval], Interval]:

@@ -239,8 +239,8 @@ def _enclose_comparison(relation: str, a: TaylorModel, b: TaylorModel) -> Taylor
 def _enclose_select(condition: TaylorModel, if_false: TaylorModel, if_true: TaylorModel) -> TaylorModel:
     """Return the Taylor model of `where(condition, if_true, if_false)`, where the condition has the values 0 and 1.
 
-    On a box that decides the condition, the model is that of the chosen branch. On any other box, only the hull of the
-    branches' ranges is kept.
+    On a box where the condition is constant, the model is that of the chosen branch. On any other box, the model is
+    only an interval: the hull, which is the smallest interval that contains the ranges of both branches.
     """
     is_true = condition.range.lower > 0.5
     is_decided = is_true | (condition.range.upper < 0.5)
@@ -248,20 +248,23 @@ def _enclose_select(condition: TaylorModel, if_false: TaylorModel, if_true: Tayl
     if is_decided.all():
         return chosen
 
-    # The result is known to be defined everywhere, or nowhere, only if both branches agree on that.
     hull = _hull_of_defined_ranges(if_false, if_true)
+
+    # `defined` says whether a function has a value EVERYWHERE, SOMEWHERE or NOWHERE on the box. If the branches differ
+    # in this, only SOMEWHERE is certain.
     defined = np.where(if_false.defined == if_true.defined, if_true.defined, SOMEWHERE)
 
-    # To guide the splitting, share the error among the variables. Those of a branch count with that branch's width.
-    # Those of the condition count with the whole width, because deciding the condition would remove the hull.
-    error_shares = taylor.combine_attributions(
+    # Estimate which fraction of the error each variable causes, which later decides where to split the box. A model's
+    # `width_sources` are such fractions for its own width. Average them with the weights below. The condition has the
+    # weight of the whole hull, because the hull is needed only while the condition is undecided.
+    error_fraction_by_variable = taylor.combine_attributions(
         [
             (if_false.range.upper - if_false.range.lower, if_false.width_sources),
             (if_true.range.upper - if_true.range.lower, if_true.width_sources),
             (hull.upper - hull.lower, condition.width_sources),
         ]
     )
-    return taylor.where(is_decided, chosen, taylor.from_range(hull, error_shares, defined))
+    return taylor.where(is_decided, chosen, taylor.from_range(hull, error_fraction_by_variable, defined))
 
 
 def _hull_of_defined_ranges(a: TaylorModel, b: TaylorModel) -> Interval:

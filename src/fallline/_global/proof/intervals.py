@@ -101,9 +101,12 @@ def multiply(a: Interval, b: Interval) -> Interval:
     minimum = np.fmin(np.fmin(corners[0], corners[1]), np.fmin(corners[2], corners[3]))
     maximum = np.fmax(np.fmax(corners[0], corners[1]), np.fmax(corners[2], corners[3]))
 
-    # A computed 0 may be an underflow of either sign, so move past it. Known signs then restore the bound 0.
+    # Widen both ends by a tiny amount, since a product that is computed as 0 may be a tiny number of either sign.
     lower = round_down(minimum - UNDERFLOW_ALLOWANCE)
     upper = round_up(maximum + UNDERFLOW_ALLOWANCE)
+
+    # The widening must not lose a known sign. Factors of the same sign have a product ≥ 0, and factors of opposite
+    # signs have a product ≤ 0.
     have_same_sign = ((a.lower >= 0) & (b.lower >= 0)) | ((a.upper <= 0) & (b.upper <= 0))
     have_opposite_signs = ((a.lower >= 0) & (b.upper <= 0)) | ((a.upper <= 0) & (b.lower >= 0))
     return Interval(

@@ -61,15 +61,21 @@ def _transposed_matvec(matrices: np.ndarray, vectors: np.ndarray) -> np.ndarray:
 def find_multipliers(problem: ConvexRelaxation, target_bound: np.ndarray) -> np.ndarray:
     """Find multipliers λ for each box that give a high lower bound on its convex problem, by an interior-point method.
 
-    The problem minimizes a linear cost plus weighted squares of affine residuals, over the box. The dual value of any λ
-    is a valid lower bound. The work on a box ends once it is clear on which side of `target_bound` its minimum lies.
+    For each box, the problem is
+
+        minimize costᵀz + Σ vᵢ² / (2 · softnessᵢ) over z ∈ [−1, 1]ⁿ,    with v = offset + matrix · z ± error.
+
+    The vᵢ are called residuals. The dual value of any λ is a lower bound on the minimum, and the primal value of any z
+    is an upper bound. The work on a box ends once it is clear on which side of `target_bound` its minimum lies.
 
     Return the best λ found, of the shape (boxes, residuals).
     """
+    # Start with λ = 0, whose dual value is the minimum of costᵀz over [−1, 1]ⁿ.
     best_multipliers = np.zeros(problem.offset.shape)
-    best_bound = -np.abs(problem.cost).sum(axis=1)  # the dual value of λ = 0
+    best_bound = -np.abs(problem.cost).sum(axis=1)
 
-    # These four variables cover only the boxes that are still active, and shrink together.
+    # A box is active until its work ends. `active_indices`, `active_problem`, `softness` and `iterate` have entries
+    # only for the active boxes.
     active_indices: np.ndarray = np.arange(len(target_bound))
     active_problem = problem
     softness, iterate = _initialize(problem, target_bound)
@@ -85,8 +91,9 @@ def find_multipliers(problem: ConvexRelaxation, target_bound: np.ndarray) -> np.
         best_multipliers[improved_indices] = multipliers[is_better]
         best_bound[improved_indices] = bound[is_better]
 
-        # A primal value below the target shows that no bound can reach the target. Every box still gets a second
-        # iteration, because a good bound also lets the caller cut off a part of the box.
+        # A box is finished if its lower bound exceeds the target, or if its primal value shows that the target is out
+        # of reach. The second test is skipped in the first iteration, because the caller can shrink the box even with a
+        # bound that misses the target.
         targets = target_bound[active_indices]
         primal_value = _primal_value(active_problem, softness, iterate.x)
         is_first_iteration = iteration == 0
@@ -105,25 +112,28 @@ def find_multipliers(problem: ConvexRelaxation, target_bound: np.ndarray) -> np.
 def _initialize(problem: ConvexRelaxation, target_bound: np.ndarray) -> tuple[np.ndarray, _Iterate]:
     """Choose the first iterate of the interior-point method, and replace each constraint by a quadratic penalty.
 
-    A residual v adds v² / (2 · softness) to the objective, so the softness 0 makes it the constraint v = 0.
-    `target_bound` is the value that the minimum will be compared with, and only serves as a scale here.
+    A residual v adds v² / (2 · softness) to the objective. A constraint v = 0 is a residual with the softness 0. Here
+    that 0 is replaced by a tiny positive number. `target_bound` only helps to estimate the objective's size.
 
-    Return the softness with a small positive number for each constraint, and the iterate at the center of the box.
+    Return the new softness of all residuals, and the iterate at the center of the box.
     """
     num_boxes, num_residuals, num_columns = problem.matrix.shape
-    num_variables = num_residuals + num_columns  # Each residual has a variable of its own for its error.
+
+    # The variables are the columns of the matrix, and one further variable in [−1, 1] for each residual's ± error.
+    num_variables = num_residuals + num_columns
 
     # The dual variables of the bounds start at the typical size of an entry of the objective's gradient.
     objective_size = _gradient_norm_at_center(problem) + np.abs(target_bound)
-    dual_scale = (objective_size / num_variables + _MIN_DUAL_SCALE)[:, None]
+    initial_dual = (objective_size / num_variables + _MIN_DUAL_SCALE)[:, None]
 
-    # The penalty of a typical violation of a constraint must far exceed that scale.
+    # Choose the softness so that a violation of the residual's full size costs far more than `initial_dual`. That cost
+    # is size² / (2 · softness) = initial_dual / (2 · `_CONSTRAINT_SOFTNESS`).
     residual_sizes = np.abs(problem.matrix).sum(axis=2) + np.abs(problem.offset) + _MIN_SCALE
-    constraint_softness = _CONSTRAINT_SOFTNESS * residual_sizes**2 / dual_scale
+    constraint_softness = _CONSTRAINT_SOFTNESS * residual_sizes**2 / initial_dual
     softness = np.where(problem.softness == 0, constraint_softness, problem.softness)
 
     center = np.zeros((num_boxes, num_variables))
-    duals = np.repeat(dual_scale, num_variables, axis=1)
+    duals = np.repeat(initial_dual, num_variables, axis=1)
     return softness, _Iterate(x=center, upper_duals=duals, lower_duals=duals)
 
 
@@ -185,13 +195,16 @@ def _solve_newton_system(
     barrier_gradient: np.ndarray,
     barrier_hessian: np.ndarray,
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Compute Newton's step in x = (z, ξ) for each box, and the multipliers λ = v / softness after that step.
+    """Compute Newton's step in x = (z, ξ), and the multipliers λ = v / softness after that step.
 
     The function to minimize is
 
         costᵀz + Σ vᵢ² / (2 · softnessᵢ) + barrier(x),    with the residuals v = offset + A z + error · ξ.
 
-    So ξᵢ chooses where the residual vᵢ lies within its error. `barrier_hessian` is the diagonal of a diagonal matrix.
+    Each vᵢ is known only up to ± errorᵢ, and the variable ξᵢ ∈ [−1, 1] selects a value in that range. `softness` has
+    the inverse weights of the squares. `barrier_hessian` is the diagonal of a diagonal matrix.
+
+    The first axis of every array runs over independent problems.
     """
     matrix, error = problem.matrix, problem.error
     _, num_z = problem.cost.shape
@@ -199,20 +212,21 @@ def _solve_newton_system(
     z_barrier_gradient, xi_barrier_gradient = np.hsplit(barrier_gradient, [num_z])
     z_barrier_hessian, xi_barrier_hessian = np.hsplit(barrier_hessian, [num_z])
 
-    # Each ξᵢ occurs in one residual only, so it can be eliminated. This gives λ = weights · (residuals + A · z_step).
+    # Each ξᵢ occurs in one residual only, so its step can be eliminated. That shifts v by a term from the barrier's
+    # gradient, and gives λ = weights · (shifted_residuals + A · z_step).
     error_over_hessian = error / xi_barrier_hessian
     weights = 1 / (softness + error * error_over_hessian)
-    residuals = problem.offset + _matvec(matrix, z) + error * xi - error_over_hessian * xi_barrier_gradient
+    shifted_residuals = problem.offset + _matvec(matrix, z) + error * xi - error_over_hessian * xi_barrier_gradient
 
     # Solve the normal equations (AᵀWA + barrier's Hessian + tiny ridge) z_step = −gradient.
     normal_matrix = (matrix * weights[..., None]).transpose(0, 2, 1) @ matrix
     i = np.arange(num_z)
     normal_matrix[:, i, i] += z_barrier_hessian + _RIDGE * normal_matrix[:, i, i]
-    gradient = problem.cost + z_barrier_gradient + _transposed_matvec(matrix, weights * residuals)
+    gradient = problem.cost + z_barrier_gradient + _transposed_matvec(matrix, weights * shifted_residuals)
     z_step = -np.linalg.solve(normal_matrix, gradient[..., None])[..., 0]
 
     # Substitute back.
-    multipliers = weights * (residuals + _matvec(matrix, z_step))
+    multipliers = weights * (shifted_residuals + _matvec(matrix, z_step))
     xi_step = -(error * multipliers + xi_barrier_gradient) / xi_barrier_hessian
     return np.hstack([z_step, xi_step]), multipliers
 

@@ -30,37 +30,41 @@ def narrow_boxes(
     requirements: Sequence[tuple[Operand, Interval]],
     boxes: Interval,
 ) -> Interval:
-    """Shrink each box to the part in which some results of a computation can meet the `requirements`.
+    """Shrink each box to the part in which a computation can meet the `requirements`.
 
-    Each requirement gives some results a target interval. One backward pass carries the targets from each step to the
-    step's operands, and at last to the variables.
+    For example, if exp(x) must be at most 1, then x must be at most 0. One backward pass carries such target intervals
+    from the results of each step to its operands, and at last to the variables.
 
     **Arguments:**
     - `steps`: the vectorized operations of the computation, in order.
     - `ranges`: the range of each step's results on these boxes, with the axes (result, box).
+    - `requirements`: pairs of an `Operand`, which selects results of one step, and their target intervals.
+    - `boxes`: their corners have the axes (box, variable).
 
     Return the narrowed boxes. A box of which nothing is left has a lower corner above its upper corner.
     """
-    targets = _TargetRanges(steps, ranges, num_boxes=len(boxes.lower))
-    for results, target in requirements:
-        targets.restrict(results, target)
+    all_targets = _TargetRanges(steps, ranges, num_boxes=len(boxes.lower))
+    for required_results, step_target in requirements:
+        all_targets.restrict(required_results, step_target)
 
     lower = boxes.lower.copy()
     upper = boxes.upper.copy()
     is_empty = np.zeros(len(lower), bool)
     for index in reversed(range(len(steps))):
         step = steps[index]
-        target = targets.by_step.pop(index, None)
-        if target is None:  # Nothing restricts this step.
+        step_target = all_targets.by_step.pop(index, None)
+        if step_target is None:  # Nothing restricts this step.
             continue
-        is_empty |= (target.lower > target.upper).any(axis=0)
+        is_empty |= (step_target.lower > step_target.upper).any(axis=0)
 
         if step.operation == "variable":  # Such a step has a single result.
             variable_index = int(step.parameter)
-            lower[:, variable_index] = target.lower[0]
-            upper[:, variable_index] = target.upper[0]
-        elif _is_narrower(target, ranges[index]):  # Otherwise the target tells nothing new.
-            _restrict_operands(targets, step, target, ranges, is_needed=targets.is_needed[index])
+            lower[:, variable_index] = step_target.lower[0]
+            upper[:, variable_index] = step_target.upper[0]
+        elif _is_narrower(step_target, ranges[index]):  # Otherwise the target tells nothing new.
+            # `is_needed` marks the results of this step on which a requirement depends. The other results may belong to
+            # a branch that is not taken.
+            _restrict_operands(all_targets, step, step_target, ranges, is_needed=all_targets.is_needed[index])
     return Interval(np.where(is_empty[:, None], np.inf, lower), upper)
 
 
@@ -93,27 +97,29 @@ class _TargetRanges:
         self.is_needed = [np.zeros(step.num_nodes, bool) for step in steps]
 
     def restrict(self, operand: Operand, bounds: Interval, mask: np.ndarray | None = None) -> None:
-        """Narrow the target intervals of some results of one step, so that they lie within `bounds`.
+        """Narrow the intervals in which some results of one step must lie, by intersecting them with `bounds`.
+
+        A step is one array operation, whose output has a row for each result and a column for each box.
 
         **Arguments:**
-        - `operand`: names the step by `step_index`, and its results by the index array `rows`.
-        - `bounds`: an interval for each of these indices and each box. A bound of NaN is ignored.
-        - `mask`: selects along the last axis of the indices. By default, all indices are used.
+        - `operand`: selects the results. `step_index` is the step, and `rows` is an array of row indices.
+        - `bounds`: intervals that broadcast to the shape (*rows.shape, boxes). A bound of NaN is ignored.
+        - `mask`: selects along the last axis of `rows`. By default, all rows are used.
         """
         selection = slice(None) if mask is None or mask.all() else mask  # A slice avoids a copy.
         result_indices = operand.rows[..., selection]
 
-        def select(bound: np.ndarray) -> np.ndarray:
-            """Apply the same selection to an array of bounds, which has a further last axis for the boxes."""
+        def select_bounds(bound: np.ndarray) -> np.ndarray:
+            """Broadcast lower or upper bounds to the shape (*rows.shape, boxes), and apply the mask as for `rows`."""
             return np.broadcast_to(bound, (*operand.rows.shape, self._num_boxes))[..., selection, :]
 
-        # Only the results that are marked here will pass their targets on to their own operands.
+        # Note that a requirement depends on these results. Only such results will restrict their own operands.
         self.is_needed[operand.step_index][result_indices] = True
 
         # An index may occur several times, and its result then takes the tightest of its bounds.
         target = self._get_or_create_target(operand.step_index)
-        _scatter_reduce(np.fmax, target.lower, result_indices, select(bounds.lower))
-        _scatter_reduce(np.fmin, target.upper, result_indices, select(bounds.upper))
+        _scatter_reduce(np.fmax, target.lower, result_indices, select_bounds(bounds.lower))
+        _scatter_reduce(np.fmin, target.upper, result_indices, select_bounds(bounds.upper))
 
     def _get_or_create_target(self, step_index: int) -> Interval:
         """Return the writable target of a step's results. It starts as a copy of their range from the forward pass."""

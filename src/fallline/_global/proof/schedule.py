@@ -131,13 +131,14 @@ class Schedule:
     def __init__(self, graph: ExpressionGraph, outputs: Sequence[int]):
         """Group the nodes of a graph that the `outputs` need into `steps`, each of which is one operation on arrays.
 
-        For example, exp(a) and exp(b) become two rows of one step if a and b are rows of one earlier step. `locations`
-        gives each node's step, and its row in that step's result.
+        A step computes several nodes at once, and its result has one row for each. For example, if one step computes a
+        and b, then a single later step computes both exp(a) and exp(b). `locations` gives each node's step and row.
         """
         self._graph = graph
         self.locations: dict[int, NodeLocation] = {}
 
-        # The keys are the needed nodes. A linear node maps to its form offset + Σ weight · node, and any other to None.
+        # This dictionary has a key for each node that the outputs need. If the node is a linear combination of other
+        # nodes, the value holds its weights and its offset. Otherwise the value is None.
         self._linear_expansions = _collect_needed_nodes(graph, outputs)
         needed_nodes = sorted(self._linear_expansions)  # In this order, operands come before their users.
 
@@ -177,7 +178,10 @@ class Schedule:
         return node.operation, parameter, *(self.locations[operand].step_index for operand in node.operands)
 
     def _build_step(self, node_indices: list[int]) -> ScheduleStep:
-        """Build one array operation for graph nodes that all apply the same operation to the same earlier steps."""
+        """Build the step (one array operation) that computes all of these graph nodes at once.
+
+        The nodes have the same operation, and take their operands from the same earlier steps.
+        """
         # A linear node has an expansion offset + Σ weight · node. For any other node, the expansion is None.
         expansions = [self._linear_expansions[index] for index in node_indices]
         if expansions[0] is not None:
@@ -187,15 +191,15 @@ class Schedule:
         first_node = nodes[0]
         operands = [self._gather_operand(nodes, position) for position in range(len(first_node.operands))]
 
-        # A constant stores its value as its parameter, so a step of constants needs the parameter of each node. Any
-        # other step uses only the parameter that its nodes share, such as an exponent.
-        constant_values = np.array([[float(node.parameter)] for node in nodes])
+        # A node's parameter is its value if it is a constant, or else a number such as an exponent. Only a step of
+        # constants reads this column, as exact intervals [value, value]. Other steps read their common `parameter`.
+        parameter_column = np.array([[float(node.parameter)] for node in nodes])
         return ScheduleStep(
             operation=first_node.operation,
             parameter=float(first_node.parameter),
             num_nodes=len(nodes),
             operands=tuple(operands),
-            constants=Interval(constant_values, constant_values),
+            constants=Interval(parameter_column, parameter_column),
         )
 
     def _gather_operand(self, nodes: Sequence[Node], position: int) -> Operand:
@@ -223,24 +227,29 @@ class Schedule:
         )
 
     def _gather_weighted_operand(self, combinations: list[LinearCombination], step_index: int) -> Operand:
-        """Collect the terms weight · node of linear combinations whose nodes are results of the step `step_index`.
+        """Collect the part of some linear combinations that comes from one earlier step.
 
-        Each combination has the same number of such terms. The operand's arrays have the axes (term, combination).
+        Each combination is a sum of terms weight · node. This function takes the terms whose node is computed by the
+        step `step_index`. Every combination has the same number of such terms.
+
+        Return an `Operand` with the nodes' rows in that step and their weights. Both have the axes (term, combination).
         """
-        result_indices = []
-        rounded_weights = []
+        rows_by_combination = []
+        weights_by_combination = []
         are_all_plus_or_minus_one = True  # Products with such weights have no rounding errors.
         for combination in combinations:
-            own_nodes = [node for node in combination.weights if self.locations[node].step_index == step_index]
-            own_nodes.sort(key=lambda node: self.locations[node].row)
-            exact_weights = [combination.weights[node] for node in own_nodes]
-            result_indices.append([self.locations[node].row for node in own_nodes])
-            rounded_weights.append([round_factor(weight) for weight in exact_weights])
+            nodes_of_step = [node for node in combination.weights if self.locations[node].step_index == step_index]
+            nodes_of_step.sort(key=lambda node: self.locations[node].row)
+            exact_weights = [combination.weights[node] for node in nodes_of_step]
+            rows_by_combination.append([self.locations[node].row for node in nodes_of_step])
+
+            # The weights are exact fractions. Round each to the nearest float.
+            weights_by_combination.append([round_factor(weight) for weight in exact_weights])
             are_all_plus_or_minus_one &= all(weight in (1, -1) for weight in exact_weights)
 
-        # The weights get a third axis, over which they broadcast to all boxes of a proof.
-        rows = np.ascontiguousarray(np.array(result_indices, int).T)
-        weights = np.ascontiguousarray(np.array(rounded_weights).T)[:, :, None]
+        # The steps are evaluated on many boxes at once, so the weights get a third axis that broadcasts over the boxes.
+        rows = np.ascontiguousarray(np.array(rows_by_combination, int).T)
+        weights = np.ascontiguousarray(np.array(weights_by_combination).T)[:, :, None]
         return Operand(step_index, rows, weights, are_signs=are_all_plus_or_minus_one)
 
 

@@ -115,21 +115,24 @@ class TaylorModel:
         return self.attribute_to_variables(linear_weight=1.0, quadratic_weight=1.0)
 
     def attribute_to_variables(self, linear_weight: float, quadratic_weight: float) -> Attribution:
-        """Return each variable's share of the following sum, as a dictionary by the variable's index:
+        """Return the fraction of the following sum that each variable causes, as a dictionary by the variable's index:
 
             error + linear_weight · Σ |linear coefficients| + quadratic_weight · Σ |quadratic coefficients|.
 
-        A monomial such as (i,) or (i, j) is shared equally by its variables.
+        The fractions add up to 1. A linear term counts for its variable. A quadratic term counts half for each of its
+        two variables.
         """
-        # `error_sources` holds the shares of the error alone, and has a key for each variable of the model.
-        error_shares = self.error_sources
-        num_variables = len(error_shares)
+        # `error_sources` has the fraction of the error that each variable causes.
+        error_fractions = self.error_sources
+        num_variables = len(error_fractions)
         if num_variables < 2:
-            return error_shares
+            return error_fractions
 
-        # All contributions are capped, so that their sum cannot overflow. The error is also kept above 0.
+        # Cap all amounts, so that their sum cannot overflow. Keep the error positive, so that the sum is not 0.
         error = _limit_amount(self.error)
-        contributions = {index: error * share for index, share in error_shares.items()}
+        contributions = {index: error * fraction for index, fraction in error_fractions.items()}
+
+        # A monomial is a tuple of variable indices: (i,) for a linear term, and (i, j) for a quadratic term.
         for monomial, coefficient in self.terms.items():
             weight_per_variable = linear_weight if len(monomial) == 1 else quadratic_weight / 2
             if weight_per_variable == 0:
@@ -244,8 +247,11 @@ def where(condition: np.ndarray, a: TaylorModel, b: TaylorModel) -> TaylorModel:
 def _tighten_range(model: TaylorModel, compute_width_shares: Callable[[], Attribution]) -> TaylorModel:
     """Intersect the range of a Taylor model with the range of its polynomial ± error.
 
-    Where the error is wider than the range, the model is replaced by the range alone. Only then is
-    `compute_width_shares()` called, which returns each variable's share of the range's width.
+    On a box where ± error is wider than the whole range, the polynomial is useless. It is dropped there, and the model
+    becomes just the interval of the range.
+
+    `compute_width_shares()` returns the fraction of the range's width that each variable causes. It is called only if a
+    polynomial is dropped.
     """
     unrounded_radius = model.linear_bound + model.quadratic_bound + model.error
     radius = unrounded_radius * (1 + _RADIUS_ROUNDING) + _CENTER_ROUNDING * np.abs(model.center)
@@ -260,11 +266,13 @@ def _tighten_range(model: TaylorModel, compute_width_shares: Callable[[], Attrib
     upper = np.maximum(intersected_upper, lower)
     tightened = dataclasses.replace(model, range=Interval(lower, upper))
 
-    is_better_than_range = is_finite & (model.error <= upper / 2 - lower / 2)
-    if is_better_than_range.all():
+    # Compare the error with half the range's width. Halving before subtracting avoids an overflow.
+    keeps_polynomial = is_finite & (model.error <= upper / 2 - lower / 2)
+    if keeps_polynomial.all():
+        # The polynomial is unchanged, so reuse the bounds of its linear and quadratic parts.
         return tightened.with_cached_bounds(linear_bound=model.linear_bound, quadratic_bound=model.quadratic_bound)
     range_only = from_range(tightened.range, compute_width_shares(), model.defined)
-    return where(is_better_than_range, tightened, range_only)  # This module's `where` selects between models.
+    return where(keeps_polynomial, tightened, range_only)  # This module's `where` selects between models.
 
 
 class Summand(NamedTuple):
@@ -284,22 +292,29 @@ def linear_combination(
 ) -> TaylorModel:
     """Return the Taylor model of Σ weights · operands over all `summands`, plus a number from the interval `offset`.
 
-    A model is center + Σ terms · monomials ± error. Each summand has arrays of weights and of models, whose first axis
-    is summed. `known_range` replaces the range from interval arithmetic, if the caller has a better range.
+    A Taylor model is a polynomial with an error bound: center + Σ terms[m] · m ± error, over the monomials m. Each
+    summand has an array of weights and a stack of models, which are summed over their first axis. `known_range`
+    replaces the range from interval arithmetic, if the caller has a better range.
     """
     center, error = offset.midpoint_and_radius()
     total_magnitude = np.abs(center) + error  # The rounding error is proportional to this sum of magnitudes.
     terms: dict[Monomial, np.ndarray] = {}
-    errors_with_variable_shares: list[tuple[np.ndarray, Attribution]] = []
-    for weights, operands, _ in summands:
-        center = center + _sum_first_axis(weights * operands.center)
-        for monomial, term in operands.terms.items():
+    errors_and_sources: list[tuple[np.ndarray, Attribution]] = []
+
+    # The third field of a summand, which says whether all weights are ±1, is not needed here.
+    for weights, stacked_models, _ in summands:
+        center = center + _sum_first_axis(weights * stacked_models.center)
+        for monomial, term in stacked_models.terms.items():
             _accumulate(terms, monomial, _sum_first_axis(weights * term))
 
-        weighted_error = np.abs(weights) * operands.error
+        weighted_error = np.abs(weights) * stacked_models.error
         error = error + _sum_first_axis(weighted_error)
-        errors_with_variable_shares.append((weighted_error, operands.error_sources))
-        total_magnitude = total_magnitude + _sum_first_axis(np.abs(weights) * operands.total_bound)
+
+        # `error_sources` has the fraction of a model's error that each variable causes.
+        errors_and_sources.append((weighted_error, stacked_models.error_sources))
+
+        # `total_bound` bounds the magnitude of a model, including its error.
+        total_magnitude = total_magnitude + _sum_first_axis(np.abs(weights) * stacked_models.total_bound)
 
     num_additions = sum(len(summand.weights) for summand in summands)
     rounding_error = (num_additions + _SUM_ROUNDINGS) * EPS * total_magnitude
@@ -308,10 +323,12 @@ def linear_combination(
         center=center,
         terms=terms,
         error=error + rounding_error + UNDERFLOW_ALLOWANCE,
-        # Each variable's share of the error guides the splitting of boxes.
-        error_sources=combine_attributions(errors_with_variable_shares, reduce=_sum_first_axis),
+        # Average the fractions, weighted by the errors. They later decide along which variable a box is split.
+        error_sources=combine_attributions(errors_and_sources, reduce=_sum_first_axis),
         defined=_where_sum_is_defined(summands),
     )
+
+    # Intersect the range with that of the polynomial. This may need `width_sources`, which is computed on demand.
     return _tighten_range(model, compute_width_shares=lambda: model.width_sources)
 
 
@@ -346,14 +363,16 @@ def multiply_models(a: TaylorModel, b: TaylorModel) -> TaylorModel:
     error_from_a = a.error * b.range.magnitude
     error_from_b = b.error * (np.abs(a.center) + a.linear_bound + a.quadratic_bound)
 
-    # The rounding error is proportional to the size of all summands. The product of the models' bounds covers P·Q and
-    # P·δ. The term ε·b is added, because it was bounded by the range of b and not by the model of b.
+    # The rounding error is proportional to the size of all summands. `total_bound` is a bound of |polynomial| + error,
+    # so the product of the two bounds covers P·Q and P·δ. It may not cover `error_from_a`, which uses the range of b,
+    # so that term is added.
     total_magnitude = a.total_bound * b.total_bound + error_from_a
     rounding_error = (product.num_added_products + _PRODUCT_ROUNDINGS) * EPS * total_magnitude + UNDERFLOW_ALLOWANCE
 
-    # To guide the splitting of boxes, each part of the error is shared among the variables that cause it. An inherited
-    # error keeps its shares. The truncation is shared like the widths of the two factors.
-    error_shares = combine_attributions(
+    # Estimate which fraction of the error each variable causes, which later decides where to split the box. A model has
+    # such fractions for its error (`error_sources`) and for its width (`width_sources`). Average them with the weights
+    # below. The truncated terms come from the widths of both factors, half from each.
+    error_sources = combine_attributions(
         [
             (error_from_a, a.error_sources),
             (error_from_b, b.error_sources),
@@ -366,7 +385,7 @@ def multiply_models(a: TaylorModel, b: TaylorModel) -> TaylorModel:
         center=product.center,
         terms=product.terms,
         error=product.truncation_error + error_from_a + error_from_b + rounding_error,
-        error_sources=error_shares,
+        error_sources=error_sources,
         defined=np.minimum(a.defined, b.defined),  # The levels are ordered as NOWHERE < SOMEWHERE < EVERYWHERE.
     )
     return _tighten_range(model, compute_width_shares=lambda: _share_product_width(a, b))
@@ -390,19 +409,27 @@ def _multiply_polynomials(a: TaylorModel, b: TaylorModel) -> _TruncatedProduct:
     """Multiply the quadratic polynomials of two Taylor models, and truncate the product after the second order.
 
     The polynomials are in variables dⱼ ∈ [−1, 1]. Their basis functions are dⱼ, dⱼdₖ, and 2dⱼ² − 1 for the squares.
+
+    The result includes a bound on the dropped terms. It also has `num_added_products`: the most products of linear
+    terms that are added into one coefficient. That count sets the rounding error.
     """
-    # Multiply each center with the terms of the other model, and bound the products of third and fourth order.
+    # Multiply each center with the terms of the other model.
     center = a.center * b.center
     terms = {monomial: b.center * term for monomial, term in a.terms.items()}
     for monomial, term in b.terms.items():
         _accumulate(terms, monomial, a.center * term)
-    truncation = a.linear_bound * b.quadratic_bound + a.quadratic_bound * (b.linear_bound + b.quadratic_bound)
+
+    # Bound the dropped products of third and fourth order. `linear_bound` and `quadratic_bound` bound the magnitudes of
+    # a model's linear part and quadratic part.
+    truncation_error = a.linear_bound * b.quadratic_bound + a.quadratic_bound * (b.linear_bound + b.quadratic_bound)
 
     # The products of two linear terms are truncated too if there are too many.
     linear_a = _list_linear_terms(a.terms)
     linear_b = _list_linear_terms(b.terms)
     if len(linear_a) * len(linear_b) > _MAX_TERM_PRODUCTS:
-        return _TruncatedProduct(center, terms, truncation + a.linear_bound * b.linear_bound, num_added_products=0)
+        return _TruncatedProduct(
+            center, terms, truncation_error + a.linear_bound * b.linear_bound, num_added_products=0
+        )
 
     for (j, a_j), (k, b_k) in itertools.product(linear_a, linear_b):
         coefficient = a_j * b_k
@@ -410,7 +437,7 @@ def _multiply_polynomials(a: TaylorModel, b: TaylorModel) -> _TruncatedProduct:
             coefficient = coefficient / 2
             center = center + coefficient
         _accumulate(terms, (min(j, k), max(j, k)), coefficient)
-    return _TruncatedProduct(center, terms, truncation, num_added_products=len(linear_a))
+    return _TruncatedProduct(center, terms, truncation_error, num_added_products=len(linear_a))
 
 
 def _log_width(bounds: Interval) -> np.ndarray:
@@ -496,32 +523,35 @@ def _substitute_into_parabola(
 ) -> TaylorModel:
     """Return the Taylor model of g(s) = g0 + g1 s + g2 s² ± remainder, where s = (u − origin) / unit.
 
-    A model is center + Σ terms · monomials ± error. `defined` says where the result has a value.
+    `u` and the result are Taylor models: quadratic polynomials with an error bound. `result_range` is a known range of
+    g, and `defined` says on which boxes g has a value.
     """
     g0, g1, g2, remainder, origin, unit = parabola
     s = _shift_and_scale(u, origin, scale=1 / unit)
     slope = g1 + 2 * g2 * s.center  # g′ at the center of s
     polynomial = _expand_parabola(s, value=g0 + s.center * (g1 + g2 * s.center), slope=slope, g2=g2)
-    own_error = remainder + np.abs(g2) * polynomial.truncation_error
+    parabola_error = remainder + np.abs(g2) * polynomial.truncation_error
 
     # An error δ in s changes g by δ · (g′(s) + g2 δ), where g′(s) = slope + 2 g2 (s − center).
     max_deviation = s.linear_bound + s.quadratic_bound
-    inherited_error = s.error * (np.abs(slope) + np.abs(g2) * (2 * max_deviation + s.error))
+    error_from_u = s.error * (np.abs(slope) + np.abs(g2) * (2 * max_deviation + s.error))
 
-    # The rounding error is proportional to the largest possible size of the terms of g(s).
+    # The rounding error is proportional to the largest possible size of the terms of g(s), and to the number of rounded
+    # operations. `num_added_products` counts those that came from expanding the square.
     max_abs_s = np.abs(s.center) + s.linear_bound + s.quadratic_bound + s.error
     magnitude = np.abs(g0) + max_abs_s * (np.abs(g1) + np.abs(g2) * max_abs_s) + remainder
     rounding_error = (polynomial.num_added_products + _PARABOLA_ROUNDINGS) * EPS * magnitude
     underflow_error = UNDERFLOW_ALLOWANCE * (1 + np.abs(g1) + np.abs(g2))
 
-    # To guide the splitting of boxes, the error is shared among the variables. The parabola's own error is shared like
-    # the width of u, and the inherited error keeps its shares.
+    # `error_sources` has the fraction of the error that each variable causes, which later decides where to split the
+    # box. The parabola's error grows with the width of u, so it takes the fractions of that width (`width_sources`).
+    # The error from u takes the fractions of u's error.
     model = TaylorModel(
         range=result_range,
         center=polynomial.center,
         terms=polynomial.terms,
-        error=own_error + inherited_error + rounding_error + underflow_error,
-        error_sources=combine_attributions([(own_error, u.width_sources), (inherited_error, u.error_sources)]),
+        error=parabola_error + error_from_u + rounding_error + underflow_error,
+        error_sources=combine_attributions([(parabola_error, u.width_sources), (error_from_u, u.error_sources)]),
         defined=defined,
     )
     return _tighten_range(model, compute_width_shares=lambda: u.width_sources)

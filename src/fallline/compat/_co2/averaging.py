@@ -85,6 +85,7 @@ class AveragingRounds:
         A worker that still trains needs a message from every other worker in each round. So this worker keeps sending
         messages until nobody trains any more.
         """
+        # Copy this process's part of the parameters into one flat vector.
         model = self._parameter_shard.read_vector()
 
         # The messages of the last training round may still be pending. They update `model` in place.
@@ -93,16 +94,19 @@ class AveragingRounds:
         is_anyone_training = True
         while is_anyone_training:
             self._send(model, is_training=False)
-            # Each message carries a flag that says whether its sender is still training.
+
+            # Applying the messages changes `model` in place. It also reads their flags, which say who still trains.
             is_anyone_training = self._apply_messages(model)
 
-        # All workers hold the same reference vector, `_common_model`. Summing the small differences from that vector
-        # gives less rounding error than summing the models.
+        # All workers hold the same reference vector, `_common_model`. Averaging the small differences from it gives
+        # less rounding error than averaging the models. This line overwrites `model`, which is no longer needed.
         own_contribution = model.sub_(self._common_model).div_(self._peers.world_size)
+
+        # The sum runs in the background, so `mean_difference` is valid only after `wait`.
         mean_difference = self._peers.start_all_reduce_sum(own_contribution)
         self._peers.wait()
         self._parameter_shard.write_vector(self._common_model.add_(mean_difference))
-        self.steps = 0
+        self.steps = 0  # the local steps of the current round
 
     def _send(self, model: Tensor, *, is_training: bool) -> None:
         """Start sending this worker's message for the current round to all workers.

@@ -94,21 +94,22 @@ class OuterMomentumRounds:
         step_size = self._local_step_size or 1.0
         displacement = self._round_start - self._parameter_shard.read_vector()
 
-        # The sum of the workers' contributions is their mean change.
-        contribution = displacement.div_(step_size * worker_count)
+        # Divide by the number of workers too, so that the sum over the workers is the mean change.
+        change_over_worker_count = displacement.div_(step_size * worker_count)
 
-        # Move the common model. Without lookahead, this also moves `_round_start`, which is the same tensor.
+        # Move the common model in place. Without the option `lookahead`, `_round_start` is the same tensor, so the next
+        # round starts at the common model.
         self._take_outer_step()
 
         # With lookahead, the next round starts at a prediction of the next common model. The new mean change is not
         # known yet, so the prediction uses this worker's change instead.
         if self._outer_options.lookahead:
-            own_change = worker_count * contribution  # undo the division by the number of workers
+            own_change = worker_count * change_over_worker_count  # undo the division by the number of workers
             expected_move, _, _ = self._compute_outer_step(own_change)
             self._round_start = self._common_model - expected_move
         self._parameter_shard.write_vector(self._round_start)
 
-        self._mean_change = self._peers.start_all_reduce_sum(contribution)
+        self._mean_change = self._peers.start_all_reduce_sum(change_over_worker_count)
         self.steps = 0
 
     def _take_outer_step(self) -> None:
@@ -134,22 +135,24 @@ class OuterMomentumRounds:
         old_average = self._mean_outer_step_length
 
         # The running mean is an exponential average, which begins at the first nonzero length.
-        decay = GAP_SMOOTHING
+        decay = GAP_SMOOTHING  # The paper calls the length of an outer step the staleness gap.
         smoothed_length = decay * old_average + (1 - decay) * last_length
         average_length = self._torch.where(old_average > 0, smoothed_length, last_length)
 
+        # `options.penalty` names how the lengths are measured. It is None if the user has given a constant instead.
         has_constant_penalty = options.penalty is None
         if has_constant_penalty:
             penalty = options.constant
         else:
             penalty = 1 + last_length / self._torch.where(average_length > 0, average_length, 1)
 
-        momentum = (mean_change / penalty).add_(self._momentum, alpha=options.momentum)
-        momentum.clamp_(-options.clip, options.clip)
+        # new momentum = momentum coefficient · old momentum + mean change / penalty, with each entry clipped
+        new_momentum = (mean_change / penalty).add_(self._momentum, alpha=options.momentum)
+        new_momentum.clamp_(-options.clip, options.clip)
 
         # The changes were divided by the local step size, so multiply by it to return to the units of the parameters.
-        move = options.outer_step_size * self._local_step_size * momentum
-        return move, momentum, average_length
+        move = options.outer_step_size * self._local_step_size * new_momentum
+        return move, new_momentum, average_length
 
     def save(self) -> dict[str, PyTree]:
         """Return a copy of the state for a checkpoint, after waiting for the exchange that is under way.

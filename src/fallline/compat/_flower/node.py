@@ -64,23 +64,24 @@ class FlowerNode:
         If the run has a checkpoint folder, the state is kept in a file. Otherwise the state is kept in Flower's
         context, which is lost at a restart.
         """
-        file = self._state_file(context)
-        state = _read_context(context.state) if file is None else _read_file(file)
+        state_file = self._state_file(context)
+        stored_entries = _read_context(context.state) if state_file is None else _read_file(state_file)
         request = read_records(message.content)
 
-        # The user's `load` returns this node's data, and the user's `on_node` receives the model after the training.
+        # The user has supplied two functions of Flower's context. `load` returns this node's data, and `on_node`
+        # receives the final model.
         on_training_end = functools.partial(self.on_node, context)
         node_data = self.load(context)
 
-        # Handling the request changes `state` in place.
+        # The server and all nodes share the method, the model and the settings. The handler changes `stored_entries` in place.
         shared_settings = self.agreement
-        reply = handle_message(shared_settings, node_data, request, state, on_training_end)
+        reply = handle_message(shared_settings, node_data, request, stored_entries, on_training_end)
 
         if request.header["kind"] in _REQUESTS_THAT_CHANGE_STATE:
-            if file is None:
-                _write_context(context.state, state)
+            if state_file is None:
+                _write_context(context.state, stored_entries)
             else:
-                _write_file(file, state)
+                _write_file(state_file, stored_entries)
         return reply
 
     def _state_file(self, context: Context) -> Path | None:

@@ -236,23 +236,24 @@ class _SignCodec(DeviceCodec):
     def decode(self, words: Tensor, out: Tensor) -> Tensor:
         """Decode a message of packed signs into the vector `out`, as plus or minus the scale, and return `out`.
 
-        `words` has a bit for each entry, 1 for plus. A last word holds the scale as a float32, unless `self.scale` is
-        "none".
+        The first `self.sign_words` words have a bit for each entry, 1 for plus. One more word holds the scale as a
+        float32. If the scaling mode `self.scale` is "none", that word is absent and the scale is 1.
         """
         torch = self.torch
-        scale = 1.0 if self.scale == "none" else words[-1:].view(torch.float32)
+        magnitude = 1.0 if self.scale == "none" else words[-1:].view(torch.float32)
 
         # Row b of this table has the eight entries that the byte b stands for, so decoding is one lookup per byte.
-        entries_of_byte = (2 * _bits_of_bytes(out) - 1).float() * scale
+        # `out` only tells `_bits_of_bytes` the device for its table of bits.
+        entries_of_byte = (2 * _bits_of_bytes(out) - 1).float() * magnitude
 
         message_bytes = words[: self.sign_words].view(torch.uint8).int()
-        full_bytes, leftover_entries = divmod(self.size, 8)
-        groups_of_eight = out[: 8 * full_bytes].view(full_bytes, 8)
-        torch.index_select(entries_of_byte, 0, message_bytes[:full_bytes], out=groups_of_eight)
+        full_byte_count, leftover_count = divmod(self.size, 8)
+        groups_of_eight = out[: 8 * full_byte_count].view(full_byte_count, 8)
+        torch.index_select(entries_of_byte, 0, message_bytes[:full_byte_count], out=groups_of_eight)
 
         # The last byte may stand for fewer than eight entries.
-        last_byte = message_bytes[full_bytes : full_bytes + 1]
-        out[8 * full_bytes :] = entries_of_byte.index_select(0, last_byte).ravel()[:leftover_entries]
+        last_byte = message_bytes[full_byte_count : full_byte_count + 1]
+        out[8 * full_byte_count :] = entries_of_byte.index_select(0, last_byte).ravel()[:leftover_count]
         return out
 
 

@@ -94,7 +94,7 @@ class GradientSegment:
         torch = import_torch()
         self._torch = torch
         self.size = size
-        self.missing_entries = size  # the entries that the current backward pass has not supplied yet
+        self.missing_entries = size  # how many entries the current backward pass has not supplied yet
         self._method = method
         self._group = group
 
@@ -107,13 +107,15 @@ class GradientSegment:
         elif method.downlink is not None:
             self._aggregate_codec = make_device_codec(get_codec(method.downlink), block_size)
 
-        # These tensors carry the compression error, or the momentum, from one step to the next.
+        # These tensors last from one step to the next. The uplink's holds the gradient's compression error or its
+        # momentum, depending on the method. The downlink's holds the aggregate's compression error.
         self.uplink_memory: Tensor = torch.zeros(block_count, block_size, dtype=torch.float32, device=device)
         self.downlink_memory: Tensor | None = None
         if isinstance(method.downlink, ErrorFeedback):
             self.downlink_memory = torch.zeros_like(self.uplink_memory[0])
 
-        # A step computes their next values in separate buffers, so that a step with a NaN gradient can be discarded.
+        # These are the work buffers for the gradient and for the aggregate, which is empty without a downlink. They end
+        # a step with the next values of the two memories. Being separate, they can be discarded after a NaN.
         self._outgoing: Tensor = torch.zeros_like(self.uplink_memory)
         self._aggregate: Tensor = self.uplink_memory.new_empty(0 if method.downlink is None else block_size)
 
@@ -141,13 +143,16 @@ class GradientSegment:
         # Reset the count of the gradient entries that the next backward pass has yet to supply.
         self.missing_entries = self.size
 
-        # With error feedback, `_encode` replaces each block in place by its compression error.
+        # `_outgoing` has the segment's gradient, one block per row. With error feedback, `_encode` replaces each block
+        # in place by its compression error.
         has_feedback = isinstance(self._method.uplink, ErrorFeedback)
         messages: list[Tensor] = []
         for index, block in enumerate(self._outgoing):
             messages.append(self._encode(self._gradient_codec, block, has_feedback=has_feedback, seed=seed + index))
 
-        # The next step reuses the blocks as its compression error or its momentum, if the method has either.
+        # If the method has error feedback or a momentum (with the coefficient `beta`), the blocks now hold that
+        # quantity, and the next step needs it. Then clear only the padding beyond the segment's end. Otherwise clear
+        # everything.
         has_momentum = self._method.beta is not None
         if has_feedback or has_momentum:
             padding = slice(self.size, None)
@@ -170,7 +175,7 @@ class GradientSegment:
         if self._aggregate_codec is None:
             return 0
         received_messages, finite_flags = self._wait_for_messages()
-        block = self._aggregate
+        block = self._aggregate  # This one buffer holds first the aggregate, and later its compression error.
         aggregate_messages(self._method.aggregator, self._gradient_codec, received_messages, out=block)
 
         # Entries beyond the end of the segment are padding. Decoding may have made them nonzero, so clear them.
@@ -184,11 +189,13 @@ class GradientSegment:
             block.add_(previous_error)
         message = self._encode(self._aggregate_codec, block, has_feedback=previous_error is not None, seed=seed)
 
-        # With error feedback, `_encode` has left the new error in the same buffer. The padding must not carry an error.
+        # With error feedback, `_encode` has overwritten the buffer with the new error. Compression may have put an
+        # error into the padding, so clear the padding again.
         new_error = block
         new_error[padding] = 0
 
-        # The last word of a message is 1 if the encoded vector is finite. Set it to 0 if any gradient was not finite.
+        # The last word of a message is 1 if the encoded vector is finite. Combine it by a logical AND with the same
+        # flags of the received messages.
         were_all_gradients_finite = finite_flags.amin()
         message[-1] &= were_all_gradients_finite
         return self._start_exchange(message)

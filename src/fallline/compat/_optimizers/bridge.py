@@ -142,9 +142,10 @@ class OptaxOptimizer(Optimizer):
     def _compute_updates(self, group: ParamGroup, loss: Tensor | float | None) -> dict[str, Array]:
         """Take one step of a parameter group's Optax transformation, and return the updates by parameter name.
 
-        The parameters themselves are not changed. The group's state is kept under its first parameter: "optax" is the
-        transformation's state, "updates" the last result, whose memory is reused, and "needs" names the extra arguments
-        that the transformation takes, such as the `loss`.
+        The parameters themselves are not changed. The group's state is a dict that is kept under its first parameter:
+        - "optax": the transformation's state.
+        - "updates": the last updates, whose memory is reused for the new ones.
+        - "needs": the names of the extra arguments that the transformation takes, such as the `loss`.
         """
         parameters = group["params"]
         gradients = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
@@ -158,10 +159,13 @@ class OptaxOptimizer(Optimizer):
         if "optax" not in state:
             state.update(optax=init_state(self.factory, traced_options, static_options, parameter_arrays), step=0)
         if "needs" not in state:  # this is the first step of a new state, or of a loaded one
+            # This adds the entries "needs" and "updates".
             self._prepare_state(state, parameter_arrays, options)
 
         extra_arguments = self._extra_arguments(state["needs"], group, gradients, loss, state["step"])
         gradient_arrays = self._arrays_by_name(group, gradients)
+
+        # This is the compiled JAX step.
         state["optax"], state["updates"] = compute_updates(
             self.factory,
             traced_options,

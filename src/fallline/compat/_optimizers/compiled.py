@@ -32,23 +32,26 @@ def make_transformation(factory: Factory, options: Mapping[str, object]) -> opta
 def split_options(factory: Factory, options: Mapping[str, object], x: PyTree) -> tuple[TracedOptions, StaticOptions]:
     """Divide the options of an Optax `factory` into traced and static ones, and return both.
 
-    Traced options are arguments of the compiled step, so changing one compiles nothing. Static ones are compiled into
-    it. All floats are traced, unless the factory needs the concrete value of one to initialize its state for the
-    parameters `x`. Then only the learning rate is.
+    Traced options are arguments of the compiled step, so changing them needs no recompilation. Static options are
+    constants of the compiled step.
+
+    Normally all float options are traced. But some factories need concrete values to initialize their state for the
+    parameters `x`. For those, only the learning rate is traced.
     """
     traceable_names = [name for name, value in options.items() if _is_traceable(name, value)]
     traced, static = _split_by_name(options, traceable_names)
 
-    # Find out by a trial whether the factory accepts tracers, once for each combination of options.
-    trial_key = factory, static, tuple(traced)
-    if trial_key not in _accepts_tracers:
+    # Trace the jitted `init_state` to find out whether the factory accepts tracers. The global dict `_accepts_tracers`
+    # caches the answer for each combination of options.
+    cache_key = factory, static, tuple(traced)
+    if cache_key not in _accepts_tracers:
         try:
             init_state.eval_shape(factory, traced, static, x)
-            _accepts_tracers[trial_key] = True
+            _accepts_tracers[cache_key] = True
         except jax.errors.ConcretizationTypeError:
-            _accepts_tracers[trial_key] = False
+            _accepts_tracers[cache_key] = False
 
-    if _accepts_tracers[trial_key]:
+    if _accepts_tracers[cache_key]:
         return traced, static
     return _split_by_name(options, ["lr"])
 

@@ -85,23 +85,27 @@ class MFAC(NativeOptimizer):
         newest_row = group_state["step"] % m
         group_state["step"] += 1
         used_rows = min(group_state["step"], m)
-        windows = self._update_windows(group, newest_row, used_rows)
 
-        # Update the new gradient's row and column of GGᵀ, by a sum over all parameters and shards.
-        partial_products = [window @ window[newest_row] for window in windows.values()]
-        products = sum_over_parameters(partial_products, list(windows)).to(gram.device)
+        # G is stored in pieces: each parameter of the group has the columns for its own entries.
+        window_by_parameter = self._update_windows(group, newest_row, used_rows)
+
+        # Update the new gradient's row and column of GGᵀ, by a sum over all parameters. A parameter may be sharded over
+        # several processes, and then the sum includes these.
+        partial_products = [window @ window[newest_row] for window in window_by_parameter.values()]
+        products = sum_over_parameters(partial_products, list(window_by_parameter)).to(gram.device)
         gram[newest_row, :used_rows] = products
         gram[:used_rows, newest_row] = products
 
-        # F⁻¹g is a linear combination of the rows of G, with the coefficients m (mλI + GGᵀ)⁻¹ e.
-        damping = m * _choose_damping(group, group_state, squared_norm=products[newest_row])
-        coefficients = m * _inverse_column(gram[:used_rows, :used_rows], damping, newest_row)
+        # F⁻¹g is a linear combination of the rows of G, with the coefficients m (mλI + GGᵀ)⁻¹ e. The default of λ
+        # depends on ‖g‖².
+        m_times_lambda = m * _choose_damping(group, group_state, squared_norm=products[newest_row])
+        coefficients = m * _inverse_column(gram[:used_rows, :used_rows], m_times_lambda, newest_row)
         for parameter in parameters:
             weights = local_shard(parameter)
-            momentum = local_shard(self.state[parameter]["average"])
-            direction = (coefficients.to(parameter.device) @ windows[parameter]).view(weights.shape)
-            momentum.lerp_(direction.to(momentum.dtype), 1 - group["momentum"])
-            weights.add_(momentum, alpha=-float(group["lr"]))
+            average_direction = local_shard(self.state[parameter]["average"])
+            direction = (coefficients.to(parameter.device) @ window_by_parameter[parameter]).view(weights.shape)
+            average_direction.lerp_(direction.to(average_direction.dtype), 1 - group["momentum"])
+            weights.add_(average_direction, alpha=-float(group["lr"]))
 
     def _update_windows(self, group: ParamGroup, newest_row: int, used_rows: int) -> dict[Tensor, Tensor]:
         """Store each parameter's gradient in the row `newest_row` of its window of recent gradients.
@@ -163,7 +167,11 @@ class MFAC(NativeOptimizer):
 
 
 def _choose_damping(group: ParamGroup, group_state: State, squared_norm: Tensor) -> Tensor | float:
-    """Return the damping λ: the user's, or a fraction of the squared norm of the first gradient that is not zero."""
+    """Return the damping λ: the user's value, or else a default that is fixed at the first nonzero gradient.
+
+    The default is a multiple of that gradient's `squared_norm`. The multiple depends on the learning rate and on the
+    parameters' number and norm, so that the first step is not too long. The default is stored in `group_state`.
+    """
     if group["lam"] is not None:
         return group["lam"]
 
@@ -172,12 +180,15 @@ def _choose_damping(group: ParamGroup, group_state: State, squared_norm: Tensor)
     parameters = list(dict.fromkeys(group["params"]))  # a tied parameter may be listed twice
     squares = [torch.linalg.vector_norm(local_shard(p), dtype=state_dtype(p)) ** 2 for p in parameters]
     parameter_norm = sum_over_parameters(squares, parameters).sqrt().to(squared_norm)
-    norms = cast("tuple[Array, Array]", (squared_norm, parameter_norm))  # the formula takes tensors too
-    first_damping = cast("Tensor", default_damping(*norms, full_rate, sum(p.numel() for p in parameters)))
+    norms = cast("tuple[Array, Array]", (squared_norm, parameter_norm))  # only for the type checker
+    default_for_this_gradient = cast("Tensor", default_damping(*norms, full_rate, sum(p.numel() for p in parameters)))
 
-    damping = group_state["lam"]
-    damping.copy_(torch.where(damping > 0, damping, first_damping))
-    return torch.where(damping > 0, damping, 1)  # while all gradients are zero, any positive number will do
+    # The stored damping is 0 until a nonzero gradient arrives. Set it once, and keep it afterward.
+    stored_damping = group_state["lam"]
+    stored_damping.copy_(torch.where(stored_damping > 0, stored_damping, default_for_this_gradient))
+    return torch.where(
+        stored_damping > 0, stored_damping, 1
+    )  # while all gradients are zero, any positive number will do
 
 
 def _inverse_column(gram: Tensor, damping: Tensor | float, column: int) -> Tensor:

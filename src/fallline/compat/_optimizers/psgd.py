@@ -199,22 +199,29 @@ def _whiten_batch(batch: list[Tensor], states: list[State], options: Options) ->
     gradients = [local_gradient(parameter) for parameter in batch]
     momenta = _update_momenta(states, gradients, options)
 
-    should_update = is_fit_due(step, options["fit_interval"])
-    preconditioners = _stack_factors(states, with_roots=should_update)  # only an update needs the roots Q
+    should_update_preconditioners = is_fit_due(step, options["fit_interval"])
+
+    # Stack each parameter's P, and also its Q if an update is due. The helpers call these matrices "factors".
+    preconditioners = _stack_factors(states, with_roots=should_update_preconditioners)
 
     def whiten(shards: list[Tensor]) -> Tensor:
-        """Gather each tensor of the batch from its shards, and apply the preconditioners."""
+        """Apply the preconditioners. A tensor that is sharded over processes is first gathered in full."""
         matrices = _stack_full_matrices(shards, batch)
 
         # The formulas are shared with JAX, so they take the array library as their first argument.
         return whiten_matrices(torch, preconditioners, matrices, options["eps"])
 
     directions = whiten(momenta)
-    if should_update:
-        whitened_data = directions if options["whiten"] == "momentum" else whiten(gradients)
-        updated = update_factors(torch, preconditioners, whitened_data, options["fit_step"], options["fit_damping"])
-        for name, stack in updated._asdict().items():
-            torch._foreach_copy_([state[name] for state in states], _unstack(stack))
+    if should_update_preconditioners:
+        # The option "whiten" says whether the preconditioners learn to whiten the momentum or the gradient.
+        whitened_samples = directions if options["whiten"] == "momentum" else whiten(gradients)
+        new_preconditioners = update_factors(
+            torch, preconditioners, whitened_samples, options["fit_step"], options["fit_damping"]
+        )
+
+        # Each field of the result is a stack over the batch. Copy its slices back into the parameters' states.
+        for name, stacked_values in new_preconditioners._asdict().items():
+            torch._foreach_copy_([state[name] for state in states], _unstack(stacked_values))
     return _unstack(clip_update(torch, directions, options["max_rms"]))
 
 

@@ -98,22 +98,25 @@ def preconditioned_gradients(states: dict[Tensor, State], options: Options) -> l
     """Update the preconditioners in place, and compute the preconditioned gradients QᵀQ g.
 
     `states` maps each parameter to its state, which holds the factors of Q. In each step, Q is updated with the
-    probability `options["probability"]`. `options["clip"]` bounds the norm of all directions together.
+    probability `options["probability"]`. `options["clip"]` bounds the joint norm of all results.
 
-    Parameters of one shape are processed as a batch. Return a pair (parameters, stacked directions) for each batch.
+    Parameters of one shape are processed as a batch. Return a pair (parameters, stacked QᵀQ g) for each batch.
     """
     parameters = list(states)
 
-    # The seed depends only on the step and the user's key. `_KEY_STRIDE` keeps the seeds of different keys apart.
+    # The seed depends only on the step and on the user's seed, the option "key". `_KEY_STRIDE` keeps the sequences of
+    # different user seeds apart.
     step = max(state["step"] for state in states.values())
     seed = (step + _KEY_STRIDE * options["key"]) % 2**32
 
-    # Q learns from a random vector v and a measure of the curvature along v, such as the Hessian times v.
+    # For each parameter, draw what Q learns from: a random vector v, and a curvature vector such as the Hessian times
+    # v. A sample also holds the gradient.
     samples = _draw_samples(parameters, seed, options)
     should_update_q = random.Random(seed).random() < options["probability"]
 
     def batch_key(parameter: Tensor) -> Hashable:
-        """Return what the parameters of a batch must share. A first step differs, since it may scale Q."""
+        """Return what the parameters of a batch must share: the shape, the kinds of Q's factors, and the phase."""
+        # A parameter's first step may set the initial scale of Q, so it is batched apart from later steps.
         is_first_step = states[parameter]["step"] == 0
         return matrix_shape(parameter), _factor_names(parameter), is_first_step
 
@@ -148,31 +151,32 @@ def _precondition_batch(
 
     Q is the Kronecker product of a left and a right factor. A vector parameter has only the left factor.
 
-    Each parameter's sample holds its gradient g, a random vector v, and a curvature vector h. For Newton's curvature, h
-    is the Hessian times v. For Fisher's, h is g + damping · v. If `is_fit_due`, Q takes a step toward QᵀQ h = v.
+    Each parameter's sample holds its gradient g, a random vector v, and a curvature vector h, in the field `image`.
+    Depending on the optimizer's options, h is the Hessian times v, or g + damping · v. The preconditioner QᵀQ should
+    map h back to v. If `is_fit_due`, Q is updated once to come closer to that.
     """
     first = batch[0]
 
     def stack(tensors: list[Tensor]) -> Tensor:
-        """Stack a tensor of each parameter as a matrix, in at least float32."""
+        """Reshape each tensor to a matrix, and stack these in at least float32."""
         return torch.stack([tensor.reshape(matrix_shape(first)) for tensor in tensors]).to(state_dtype(first))
 
     gradients = stack([samples[parameter].gradient for parameter in batch])
-    vectors = stack([samples[parameter].vector for parameter in batch])
+    random_vectors = stack([samples[parameter].vector for parameter in batch])
     curvature_vectors = stack([samples[parameter].image for parameter in batch])
 
-    factor_names = _factor_names(first)
-    factors = [torch.stack([states[parameter][name] for parameter in batch]) for name in factor_names]
+    factor_state_keys = _factor_names(first)
+    factors = [torch.stack([states[parameter][state_key] for parameter in batch]) for state_key in factor_state_keys]
 
     # Unless the user has chosen the initial scale of Q, the first step sets Q = √(‖v‖/‖h‖) I.
     if options["scale"] is None and states[first]["step"] == 0:
-        factors = _set_initial_scale(factors, vectors, curvature_vectors)
+        factors = _set_initial_scale(factors, random_vectors, curvature_vectors)
     if is_fit_due:
-        factors = _fit_factors(factors, vectors, curvature_vectors, options)
+        factors = _fit_factors(factors, random_vectors, curvature_vectors, options)
 
     # Copy the updated factors back into the states.
-    for name, stacked_factor in zip(factor_names, factors, strict=True):
-        destinations = [states[parameter][name] for parameter in batch]
+    for state_key, stacked_factor in zip(factor_state_keys, factors, strict=True):
+        destinations = [states[parameter][state_key] for parameter in batch]
         torch._foreach_copy_(destinations, stacked_factor.unbind())
 
     # A diagonal factor is stored as a column, and is its own transpose.
@@ -253,39 +257,41 @@ def _fit_factors(factors: list[Tensor], v: Tensor, h: Tensor, options: Options) 
 
 
 def _step_factor(q: Tensor, a: Tensor, b: Tensor, options: Options) -> Tensor:
-    """Update a stack of triangular or diagonal factors Q by one step along the relative gradient of ‖A‖² + ‖B‖².
+    """Update a stack of triangular or diagonal factors Q by one gradient step on ‖A‖² + ‖B‖².
 
         Q ← Q − (step / N) G Q,    G = the upper triangle, or the diagonal, of AAᵀ − BBᵀ
 
-    A = Qh and B = Q⁻ᵀv, where v is a random vector and h is the Hessian times v, or a damped gradient.
+    The arguments are A = Qh and B = Q⁻ᵀv, for a random vector v and its curvature vector h, such as the Hessian times
+    v. G is the relative gradient: up to a factor, the gradient with respect to E in the change Q + E Q. The option
+    `step` is the step size.
 
     The option `normalizer` chooses N:
     - "max": the largest entry of |G|.
-    - "first": the spectral norm of G.
-    - "second": the spectral norm of AAᵀ + BBᵀ.
+    - "first": the spectral norm of G, which is first-order information.
+    - "second": the spectral norm of AAᵀ + BBᵀ, which measures the curvature.
     """
     if _is_diagonal(q):
         # A diagonal matrix is stored as a column, and its spectral norm is its largest absolute entry.
         a_gram = a.square().sum(-1, keepdim=True)
         b_gram = b.square().sum(-1, keepdim=True)
-        gradient = a_gram - b_gram
-        gradient_times_q = gradient * q
-        gradient_norm = _max_entry(gradient.abs())
+        relative_gradient = a_gram - b_gram
+        update_direction = relative_gradient * q
+        gradient_norm = _max_entry(relative_gradient.abs())
         gram_norm = _max_entry(a_gram + b_gram)
     else:
         a_gram = a @ a.mT
         b_gram = b @ b.mT
-        gradient = (a_gram - b_gram).triu()
-        gradient_times_q = gradient @ q
-        gradient_norm = _estimate_spectral_norm(gradient)
+        relative_gradient = (a_gram - b_gram).triu()
+        update_direction = relative_gradient @ q
+        gradient_norm = _estimate_spectral_norm(relative_gradient)
         gram_norm = _estimate_spectral_norm(a_gram + b_gram)
-    normalizers = {"max": _max_entry(gradient.abs()), "first": gradient_norm, "second": gram_norm}
+    normalizers = {"max": _max_entry(relative_gradient.abs()), "first": gradient_norm, "second": gram_norm}
 
     # At an exact solution, G is only a rounding error. A lower bound on N keeps that error from being magnified.
     float_info = torch.finfo(q.dtype)
     min_normalizer = (float_info.eps**0.5 * gram_norm).clamp(min=float_info.tiny)
     normalizer = torch.maximum(normalizers[options["normalizer"]], min_normalizer)
-    return q - options["step"] / normalizer * gradient_times_q
+    return q - options["step"] / normalizer * update_direction
 
 
 def _estimate_spectral_norm(matrix: Tensor) -> Tensor:

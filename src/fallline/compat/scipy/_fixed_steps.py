@@ -71,9 +71,11 @@ class FixedStepDifferences(Function):
 
         steps = self._choose_steps(x, step_factor)
         if step_factor == 2:
-            # `curvature` reuses this Hessian for any later point that lies within these steps of `x`.
+            # Remember x and the steps. If a later point lies within these steps of x, the method `curvature` returns
+            # the cached Hessian of x instead of computing a new one.
             self._last_doubled_stencil = x.copy(), steps
 
+        # `inner` wraps the objective as a function with one output, so its Jacobian is the gradient.
         has_user_gradient = self.inner.given_jacobian is not None
         estimate_derivatives = self._estimate_from_gradients if has_user_gradient else self._estimate_from_values
         derivatives = estimate_derivatives(x, steps)

@@ -47,7 +47,10 @@ def refine_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
     while True:
         # This is the quadratic model of the Lagrangian, in the variables that are not at an active bound.
         model = ActiveSetModel(problem, x, multipliers)
-        steps_taken = monitor.step + 1  # the monitor has not recorded the current iterate yet
+
+        # Try the next step before recording x, since the record must say whether x is the last iterate. `monitor.step`
+        # is the index of the last recorded iterate, which is one step behind x.
+        steps_taken = monitor.step + 1
         may_step = not was_last_step_tiny and steps_taken < _MAX_NEWTON_STEPS
         next_iterate = _take_step(model, tolerance) if may_step else None
 
@@ -55,8 +58,7 @@ def refine_by_newton(problem: HostProblem, x: np.ndarray, monitor: IterationMoni
         if must_stop or next_iterate is None:
             return multipliers
 
-        # After a tiny step, the remaining error is too small to show in the values. The next pass only records the
-        # point.
+        # A tiny step means convergence. The next pass of the loop then records the new point, and takes no step.
         next_x, multipliers = next_iterate
         was_last_step_tiny = bool(np.all(np.abs(next_x - x) <= _FINAL_STEP_LENGTH * variable_sizes_of(x)))
         x = next_x
@@ -111,7 +113,8 @@ def _take_step(model: ActiveSetModel, tolerance: float) -> tuple[np.ndarray, np.
 def _is_improvement(model: ActiveSetModel, x: np.ndarray, multipliers: np.ndarray, tolerance: float) -> bool:
     """Return whether the point `x`, with its Lagrange multipliers, is at least as good as the point `model.x`.
 
-    The value may rise by a few rounding errors, and the constraints may be violated by at most `tolerance`.
+    The value may rise by a few rounding errors, plus the cost of removing the old point's constraint violations. The
+    new point may violate the constraints by at most `tolerance`. The multipliers of inequalities must keep their signs.
     """
     problem = model.problem
     relative_rounding_error = problem.rounding
@@ -119,10 +122,11 @@ def _is_improvement(model: ActiveSetModel, x: np.ndarray, multipliers: np.ndarra
     if problem.constraints is None:
         return bool(problem.objective.value(x) <= max_value)
 
-    # As in an exact penalty, removing a violation may raise the value in proportion to the constraint's multiplier.
+    # The old point may owe a low value to violated constraints. To first order, removing a violation r costs
+    # |multiplier| · |r|. Allow that rise, with a safety factor.
     active_multipliers = multipliers[model.is_active]
-    active_residuals = model.constraint_residuals  # the model has residuals only for the active constraints
-    allowed_rise = _PENALTY_MARGIN * np.abs(active_multipliers) @ np.abs(active_residuals)
+    old_violations = model.constraint_residuals  # the model has residuals only for the active constraints
+    allowed_rise = _PENALTY_MARGIN * np.abs(active_multipliers) @ np.abs(old_violations)
 
     # The multiplier of an inequality must not change its sign.
     lower_limits, upper_limits = problem.constraints.least, problem.constraints.most

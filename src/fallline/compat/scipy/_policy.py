@@ -190,16 +190,18 @@ def _find_point_below_saddle(stages: MinimizeStages, scipy_result: OptimizeResul
 def _test_success(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_left: int) -> OptimizeResult | None:
     """Test whether a successful run of SciPy's method has reached a minimum, and continue the run if it has not.
 
-    Three tests are considered, each only if it applies and is affordable. `escapes_left` is the number of times that
-    the method may still be restarted to escape from a saddle.
+    Three tests are considered, each only if it applies and is affordable. `stages` holds the problem and the user's
+    settings, and runs the solvers. `escapes_left` is the number of times that the method may still be restarted to
+    escape from a saddle.
 
     Return the final result, or None if no test has decided.
     """
     # Test 1: if a Hessian is affordable, take Newton steps to full accuracy, and test the last point for a minimum.
     if _is_small_problem(stages) and not stages.has_loose_tolerance and _can_afford_hessian(stages):
-        # trust-constr promises a gradient below 1e-8, which finite differences with fixed steps cannot resolve.
-        may_use_fixed_steps = stages.method_name != "trust-constr"
-        newton_run = stages.refine_and_certify(scipy_result.x, stages.steps_left, is_quick=may_use_fixed_steps)
+        # A quick run uses finite differences with fixed steps. These are too coarse for trust-constr, which promises a
+        # gradient below 1e-8.
+        may_be_quick = stages.method_name != "trust-constr"
+        newton_run = stages.refine_and_certify(scipy_result.x, stages.steps_left, is_quick=may_be_quick)
         return _continue_to_minimum(stages, scipy_result, newton_run)
 
     # Test 2: run again with better finite differences. SciPy's step of 1.5e-8 may not have changed the value at all,
@@ -210,8 +212,8 @@ def _test_success(stages: MinimizeStages, scipy_result: OptimizeResult, escapes_
         if rerun is not None:
             return _verify_or_repair(stages, rerun, escapes_left)
 
-    # Test 3: compute a certificate without taking any step, and continue only from a saddle or a flat region. A run
-    # that has never moved may have started at such a point. With constraints, no cheaper test exists.
+    # Test 3: classify the point without taking a step. This is done if the run has never moved, since it may have
+    # started at a saddle or on a plateau. It is also done with constraints, for which no cheaper test exists.
     if _is_small_problem(stages) and (stages.constraints or has_stayed_at_start):
         classified_run = stages.refine_and_certify(scipy_result.x, steps=0, is_quick=True)
         if _is_saddle_or_plateau(classified_run):
@@ -247,20 +249,23 @@ def _continue_to_minimum(stages: MinimizeStages, scipy_result: OptimizeResult, n
     # A wrong derivative may have spoiled the Newton steps. If the check finds one, finite differences replace it.
     stages.check_derivatives(scipy_result.x, may_replace=True)
 
-    # Repeat the Newton steps with more accurate finite differences, unless the function is flat around the point.
+    # Repeat the Newton steps from their last point, unless the function is flat there. `is_quick=False` adapts the
+    # steps of the finite differences to the function, which is slower but more accurate.
     if _is_on_plateau(newton_run):
-        last_run = newton_run
+        last_newton_run = newton_run
     else:
         last_point = newton_run.run.x
-        last_run = stages.refine_and_certify(last_point, stages.steps_left, is_quick=False)
-    if last_run.termination in _CONVERGED_OR_INTERRUPTED:
-        return stages.to_scipy_result(last_run)
+        last_newton_run = stages.refine_and_certify(last_point, stages.steps_left, is_quick=False)
+    if last_newton_run.termination in _CONVERGED_OR_INTERRUPTED:
+        return stages.to_scipy_result(last_newton_run)
 
-    # SciPy's success stands unless the certificate has found a reason to doubt it.
-    # In that case, a short run of the default solver shows whether a lower value exists.
-    if last_run.certificate is None or last_run.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY:
+    # SciPy's success stands if there is no evidence against it: no certificate at all, or one that finds neither a
+    # slope nor negative curvature.
+    if last_newton_run.certificate is None or last_newton_run.certificate.verdict is Verdict.SECOND_ORDER_STATIONARY:
         return scipy_result
-    return _test_by_trial_run(stages, scipy_result, last_run)
+
+    # The point is doubtful. A short run of the default solver shows whether a lower value exists.
+    return _test_by_trial_run(stages, scipy_result, last_newton_run)
 
 
 def _test_by_trial_run(stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved) -> OptimizeResult:
@@ -268,24 +273,28 @@ def _test_by_trial_run(stages: MinimizeStages, scipy_result: OptimizeResult, new
 
     The trial starts at the end of `newton_run`, a run of Newton steps from SciPy's point that has not converged.
 
-    The default solver's result replaces SciPy's result in three cases: the trial converges to a value that is no worse,
-    the trial finds a clearly lower value, or the Newton steps have ended at a saddle or in a flat region.
+    SciPy's result is kept if the trial finds nothing better, unless the Newton steps have shown a saddle or a plateau.
+    Otherwise the default solver's result is returned.
     """
     trial = _run_trial(stages, newton_run)
     is_known_nonminimum = _is_saddle_or_plateau(newton_run)
 
-    # The trial may converge to another local minimum that is worse than SciPy's point.
+    # Keep SciPy's result if the trial has converged to another local minimum with a higher value.
     has_converged = trial.termination is Ending.CONVERGED
     may_keep_scipy_point = not is_known_nonminimum
     if has_converged and may_keep_scipy_point and _is_above_scipy(stages, trial, scipy_result):
         return scipy_result
+
+    # Any other converged trial is final, and so is an interrupted one.
     if trial.termination in _CONVERGED_OR_INTERRUPTED:
         return stages.to_scipy_result(trial)
 
+    # The trial is unfinished. Keep SciPy's result unless the trial is clearly lower.
     has_found_lower_value = _is_clearly_below_scipy(stages, trial, scipy_result)
     if may_keep_scipy_point and not has_found_lower_value:
         return scipy_result
 
+    # SciPy's point is no minimum. Give the trial more steps, and decide whether its end counts as a success.
     extended_trial = _extend_trial(stages, scipy_result, newton_run, trial)
     return _judge_continued_run(stages, scipy_result, newton_run, extended_trial)
 
@@ -330,7 +339,8 @@ def _judge_continued_run(
 ) -> OptimizeResult:
     """Build the result of a run that has improved on SciPy's successful result, and decide whether it is a success.
 
-    A run that ends without a certified minimum inherits SciPy's success, unless there is evidence against its point.
+    The run normally keeps its own status. But an inconclusive run is upgraded to a success, since SciPy has already
+    succeeded at a worse point. That needs a certificate which shows nothing against the new point.
 
     **Arguments:**
     - `newton_run`: the Newton steps that have examined SciPy's point.
@@ -338,23 +348,28 @@ def _judge_continued_run(
     """
     result = stages.to_scipy_result(solver_run)
     is_inconclusive = solver_run.termination in (Ending.UNCERTIFIED, Ending.STEP_LIMIT)
+
+    # Each early return leaves the run's own status unchanged.
     if not is_inconclusive:
         return result
+
+    # There is no upgrade for a point that is unexamined, a saddle or a plateau.
     if solver_run.certificate is None or _is_saddle_or_plateau(solver_run):
         return result
 
     # A nonzero gradient after a large decrease suggests that the value can fall further.
     verdict = solver_run.certificate.verdict
-    has_slope = verdict is Verdict.NOT_STATIONARY
-    is_falling = has_slope and _is_clearly_below_scipy(
+    has_nonzero_gradient = verdict is Verdict.NOT_STATIONARY
+    may_fall_further = has_nonzero_gradient and _is_clearly_below_scipy(
         stages, solver_run, scipy_result, margin=_LARGE_RELATIVE_DECREASE
     )
 
     # If SciPy had stopped where the function is flat (a plateau), the run must have reached a stationary point.
     is_unresolved_plateau = _is_on_plateau(newton_run) and verdict is not Verdict.SECOND_ORDER_STATIONARY
-    if is_falling or is_unresolved_plateau:
+    if may_fall_further or is_unresolved_plateau:
         return result
 
+    # Upgrade the status to a success.
     result.update(ending=Ending.CONVERGED, message=f"{scipy_result.message}; then {result.message}")
     return result
 

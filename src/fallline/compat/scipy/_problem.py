@@ -105,13 +105,14 @@ def problem_of(
     lower, upper = split_bounds(bounds, len(x))
     start = np.clip(x, lower, upper)
 
+    # Wrap the functions in two steps: first check their outputs, and then add the missing derivatives.
     user_functions = UserFunctions(*counted)
     objective = _wrap_user_functions(user_functions, start)
     if checks:
         check_given(objective, start, lower, upper)  # raises an `InputError` for a wrong derivative
 
-    differentiable_objective = _complete_derivatives(user_functions, objective, lower, upper)
-    problem = HostProblem(differentiable_objective, lower, upper, start)
+    objective_with_derivatives = _complete_derivatives(user_functions, objective, lower, upper)
+    problem = HostProblem(objective_with_derivatives, lower, upper, start)
 
     has_constraints = bool(list_named_constraints(constraints))
     if has_constraints:
@@ -119,8 +120,8 @@ def problem_of(
         stacked_constraints = host_constraints(problem, constraints, args=(), traces=False)
         return dataclasses.replace(problem, constraints=stacked_constraints)
 
-    # If the Hessian is too large to be formed, the certificate uses Lanczos' method, which runs in JAX.
-    # The field `traced` is a function that returns the problem in that form.
+    # Always attach a form of the problem that JAX can call. It is used only if the Hessian is too large to be formed:
+    # the test for a minimum then needs Lanczos' method, which is written in JAX.
     jax_problem = _prepare_for_jax(objective, start)
     return dataclasses.replace(problem, traced=lambda: jax_problem)
 
@@ -138,21 +139,26 @@ def _complete_derivatives(
 ) -> Scalar:
     """Return the objective with a gradient and a Hessian, by finite differences where the user has given none.
 
-    `objective` bundles the user's `functions`. The finite differences stay within the bounds `lower` and `upper`.
+    `functions` are the user's callables. `objective` wraps them, and checks what they return. The finite differences
+    stay within the bounds `lower` and `upper`.
     """
 
     def evaluate(x: np.ndarray) -> np.ndarray:
         """Call the user's objective, and return its value as a vector of one entry."""
+        # "value" selects the user's objective, as opposed to its derivatives.
         returned = objective.functions.call_by_name("value", x)
         if isinstance(returned, float):
             return np.array([returned])
         checked_value = objective.as_value(returned)  # raises an error unless this is one real number
         return checked_value.reshape(1)
 
-    # `Numerical` differentiates a vector-valued function, and `Scalar` presents its only output as an objective.
-    derivatives = _given_derivatives(functions, objective)
-    function = Numerical(evaluate, lower, upper, is_scalar=True, **derivatives)  # pyright: ignore[reportArgumentType]
-    return Scalar(function)
+    given_derivatives = _given_derivatives(functions, objective)
+
+    # `Numerical` represents a vector-valued function, and supplies missing derivatives by finite differences.
+    vector_function = Numerical(evaluate, lower, upper, is_scalar=True, **given_derivatives)  # pyright: ignore[reportArgumentType]
+
+    # `Scalar` turns a function with one output into an objective.
+    return Scalar(vector_function)
 
 
 def _prepare_for_jax(objective: HostObjective, start: np.ndarray) -> PreparedProblem:
@@ -175,13 +181,14 @@ def _given_derivatives(functions: UserFunctions, objective: HostObjective) -> di
     def compute_jacobian(x: np.ndarray) -> np.ndarray:
         return objective.gradient(x).astype(np.float64)[None]
 
+    # Each wrapper holds the user's callable as `function`, which is None if the user has given none.
     if functions.gradient.function:
         derivatives["jacobian"] = compute_jacobian
 
-    # SciPy's argument `hess` returns a matrix, and is wrapped in the class `Products`. Otherwise this wraps `hessp`.
+    # The user may give SciPy's `hess`, which returns a matrix, or `hessp`, which returns a product with a vector.
     hessian_wrapper = functions.hessian_product
-    if isinstance(hessian_wrapper, Products):
+    if isinstance(hessian_wrapper, Products):  # This class computes products from the matrix of `hess`.
         derivatives["curvature"] = lambda x, weights: weights[0] * as_matrix(hessian_wrapper.matrix(x), len(x))
-    elif hessian_wrapper.function:
+    elif hessian_wrapper.function:  # The user has given `hessp`.
         derivatives["product"] = lambda x, weights, v: weights[0] * objective.product(x, v)
     return derivatives

@@ -42,7 +42,8 @@ class _StoppingTest:
         self.solver = solver
         self.scipy_value = scipy_value
 
-        # Only a loose tolerance ends the run early. A tight one is set to 0, so the run continues to full precision.
+        # A large tolerance asks for a rough answer, and may end the run early. A small or missing tolerance is switched
+        # off by the value 0, so that the run continues to full precision.
         self.tolerances: list[float] = []
         for tolerance in tolerances:
             if tolerance and tolerance >= _MIN_LOOSE_TOLERANCE:
@@ -51,7 +52,7 @@ class _StoppingTest:
                 self.tolerances.append(0.0)
 
         # The first step is compared with the initial point. This evaluation does not count toward the reported calls.
-        initial_point = solver.problem.like
+        initial_point = solver.problem.like  # The problem keeps its initial point as an example of a point.
         self.previous_x = initial_point
         self.previous_value = solver.problem.objective.uncounted_value(initial_point)
         self.steps = 0
@@ -105,14 +106,16 @@ def solve_least_squares(solver: DefaultSolver, method: str, tolerances: Toleranc
     problem = solver.problem
     initial_point = problem.like
 
-    # The user's limit on the function calls is the solver's step limit, since each step costs one call.
-    max_calls = solver.steps
-    if max_calls > _MAX_SCIPY_CALLS:
+    # The user's limit on the function calls is the solver's step limit, since each step costs one call. SciPy's method
+    # may use up to `_MAX_SCIPY_CALLS` calls, so it runs only if the limit is higher.
+    allowed_calls = solver.steps
+    if allowed_calls > _MAX_SCIPY_CALLS:
         scipy_x, scipy_value = _run_scipy(problem, method, tolerances)
     else:
         scipy_x, scipy_value = initial_point, np.inf
 
-    # The test is called after each step. It ends the run at a loose tolerance, or if the run lags behind SciPy.
+    # The solver calls the test after each step. The test ends the run if a step meets the user's tolerances, or if the
+    # value is still above SciPy's after many steps. Its attributes record why it has ended the run.
     stopping_test = _StoppingTest(solver, tolerances, scipy_value)
     solver_with_test = dataclasses.replace(solver, step_callback=stopping_test)
     solved = solver_with_test.solve(initial_point)
@@ -166,14 +169,15 @@ def _run_scipy(problem: HostProblem, method: str, tolerances: Tolerances) -> tup
 
     def compute_jacobian(x: np.ndarray) -> np.ndarray:
         """Return the user's Jacobian, or else forward differences, as a new dense matrix."""
-        # MINPACK's steps are √ε |x|, or √ε at x = 0. Here they are passed relative to max(|x|, 1), and
-        #     |x| / max(|x|, 1) = min(|x|, 1).
+        # Use MINPACK's steps, √ε |x|, or √ε at x = 0. `rough_jacobian` multiplies its argument by max(|x|, 1), so pass
+        # √ε min(|x|, 1).
         machine_epsilon = problem.rounding
         relative_magnitudes = np.where(x != 0, np.minimum(np.abs(x), 1), 1)
         relative_steps = machine_epsilon**0.5 * relative_magnitudes
         return dense(residual_function.rough_jacobian(x, relative_steps)).copy()
 
-    # The robust loss returns its value and two derivatives as a tuple, but SciPy expects an array with three rows.
+    # "linear" is SciPy's name for plain least squares. A robust loss returns its value and two derivatives as a tuple,
+    # but SciPy expects an array with three rows.
     scipy_loss = "linear" if loss is None else lambda squares: np.array(loss(squares))
 
     # This run only has to find the basin of a minimum, so it needs no tight tolerances.
@@ -189,7 +193,7 @@ def _run_scipy(problem: HostProblem, method: str, tolerances: Tolerances) -> tup
                 ftol=ftol,
                 xtol=xtol,
                 gtol=gtol,
-                x_scale="jac" if method == "lm" else 1.0,
+                x_scale="jac" if method == "lm" else 1.0,  # "lm" scales the variables by the Jacobian's columns.
                 loss=scipy_loss,  # pyright: ignore[reportArgumentType]
                 max_nfev=_MAX_SCIPY_CALLS,
             )

@@ -90,6 +90,8 @@ class MinimizeStages:
         `name` is the method in lower case, or "" if none is chosen. The other arguments have SciPy's meanings.
         """
         self.method_name = name
+
+        # Wrap the objective, the gradient and the Hessian, so that their calls are counted.
         self.functions = functions_of(fun, args, jac, hess, hessp)
         has_constraints = bool(list_named_constraints(constraints))
         self.constraints = constraints if has_constraints else ()
@@ -104,8 +106,8 @@ class MinimizeStages:
         if np.isfinite([lower, upper]).any():
             self.bounds = Bounds(lower, upper, getattr(bounds, "keep_feasible", False))  # pyright: ignore[reportArgumentType]
 
-        # SciPy calls the functions in the precision of x0. Without the user's gradient, finite differences need
-        # float64.
+        # Like SciPy, call the functions in float32 if x0 has that type. But finite differences need float64, so this
+        # holds only if the user has given a gradient.
         has_user_gradient = bool(self.functions.gradient.function)
         keeps_float32 = np.asarray(x0).dtype == np.float32 and has_user_gradient
         self._dtype = np.float32 if keeps_float32 else np.float64
@@ -116,18 +118,19 @@ class MinimizeStages:
         self._tol = tol
         self._check_options()
 
-        # A tolerance is loose if it asks for less accuracy than a certificate needs.
+        # A tolerance is loose if it asks for less accuracy than a certificate needs. A target value counts as loose
+        # too, since it may stop the run short of a minimum.
         loosest_tolerance = max(tol or 0, *(self.options.get(key, 0) for key in _TOLERANCES))
         stops_at_target_value = "f_target" in self.options
         self.has_loose_tolerance = loosest_tolerance >= _CERTIFICATE_TOLERANCE or stops_at_target_value
         self.max_steps = self.options.get("maxiter", np.inf)
 
-        # The wrapped objective enforces the limit on its calls.
-        # The method TNC enforces the limit itself, and does not count the calls for finite differences.
+        # The wrapper enforces the user's limit on the calls of the objective. TNC is exempt: it enforces that limit
+        # itself, and counts differently, without the calls for finite differences.
         if name != "tnc":
             self.functions.objective.limit = self.options.get("maxfev") or self.options.get("maxfun") or np.inf
 
-        # trust-constr passes both the point and the intermediate result to a callback.
+        # Only trust-constr calls a callback with two arguments, the point and the intermediate result.
         self._callback = None
         if callback:
             self._callback = Callback(callback, self._describe_iterate, takes_both=(name == "trust-constr"))
@@ -175,7 +178,8 @@ class MinimizeStages:
         if not has_user_gradient:
             return
         try:
-            # This problem is built only for its checks, which raise an error for a wrong derivative.
+            # Building a problem with `checks` compares the derivatives with differences. The problem itself is
+            # discarded.
             problem_of(self.functions, x, self.bounds, constraints=(), checks=True)
         except InputError as error:
             # An error with a cause wraps an exception of the user's function, and is not about a wrong derivative.
@@ -187,10 +191,11 @@ class MinimizeStages:
             if self.method_name not in _WITHOUT_DERIVATIVES:
                 warnings.warn(f"{error}. Differences take its place", OptimizeWarning, stacklevel=_USER_STACK_LEVEL)
 
-            # The Hessian is dropped in any case, and the gradient too if it is the wrong one.
-            not_given = Counted(function=None, args=())
-            gradient = not_given if error.argument == "gradient" else self.functions.gradient
-            functions = (self.functions.objective, gradient, not_given)
+            # Rebuild the problem without the user's Hessian. Keep the user's gradient only if the error was not about
+            # the gradient. A wrapper without a function stands for a missing derivative.
+            missing_derivative = Counted(function=None, args=())
+            gradient = missing_derivative if error.argument == "gradient" else self.functions.gradient
+            functions = (self.functions.objective, gradient, missing_derivative)
             self.problem = problem_of(functions, x, self.bounds, self.constraints, checks=False)
 
     # ---- SciPy's method ----------------------------------------------------------------------------
@@ -447,17 +452,21 @@ class MinimizeStages:
         The result begins as a copy of the last iterate of SciPy's method, so that it has all fields of that method. The
         fields that depend on the point are then updated. The message is printed if the options ask for that.
         """
-        run = solver_run.run
+        raw_run = solver_run.run
 
-        # The run may have used other finite differences than `self.problem`. Its quadratic model knows the problem
-        # used.
-        problem = self.problem if solver_run.model is None else solver_run.model.problem
+        # Describe the point with the same finite differences as the run used, which may differ from those of
+        # `self.problem`. The run's last quadratic model, if there is one, refers to the problem with these differences.
+        problem_of_run = self.problem if solver_run.model is None else solver_run.model.problem
         result = OptimizeResult(
-            self.last_iterate, x=run.x, fun=run.value, certificate=solver_run.certificate, ending=solver_run.termination
+            self.last_iterate,
+            x=raw_run.x,
+            fun=raw_run.value,
+            certificate=solver_run.certificate,
+            ending=solver_run.termination,
         )
-        result.update(self._describe_point(problem, run.x, run.multipliers, solver_run.model))
+        result.update(self._describe_point(problem_of_run, raw_run.x, raw_run.multipliers, solver_run.model))
 
-        result.message = self._format_message(problem, solver_run)
+        result.message = self._format_message(problem_of_run, solver_run)
 
         # Some methods also report a Hessian or a simplex, which must match the new point.
         self._update_hessian_and_simplex(result)

@@ -646,16 +646,16 @@ def _covariance(problem: HostProblem, solver_run: Solved, point_count: int, abso
     """
     parameter_count = len(problem.lower)
     with np.errstate(all="ignore"):
-        # SciPy treats a parameter at a bound like any other. If the run's quadratic model leaves out such a parameter,
-        # build a quadratic model in which no bound is active.
-        quadratic = solver_run.model
-        if quadratic is None or not quadratic.is_free.all():
-            bounds_may_be_active = False
-            quadratic = ActiveSetModel(problem, solver_run.run.x, may_be_held=bounds_may_be_active)
-        can_invert = quadratic.is_finite and quadratic.num_free > 0
-        inverse = invert_curvature(quadratic, uses_gauss_newton=True) if can_invert else None
+        # The run's last quadratic model has J only for the free parameters, those not held at a bound. SciPy also
+        # reports a variance for a parameter at a bound. So if any is held, build a model that frees it.
+        quadratic_model = solver_run.model
+        if quadratic_model is None or not quadratic_model.is_free.all():
+            may_hold_at_bounds = False
+            quadratic_model = ActiveSetModel(problem, solver_run.run.x, may_be_held=may_hold_at_bounds)
+        can_invert = quadratic_model.is_finite and quadratic_model.num_free > 0
+        inverse = invert_curvature(quadratic_model, uses_gauss_newton=True) if can_invert else None
 
-    degrees_of_freedom = point_count - quadratic.num_free
+    degrees_of_freedom = point_count - quadratic_model.num_free
     is_variance_known = absolute_sigma or degrees_of_freedom > 0
     if inverse is None or not is_variance_known:
         return np.full((parameter_count, parameter_count), np.inf)
@@ -663,12 +663,13 @@ def _covariance(problem: HostProblem, solver_run: Solved, point_count: int, abso
     # The run's value is half the sum of squares.
     variance = 1 if absolute_sigma else 2 * solver_run.run.value / degrees_of_freedom
 
-    # A parameter is undetermined if it changes along a direction without curvature.
+    # Each row of `flat_directions` is a direction without curvature. A parameter is undetermined if it has a nonzero
+    # entry in any of them.
     is_undetermined = np.any(inverse.flat_directions, axis=0)
     involves_undetermined = np.logical_or.outer(is_undetermined, is_undetermined)
     free_covariance = np.where(involves_undetermined, np.inf, dense(inverse.matrix) * variance)
 
     # A parameter with equal lower and upper bounds is never free, and keeps the variance 0.
     covariance = np.zeros((parameter_count, parameter_count))
-    covariance[np.ix_(quadratic.is_free, quadratic.is_free)] = free_covariance
+    covariance[np.ix_(quadratic_model.is_free, quadratic_model.is_free)] = free_covariance
     return covariance

@@ -54,25 +54,27 @@ def minimize(
 ) -> OptimizeResult:
     """`scipy.optimize.minimize`, ending at a certified minimum.
 
-    SciPy's `method` runs first. What follows depends on its outcome:
+    A tolerance of 1e-6 or more counts as loose. SciPy's `method` runs first, and its outcome decides what follows:
     - If the method succeeds on a small problem, this library's default solver continues to a certified minimum.
-    - If the problem is large, or a tolerance is 1e-6 or more, the run continues only to escape a saddle.
+    - If the problem is large, or a tolerance is loose, the run continues only to escape a saddle.
     - If the method fails, the default solver takes over.
 
-    If the user gives neither a `method` nor a tolerance of 1e-6 or more, the default solver runs alone.
+    If the user gives neither a `method` nor a loose tolerance, the default solver runs alone.
 
     **Arguments:** those of SciPy's function. The limits `maxiter`, `maxfev` and `maxfun` apply to all runs together.
     While SciPy's method runs, it handles these limits as it does in SciPy.
 
     **Returns:** an `OptimizeResult` with the method's fields and a `certificate`. The certificate is None if the run
-    was cut off. If the run did not need one, it is computed when first read. `success` is true if either holds:
+    was stopped early. If the run did not need one, it is computed when first read. `success` is true if either holds:
     - The certificate finds no direction of descent.
-    - SciPy's method has succeeded, and the last point is no saddle, no plateau, and not on a long descent.
+    - SciPy's method has succeeded, and the last point is no saddle, no plateau, and not on a slope that has already led
+      far below SciPy's value.
 
     **Raises:** `InputError`, a `ValueError`, for arguments that cannot be used. It is also raised if SciPy's method
     fails and a given derivative turns out to be wrong. Ctrl-C and exceptions of the user's functions reach the caller,
-    as in SciPy. There is one special case: if a trial point of the default solver lies outside a function's domain, the
-    solver steps back. That exception is raised only if the run then fails.
+    as in SciPy. There is one special case: a function may raise an exception because a trial point of the default
+    solver lies outside its domain. The solver then steps back, and the exception reaches the caller only if the run
+    fails.
 
     **Example:**
 
@@ -95,7 +97,8 @@ def minimize(
     try:
         result = _run(stages, uses_scipy=bool(method) or stages.has_loose_tolerance)
     except InputError as error:
-        if error.__cause__ is not None:  # a function of the user's has raised it, and SciPy would pass it on
+        # An error with a cause wraps an exception of the user's function. Raise that original, as SciPy would.
+        if error.__cause__ is not None:
             raise error.__cause__ from None
         raise
     _set_status(result, name)

@@ -215,14 +215,18 @@ class Optimizer(Solver):
 
     def _preview_update(self, problem: Problem, state: OptimizerState, key: Array | None) -> tuple[PyTree, PyTree]:
         """Return the gradient and the Optax update of the next step, without applying the update."""
+        # A problem is `random` if it can be evaluated on random minibatches.
         uses_minibatches = problem.random
+
+        # `extra_arguments` are further keyword arguments that some Optax updates take.
         if key is not None and uses_minibatches:
-            value, gradient, update_keywords, _calls = self._evaluate_minibatch(problem, state.x, key)
+            value, gradient, extra_arguments, _calls = self._evaluate_minibatch(problem, state.x, key)
         else:
-            update_keywords, _calls = self._compute_extra_arguments(problem, state.x, key)
+            extra_arguments, _calls = self._compute_extra_arguments(problem, state.x, key)
             value = state.value
             gradient = state.gradient
 
+        # Only the updates are needed. Optax's state, which is stored in `state.inner`, is not advanced.
         _params, updates, _optax_state, _calls = _compute_updates(
             self.transformation(),
             objective=problem.value,
@@ -230,7 +234,7 @@ class Optimizer(Solver):
             value=value,
             gradient=gradient,
             optax_state=state.inner,
-            extra_arguments=update_keywords,
+            extra_arguments=extra_arguments,
         )
         return gradient, updates
 
@@ -255,14 +259,15 @@ class Optimizer(Solver):
         params = state.x if lookahead_weights is None else lookahead_weights
         gradient_point = optax_protocols.gradient_point(params, optax_state)
 
-        batch_loss, gradient, update_keywords, gradient_calls = self._evaluate_minibatch(problem, gradient_point, key)
+        batch_loss, gradient, extra_arguments, gradient_calls = self._evaluate_minibatch(problem, gradient_point, key)
         new_params, new_optax_state, update_calls = self.apply_update(
-            minibatch_value, params, batch_loss, gradient, optax_state, extra_arguments=update_keywords
+            minibatch_value, params, batch_loss, gradient, optax_state, extra_arguments=extra_arguments
         )
 
-        # The update has evaluated only the minibatch, so its calls are counted as minibatch gradients.
-        update_cost = update_calls.gradient + update_calls.value + _HVP_COST * update_calls.hvp
-        step_calls = gradient_calls + Calls(minibatch=update_cost)
+        # The update counts its calls as values, gradients and Hessian-vector products. But each of these calls has used
+        # only the minibatch, so convert them all to an equivalent number of minibatch gradients.
+        num_update_minibatches = update_calls.gradient + update_calls.value + _HVP_COST * update_calls.hvp
+        step_calls = gradient_calls + Calls(minibatch=num_update_minibatches)
         return _state_after_update(state, new_params, new_optax_state, step_calls, batch_loss)
 
     def _lookahead_step(self, problem: Problem, state: OptimizerState, key: Array | None) -> OptimizerState:
@@ -314,25 +319,31 @@ def _compute_updates(
 ) -> tuple[PyTree, PyTree, PyTree, Calls]:
     """Call the update of an Optax transformation at `x`, where `objective` has the given `value` and `gradient`.
 
-    **Returns:** the point in the form that Optax uses, the updates in the same form, Optax's new state, and the calls
-    of the objective that the update has made outside of a line search.
+    `extra_arguments` are passed on to the update as keywords.
+
+    **Returns:**
+    - the point and the updates, both in the form that Optax uses;
+    - Optax's new state;
+    - the counts of the update's calls of the objective. The calls of a line search are not included.
     """
     # For a line search, the converter splits complex leaves into pairs of real arrays. Otherwise it changes nothing.
     converter = _make_point_converter(transformation, optax_state, x)
     params = converter.to_optax(x)
-    grad = converter.to_optax(gradient)
+    optax_gradient = converter.to_optax(gradient)
 
     def value_fn(params: PyTree) -> Array:
         # A line search may use a higher precision than the run, and needs a value of the default float type.
         point = trees.cast_like(converter.from_optax(params), x)
         return objective(point).astype(float)
 
-    # A line search calls `value_fn` directly. The optimizers Sophia and SAM call it through counting callbacks.
-    search_arguments = _line_search_arguments(transformation, value=value, grad=grad, value_fn=value_fn)
+    # A line search takes the value, the gradient and `value_fn` as keyword arguments.
+    line_search_arguments = _line_search_arguments(transformation, value=value, grad=optax_gradient, value_fn=value_fn)
+
+    # The optimizers Sophia and SAM evaluate the objective too. They take callbacks, which count their calls.
     callbacks = optax_protocols.ObjectiveCallbacks(value_fn, optax_state)
     try:
         updates, new_optax_state = transformation.update(
-            grad, optax_state, params, **search_arguments, **callbacks.arguments, **extra_arguments
+            optax_gradient, optax_state, params, **line_search_arguments, **callbacks.arguments, **extra_arguments
         )
     except (TypeError, ValueError, AttributeError, LookupError, AssertionError) as error:
         is_reported_elsewhere = isinstance(error, FalllineError) or "Reverse-mode differentiation" in str(error)

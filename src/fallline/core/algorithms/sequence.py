@@ -106,15 +106,21 @@ class Sequence(Solver):
         first_state = init_solver_state(self.stages[0], problem, x, key)
         later_states = [placeholder_state(solver) for solver in self.stages[1:]]
 
-        # The counts must name every oracle from the start, including the oracles that only later stages call.
+        # The structure of the call counters is fixed too. So add a counter at 0 for each oracle, such as "hvp", that a
+        # later stage will call.
         zero_counts = {oracle: 0 for later in later_states for oracle in later.calls.counts}
         calls = first_state.calls + Calls(**zero_counts)
 
         # All stages share the point and the counts, so these fields are removed from the stages' own states.
         stage_states = tuple(dataclasses.replace(state, x=None, calls=None) for state in (first_state, *later_states))
+
+        # `self.until` has the stopping rule of each stage, or None.
         rule_states = tuple(() if rule is None else init_rule_state(rule, trees.real_dtype(x)) for rule in self.until)
 
+        # Store the states of the solvers in `inner`, and the states of the stopping rules in `memory`.
         state = SequenceState(x=first_state.x, calls=calls, stage=jnp.int32(0), inner=stage_states, memory=rule_states)
+
+        # The sequence reports the value and the gradient norm of its current stage.
         return self._copy_stage_metrics(state, first_state, is_done=False)
 
     def step(self, problem: Problem, state: SequenceState, *, key: Array | None) -> SequenceState:
@@ -125,21 +131,26 @@ class Sequence(Solver):
 
     def _step_stage(self, problem: Problem, state: SequenceState, i: int, key: Array | None) -> SequenceState:
         """Take one step of stage `i`. If the step ends the stage, start the next stage at the point reached."""
-        solver_state = self.stages[i].step(problem, _stage_state(state, i), key=key)
-        stepped, has_ended = self._store_and_test_step(problem, state, i, solver_state)
+        new_stage_state = self.stages[i].step(problem, _stage_state(state, i), key=key)
 
+        # Store the stage's new state inside the state of the whole sequence, and test the end of the stage.
+        new_state, has_stage_ended = self._store_and_test_step(problem, state, i, new_stage_state)
+
+        # The sequence reports the metrics of its current stage, such as the value. It is done when the last stage ends.
         is_last_stage = i == len(self.stages) - 1
         if is_last_stage:
-            return self._copy_stage_metrics(stepped, solver_state, is_done=has_ended)
+            return self._copy_stage_metrics(new_state, new_stage_state, is_done=has_stage_ended)
 
-        unfinished = self._copy_stage_metrics(stepped, solver_state, is_done=False)
+        state_with_metrics = self._copy_stage_metrics(new_state, new_stage_state, is_done=False)
         next_key = None if key is None else jax.random.fold_in(key, _NEXT_STAGE_SALT)
 
         def start_next_stage(current: SequenceState) -> SequenceState:
             return self._start_stage(problem, current, i + 1, next_key)
 
         # Both branches of `cond` must return the same types.
-        return jax.lax.cond(has_ended, start_next_stage, lambda current: current, _without_weak_types(unfinished))
+        return jax.lax.cond(
+            has_stage_ended, start_next_stage, lambda current: current, _without_weak_types(state_with_metrics)
+        )
 
     def _store_and_test_step(
         self, problem: Problem, state: SequenceState, i: int, solver_state: State

@@ -159,18 +159,28 @@ def _check_same_call(saved: SavedRun, run_header: Mapping[str, object]) -> None:
 
 
 def _restore_like(leaf: PyTree, name: str, arrays: Mapping[str, PyTree], saved: SavedRun) -> PyTree:
-    """Restore the checkpoint's entry `name` in the type of `leaf`: a random generator, array, tensor or number."""
+    """Restore the checkpoint's entry `name` in the type of `leaf`: a random generator, array, tensor or number.
+
+    `arrays` has the stored arrays by name, and `saved.about` is the checkpoint's header.
+    """
+    # The state of a NumPy generator is stored in the header.
     if isinstance(leaf, np.random.Generator):
         leaf.bit_generator.state = saved.about["generators"][name]
         return leaf
-    if name not in arrays and np.size(leaf) == 0:  # An earlier release had no such field.
+
+    # A checkpoint of an earlier release may lack this entry. An empty array has nothing to restore, so it is kept.
+    if name not in arrays and np.size(leaf) == 0:
         return leaf
+
+    # A stored random key is used as it is. Other stored arrays are converted to JAX arrays.
     if isinstance(leaf, jax.Array | jax.ShapeDtypeStruct):
         return arrays[name] if trees.is_random_key(leaf) else jnp.array(arrays[name])
 
-    # Restore the memory layout too, since it affects the order of summation and hence the rounding.
+    # Restore the memory layout too, since it affects the order of summation and hence the rounding. The header lists
+    # the arrays that were in column-major order under "by_columns".
     array = np.array(arrays[name], order="F" if name in saved.about["by_columns"] else "C")
     if is_tensor(leaf):
+        # PyTorch cannot read a NumPy array of bfloat16, so pass such an array as float32.
         return leaf.new_tensor(array.astype(np.float32) if array.dtype == jnp.bfloat16 else array)
     if isinstance(leaf, np.ndarray):
         return array

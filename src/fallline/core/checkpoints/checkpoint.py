@@ -185,16 +185,21 @@ def read_checkpoint(path: Checkpoint | str | Path) -> SavedRun:
     if not os.path.isdir(location):
         return read_saved_run(Path(location), gathers_shards=True)
 
-    first_stage = Checkpoint(location)
+    # A `Checkpoint` stands for a folder. Stage 0 of a run saves into the main folder, and each later stage into a
+    # numbered subfolder.
+    main_folder = Checkpoint(location)
     try:
-        later_stages = [stage for stage in _stages_after(first_stage, 0) if stage.files()]
-        latest_stage = later_stages[-1] if later_stages else first_stage
-        saved = latest_stage.load()
+        stage_folders = [folder for folder in _stages_after(main_folder, 0) if folder.files()]
+        latest_folder = stage_folders[-1] if stage_folders else main_folder
+        saved = latest_folder.load()
     except OSError as error:
         raise CheckpointError(f"{location}: cannot be read ({error.strerror})") from None
 
     if saved is None:
         raise CheckpointError(f"{location}: no checkpoint in this folder")
+
+    # `load` has skipped the arrays that were sharded over several processes. If the header lists such arrays, read the
+    # file again and gather them.
     if "shards" in saved.about:
         return read_saved_run(saved.path, gathers_shards=True)
     return saved

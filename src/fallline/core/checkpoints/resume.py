@@ -135,15 +135,19 @@ class VerifiedCheckpoint:
         # A fresh start supplies the structure, dtypes and devices into which the stored arrays are restored.
         initial_carry, first_record = self._init_carry(self._setup.x)
 
-        # Build the table of records with a column for each quantity that this run records. A quantity that the earlier
-        # run did not record is NaN.
-        rows = np.full((len(saved.history["step"]), len(plan.record)), np.nan, first_record.dtype)
-        for i, name in enumerate(plan.record):
-            rows[:, i] = saved.history.get(name, np.nan)
+        # Build the history table, with a column for each metric name in `plan.record`. A metric that the earlier run
+        # did not record is NaN.
+        history_table = np.full((len(saved.history["step"]), len(plan.record)), np.nan, first_record.dtype)
+        for column, metric_name in enumerate(plan.record):
+            history_table[:, column] = saved.history.get(metric_name, np.nan)
 
-        # Record number k belongs to step k · every. The record with the lowest first metric is always kept.
+        # The header `saved.about` gives the number of steps between two records as "every".
         record_numbers = saved.history["step"] // saved.about["every"]
-        history = History.from_table(record_numbers, rows, plan.best_metric_column(self._setup.problem))
+
+        # The history keeps only a limited number of records, but always the one that is lowest in the given column.
+        history = History.from_table(record_numbers, history_table, plan.best_metric_column(self._setup.problem))
+
+        # `self._arrays` has the arrays of the loop's state, by their pytree paths.
         return restore_leaves(self._arrays, initial_carry), history, saved.seconds
 
     def _raise_mismatch(self, part: str) -> NoReturn:
@@ -228,26 +232,31 @@ class VerifiedCheckpoint:
 
         **Arguments:**
         - `stored_value`: the objective at step 0 in the checkpoint, or None if it was not recorded.
-        - `first_point`: the point at step 0. It is the user's x0, unless the solver's initialization has moved it.
+        - `first_point`: the point at step 0. It is the user's x0 (`self._setup.x`), unless the solver has moved it.
         - `is_same_problem`: whether hashes prove that the problem is unchanged.
         """
         is_same_x0 = has_same_start(self._saved, self._setup)
         if stored_value is None:
-            # Newer formats store a summary of x0, which has been compared already. Old formats have only its hash.
+            # Only x0 itself can be compared. Since `FIRST_FULL_FORMAT`, checkpoints store a summary of x0, which has
+            # been compared already. Older formats store only a hash of x0, which must then match.
             is_old_format = self._saved.format < FIRST_FULL_FORMAT
             if is_old_format and not is_same_x0:
                 self._raise_mismatch("start")
             return
 
+        # With an unchanged x0, there are two cases in which the values are not compared.
         if is_same_x0:
+            # First, the problem is unchanged too, so there is nothing left to check.
             if is_same_problem:
                 return
 
-            # Each version may move x0 differently, so the value at a moved point proves nothing.
+            # Second, the solver has moved x0. Another release may have moved it elsewhere, and found another value.
             has_solver_moved_x0 = _are_unequal(first_point, self._setup.x)
             if has_solver_moved_x0:
                 return
 
+        # A typical magnitude of 0 allows no tolerance beyond rounding. If the values differ, blame x0 ("start") if x0
+        # has changed, and otherwise the problem.
         if not self._reproduces_objective(stored_value, first_point, typical_magnitude=0.0):
             self._raise_mismatch("problem" if is_same_x0 else "start")
 
@@ -271,9 +280,12 @@ class VerifiedCheckpoint:
         """
         if not np.isfinite(stored):
             return True
-        tolerance = self._machine_epsilon**_TOLERANCE_EXPONENT * typical_magnitude
 
-        # The comparison measures the objective's rounding noise at points factor · x, with factors very close to 1.
+        # Require agreement in about two thirds of the digits: the exponent is 2/3.
+        absolute_tolerance = self._machine_epsilon**_TOLERANCE_EXPONENT * typical_magnitude
+
+        # `reproduces_values` calls this function with the factor 1 to get the value at x. It also uses factors such as
+        # 1 + ε, to measure how much rounding makes the value vary.
         def evaluate_near_x(problem: Problem, factor: float) -> float:
             nearby_x = x if factor == 1 else jax.tree.map(lambda leaf: leaf * factor, x)
             return self._evaluate_metric(problem, nearby_x)
@@ -284,7 +296,9 @@ class VerifiedCheckpoint:
             if problem is None:
                 continue
             evaluate = functools.partial(evaluate_near_x, problem)
-            if reproduces_values(stored, evaluate, rounding=self._machine_epsilon, error=tolerance):
+
+            # `rounding` is the relative precision of the objective, and `error` is an absolute tolerance on top of it.
+            if reproduces_values(stored, evaluate, rounding=self._machine_epsilon, error=absolute_tolerance):
                 return True
         return False
 
@@ -317,27 +331,33 @@ class VerifiedCheckpoint:
         objective_name = self._objective_name
         steps = self._list_early_recorded_steps()
 
-        has_records = objective_name in history and objective_name in self._setup.plan.record and len(steps) > 0
-        if self._advance is None or not has_records:  # A run on a stream of batches cannot repeat its steps.
+        # `plan.record` has the names of the metrics that the present run records.
+        both_runs_record_objective = (
+            objective_name in history and objective_name in self._setup.plan.record and len(steps) > 0
+        )
+
+        # `_advance` runs the loop up to a given step. It is None for a stream of batches, which cannot be repeated.
+        if self._advance is None or not both_runs_record_objective:
             return True
 
         carry = self._advance(initial_carry, int(steps[-1]))
-        replayed = self._read_recorded_objective(carry, steps)
+        replayed_values = self._read_recorded_objective(carry, steps)
 
-        all_stored = np.asarray(history[objective_name], np.float64)
-        initial_value, later_values = all_stored[0], all_stored[1:]
-        stored = later_values[: len(steps)]
+        # The first stored record belongs to step 0. The next records belong to `steps`, in the same order.
+        stored_history = np.asarray(history[objective_name], np.float64)
+        initial_value, values_after_step_0 = stored_history[0], stored_history[1:]
+        stored_values = values_after_step_0[: len(steps)]
 
-        tolerance = self._replay_tolerance(stored, initial_value=initial_value)
-        is_close = np.abs(replayed - stored) <= tolerance
-        if np.all(is_close | ~np.isfinite(stored)):
+        tolerance = self._replay_tolerance(stored_values, initial_value=initial_value)
+        is_close = np.abs(replayed_values - stored_values) <= tolerance
+        if np.all(is_close | ~np.isfinite(stored_values)):
             return True
 
-        # Early releases evaluated the objective on all data at once, not in blocks. Try that for the last step.
-        unblocked = self._unblocked_problem()
-        if unblocked is None:
+        # Early releases evaluated all rows of the data at once, not in blocks of rows. Try that for the last step.
+        problem_on_all_rows = self._unblocked_problem()
+        if problem_on_all_rows is None:
             return False
-        return bool(abs(self._evaluate_metric(unblocked, carry.state.x) - stored[-1]) <= tolerance[-1])
+        return bool(abs(self._evaluate_metric(problem_on_all_rows, carry.state.x) - stored_values[-1]) <= tolerance[-1])
 
     def _list_early_recorded_steps(self) -> np.ndarray:
         """Return the numbers of the first few steps after step 0 that have a record in the checkpoint."""
@@ -364,8 +384,11 @@ class VerifiedCheckpoint:
     def _merge_stored_arrays(self, fresh_carry: Carry) -> tuple[dict[str, PyTree], list[str]]:
         """Fill a newly initialized loop state, `fresh_carry`, with the checkpoint's arrays wherever they fit.
 
-        **Returns:** the resulting arrays by pytree path, and the names of the solver's fields, such as a momentum, that
-        the checkpoint lacks. These fields keep their fresh values.
+        Each array is identified by its pytree path. Some of the arrays belong to fields of the solver's state, such as
+        a momentum.
+
+        **Returns:** the merged arrays by path, and the names of the solver's fields that the checkpoint lacks. These
+        fields keep their fresh values.
         """
         fresh_arrays = leaves_by_path(fresh_carry)
         restored_arrays, unused_stored_fields = self._restore_matching_arrays(fresh_arrays)
@@ -382,11 +405,12 @@ class VerifiedCheckpoint:
                 if _is_solver_field(path):
                     missing_fields.append(_field_name(path))
 
-        # Old formats do not name the solver. It was another solver if both states have fields, but share none.
-        both_have_fields = missing_fields and unused_stored_fields
+        # Old formats do not name the solver, so a change of solver must be detected from the fields. The solver has
+        # changed if the fresh state and the stored state each have fields of their own, and no field in common.
+        each_has_unmatched_fields = missing_fields and unused_stored_fields
         share_a_field = any(_is_solver_field(path) for path in restored_arrays)
         is_old_format = self._saved.format < FIRST_FULL_FORMAT
-        if is_old_format and both_have_fields and not share_a_field:
+        if is_old_format and each_has_unmatched_fields and not share_a_field:
             self._raise_mismatch("solver")
 
         unique_missing_fields = list(dict.fromkeys(missing_fields))

@@ -54,8 +54,8 @@ _MAX_LIST_ITEMS = 100
 def build_identity_header(setup: RunSetup) -> dict[str, Any]:
     """Build the header that identifies a run in its checkpoints.
 
-    The hashes of traced programs can be compared only under the same software versions. For other versions, the header
-    also describes the solver's settings, the data and the starting point.
+    The header has hashes of the traced programs, which change with the software versions. So that a run can be
+    continued after an upgrade, the header also has the solver's settings and summaries of the data and of x0.
     """
     solver_hash = _hash_solver_and_loop(setup)
 
@@ -66,6 +66,7 @@ def build_identity_header(setup: RunSetup) -> dict[str, Any]:
     rule_arrays, _ = StaticPart.split(setup.settings.rules)
     rule_descriptions = setup.names
 
+    # "record" has the names of the recorded metrics, and "every" is the number of steps between two records.
     header: dict[str, object] = {
         "problem": fingerprint(data, objective_program),
         "start": fingerprint(start_arrays),
@@ -79,6 +80,8 @@ def build_identity_header(setup: RunSetup) -> dict[str, Any]:
     header["solver"] = solver_hash
     header["software"] = {**describe_software(), "jax": jax.__version__, _SOLVER_CODE: _hash_solver_code(setup.solver)}
 
+    # A new release may change a default. So list under "defaults" the options and settings that are at their defaults.
+    # Those that both runs have left at their defaults are not compared.
     setting_texts, paths_at_default = _describe_solver_settings(setup.solver)
     header["settings"] = setting_texts
     header["defaults"] = [*_options_at_default(setup), *paths_at_default]
@@ -319,15 +322,17 @@ class _Setting:
 def _walk_settings(
     value: object, path: str = "", is_default: bool = False, ancestors: tuple[int, ...] = (), is_opaque: bool = False
 ) -> Iterator[_Setting]:
-    """Yield a setting for `value`, and recursively for its fields, items and captured variables.
+    """Yield a `_Setting` record for `value`, and recursively for its fields, items and captured variables.
 
-    Each setting has a short text, such as "0.001", by which checkpoints of different versions are compared.
+    Each record has a short text, such as "0.001", by which checkpoints of different versions are compared. The record
+    of a function also names the function's module.
 
     **Arguments:**
     - `path`: the location of `value` in the solver, such as ".numbers.rate".
-    - `is_default`: whether `value` is the default of its setting.
+    - `is_default`: whether `value` is the default at that location.
     - `ancestors`: the ids of the objects that contain `value`, which serve to detect cycles.
-    - `is_opaque`: whether `value` lies inside an object, such as a closure, whose parts may change between versions.
+    - `is_opaque`: whether `value` is an internal detail, such as a variable of a closure. The layout of such containers
+      may change between versions, so it is left out of the text.
     """
     if id(value) in ancestors or len(ancestors) > _MAX_DEPTH:
         return
@@ -338,6 +343,8 @@ def _walk_settings(
         text = _container_text(value, children, is_root=not path, is_opaque=is_opaque)
     yield _Setting(path=path, value=value, text=text, is_default=is_default, module=_module_of_function(value))
 
+    # Map each child's name to the texts of its likely defaults, as in {"rate": {"0.001"}}. A child counts as a default
+    # if its own text is among them.
     default_texts_by_name = _find_default_texts(value)
     for name, child in children.items():
         yield from _walk_settings(
@@ -395,12 +402,14 @@ def _container_text(value: object, children: Mapping[Any, object], *, is_root: b
     The text is compared with the text in a checkpoint. None means that there is nothing to compare.
 
     **Arguments:**
-    - `children`: the container's items, by name.
-    - `is_root`: whether the container is the solver itself.
-    - `is_opaque`: whether the container is inside an object, such as a closure, whose layout may change with a release.
+    - `children`: the container's items by name. For a mapping, the names are its keys as text.
+    - `is_root`: whether the container is the outermost object, the solver. Its class name is left out.
+    - `is_opaque`: whether the container is an internal detail, such as a variable of a closure. A new release may
+      change such a container, so it usually gets no text.
     """
     if isinstance(value, Mapping):
-        # Keys other than strings are data, such as step numbers, and are always compared.
+        # String keys are only names, which a release may change. Other keys are data, such as the step numbers in the
+        # schedule {100: 0.1}, so they are described even in an opaque mapping.
         has_only_string_keys = all(isinstance(key, str) for key in value)
         if is_opaque and has_only_string_keys:
             return None

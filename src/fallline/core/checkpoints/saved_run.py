@@ -187,23 +187,28 @@ def _count_overflowed_calls(overflows: np.ndarray, oracles: list[str]) -> Calls:
 def _read_point(arrays: Mapping[str, np.ndarray], carry: Mapping[str, np.ndarray], header: Mapping[str, Any]) -> PyTree:
     """Return the point of a checkpoint as nested dictionaries and lists of arrays.
 
-    `arrays` has all arrays of the file by path, `carry` those of the loop's state, and `header` is the header. If the
-    solver ran in other variables than the user's, the file has the user's point under "exported", which is preferred.
+    **Arguments:**
+    - `arrays`: all arrays of the file, by path.
+    - `carry`: the arrays of the loop's state, by their path in that state, such as ".state.x['w']".
+    - `header`: the description of the run that the file holds.
     """
-    # The solver's point is at `.state.x`. Key its leaves by the rest of their paths.
+    # Collect the leaves of the solver's point. The path ".state.x['w']" has the parts ("state", "x", "w"), and gives
+    # the key ("w",).
     solver_leaves = {}
     for path, array in carry.items():
         parts = path_parts(path)
         if parts[:2] == ("state", "x"):
             solver_leaves[parts[2:]] = array
 
-    # A compiled run has a point of floating arrays. An iteration on the host, whose header has "arguments", may have
-    # any point, such as integer labels.
+    # An iteration that runs in Python stores the "arguments" of its call, and may have any point, such as integer
+    # labels. A compiled run must have floating arrays, or else the file is damaged: "expected a point".
     is_host_iteration = "arguments" in header
     if not is_host_iteration:
         are_floating = all(jnp.issubdtype(array.dtype, jnp.inexact) for array in solver_leaves.values())
         require_content(solver_leaves and are_floating, "a point")
 
+    # If the solver ran in transformed variables, the user's point is stored under "exported". Prefer that point, and
+    # drop "exported" from its paths.
     user_leaves = {path_parts(path)[1:]: array for path, array in arrays.items() if path.startswith("['exported']")}
     return _nest_by_path(user_leaves or solver_leaves)
 
@@ -218,17 +223,30 @@ def _are_strings(values: object) -> bool:
 
 
 def _check_header(header: Mapping[str, Any], version: int) -> None:
-    """Check the types of the fields in a checkpoint's header, so that a damaged file fails here and not later."""
+    """Check the types of the fields in a checkpoint's header, so that a damaged file fails here and not later.
+
+    `require_content(condition, what)` raises the error "expected <what>" if the condition is false. `version` is the
+    number of the file's format.
+    """
+    # The problem, the solver, the starting point and the random key are each stored as a hash.
     require_content(_are_strings([header[name] for name in ("problem", "solver", "start", "key")]), "hashes")
     require_content(
-        _are_strings(header["record"]) and _are_strings(header["stop"]) and header["stop"], "lists of names"
+        # "record" names the recorded metrics. "stop" describes the stopping rules, and must not be empty.
+        _are_strings(header["record"]) and _are_strings(header["stop"]) and header["stop"],
+        "lists of names",
     )
+
+    # "every" must fit into an int32.
     require_content(type(header["every"]) is int and 1 <= header["every"] < 2**31, "the steps between records")
+
+    # The remaining fields exist only in the newer formats.
     if version < FIRST_FULL_FORMAT:
         return
 
     require_content(_are_strings([*header["software"].values(), *header["settings"].values()]), "versions and settings")
     require_content(_are_strings(header["defaults"]), "a list of names")
+
+    # Each array is summarized by its shape, its norm, and its projection on a fixed pseudorandom vector.
     for name in ("data", "x0"):
         for shape, norm, projection in header["summaries"][name]:
             require_content(
@@ -336,19 +354,23 @@ def _from_format_1(arrays: Mapping[str, Any], header: Mapping[str, Any]) -> tupl
         renamed[name] = array
     _convert_component_counts(renamed)
 
-    # Format 1 kept every record, and so did not store their numbers.
-    records = renamed.pop("['records']")
+    # In format 2, the history is the pair (record numbers, table of records). Format 1 stored only the table. It
+    # dropped no records, so their numbers are 0, 1, 2, …
+    record_table = renamed.pop("['records']")
     steps = _read_integer(renamed[_CARRY_PREFIX + ".step"])
-    require_content(records.ndim == 2 and len(records) == steps // header["every"] + 1, "records")
-    renamed["['history'][0]"] = np.arange(len(records))
-    renamed["['history'][1]"] = records
+    require_content(record_table.ndim == 2 and len(record_table) == steps // header["every"] + 1, "records")
+    renamed["['history'][0]"] = np.arange(len(record_table))
+    renamed["['history'][1]"] = record_table
 
-    # The status code packs the ending and the stopping rule that caused it, in format 1 with another base.
+    # The status code says how the run ended, and which stopping rule ended it. Decode it, and encode it anew.
     code = _read_integer(renamed[_CARRY_PREFIX + STATUS_CODE_PATH])
     has_ended = code > 0
     if has_ended:
-        rule_number, ending = divmod(code, _FORMAT_1_CODE_BASE)  # rules are numbered from 1; 0 is the solver itself
-        renamed[_CARRY_PREFIX + STATUS_CODE_PATH] = np.asarray(encode_status(Ending(ending), rule_number - 1), np.int32)
+        # Format 1 numbers the rules from 1, with 0 for the solver's own test. `encode_status` numbers them from 0.
+        rule_number_from_1, ending = divmod(code, _FORMAT_1_CODE_BASE)
+        renamed[_CARRY_PREFIX + STATUS_CODE_PATH] = np.asarray(
+            encode_status(Ending(ending), rule_number_from_1 - 1), np.int32
+        )
 
     # In later formats, "stop" has a hash after the descriptions of the rules. An empty string stands in for it.
     return renamed, {**header, "stop": [*header["stop"], ""]}

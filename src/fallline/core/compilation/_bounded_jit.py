@@ -92,12 +92,14 @@ class BoundedCacheJit:
         if is_inside_jax_transform() or jax.config.jax_disable_jit:  # pyright: ignore[reportAttributeAccessIssue]
             return self._plain_jit
 
+        # Look up or create the cache entry of this combination. It holds two jitted functions: `default_jit` has the
+        # default compiler options, and `custom_jit` has options that suit the program.
         cache_entry = self._variant(self._make_cache_key(args, keywords))
 
         def trace_call() -> jax.stages.Traced:
             return cache_entry.default_jit.trace(*args, **keywords)
 
-        # At the first use, choose compiler options that suit the traced program, and jit the function with them.
+        # Create `custom_jit` at the first use. `compiler_options` calls `trace_call` if it needs to see the program.
         if cache_entry.custom_jit is None:
             options = self.compiler_options(trace_call)
             cache_entry.custom_jit = cache_entry.with_options(options)

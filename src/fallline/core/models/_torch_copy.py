@@ -31,33 +31,38 @@ def copy_module(module: Module, replacements: Mapping[int, object] = {}, argumen
     """
     attributes = [value for part in module.modules() for value in vars(part).values()]
 
-    # `memo` maps the id of an object to the substitute that `deepcopy` uses for it.
+    # `memo` maps the id of an object to the substitute that `deepcopy` uses for it. `deepcopy` fails on tensors with an
+    # autograd history, so these get detached copies as substitutes.
     memo = _detach_computed_tensors(attributes)
     memo.update(replacements)
 
-    # `deepcopy` does not copy functions, so a hook that captures the module would keep using the original module.
-    # Such functions are copied in two stages. First, each copy gets only the code.
+    # `deepcopy` does not copy functions, so a hook that captures the module would keep using the original module. Find
+    # such functions, strip `torch.compile` from them, and copy them in two stages.
     references = _ModuleReferenceFinder(module)
-    functions_by_id = {id(function): _uncompile(function) for function in references.find_functions(attributes)}
-    copies_by_id = {key: _make_blank_function(function) for key, function in functions_by_id.items()}
-    memo.update(copies_by_id)
+    original_functions_by_id = {
+        id(function): _uncompile(function) for function in references.find_functions(attributes)
+    }
+
+    # Stage 1: make blank copies of the functions, which have the code but no captured variables yet.
+    function_copies_by_id = {key: _make_blank_function(function) for key, function in original_functions_by_id.items()}
+    memo.update(function_copies_by_id)
 
     def copy_if_linked_to_module(value: object) -> object:
         return copy.deepcopy(value, memo) if references.leads_to_module(value) else value
 
     try:
-        duplicate = copy.deepcopy(module, memo)
+        module_copy = copy.deepcopy(module, memo)
 
-        # Second, each copy gets its captured variables, which can now refer to the new module.
-        for key, function_copy in copies_by_id.items():
-            _fill_blank_function(function_copy, functions_by_id[key], copy_if_linked_to_module)
+        # Stage 2: fill in the captured variables of the blank functions. They can now refer to the module's copy.
+        for key, function_copy in function_copies_by_id.items():
+            _fill_blank_function(function_copy, original_functions_by_id[key], copy_if_linked_to_module)
     except (TypeError, RuntimeError, copy.Error) as error:
         got = f"a module whose copy fails with {summarize_error(error)}"
         raise InputError(argument, got, expected="one that `copy.deepcopy` can copy") from error
 
-    _unwrap_compiled_forwards(module, duplicate, copies_by_id)  # This lets the new module be pickled.
-    _check_independent(module, duplicate, replacements, argument)
-    return duplicate
+    _unwrap_compiled_forwards(module, module_copy, function_copies_by_id)  # This lets the new module be pickled.
+    _check_independent(module, module_copy, replacements, argument)
+    return module_copy
 
 
 def _detach_computed_tensors(values: list[Tensor]) -> dict[int, object]:

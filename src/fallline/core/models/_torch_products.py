@@ -54,11 +54,15 @@ def intercept_torch_calls(handle: Callable[[Callable, tuple, dict], object]) -> 
 def find_layer_calls(
     function: Callable, args: tuple, kwargs: dict, parameter_names: Mapping[int, str], *, with_experts: bool = False
 ) -> list[LayerCall]:
-    """Recognize the layers in one intercepted call `function(*args, **kwargs)` of PyTorch, and return their uses.
+    """Return a `LayerCall` for each layer that the PyTorch call `function(*args, **kwargs)` applies.
 
-    A layer is a matrix product or a convolution whose weights are a parameter; `parameter_names` maps the `id` of each
-    parameter to its name. Attention has up to four layers, and a call without any gives an empty list. With
-    `with_experts`, a product with one matrix of a stacked parameter, as in a mixture of experts, counts too.
+    A layer is a matrix product or a convolution whose weights are a parameter. Most calls apply one layer or none.
+    Multi-head attention applies up to four layers.
+
+    **Arguments:**
+    - `parameter_names`: maps the `id` of each parameter to its name.
+    - `with_experts`: whether to include layers with `experts`. Such a layer uses one matrix from a stack of matrices,
+      as in a mixture of experts.
     """
     operation = getattr(function, "__name__", "")
     if operation == ATTENTION_FUNCTION_NAME:
@@ -78,7 +82,8 @@ def find_layer_calls(
     if layer is None or (layer.experts and not with_experts):
         return []
 
-    # A `LayerCall` has the layer, its operand, and a function that returns the layer's input.
+    # `LayerCall` takes both the input and a function that returns it, because the input of attention's output
+    # projection must be computed on demand. Here the input is known.
     data = arguments.get("input")
     return [LayerCall(layer, data, lambda: data)]
 
@@ -138,6 +143,9 @@ def _find_convolution(arguments: dict[str, Tensor], parameter_names: Mapping[int
     # A kernel that moves by its own size cuts the image into disjoint patches. A 1 × 1 kernel does not count.
     stride = arguments.get("stride", 1)
     has_disjoint_patches = math.prod(kernel_size) > 1 and bool(np.all(np.equal(kernel_size, stride)))
+
+    # Seen as a matrix, the layer maps one patch of the image, with the axes (*kernel axes, input channels), to the
+    # output channels.
     layer = Layer(
         weight=parameter_names[id(weight)],
         output_axes=(output_channel_axis,),
@@ -146,11 +154,14 @@ def _find_convolution(arguments: dict[str, Tensor], parameter_names: Mapping[int
         bias=parameter_names.get(id(arguments.get("bias"))),
         has_disjoint_patches=has_disjoint_patches,
     )
-    geometry = (kernel_size, stride, arguments.get("padding", 0), arguments.get("dilation", 1))
 
-    # `read_input` is a function, since layers inside fused operations must compute their input. Here it is at hand.
+    # The window describes how the kernel slides over the image.
+    window = (kernel_size, stride, arguments.get("padding", 0), arguments.get("dilation", 1))
+
+    # `LayerCall` also takes a function that returns the input, because some other layers must compute their input on
+    # demand.
     images = arguments.get("input")
-    return [LayerCall(layer=layer, data=images, read_input=lambda: images, window=geometry)]
+    return [LayerCall(layer=layer, data=images, read_input=lambda: images, window=window)]
 
 
 def _find_projections(
@@ -166,14 +177,17 @@ def _find_projections(
 
     def compute_head_outputs() -> Tensor:
         """Compute the input of the output projection, by a call in which that projection is the identity."""
+        # `function` returns (output, attention weights). With an identity matrix and no bias in the output projection,
+        # the output equals the input of that projection.
         identity = import_torch().eye(width).to(arguments["out_proj_weight"])
         return function(**arguments | {"out_proj_weight": identity, "out_proj_bias": None})[0]
 
     def add_projection(weight: str, *, bias: str | None, rows: tuple[int, int] | None, data: Tensor | None) -> None:
-        """Append the layer whose weights and bias are the arguments with these names.
+        """Append the `LayerCall` of one projection to `layer_calls`.
 
-        `rows` is the layer's range of rows in a packed array, or None. `data` is the layer's input. It is None for the
-        output projection, whose input exists only inside `function`.
+        - `weight`, `bias`: the names of arguments of `function`, such as "in_proj_weight".
+        - `rows`: the projection's range of rows in a packed array, or None if it uses the whole array.
+        - `data`: the projection's input, or None if the input must be computed by `compute_head_outputs`.
         """
         weight_id = id(arguments[weight])
         if weight_id not in parameter_names:
@@ -182,13 +196,16 @@ def _find_projections(
         layer = Layer(parameter_names[weight_id], output_axes=(0,), input_axes=(1,), part=rows, bias=bias_name)
         layer_calls.append(LayerCall(layer, data, read_input=compute_head_outputs if data is None else lambda: data))
 
-    # The three input projections either have separate arrays, such as `q_proj_weight`, or are packed into one array.
+    # The three input projections either have the separate arrays `q_proj_weight`, `k_proj_weight` and `v_proj_weight`,
+    # or are packed into `in_proj_weight`, with `width` rows each.
     for index, role in enumerate(("query", "key", "value")):
         if arguments.get("use_separate_proj_weight"):
             add_projection(f"{role[0]}_proj_weight", bias=None, rows=None, data=arguments[role])
         else:
             rows = (index * width, (index + 1) * width)
             add_projection("in_proj_weight", bias="in_proj_bias", rows=rows, data=arguments[role])
+
+    # The input of the output projection exists only inside `function`.
     add_projection("out_proj_weight", bias="out_proj_bias", rows=None, data=None)
     return layer_calls
 

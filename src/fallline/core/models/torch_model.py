@@ -119,11 +119,13 @@ class TorchModel(Model):
         self.parameters = trainable_parameters(module, argument)
         self.frozen = tuple(name for name, p in module.named_parameters() if not p.requires_grad)
 
-        # Each layer has its slice (`place`) of the flat vector, which is in float32 unless a parameter has float64.
+        # Each layer has a slice (`place`) of the flat vector. The last slice ends at the size of the vector.
         self.layers = _describe_layers(module, self.parameters)
         self.size = self.layers[-1].place.stop
         self._devices = {p.device for p in self.parameters.values()}
 
+        # The flat vector is in float32, unless a parameter has float64. `_dtype` is that type in PyTorch, and `dtype`
+        # is the same type in NumPy.
         dtypes = {p.dtype for p in self.parameters.values()}
         self._dtype = torch.float64 if torch.float64 in dtypes else torch.float32
         self.machine_epsilon = max(float(torch.finfo(dtype).eps) for dtype in dtypes)  # of the coarsest parameter
@@ -134,11 +136,13 @@ class TorchModel(Model):
         self._is_lightning = _lightning.is_lightning_module(module)
         self._seed = None if key is None else _derive_seed(key)
 
-        # These are found out at the first loss, the first gradient and the first Hessian product: whether the loss
-        # takes NumPy's arrays, whether it uses reentrant checkpointing, and whether its second derivatives have been
-        # checked.
+        # Whether the loss accepts NumPy arrays. This is None until the first evaluation of the loss.
         self._takes_arrays: bool | None = None
+
+        # Whether the loss uses reentrant activation checkpointing. This is None until the first gradient.
         self._is_reentrant: bool | None = None
+
+        # Whether the second derivatives have passed their checks, which are made at the first Hessian product.
         self._has_verified_graph = False
 
     # ---- vectors and tensors -----------------------------------------------------------------------
@@ -180,10 +184,16 @@ class TorchModel(Model):
         flat = torch.empty(self.size, dtype=self._dtype, device=vector_device)
 
         def store(layout: Layer, gradient: Tensor) -> Tensor:
-            """Copy a gradient into the vector. Autograd keeps the result instead, or the gradient if that is None."""
+            """Copy one parameter's gradient into the vector, and return a placeholder that takes no memory.
+
+            Autograd replaces the gradient by the return value of this hook, and can then free the gradient. If the hook
+            returns None, autograd keeps the gradient.
+            """
             if gradient is None:
                 return None
             flat[layout.place].view(layout.shape).copy_(gradient.detach().to_dense())
+
+            # A dense placeholder cannot stand in for a sparse gradient.
             if gradient.is_sparse:
                 return None
             return gradient.new_zeros(()).expand(layout.shape)  # A broadcast zero takes no memory.
@@ -241,12 +251,14 @@ class TorchModel(Model):
     def check(self, batch: PyTree, name: str) -> None:
         """Evaluate the loss on the first batch, to find out whether the loss accepts NumPy arrays.
 
-        If the loss fails on NumPy arrays, all batches are converted to tensors from now on. Later calls do nothing.
+        The answer is stored in `_takes_arrays`. If it is False, `self.loss` converts each batch to tensors. Later calls
+        of this method do nothing. The batch's `name` is not used by this adapter.
         """
-        is_checked = self._takes_arrays is not None
-        if is_checked:
+        is_already_known = self._takes_arrays is not None
+        if is_already_known:
             return
 
+        # First, pass the batch as it is.
         self._takes_arrays = True
         try:
             self.loss(self.x, batch, seed=0)
@@ -254,6 +266,8 @@ class TorchModel(Model):
             has_only_tensors = all(map(is_tensor, arrays_by_path(batch).values()))
             if has_only_tensors:
                 raise
+
+            # Try again, now with the batch converted to tensors.
             self._takes_arrays = False
             self.loss(self.x, batch, seed=0)
 
@@ -402,8 +416,10 @@ class TorchModel(Model):
     def _build_gradient_graph(self, x: Vector, batch: PyTree, seed: int, edges: list[Any]) -> bool:
         """Build autograd's graph of the gradient, and return whether it can be differentiated again correctly.
 
-        The module must have the parameters `x` already. The graph is stored in the empty list `edges`, as one
-        `GradientEdge` for each parameter. A later backward pass can start from these edges.
+        **Arguments:**
+        - `x`, `seed`: the module's current parameters and random seed. Only the test by finite differences needs them.
+        - `edges`: an empty list, which this method fills with one `GradientEdge` for each parameter. A backward pass
+          from these edges gives a Hessian-vector product.
         """
         value = self.loss_tensor(batch)
 
@@ -423,14 +439,15 @@ class TorchModel(Model):
 
         # A custom operation may have a wrong second derivative. To detect that, the Hessian times a test vector is
         # compared with finite differences. The gradient serves as the test vector.
-        has_custom_operation = needs_checks and _has_node([value], _is_extension_node)
-        test_vector = self.join_into_vector(list(gradients)) if has_custom_operation else None
+        must_test_custom_operation = needs_checks and _has_node([value], _is_extension_node)
+        test_vector = self.join_into_vector(list(gradients)) if must_test_custom_operation else None
         edges.extend(map(_find_gradient_edge, gradients))
         del gradients  # Only their graph is needed from here on, so free their memory.
 
+        # There is a test vector only if a custom operation must be tested. `retain` keeps the graph for later passes.
         if test_vector is not None:
-            product = self._multiply_exactly(edges, test_vector, retain=True)
-            if not self._agrees_with_differences(product, x, test_vector, batch, seed):
+            hessian_product = self._multiply_exactly(edges, test_vector, retain=True)
+            if not self._agrees_with_differences(hessian_product, x, test_vector, batch, seed):
                 return False
         self._has_verified_graph = True
         return True

@@ -93,9 +93,10 @@ def _translate(module: Module, x: Array) -> Array:
     # The zeros get the dtype and the device of the module's weights.
     weight = next((p for p in module.parameters() if p.is_floating_point()), torch.zeros(()))
     zeros = torch.zeros(x.shape, dtype=weight.dtype, device=weight.device)
-    dispatch_mode = importlib.import_module("torch.utils._python_dispatch").TorchDispatchMode
+    base_mode_class = importlib.import_module("torch.utils._python_dispatch").TorchDispatchMode
 
-    # The module and the random generators are restored afterward. `running` names the current layer, for messages.
+    # The module and the random generators are restored afterward. `running` tracks which layer is being run, so that an
+    # error message can name it.
     with (
         preserving_module(module, in_eval_mode=True),
         preserving_random_state(),
@@ -105,15 +106,17 @@ def _translate(module: Module, x: Array) -> Array:
         translator = _Translator(zeros, x, running)
 
         def dispatch(
-            mode: object, function: object, types: object, args: tuple = (), kwargs: dict | None = None
+            translation_mode: object, function: object, types: object, args: tuple = (), kwargs: dict | None = None
         ) -> object:
-            """Pass each operation of PyTorch's dispatcher to the translator."""
+            """Pass one operation to the translator. This is a method, whose first argument is `self`."""
             return translator.run(function, args, kwargs or {})
 
-        # Inside a dispatch mode, PyTorch hands every low-level operation to `dispatch`. The class is made here, since
-        # PyTorch is imported only on demand.
-        mode = type("Translation", (dispatch_mode,), {"__torch_dispatch__": dispatch})
-        with mode():
+        # Define a subclass of `TorchDispatchMode` with `dispatch` as its `__torch_dispatch__` method. It cannot be
+        # defined at the top level, since PyTorch is imported only on demand.
+        translation_mode = type("Translation", (base_mode_class,), {"__torch_dispatch__": dispatch})
+
+        # While an instance of that class is active, PyTorch hands every low-level operation to `dispatch`.
+        with translation_mode():
             output = module(zeros)
         return jnp.asarray(translator.look_up(first_tensor(output)))
 
@@ -144,37 +147,41 @@ class _Translator:
     def run(self, function: Any, args: tuple, options: dict) -> object:
         """Call one of PyTorch's low-level (ATen) operations, and repeat it in JAX if it depends on the module's input.
 
-        Return PyTorch's result. `_values` maps the id of each tensor that depends on the input to that tensor and its
-        JAX value, and gets an entry for the result. The value None marks a tensor that cannot be followed; using it
-        later raises `InputError`, as does an operation without a rule.
+        Return PyTorch's result. `_values` maps the id of each tensor that depends on the input to the pair (tensor, JAX
+        value). The JAX value is None for an unusable tensor, whose translation is unknown.
+
+        **Raises:** `InputError` if the operation has no rule, or if an operand is unusable.
         """
         name = function.overloadpacket.__name__
         if not any(id(leaf) in self._values for leaf in jax.tree.leaves((args, options))):
             return function(*args, **options)
 
         # A trailing underscore marks the in-place form of an operation, which has the same rule.
-        rule = _RULES.get(name.removesuffix("_"))
-        if rule is None:
+        jax_rule = _RULES.get(name.removesuffix("_"))
+        if jax_rule is None:
             raise self._refuse(f"the operation {name!r}")
 
         # Look up the operands first, since an in-place operation changes them.
         operands, keywords = jax.tree.map(self.look_up, (args, options))
         result = function(*args, **options)
 
-        # Only the first result is translated, and not the others, such as the indices of a maximum.
-        main_result, *untranslated = result if isinstance(result, tuple) else (result,)
+        # Only the first result is translated. Further results, such as the indices of a maximum, become unusable.
+        main_result, *unusable_tensors = result if isinstance(result, tuple) else (result,)
         try:
-            value = rule(tuple(main_result.shape), *operands, **keywords)
+            # Every rule takes the shape of the result, followed by the arguments of the operation.
+            jax_value = jax_rule(tuple(main_result.shape), *operands, **keywords)
         except NotImplementedError as error:
             raise self._refuse(str(error)) from None
 
-        # An in-place operation also changes all views of the same memory, whose JAX values are then out of date.
+        # An in-place operation also changes all views of the same memory, so these views become unusable too.
         if name.endswith("_"):
             memory = main_result.untyped_storage().data_ptr()
             tracked = [tensor for tensor, _ in self._values.values()]
-            untranslated += [tensor for tensor in tracked if tensor.untyped_storage().data_ptr() == memory]
-        self._values.update({id(tensor): (tensor, None) for tensor in untranslated})
-        self._values[id(main_result)] = (main_result, value)
+            unusable_tensors += [tensor for tensor in tracked if tensor.untyped_storage().data_ptr() == memory]
+        self._values.update({id(tensor): (tensor, None) for tensor in unusable_tensors})
+
+        # Store the main result last, since it may be one of those views.
+        self._values[id(main_result)] = (main_result, jax_value)
         return result
 
     def _refuse(self, cause: str) -> InputError:

@@ -91,11 +91,11 @@ def estimate_noise_over_step(
     upper: np.ndarray,
     step: float = _DISTANT_STEP,
 ) -> float:
-    """Estimate a function's noise level over the distance of a finite-difference step from `x`.
+    """Estimate a function's noise level from samples near `x`.
 
     The noise at `x` alone can be misleadingly small, as at an exact fit. So the function is sampled at 9 points on a
-    line from `x`, with the relative spacing `step` and within the bounds. Differences of high order remove the smooth
-    part of the samples, and leave the noise.
+    line from `x`, within the bounds and with the relative spacing `step`. By default, the line is about as long as the
+    step of a central difference. Differences of high order remove the smooth part of the samples, and leave the noise.
 
     Return the noise level, defined as two standard deviations, or 0 if the differences do not look like noise.
     """
@@ -105,14 +105,16 @@ def estimate_noise_over_step(
 
     # The fourth differences give the estimate. The third and the fifth differences serve as a check.
     deviations = [_noise_deviation(values, order) for order in (3, 4, 5)]
-    _, deviation, _ = deviations
+    _, fourth_order_deviation, _ = deviations
 
-    # True noise gives similar estimates at all orders, and is small compared with the range of the values. A kink can
-    # look like noise, so the limit is stricter unless a kink is ruled out.
+    # A kink can look like noise, but it disturbs the samples in only one place. If the samples are rough along the
+    # whole line, a kink is not the cause, and more noise is accepted.
     max_relative_noise = _MAX_NOISE_WITHOUT_KINK if _is_rough_throughout(values) else _MAX_NOISE_WITH_POSSIBLE_KINK
+
+    # True noise gives similar estimates at all orders, and is small compared with the range of the values.
     orders_agree = max(deviations) <= _MAX_RATIO_BETWEEN_ORDERS * min(deviations)
-    if orders_agree and deviation <= max_relative_noise * np.linalg.norm(np.ptp(values, axis=0)):
-        return 2 * float(deviation)
+    if orders_agree and fourth_order_deviation <= max_relative_noise * np.linalg.norm(np.ptp(values, axis=0)):
+        return 2 * float(fourth_order_deviation)
     return 0.0
 
 
@@ -161,7 +163,10 @@ def estimate_partial_derivative(
     trial had finite values.
     """
     half_width = 2 if uses_five_points else 1
-    exponent = 4 if uses_five_points else 3  # The ratio of truncation error to rounding error grows like step^exponent.
+
+    # The ratio of truncation error to rounding error grows like step^exponent. With three points, the errors of the
+    # first derivative are h² and 1/h. Five points measure those of the second derivative, h² and 1/h².
+    exponent = 4 if uses_five_points else 3
     magnitude = abs(float(x[index]))
     min_step, max_step = _find_step_limits(x, index, bounds, half_width)
     step = min(first_step or _default_first_step(magnitude, exponent), max_step)
@@ -183,17 +188,23 @@ def estimate_partial_derivative(
         # The rounding error is the noise of the values, or the effect of rounding the argument if that is larger.
         rounding_error = max(noise, FLOAT64_EPS * magnitude * term_norms[0] / step)
         relative_errors = _estimate_errors(term_norms, rounding_error)
-        factor = _step_factor(relative_errors, exponent, uses_five_points, _textbook_step(magnitude, exponent) / step)
-        next_step = min(step * factor, max_step)
 
+        # The last argument is the factor that would lead to the textbook step, ε^(1/exponent) · max(|x|, 1).
+        step_factor = _step_factor(
+            relative_errors, exponent, uses_five_points, _textbook_step(magnitude, exponent) / step
+        )
+        proposed_step = min(step * step_factor, max_step)
+
+        # Keep the most accurate trial, or the latest one while no trial has a finite error. Store the proposed step
+        # with it, as a first step for later calls.
         if relative_errors.total < best_relative_error or not np.isfinite(best_relative_error):
             absolute_error = (rounding_error + _extrapolate_truncation_error(relative_errors, exponent)) / step
-            best = DerivativeEstimate(value=terms[0] / step, step=next_step, error=absolute_error)
+            best = DerivativeEstimate(value=terms[0] / step, step=proposed_step, error=absolute_error)
             best_relative_error = relative_errors.total
 
-        if relative_errors.total <= _ACCEPTED_ERROR or _is_similar_step(max(next_step, min_step), step):
+        if relative_errors.total <= _ACCEPTED_ERROR or _is_similar_step(max(proposed_step, min_step), step):
             break
-        step = next_step
+        step = proposed_step
     return best
 
 
@@ -320,20 +331,22 @@ def _step_factor(errors: _StepErrors, exponent: int, uses_five_points: bool, fac
     """Return the factor, between 1e-3 and 1e3, by which to multiply a finite-difference step h to balance its errors.
 
     **Arguments:**
-    - `errors`: the relative errors at h. `errors.term_decay` is the ratio of the higher Taylor terms to the leading
-      term, and its square is the relative truncation error.
+    - `errors`: the relative errors at h. `errors.term_decay` is the ratio (higher Taylor terms) / (leading term). It
+      grows with h, and is 0 if the higher terms are lost in rounding. Its square is the relative truncation error.
     - `exponent`: the ratio (truncation error) / (rounding error) is proportional to h^exponent.
     - `uses_five_points`: whether the stencil has five points instead of three.
     - `factor_to_textbook_step`: the textbook step ε^(1/exponent) · max(|x|, 1), divided by h.
     """
     is_more_accurate_than_needed = uses_five_points and errors.total < _TARGET_ERROR
     if is_more_accurate_than_needed:
-        # The step is reused for mixed second derivatives, for which it may be too long, so it is shortened. The
-        # rounding error of a second difference grows like 1/h², which gives the square root. Some noise may be
-        # unmeasured, so the textbook step is a lower limit.
+        # Shorten the step, because it is reused for mixed second derivatives and may be too long for them. The rounding
+        # error of a second difference is proportional to 1/h², so this factor raises it to the target.
         factor_to_target_error = (errors.total / _TARGET_ERROR) ** 0.5
+
+        # Do not go below the textbook step, since the function may have more noise than was measured.
         factor = min(max(factor_to_target_error, factor_to_textbook_step), 1)
     elif errors.term_decay:
+        # The truncation error is visible. Choose the factor that makes it equal to the rounding error.
         relative_truncation = errors.term_decay**2
         factor = (errors.relative_rounding / relative_truncation) ** (1 / exponent)
     else:

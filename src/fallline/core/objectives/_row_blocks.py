@@ -138,8 +138,13 @@ def gradient_in_blocks(
     def add_block(gradient_sum: PyTree, indices_and_offset: tuple[Array, Array]) -> tuple[PyTree, Array]:
         """Add the gradient of one block's mean loss to the sum, and return the new sum and that mean."""
         indices, offset = indices_and_offset
+
+        # `indices` are the block's rows in the data. `positions` are their places in the shuffled order of all rows, in
+        # which this block starts at `offset`.
         positions = offset + jnp.arange(block_rows)
-        is_real_row = positions < num_rows  # Later positions only pad the last block, and count as a loss of 0.
+
+        # Positions past the number of rows only pad the last block, and count as a loss of 0.
+        is_real_row = positions < num_rows
 
         def block_mean(x: PyTree) -> Array:
             return jnp.mean(jnp.where(is_real_row, compute_losses(x, _take_rows(data, indices)), 0))
@@ -150,7 +155,8 @@ def gradient_in_blocks(
     # The sum is accumulated in at least float32.
     zeros = jax.tree.map(lambda leaf: jnp.zeros(jnp.shape(leaf), jnp.promote_types(leaf.dtype, jnp.float32)), x)
 
-    block_indices = _shuffle_into_blocks(num_rows, block_rows)  # The shape is (blocks, block_rows).
+    # Cut a fixed permutation of the rows into blocks. The result has the shape (blocks, block_rows).
+    block_indices = _shuffle_into_blocks(num_rows, block_rows)
     block_offsets = jnp.arange(0, num_rows, block_rows)
     gradient_sum, block_means = jax.lax.scan(add_block, zeros, (block_indices, block_offsets))
 

@@ -42,11 +42,15 @@ class BatchReader:
         tracks_position: bool,
         argument: str = "batches",
     ):
-        """Open the loader `batches`, and read its first batch into `first`, without consuming it.
+        """Open the loader `batches`, and peek at its first batch.
 
-        `convert` is applied to every batch, and a background thread reads `num_prefetched` batches in advance. With
-        `tracks_position`, the loader's position is noted after each batch. `argument` names the loader in an error
-        message.
+        The first batch is available as `first`, and is still the first batch that the reader yields.
+
+        **Arguments:**
+        - `convert`: a function that is applied to every batch.
+        - `num_prefetched`: the number of batches that a background thread reads in advance.
+        - `tracks_position`: whether to note the loader's position after each batch.
+        - `argument`: the loader's name in an error message.
         """
         self._batches = batches
         self._convert = convert
@@ -55,11 +59,14 @@ class BatchReader:
         self._iterator = iter(batches)
         self._count = 0  # of the batches read in the current pass
 
-        # Each read gives a pair (batch, position after it). Pairs in `_ready` were read in this thread, and are served
-        # before those in `_queue`, which the background thread reads.
+        # The background thread, and the queue of its pending reads. Each read gives (batch, position after the batch).
         self._thread = ThreadPoolExecutor(1)
         self._queue = collections.deque[Future[Any]]()
+
+        # Reads that were made in the calling thread. They are served before those in the queue.
         self._ready = collections.deque([self._read()])
+
+        # The position after the last batch that was served. None has been served yet.
         self.position: Any = None
         self.first, self._first_position = self._ready[0]
         if self.first is _END_OF_BATCHES:  # the marker of an exhausted loader

@@ -216,7 +216,8 @@ def trace_user_function(
 ) -> tuple[Program, list[Any], list[Any]]:
     """Trace the user's `fn(rebuild(x), *args)` as a function of `x` and of the data arrays in `args`.
 
-    `argument` and `label` serve only for error messages. For `constraints=circle`, they are "constraints" and "circle".
+    `rebuild` converts the arrays `x` to the type that `fn` expects. `argument` and `label` serve only for error
+    messages. For `constraints=circle`, they are "constraints" and "circle".
 
     **Returns:** the program, the arrays that `fn` captures, and the data arrays.
 
@@ -231,8 +232,11 @@ def trace_user_function(
     program, captured_arrays = call_or_raise_input_error(
         argument, label, lambda: trace_to_program(call_on_arrays, x, data_arrays)
     )
+
+    # Refuse a function that captures a NumPy array which JAX has already compiled in another precision. The message
+    # advises the user to pass that array in `args`, or to capture a copy of it.
     if mixes_precisions(program, captured_arrays):
-        # Do not chain this error to another one. The default solver retries in float32 only after an unchained error.
+        # Raise without `from`: the default solver retries in float32 only if this error has no cause.
         got = f"{label}, which {MIXED_PRECISION_MESSAGE}"
         raise InputError(argument, got=got, expected="one that has it in args, or captures a copy")
     return program, captured_arrays, data_arrays
@@ -241,15 +245,20 @@ def trace_user_function(
 def _trace_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callable[..., Any]) -> Problem:
     """Trace the user's objective `fn(rebuild(x), *args)` once, check its output, and return it as a traced problem.
 
-    If the program is a sum of squares, the result also offers its residuals, which allow better steps.
+    If the objective is a sum of squares Σ rᵢ², return a `TracedSquares`, from which solvers can also get the residuals
+    rᵢ.
     """
-    # Arrays that the function captures may lose precision in 32 bits, and JAX may hold outdated copies of them.
+    # Warn if the function captures 64-bit arrays that JAX will convert to 32 bits.
     _warn_if_captured(problem.fn)
+
+    # JAX caches its 32-bit copies of captured arrays. Update them, in case the user has changed an array in place.
     _refresh_captured(problem.fn)
 
-    # `consts` are the captured arrays, which become arguments of the program.
-    program, consts, argument_arrays = trace_user_function("problem", problem.label, problem.fn, x, rebuild, args)
-    inputs.check_no_nan("problem", consts)
+    # The captured arrays become arguments of the program.
+    program, captured_arrays, argument_arrays = trace_user_function(
+        "problem", problem.label, problem.fn, x, rebuild, args
+    )
+    inputs.check_no_nan("problem", captured_arrays)
 
     # Check the shapes and dtypes of the output, without evaluating it.
     output = jax.tree.unflatten(program.out_tree, program.output_types)
@@ -260,11 +269,19 @@ def _trace_objective(problem: Objective, args: tuple, x: PyTree, rebuild: Callab
         output = output[0]
     _check_scalar(problem.label, output)
 
-    fields = (program, consts, argument_arrays, problem.declared_bound, problem.has_aux, problem.smooth)
+    # Both classes take these arguments. `squared_terms` locates the rᵢ in the program, and is empty if there are none.
+    constructor_arguments = (
+        program,
+        captured_arrays,
+        argument_arrays,
+        problem.declared_bound,
+        problem.has_aux,
+        problem.smooth,
+    )
     squared_terms = () if problem.has_aux else program.find_square_terms()
     if squared_terms:
-        return TracedSquares(*fields, squared_terms)
-    return TracedObjective(*fields)
+        return TracedSquares(*constructor_arguments, squared_terms)
+    return TracedObjective(*constructor_arguments)
 
 
 def _trace_finite_sum(
@@ -332,24 +349,26 @@ def _warn_if_captured(fn: Callable[..., Any]) -> None:
 def _refresh_captured(fn: Callable[..., Any]) -> None:
     """Update JAX's cached 32-bit copies of the 64-bit NumPy arrays that `fn` captures.
 
-    JAX 0.10 reuses such a copy as long as any program holds it. The compiled custom derivative rules of an earlier call
-    do hold it, so a new trace would miss that the user has changed the array in place. The update is therefore needed
-    only in 32-bit mode, and only for a function that uses custom derivative rules.
+    The user may change a captured array in place between two calls. JAX 0.10 can then still use its old copy, because
+    compiled custom derivative rules keep that copy alive. This happens only in 32-bit mode, and only if `fn` uses
+    `custom_jvp` or `custom_vjp`.
     """
     if jax.config.read("jax_enable_x64"):
         return
 
-    captured_leaves: list[object] = [fn]
-    for values in _captured_by_function(fn):
+    # Collect the closure variables and globals of `fn` and of the functions that it uses. Include `fn` itself, since it
+    # may have custom rules.
+    reachable_objects: list[object] = [fn]
+    for captured_values in _captured_by_function(fn):
         with contextlib.suppress(RecursionError):  # A dictionary may contain itself.
-            captured_leaves += jax.tree.leaves(values)
-    has_custom_rules = any(isinstance(leaf, jax.custom_jvp | jax.custom_vjp) for leaf in captured_leaves)
+            reachable_objects += jax.tree.leaves(captured_values)
+    has_custom_rules = any(isinstance(item, jax.custom_jvp | jax.custom_vjp) for item in reachable_objects)
     if not has_custom_rules:
         return
 
-    for leaf in captured_leaves:
-        if type(leaf) is np.ndarray and leaf.dtype.name in ("float64", "int64", "complex128"):
-            _overwrite_cached_copy(leaf)
+    for item in reachable_objects:
+        if type(item) is np.ndarray and item.dtype.name in ("float64", "int64", "complex128"):
+            _overwrite_cached_copy(item)
 
 
 def _overwrite_cached_copy(array: np.ndarray) -> None:
@@ -366,8 +385,8 @@ def may_differ_from_trace(fn: Callable[..., Any]) -> bool:
     That can happen if the user's code handles exceptions, or draws random numbers outside JAX. All of the user's code
     that `fn` can reach is searched.
     """
-    function = fn.func if isinstance(fn, functools.partial) else fn
-    module_of_fn = getattr(function, "__module__", None)
+    unwrapped_fn = fn.func if isinstance(fn, functools.partial) else fn
+    module_of_fn = getattr(unwrapped_fn, "__module__", None)
 
     def is_user_code(item: object) -> bool:
         """Tell whether an object comes from the user's own files, as opposed to a library."""
@@ -381,11 +400,13 @@ def may_differ_from_trace(fn: Callable[..., Any]) -> bool:
         return not is_library
 
     def needs_inspection(item: object) -> bool:
-        """Inspect only the user's functions, but all other objects, since these may be random generators."""
+        """Skip the functions of libraries. Keep every object that is no function, as it may be a random generator."""
         return is_user_code(item) if isinstance(item, types.FunctionType) else True
 
-    suspects = [item for item in _find_reachable_objects(fn, is_user_code) if needs_inspection(item)]
-    has_handler_or_randomness = may_change_when_traced(suspects)
+    objects_to_inspect = [item for item in _find_reachable_objects(fn, is_user_code) if needs_inspection(item)]
+
+    # Search these objects for exception handlers and for sources of random numbers.
+    has_handler_or_randomness = may_change_when_traced(objects_to_inspect)
     return has_handler_or_randomness
 
 

@@ -225,6 +225,7 @@ class Objective(Declared):
         smooth: bool = False,
         is_likelihood: bool = False,
     ):
+        # The arguments are described in the docstring of the class.
         if not callable(fn):
             raise InputError("problem", got=f"{type(fn).__name__}", expected="a callable fn(x, *args) or a Problem")
         if not isinstance(args, tuple):
@@ -237,9 +238,15 @@ class Objective(Declared):
         self.fn = fn
         self.args = args
         self.declared_bound = as_lower_bound(lower_bound)
+
+        # `symmetry(x)` returns the tangents at x of the directions in which the objective does not change.
         self.tangents = symmetry
         self.has_aux = has_aux
+
+        # Whether the user declares the objective smooth, although it uses operations such as `abs`.
         self.smooth = smooth
+
+        # Whether the objective is a negative log-likelihood, whose curvature gives standard errors.
         self.is_likelihood = is_likelihood
 
     def value(self, x: PyTree) -> Float[Array, ""]:
@@ -276,6 +283,7 @@ class EmpiricalRisk(Declared):
         lower_bound: float | None = None,
         symmetry: Callable[..., Any] | None = None,
     ):
+        # Check that the data are arrays with one row for each example.
         data = inputs.as_arrays(data)
         leaves = jax.tree.leaves(data)
         if not leaves:
@@ -299,7 +307,11 @@ class EmpiricalRisk(Declared):
 
         self.data = data
         self.batch_size = batch_size
+
+        # A value below which the user declares that the objective cannot fall, or None.
         self.declared_bound = as_lower_bound(lower_bound)
+
+        # `symmetry(x)` returns the tangents at x of the directions in which the objective does not change.
         self.tangents = symmetry
 
     def losses(self, x: PyTree, batch: PyTree) -> Float[Array, " rows"]:
@@ -346,14 +358,18 @@ class EmpiricalRisk(Declared):
     def subsample_for_records(self, x: PyTree) -> tuple[Problem, Calls] | None:
         """Restrict the problem to a fixed subsample of its rows, on which a run's metrics can be estimated cheaply.
 
-        Return the restricted problem, and the cost of one such estimate in minibatch calls. Return None if the data are
-        so small that a subsample saves too little. Also return None for a subclass that defines its own metrics, since
-        such metrics need not be means over rows.
+        The records of a run are the metrics in its history, such as the value and the gradient norm.
+
+        Return the restricted problem, and the cost of one estimate in minibatch calls. Return None if a subsample is
+        unsuitable or saves too little.
         """
+        # A subclass may compute its metrics (`measure`) or its gradient in another way than as a mean over rows.
         cls = type(self)
-        overrides_measure = cls.measure is not Problem.measure
-        overrides_gradient = cls.value_and_gradient is not EmpiricalRisk.value_and_gradient
-        if self.batch_size is None or overrides_measure or overrides_gradient or not self._is_in_blocks(x):
+        has_custom_metrics = cls.measure is not Problem.measure
+        has_custom_gradient = cls.value_and_gradient is not EmpiricalRisk.value_and_gradient
+
+        # Large data are evaluated in blocks of `rows_per_block` rows. Data that fit into one block need no subsample.
+        if self.batch_size is None or has_custom_metrics or has_custom_gradient or not self._is_in_blocks(x):
             return None
         num_rows = choose_subsample_size(self.size, self.rows_per_block(x))
         if num_rows is None:

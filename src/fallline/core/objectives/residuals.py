@@ -265,18 +265,22 @@ class Residuals(LeastSquares):
         program, captured_arrays = call_or_raise_input_error(
             "model", self.label, lambda: trace_to_program(predict, x, *inputs)
         )
+
+        # Refuse a model that captures a NumPy array which JAX has already compiled in another precision. The message
+        # advises the user to capture a copy of that array.
         if mixes_precisions(program, captured_arrays):
             got = f"{self.label}, which {MIXED_PRECISION_MESSAGE}"
             raise InputError("model", got, expected="one that captures a copy of it")
         check_no_nan("model", captured_arrays)
         self.check_predictions(program.output_types, x)
 
-        # Copy the fields without calling the constructor, which would check the data again.
+        # Create the traced problem without its constructor, which would check the data again. Copy all fields into it,
+        # but with the program as the model.
         traced = object.__new__(_Traced)
         vars(traced).update(vars(self), model=program, consts=captured_arrays)
 
-        # Reset the number of omitted targets and the flags of integer inputs. These fields are static, so other values
-        # would cause another compilation.
+        # `omitted` counts the omitted targets, and `integers` flags the integer inputs. JAX compiles again for each new
+        # value of these static fields, so reset them to fixed values.
         vars(traced).update(omitted=0, integers=())
         return traced
 

@@ -176,16 +176,23 @@ class Certificate:
         return f"probability {confidence:g}, {self.lanczos_steps} Lanczos steps, spectral range {self.spread:.3g}"
 
     def _neighborhood_rows(self) -> list[tuple[str, str]]:
-        """Return the labels and texts of the printed rows on what lies near the point, constraints included."""
+        """Return the printed rows, as (label, text), that describe the point's surroundings and its constraints."""
         rows = []
+
+        # `distance` is the distance to the minimum, and `smooth_radius` is the distance to the nearest kink.
         if self.distance is not None:
             rows.append(("the minimum", f"at most {self.distance:.1e} away, by Newton's step"))
         if self.smooth_radius is not None:
             rows.append(("nearest kink", f"about {self.smooth_radius:.1e} away"))
         if self.infeasibility is not None:
             rows.append(("infeasibility", f"{self.infeasibility:.1e}"))
-        if self.multipliers:  # `held` lists the active bounds and constraints with their multipliers
+
+        # Active bounds and constraints have multipliers. `held` is a text that lists them with these multipliers.
+        if self.multipliers:
             rows.append(("active", self.held))
-        if self.decrease is not None:  # a step along the direction v of negative curvature
+
+        # At a saddle, a step of length `step` lowers the value by `decrease`. The step goes along the direction of
+        # negative curvature, which the printed certificate calls v.
+        if self.decrease is not None:
             rows.append(("escape", f"step {self.step:.3g} along v lowers the value by {self.decrease:.6g}"))
         return rows

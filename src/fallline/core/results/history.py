@@ -97,9 +97,10 @@ class History:
             self._spacing *= 2
 
     def _update_best(self, numbers: np.ndarray, rows: np.ndarray) -> None:
-        """Update each run's best record from the new records `rows`, which have the given `numbers`.
+        """Update the best record of each run, given a batch of new records.
 
-        The best record has the lowest finite value in the column `_best_column`.
+        `rows[k]` is the record with the number `numbers[k]`. In a sweep, one record holds the metrics of all runs. The
+        best record of a run is the one in which that run has its lowest finite value in the column `_best_column`.
         """
         if self._best_column is None:
             return
@@ -109,11 +110,11 @@ class History:
         lowest_value_by_run = np.min(finite_values, axis=0)
         improved_runs = np.flatnonzero(lowest_value_by_run < self._best_values)
 
-        # Copy each needed row only once, since several runs may have their best value in the same row.
+        # Each run keeps the whole record, with its number. Runs whose best record is the same share one copy.
         needed_rows = set(lowest_row_by_run[improved_runs].tolist())
-        records = {row: (int(numbers[row]), rows[row].copy()) for row in needed_rows}
+        record_copies = {row: (int(numbers[row]), rows[row].copy()) for row in needed_rows}
         for run in improved_runs.tolist():
-            self._best_by_run[run] = records[lowest_row_by_run[run]]
+            self._best_by_run[run] = record_copies[lowest_row_by_run[run]]
         self._best_values = np.minimum(self._best_values, lowest_value_by_run)
 
     def numbers_and_rows(self) -> tuple[np.ndarray, np.ndarray]:

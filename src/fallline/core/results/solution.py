@@ -141,22 +141,26 @@ class Solution(eqx.Module, Result):
         """Describe the result in a few lines: the status, what is known of the point, the metrics, and the time."""
         lines = [f"{self.status}", *self._describe_point()]
 
-        # Metrics can be printed only as concrete scalars, so not for a sweep, and not inside `jit` or `vmap`.
+        # `measures` has the metrics by name. They are arrays in a sweep, and tracers inside `jit` or `vmap`. Print them
+        # only if they are plain scalars.
         first_metric = next(iter(self.measures.values()))
-        is_single_run = not is_traced(first_metric) and np.ndim(first_metric) == 0
-        if is_single_run:
+        has_scalar_metrics = not is_traced(first_metric) and np.ndim(first_metric) == 0
+        if has_scalar_metrics:
             lines.append(format_metrics(self.measures, digits=10))
             lines.append(f"calls: {self.calls}")
         if self.derivatives not in ("", "automatic differentiation"):
             lines.append(f"derivatives: {self.derivatives}")
-        if self.lanes:  # Only a sweep has `lanes`, the labels of its solvers.
+
+        # A sweep gets a table of its runs. Only a sweep has `lanes`, the labels of its solvers.
+        if self.lanes:
             lines += self._table()
         if self.seconds is not None and self.compile_seconds is not None:
             lines.append(f"{self.seconds:.2f} s, of which {self.compile_seconds:.2f} s compiling")
 
-        # `summary` appends success, quality and warnings, which need the status of a single run.
-        has_single_status = not is_traced(self.status) and np.ndim(self.status.code) == 0
-        return self.summary(*lines) if has_single_status else "\n".join(lines)
+        # `summary` returns these lines, followed by the success, the quality and the warnings. It needs a status that
+        # is a plain scalar.
+        has_scalar_status = not is_traced(self.status) and np.ndim(self.status.code) == 0
+        return self.summary(*lines) if has_scalar_status else "\n".join(lines)
 
     def _describe_point(self) -> list[str]:
         """Return the printed lines on the certificate, the proof, the uncertainty and the minima, where they exist."""

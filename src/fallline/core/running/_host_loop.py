@@ -82,16 +82,20 @@ class HostLoop:
         # A loop that runs inside a step of another loop shows nothing by default, and records no metrics.
         self._is_inner = self.job.is_in_loop
         self.job.is_in_loop = True
-        default_options: WatchOptions = {"progress": False} if self._is_inner else self.job.options
-        options = self._display_options or default_options
+
+        # Display options that were given to this loop take precedence over those of the job.
+        inherited_options: WatchOptions = {"progress": False} if self._is_inner else self.job.options
+        display_options = self._display_options or inherited_options
         self.metrics = None if self._is_inner else self.job.metrics
 
-        # In a run over several processes, only the primary process shows a bar.
-        shows_bar = options.get("progress", "auto") if self._hosts.is_primary else False
-        bar = ProgressBar(self.label, self.steps, shows_bar, self.job.start_time)
+        # The mode is True, False or "auto". `_hosts` are the processes of the run, and only the primary one shows a
+        # bar.
+        progress_mode = display_options.get("progress", "auto") if self._hosts.is_primary else False
+        bar = ProgressBar(self.label, self.steps, progress_mode, self.job.start_time)
         self._bar = self._exit_stack.enter_context(closing(bar))
 
-        self._callback = None if self.job.stop_reason else options.get("callback")
+        # Once the job has been told to stop, the user's callback is not called any more.
+        self._callback = None if self.job.stop_reason else display_options.get("callback")
         self._last_shown = time.perf_counter()
         return self
 
@@ -161,6 +165,7 @@ class HostLoop:
         if not is_last:
             self._report_if_due()
 
+        # All processes must stop at the same step. This call agrees on a reason, and stores it in `self.stop_reason`.
         is_checkpoint_due = self._agree_on_stop_and_checkpoint(is_last=is_last and is_step_complete)
         must_stop = self.stop_reason is not None
 
@@ -170,7 +175,8 @@ class HostLoop:
             if is_step_complete and should_save:
                 self._save()
         elif self.job.checkpoint is None:
-            # With checkpoints, only a saved step counts as progress. The user has asked for none, so every step counts.
+            # `has_advanced` notes that the job has made progress. If the user has asked for checkpoints, it is set only
+            # when one is saved. Here the user has asked for none, so any step counts.
             self.job.has_advanced = True
         return must_stop
 

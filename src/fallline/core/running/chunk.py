@@ -218,12 +218,15 @@ def _check_termination(
     - `solver_calls`, `loop_calls`: the oracle calls made by the solver, and those made to evaluate the metrics.
     - `may_stall`: whether the run ends as stalled when the metrics stay exactly the same for a long time.
     """
-    # A solver with its own test never counts as stalled, since it may keep a point for many steps.
-    solver_is_done = state.done  # This is None if the solver has no test of its own.
+    # `state.done` is the boolean result of the solver's own test, or None if the solver has no such test. A solver with
+    # its own test never counts as stalled, since it may keep a point for many steps.
+    solver_is_done = state.done
     code = jnp.int32(encode_status(Ending.RUNNING))
     if solver_is_done is None and may_stall:
+        # The previous status code also counts the checks without change: −n stands for n such checks in a row.
         code = _test_stalling(monitor.code, metrics, previous_metrics)
 
+    # Apply the stopping rules. They read the metrics under the name `measures`.
     lower_bound = problem.lower_bound
     observation = RunObservation(
         measures=metrics,
@@ -236,6 +239,7 @@ def _check_termination(
     rule_states = monitor.memory
     code, new_rule_states = _apply_rules(settings.rules, observation, rule_states, code)
 
+    # A solver that is done has either converged, or given up at a point that it cannot confirm ("uncertified").
     if solver_is_done is not None:
         solver_code = jnp.where(state.has_given_up, encode_status(Ending.UNCERTIFIED), encode_status(Ending.CONVERGED))
         code = jnp.where(solver_is_done, solver_code, code)
@@ -280,7 +284,8 @@ def init_carry(
 ) -> tuple[Carry, Array]:
     """Initialize the solver at `x`, and return the carry of the compiled loop and the record of step 0.
 
-    The carry is all that one step passes to the next. It includes a table with room for `capacity` records.
+    The carry is all that one step passes to the next. A record is one row of the history, with the quantities that
+    `plan.record` names. The carry has a table with room for `capacity` records.
     """
     dtype = trees.real_dtype(x)
     needs_key = plan.random
@@ -290,12 +295,16 @@ def init_carry(
     solver_state = init_solver_state(solver, problem, trees.copy_tree(x), key)
     state = constrain_shardings(solver_state, plan.shardings)
 
-    # The loop counts the oracle calls for the metrics apart from the solver's calls.
+    # Evaluate the metrics, on a subsample of the data if `plan.estimates`. The oracle calls for the metrics are counted
+    # apart from the solver's calls.
     metrics, metric_calls = evaluate_metrics(problem, state, dtype, uses_subsample=plan.estimates)
     loop_calls = counts_as_int32(metric_calls)
+
+    # The run may end at step 0 already. The monitor holds the status code and the states of the stopping rules.
     monitor = _check_initial_point(problem, settings, state, metrics, loop_calls, dtype)
 
-    record_table = jnp.full((capacity + 1, len(plan.record)), jnp.nan, dtype)  # One extra row takes unwanted records.
+    # The table has one extra scratch row, to which the loop writes the steps that are not to be recorded.
+    record_table = jnp.full((capacity + 1, len(plan.record)), jnp.nan, dtype)
     last_finite_point = trees.copy_tree(x) if plan.keep_last_finite else None
     overflow_counts = jnp.zeros(len(state.calls.counts), jnp.int32)  # one for each 32-bit counter of oracle calls
     carry = Carry(
@@ -351,19 +360,22 @@ def take_step(
     dtype = trees.real_dtype(carry.state.x)
     state = _step_solver(carry.state, problem, solver, settings, plan, step)
 
-    # The solver counts its oracle calls in 32 bits. Adding 2³² for each overflow gives the true counts.
+    # The solver counts its oracle calls in 32 bits. Adding 2³² for each overflow gives the true counts. The carry
+    # stores the overflows in the field `laps`, for which `overflows` is an alias.
     overflows = carry.overflows + count_overflows(carry.state.calls, state.calls)
     solver_calls = true_counts_as_floats(state.calls, overflows, dtype)
 
-    # None stands for "always due".
+    # Test whether the run ends. `is_record_due` is None if every step is recorded, and otherwise a traced boolean.
+    # `loop_calls` are the oracle calls that all evaluations of the metrics have cost so far.
     is_record_due = None if plan.record_each_step else jax.lax.rem(step, settings.every) == 0
-    monitor, metric_calls, metrics = _monitor_step(
+    monitor, loop_calls, metrics = _monitor_step(
         carry, problem, solver, settings, plan, state, solver_calls=solver_calls, is_due=is_record_due, seconds=seconds
     )
     new_carry = dataclasses.replace(
-        carry, state=state, step=step, monitor=monitor, loop_calls=metric_calls, laps=overflows
+        carry, state=state, step=step, monitor=monitor, loop_calls=loop_calls, laps=overflows
     )
 
+    # If the minibatch loss is not finite, the run is marked as diverged, and this step's record is dropped.
     keeps_record = is_record_due
     if state.batch_value is not None:
         new_carry, keeps_record = _check_batch_loss(carry, new_carry, state.batch_value, plan, is_record_due)
@@ -432,8 +444,10 @@ def _monitor_step(
 ) -> tuple[Monitor, Calls, dict[str, Array]]:
     """Evaluate the metrics at the new `state` after a step from `carry`, and test whether the run ends there.
 
-    If the solver's state holds the metrics, every step is tested. Otherwise the metrics cost oracle calls, so the test
-    is made only when a record `is_due`. None means that a record is due at every step.
+    If the solver's state holds the metrics, every step is tested. Otherwise the metrics cost oracle calls, so only the
+    recorded steps are tested.
+
+    `is_due` says whether this step is recorded. It is None if every step is recorded.
 
     **Returns:** the new monitor, the total oracle calls that the loop has spent on metrics, and the latest metrics.
     """
@@ -455,6 +469,7 @@ def _monitor_step(
         metrics, _ = evaluate_metrics(problem, state, dtype)
         return check_termination(metrics=metrics, loop_calls=carry.loop_calls), carry.loop_calls, metrics
 
+    # `plan.estimates` says that the metrics are estimated on a subsample of the data.
     uses_subsample = plan.estimates
 
     def evaluate_and_check() -> tuple[Monitor, Calls]:
@@ -465,9 +480,10 @@ def _monitor_step(
     if is_due is None:
         monitor, loop_calls = evaluate_and_check()
     else:
-        should_check = is_due
+        should_test_now = is_due
         if uses_subsample:
-            # Such a run has few records, so it is also checked as soon as a budget of oracle calls is spent.
+            # A run with a subsample is recorded only rarely, and could overshoot a budget of oracle calls between two
+            # records. So also test the run as soon as that budget is spent. `prices` has the cost of each oracle.
             observation = RunObservation(
                 measures=previous_metrics,
                 lower_bound=None,
@@ -476,9 +492,12 @@ def _monitor_step(
                 prices=problem.prices,
                 seconds=seconds,
             )
-            should_check = _is_due_or_over_budget(is_due, settings.rules, observation)
-        monitor, loop_calls = jax.lax.cond(should_check, evaluate_and_check, lambda: (carry.monitor, carry.loop_calls))
+            should_test_now = _is_due_or_over_budget(is_due, settings.rules, observation)
+        monitor, loop_calls = jax.lax.cond(
+            should_test_now, evaluate_and_check, lambda: (carry.monitor, carry.loop_calls)
+        )
 
+    # The monitor keeps the metrics of the last test as `measures`.
     latest_metrics = monitor.measures or {}
     return monitor, loop_calls, latest_metrics
 
@@ -524,13 +543,16 @@ def run_chunk(
 ) -> Carry:
     """Run steps in one `while_loop` until step number `last_step` or the end of the run, and return the new carry.
 
-    Every `settings.every` steps, a record is written to the table `carry.rows`. Step t has the record number t / every.
+    Every `settings.every` steps, a record of the metrics is written to the table `carry.rows`. The record of step t has
+    the number t / every.
 
     **Arguments:**
+    - `plan`: the options that are fixed at compile time. `plan.record_each_step` says that every step is recorded.
     - `first_row`: the number of the record that goes to row 0 of the table.
     - `seconds`: the run time that the stopping rules see.
     """
-    # Unwanted records are written to the last row, which is cheaper than a branch.
+    # Every step writes a record, since that is cheaper than a branch. A record that is not to be kept goes to the last
+    # row of the table, which is never read.
     scratch_row = carry.rows.shape[0] - 1
 
     def should_continue(carry: Carry) -> Array:
@@ -542,7 +564,9 @@ def run_chunk(
 
         record_number = step if plan.record_each_step else jax.lax.div(step, settings.every)
         row = record_number - first_row
-        if keeps_record is not None:  # The flag is None if every record is kept.
+
+        # `keeps_record` is a traced boolean, or None if every record is kept.
+        if keeps_record is not None:
             row = jnp.where(keeps_record, row, scratch_row)
         table = jax.lax.dynamic_update_slice(new_carry.rows, record[None], (row, jnp.int32(0)))
         return dataclasses.replace(new_carry, rows=table)
@@ -578,12 +602,13 @@ class RunOutcome(NamedTuple):
 def finalize_run(problem: Problem, carry: Carry) -> RunOutcome:
     """Turn the carry of a finished loop into the run's outcome: its final state, metrics, oracle calls and ending.
 
-    If the run has diverged, the final point is replaced by the last finite one, which the carry has kept. `aux` is the
-    auxiliary output of the user's function.
+    If the run has diverged, the final point is replaced by the last finite point, which the carry has kept.
     """
+    # Get the metrics, the auxiliary output of the user's function, and the oracle calls that they have cost.
     final_metrics, final_aux, final_calls = evaluate_final_point(problem, carry.state)
 
-    # Both branches of `cond` below must count the same oracles, so add a zero count for each oracle of the metrics.
+    # `problem.measuring` has the oracle calls of one evaluation of the metrics. One branch of the `cond` below adds
+    # these calls. Both branches must return counters for the same oracles, so add any missing counter now, at 0.
     cost_of_metrics = problem.measuring
     zero_counts = dict.fromkeys(cost_of_metrics.counts, 0)
     final_calls = final_calls + Calls(**zero_counts)

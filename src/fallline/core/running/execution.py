@@ -117,13 +117,16 @@ class RunExecutor:
         if has_time_limit:
             raise InputError("stop", got="time_limit", expected="a rule that needs no clock, inside jit or vmap")
 
-        # The steps 0, every, 2 · every, ... are recorded in a table, which must be allocated in advance.
+        # The steps 0, every, 2 · every, ... are recorded in a table, which must be allocated in advance. It has a
+        # column for each name in `plan.record`.
         every = self._record_interval
         num_records_after_start = self.steps // every
         num_records = num_records_after_start + 1
         nbytes = num_records * len(self.plan.record) * self.dtype.itemsize
         check_fits_in_memory("steps", self.steps, nbytes, f"fewer steps, or a larger interval than {every=}")
 
+        # The problem, the solver and the settings are passed as their arrays (`leaves`) and their static rest. `rows`
+        # does not count the record of step 0.
         leaves, static = self.leaves_and_static
         outcome, final_step, records = compiled_run(
             leaves, self.x, static=static, plan=self.plan, steps=self.steps, rows=num_records_after_start
@@ -141,7 +144,7 @@ class RunExecutor:
         )
         model = self._export_model(outcome.state)
 
-        # A total count of oracle calls is capped at the largest int32 if the solver's counter has overflowed.
+        # The solver's 32-bit counters of oracle calls may have overflowed. Report the largest int32 for such a count.
         total_calls = saturate_overflowed_counts(
             outcome.calls, solver_calls=outcome.state.calls, overflows=outcome.overflows
         )
@@ -163,13 +166,16 @@ class RunExecutor:
         checkpoint, the run continues from it. `start_time` is the `time.perf_counter()` at the start of the call.
         """
         compile_seconds_before = compile_clock.seconds
-        pace = self._compile_and_get_pace()  # The pace sets the number of steps in a chunk.
 
-        # If any array of the problem or the point is spread over processes, these processes must act together.
+        # `pace` chooses the number of steps in each chunk.
+        pace = self._compile_and_get_pace()
+
+        # `leaves` are the arrays of the problem, the solver and the settings. If one of them or the point is spread
+        # over several processes, these processes must act together.
         leaves, _ = self.leaves_and_static
         processes = ProcessTeam((leaves, self.x))
 
-        # The loop needs its two callbacks before the checkpoint is loaded. It calls them only afterward.
+        # These two callbacks use variables that are assigned in the `with` block below, before either is called.
         def view_progress() -> ProgressView:
             return self._progress_view(host_state)
 
@@ -177,10 +183,11 @@ class RunExecutor:
             self._save(host_state, loop, began_after_0_3_0)
 
         with HostLoop(self.solver.name, self.steps, view_progress, hosts=processes) as loop:
-            manager = loop.enable_checkpoints(lambda: build_identity_header(self.setup), save_checkpoint)
+            checkpoint_manager = loop.enable_checkpoints(lambda: build_identity_header(self.setup), save_checkpoint)
 
-            # Every checkpoint notes whether its run began after release 0.3.0, since older runs resume differently.
-            resumed, began_after_0_3_0 = self._load_checkpoint(manager, loop)
+            # `resumed` is the checkpoint to continue from, or None. Runs that began with release 0.3.0 or earlier
+            # resume differently, so the flag is passed on to each new checkpoint.
+            resumed, began_after_0_3_0 = self._load_checkpoint(checkpoint_manager, loop)
             host_state = self._init_host_state(resumed, start_time)
             self._run_chunks(host_state, loop, processes, pace)
 
@@ -238,11 +245,15 @@ class RunExecutor:
     ) -> None:
         """Run compiled chunks of steps until the run ends or is stopped, and update `host_state` in place.
 
-        `pace.chunk_steps` is the length of the next chunk. It is read anew before each chunk.
+        `loop.run` calls `take_chunk` repeatedly. Each call advances the iterator `chunks`, which runs
+        `pace.chunk_steps` steps through `advance` and adds their records to the history. `processes` are the processes
+        that share the run.
         """
 
         def advance(last_step: int, _first_record_number: int) -> tuple[int, np.ndarray]:
             """Run up to `last_step`, and return the step reached and the table of the chunk's records."""
+            # `agreed_seconds` is the run time, which is the same in all processes. `carry.rows` is the table of
+            # records.
             host_state.carry = self._advance(host_state.carry, last_step, seconds=host_state.agreed_seconds)
             return int(host_state.carry.step), np.array(host_state.carry.rows)
 
@@ -268,44 +279,46 @@ class RunExecutor:
         loop.run(take_chunk, lambda: self._is_running(host_state))
 
     def _finish_chunk(self, host_state: _HostState, hosts: ProcessTeam, pace: pacing.ChunkPace) -> None:
-        """Synchronize the processes after a chunk, and take a snapshot of the state every few seconds.
+        """Synchronize the processes after a chunk of steps, and take a snapshot of the state every few seconds.
 
-        The snapshot is a copy of a finite state, to which the run can return after a divergence.
+        The snapshot is a copy of the loop's state (`carry`), to which the run can return after a divergence. `hosts`
+        are the processes that share the run. `host_state` is what Python keeps between two chunks in this process.
         """
         wants_snapshot = time.perf_counter() - host_state.snapshot_time > _SNAPSHOT_SECONDS
 
-        # Taking maxima makes all processes agree on the snapshot, the run time and the length of the next chunk.
-        is_snapshot_due, host_state.agreed_seconds, chunk_steps = hosts.max_over_processes(
+        # All processes must agree on three things: whether to take a snapshot, the run time, and the number of steps in
+        # the next chunk. For each of them, take the maximum over the processes.
+        is_snapshot_due, host_state.agreed_seconds, agreed_chunk_steps = hosts.max_over_processes(
             wants_snapshot, host_state.run_seconds(), pace.chunk_steps
         )
-        pace.chunk_steps = int(chunk_steps)
+        pace.chunk_steps = int(agreed_chunk_steps)
 
-        # A point is known to be finite only if its metrics have been evaluated.
+        # A snapshot must be finite. That is certain if the metrics were evaluated at this step, and the run goes on.
         if is_snapshot_due and self._is_running(host_state) and self._is_evaluated(host_state):
             host_state.snapshot = _to_host(host_state.carry)
             host_state.snapshot_time = time.perf_counter()
 
     def _save(self, host_state: _HostState, loop: HostLoop, began_after_0_3_0: bool) -> None:
-        """Write a checkpoint of the run, provided that the current point is known to be finite.
-
-        The header notes whether the run began after release 0.3.0, since older runs are resumed differently.
-        """
+        """Write a checkpoint of the run, provided that the current point is known to be finite."""
         if not self._confirm_finite_point(host_state, loop):
             return
 
         x = host_state.carry.state.x
+
+        # The history is stored as the pair (record numbers, table of records).
         content = {
             "carry": host_state.carry,
             "history": host_state.history.numbers_and_rows(),
             "seconds": np.float64(host_state.run_seconds()),
         }
 
-        # If the loop runs in transformed variables, the point is also stored in the user's variables.
+        # If the loop runs in transformed variables, also store the point in the user's variables, as "exported".
         to_user_variables = loop.job.point_exporter()
-        user_point = to_user_variables(x)
-        if not _are_same_arrays(user_point, x):
-            content["exported"] = user_point
+        x_in_user_variables = to_user_variables(x)
+        if not _are_same_arrays(x_in_user_variables, x):
+            content["exported"] = x_in_user_variables
 
+        # Runs that began after release 0.3.0 are marked by this header field, since older runs resume differently.
         header = self._extra_header_fields()
         if began_after_0_3_0:
             header[STAGED_HEADER_FIELD] = True
@@ -341,12 +354,16 @@ class RunExecutor:
         After a divergence, the run is first rolled back to its last finite point. `resumed` is the checkpoint that the
         run continued from, if any.
         """
-        # Read the counts of oracle calls now, since a rollback would lower them.
+        # Read the counts of oracle calls now, since a rollback would lower them. The solver's 32-bit counts are
+        # corrected for their overflows.
         last_carry = host_state.carry
         solver_calls = true_counts_as_integers(last_carry.state.calls, last_carry.overflows)
+
+        # Further calls were made to evaluate the metrics in the loop, and to check each point before it was saved.
         all_calls = [solver_calls, last_carry.loop_calls, host_state.checkpoint_calls]
 
         def evaluate_current_point() -> tuple[dict[str, Array], PyTree]:
+            # Evaluate the point that `host_state` holds now, which a rollback changes. Add the calls to `all_calls`.
             metrics, aux, calls = self._evaluate_final_point(host_state.carry.state)
             all_calls.append(calls)
             return metrics, aux
@@ -490,11 +507,14 @@ class RunExecutor:
 
         `seconds` is the run time so far.
         """
+        # These are the arrays and the static rest of the problem, the solver and the settings.
         leaves, static = self.leaves_and_static
         next_record_number = np.int32(int(carry.step) // self._record_interval + 1)
 
+        # If set, this is the step by which the metrics must have changed. A stall at that step is final.
         last_chance_step = None
         while True:
+            # Run the loop. If its metrics are only estimates, this call confirms a stop with exact metrics.
             carry = self._run_with_exact_stopping(carry, last_step, next_record_number, seconds)
 
             has_stalled = int(carry.monitor.code) == Ending.STALLED
@@ -504,14 +524,15 @@ class RunExecutor:
             if has_missed_last_chance or not self.solver.may_pause(carry.state):
                 return carry
 
-            # Ask the solver whether it is pausing now. The resulting code lets the loop resume in either case.
-            resuming_code = compiled_check_pause(leaves, carry.state, carry.step, static=static, plan=self.plan)
-            is_pausing = int(resuming_code) == Ending.RUNNING
+            # This solver is of a kind that can pause, so test whether it is pausing now. If so, the new status code is
+            # RUNNING. If not, the new code lets the loop run only until its next check of the metrics.
+            new_status_code = compiled_check_pause(leaves, carry.state, carry.step, static=static, plan=self.plan)
+            is_pausing = int(new_status_code) == Ending.RUNNING
 
-            # If the solver is not pausing, its pause may have just ended. So the metrics get one last chance to change.
+            # A solver that is not pausing may have just ended a pause. So its metrics get one last chance to change.
             next_checked_step = int(carry.step) + self._record_interval
             last_chance_step = None if is_pausing else next_checked_step
-            carry = eqx.tree_at(lambda carry: carry.monitor.code, carry, resuming_code)
+            carry = eqx.tree_at(lambda carry: carry.monitor.code, carry, new_status_code)
 
     def _run_with_exact_stopping(
         self, carry: Carry, last_step: int, next_record_number: np.int32, seconds: float
@@ -586,27 +607,30 @@ class RunExecutor:
             return self._advance(copy_to_device(carry), last_step)
 
         def has_diverged(carry: Carry) -> bool:
-            if _has_ended(carry):  # Nothing but the divergence has ended the run in these steps.
+            # These steps have run before without meeting a stopping rule, so an ending can only be the divergence.
+            if _has_ended(carry):
                 return True
             metrics, _, _ = self._evaluate_final_point(carry.state)
             return not _is_finite(metrics)
 
-        # If the state holds the metrics, every step was tested, so the divergence was noticed at once.
+        # A solver that computes the metrics itself is tested after every step. The step before `diverged_step` was
+        # therefore still finite.
         if state_has_metrics(self.problem, snapshot.state):
             return repeat_steps(snapshot, diverged_step - 1), diverged_step
 
-        # Otherwise only recorded steps were tested. Bisect between the last recorded step and `diverged_step`.
+        # Other solvers are tested only at recorded steps. Bisect between the last of these and `diverged_step`.
         last_recorded_step = (diverged_step - 1) // self._record_interval * self._record_interval
         finite_carry = _to_host(repeat_steps(snapshot, last_recorded_step))
         nonfinite_step = diverged_step
         while nonfinite_step - int(finite_carry.step) > 1:
             finite_step = int(finite_carry.step)
-            middle = repeat_steps(finite_carry, (finite_step + nonfinite_step) // 2)
-            if has_diverged(middle):
-                # A failed step may not be counted, so keep the upper end above the lower end.
-                nonfinite_step = max(int(middle.step), finite_step + 1)
+            middle_carry = repeat_steps(finite_carry, (finite_step + nonfinite_step) // 2)
+            if has_diverged(middle_carry):
+                # The run may have stopped without counting the step that failed. Then `middle_carry.step` can equal
+                # `finite_step`, and the first nonfinite step is the next one.
+                nonfinite_step = max(int(middle_carry.step), finite_step + 1)
             else:
-                finite_carry = _to_host(middle)
+                finite_carry = _to_host(middle_carry)
         return copy_to_device(finite_carry), nonfinite_step
 
     def _progress_view(self, host_state: _HostState) -> ProgressView:

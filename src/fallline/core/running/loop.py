@@ -61,6 +61,9 @@ def run(
     - `default_every`: the number of steps between records if the user gives no `every`.
     - `measures_result`: whether the final metrics must be computed on all data. If False, a subsample may be used,
       which suits a caller that evaluates the final point itself.
+
+    The decorator `accepts_run_options` passes `callback`, `checkpoint`, `progress` and `seconds` on to the loop, so
+    this function does not need to.
     """
     start_time = time.perf_counter()
     check_flag("throw", throw)
@@ -69,16 +72,23 @@ def run(
         key = load_or_create_secret_key(checkpoint)
         record = () if record is None else record
     record_interval = default_every if every is None else every
+
+    # A prepared problem is already traced, and keeps the user's original problem as `declared`.
     user_problem = problem.declared if isinstance(problem, PreparedProblem) else problem
 
     # A stream of batches needs a loop of its own, in which Python hands each step its batch.
     if isinstance(user_problem, Stream):
         if isinstance(problem, PreparedProblem):
-            stream, start = problem, x0
+            prepared_stream, start = problem, x0
         else:
-            stream = prepare_problem(user_problem, x0, args=args, has_aux=has_aux, required_oracles=solver.needs)
-            start = stream.x
-        batch_problem, batch_solver, reader = open_stream(stream, solver, tracks_position=checkpoint is not None)
+            # `solver.needs` names the oracles that the solver calls, such as "gradient".
+            prepared_stream = prepare_problem(
+                user_problem, x0, args=args, has_aux=has_aux, required_oracles=solver.needs
+            )
+            start = prepared_stream.x
+        batch_problem, batch_solver, reader = open_stream(
+            prepared_stream, solver, tracks_position=checkpoint is not None
+        )
         with closing(reader):
             setup = prepare_run(
                 batch_problem,
@@ -139,10 +149,11 @@ def _execute(prepared_run: RunExecutor, start_time: float, throw: bool) -> Solut
     """
     setup = prepared_run.setup
 
-    # `keep_last_finite` is set inside `jit` and `vmap`. There the run is one traced loop, in which no Python code can
-    # call back, save checkpoints or raise an error that depends on the result.
+    # `prepare_run` sets `keep_last_finite` exactly when the call is inside `jit` or `vmap`. The run is then one traced
+    # loop, during which no Python code can run.
     is_inside_transformation = setup.plan.keep_last_finite
     if is_inside_transformation:
+        # Raise an error if the user has passed an option that needs Python, such as a callback or a checkpoint.
         with current_job() as job:
             job.refuse_host_options()
         if throw:
@@ -154,7 +165,7 @@ def _execute(prepared_run: RunExecutor, start_time: float, throw: bool) -> Solut
         with reraising_callback_errors():
             solution = prepared_run.run_in_chunks(start_time)
     except ValueError as error:
-        # Reword JAX's error for a `while_loop` in the objective; any other error passes unchanged.
+        # JAX cannot differentiate a `while_loop` in reverse mode. Reword that error, and let any other error pass.
         if "Reverse-mode differentiation" not in str(error):
             raise
         expected = "one that JAX can differentiate: with lax.scan, or fori_loop between fixed numbers"

@@ -192,7 +192,8 @@ def _is_short_run(problem: Problem, solver: Solver, x: PyTree) -> bool:
 def with_subsampled_records(setup: RunSetup, *, has_user_rule: bool) -> RunSetup:
     """Return a setup that estimates the problem's metrics on a subsample of the data, if allowed and worthwhile.
 
-    `has_user_rule` says whether the user has chosen the stopping rule. A user's rule always gets exact metrics.
+    The metrics, such as the value and the gradient norm, are what the run's history records. `has_user_rule` says
+    whether the user has chosen the stopping rule. If such a rule reads a metric, the metrics stay exact.
     """
     problem = setup.problem
     metric_names = set(problem.measures)
@@ -203,12 +204,14 @@ def with_subsampled_records(setup: RunSetup, *, has_user_rule: bool) -> RunSetup
     if needs_exact_metrics or setup.plan.is_inside_transformation or not uses_minibatches:
         return setup
 
-    subsample = eqx.filter_eval_shape(lambda problem, x: problem.subsample_for_records(x), problem, setup.x)
-    if subsample is None:  # The data are small.
+    # Find out whether the problem offers a subsample, without computing it.
+    subsample_shapes = eqx.filter_eval_shape(lambda problem, x: problem.subsample_for_records(x), problem, setup.x)
+    if subsample_shapes is None:  # The data are small.
         return setup
     if state_has_metrics(problem, state_shapes(setup)):  # The solver computes exact metrics anyway.
         return setup
 
+    # The flag `estimates` tells the loop to evaluate the metrics on the subsample.
     subsampling_plan = dataclasses.replace(setup.plan, estimates=True)
     return dataclasses.replace(setup, plan=subsampling_plan)
 

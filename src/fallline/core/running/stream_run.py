@@ -169,24 +169,26 @@ class StreamRun(RunExecutor):
         """
         run_until = self._bind_compiled_loop(int(carry.step), seconds)
 
-        # Each batch overwrites the data among the array arguments of the compiled loop.
-        arrays = list(self._device_leaves)
+        # These are the arrays that the compiled loop takes. The entries at `_batch_slice` are the current batch.
+        loop_arguments = list(self._device_leaves)
         position_by_step = {}
         for step in range(int(carry.step) + 1, last_step + 1):
             batch = self._reader.next_batch()
             if batch is None:
                 self.steps = step - 1
                 break
-            arrays[self._batch_slice] = self._flatten_batch(batch, step)
+            loop_arguments[self._batch_slice] = self._flatten_batch(batch, step)
             position_by_step[step] = self._reader.position
-            carry = run_until(carry, arrays, step)
+            carry = run_until(carry, loop_arguments, step)
 
-        # The run may have ended before the last batch that was read. A checkpoint needs the reader's position at the
-        # last step that was really taken.
+        # If the run has ended early, the later calls of `run_until` did nothing, but their batches were still read. A
+        # checkpoint needs the reader's position after the last step that was really taken, so go back to that.
         self._reader.position = position_by_step.get(int(carry.step), self._reader.position)
 
         if _is_finite(carry.state.x):
             return carry
+
+        # The point is not finite. Set the run's status code, which the monitor holds, to "diverged".
         monitor = dataclasses.replace(carry.monitor, code=jnp.int32(encode_status(Ending.DIVERGED)))
         return dataclasses.replace(carry, monitor=monitor)
 

@@ -474,13 +474,19 @@ class _RunBatch:
         **Returns:** the final loop state of all runs, and the reason for an early stop, such as Ctrl-C, or None.
         """
         setup = self.setup
+
+        # A chunk writes its records as the rows of a table. One record has `record_size` numbers. Take as many records
+        # as fit into `_CHUNK_ENTRIES` numbers, within a lower and an upper limit.
         records_per_chunk = max(_MIN_CHUNK_ROWS, min(_CHUNK_ENTRIES // self.record_size, pacing.MAX_RECORDS_PER_CHUNK))
         runner = _ChunkRunner(self, carry, records_per_chunk, start_time)
 
-        # The pace sets the number of steps in a chunk, from the measured speed of this compiled program.
+        # `pace` chooses the number of steps in a chunk from the measured speed. It is looked up for this compiled
+        # program, which is identified by its static arguments (`static`, `plan`) and the shapes of its arrays.
         input_shapes = trees.shapes_and_dtypes((self.leaves, self.initial_points))
         pace = pacing.get_chunk_pace(self.static, self.plan, input_shapes)
         pace.plan_first_chunk()
+
+        # Each `next(chunks)` runs one chunk through `runner.advance`, and adds its records to `history`.
         chunks = pacing.iterate_chunks(
             runner.advance,
             step=0,
@@ -494,6 +500,7 @@ class _RunBatch:
         def take_chunk() -> None:
             next(chunks)
 
+        # Between two chunks, the loop shows progress and reacts to Ctrl-C.
         with HostLoop(title, setup.steps, runner.view_progress, display_options={"progress": progress}) as loop:
             loop.run(take_chunk, runner.is_running)
         return runner.carry, loop.stop_reason
@@ -517,8 +524,9 @@ class _RunBatch:
         def reshape_runs(tree: PyTree) -> PyTree:
             return jax.tree.map(lambda leaf: leaf.reshape(shape + leaf.shape[1:]), tree)
 
-        # `leaves` and `static` are the arrays and the static rest of the problem, the solvers and the settings.
         setup = self.setup
+
+        # `leaves` and `static` are the arrays and the static rest of the problem, the solvers and the settings.
         outcome = _finalize_all_runs(self.leaves, carry, static=self.static)
         endings = np.array(outcome.ending)
 
@@ -527,8 +535,9 @@ class _RunBatch:
             was_cut_short = (endings == Ending.STEP_LIMIT) & ~_find_ended_runs(carry)
             endings[was_cut_short] = stop_reason
 
-        # `tests` describes the stopping rules, and `test` is the index of the rule that each run has met.
         steps = reshape_runs(np.asarray(carry.step))
+
+        # `tests` has the names of the stopping rules, and `test` is the index of the rule that each run has met.
         status = Status(
             code=reshape_runs(endings),
             step=steps,
@@ -537,22 +546,23 @@ class _RunBatch:
             solver=setup.solver.name,
         )
 
-        # The table has the shape (records, runs, quantities).
+        # The table has the shape (records, runs, quantities), and `plan.record` has the names of the quantities.
         record_numbers, table = history.numbers_and_rows()
-        columns = {name: reshape_runs(table[:, :, i].T) for i, name in enumerate(self.plan.record)}
-        columns["step"] = record_numbers * int(setup.settings.every)
+        history_by_name = {name: reshape_runs(table[:, :, i].T) for i, name in enumerate(self.plan.record)}
+        history_by_name["step"] = record_numbers * int(setup.settings.every)
 
-        total_calls, cost = self._count_calls(outcome)
+        # The cost is the sum of the solver's oracle calls, each weighted by the price of its oracle.
+        total_calls, solver_cost = self._count_calls(outcome)
         return Sweep(
             x=setup.rebuild(reshape_runs(outcome.state.x)),
             measures=reshape_runs(outcome.metrics),  # the problem's own metrics, such as the value
             status=status,
             steps=steps,
-            history=columns,
+            history=history_by_name,
             calls=jax.tree.map(np.asarray, reshape_runs(total_calls)),
             state=reshape_runs(outcome.state),
             aux=reshape_runs(outcome.aux),
-            cost=reshape_runs(cost),
+            cost=reshape_runs(solver_cost),
         )
 
     def _count_calls(self, outcome: RunOutcome) -> tuple[Calls, np.ndarray | None]:
@@ -588,9 +598,16 @@ class _ChunkRunner:
         self._table = jnp.full(table_shape, jnp.nan, batch.setup.dtype)
 
     def advance(self, last_step: int, first_record_number: int) -> tuple[int, np.ndarray]:
-        """Run one chunk up to `last_step`, and return the step reached and a copy of the table of records."""
+        """Advance all runs of the sweep up to `last_step`, in one call of the compiled loop.
+
+        The metrics of the recorded steps are written to a table. Its row 0 gets the record with the number
+        `first_record_number`. Return the step reached and a copy of that table.
+        """
         batch = self._batch
         seconds = np.asarray(time.perf_counter() - self._start_time, batch.setup.dtype)
+
+        # `leaves` and `static` are the arrays and the static rest of the problem, the solvers and the settings. `plan`
+        # has the loop's options that are fixed at compile time.
         self.carry, self._table, reached_step = _advance_all_runs(
             self.carry,
             self._table,

@@ -48,8 +48,8 @@ class ArgmaxCases:
     def add_label(self, name: str, candidates: Sequence[int]) -> int:
         """Add an `argmin` or `argmax` to the expression graph, and return the node of the resulting index.
 
-        The index has only the possible values 0, 1, ..., n − 1. These values are registered, so that later operations
-        can be applied to each value separately.
+        Such an index is called a label. It has only the possible values 0, 1, ..., n − 1, which are called its cases.
+        Later operations on the label are applied to each case separately.
 
         **Arguments:**
         - `name`: "argmin" or "argmax".
@@ -59,18 +59,21 @@ class ArgmaxCases:
         if len(candidates) > _MAX_CASES:
             raise unsupported_operation_error(f"`{name}` of more than {_MAX_CASES} numbers")
 
-        # Euclidean norms are compared by their squares, which have the same order and no kink.
+        # The keys are the nodes that are compared. For Euclidean norms √s, the keys are their operands s, which have
+        # the same order and no kink.
         are_norms = all(map(self._is_norm, candidates))
-        compared = [graph.nodes[norm].operands[0] for norm in candidates] if are_norms else candidates
+        keys = [graph.nodes[norm].operands[0] for norm in candidates] if are_norms else candidates
 
-        # The result is the index of the last candidate that beats all earlier candidates, or 0 if there is none.
-        beats_earlier = self._compare_with_earlier_keys(name, compared)
-        possible_indices = [graph.constant(index) for index in range(len(compared))]
+        # Scan the keys in order, as a loop would: a key becomes the winner if it beats all earlier keys.
+        beats_earlier = self._compare_with_earlier_keys(name, keys)
+        possible_indices = [graph.constant(index) for index in range(len(keys))]
         index_node = self._select_winner(beats_earlier, possible_indices)
 
         # Remember how the index was chosen, and which values it can take.
         extreme = graph.min if name == "argmin" else graph.max
-        self._labels.setdefault(index_node, _Label(tuple(compared), tuple(beats_earlier), extreme))
+        self._labels.setdefault(index_node, _Label(tuple(keys), tuple(beats_earlier), extreme))
+
+        # The cases of any node are registered under the label that selects among them. Here the node is that label.
         self._register_cases(node=index_node, label=index_node, cases=possible_indices)
         return index_node
 

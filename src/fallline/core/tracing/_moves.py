@@ -82,36 +82,47 @@ def _move_by_cases(
 ) -> np.ndarray:
     """Translate a `gather` or a dynamic slice whose indices depend on the result of an `argmin` or `argmax`.
 
-    For example, in `centers[argmin(distances)]` the index has only a few possible values. The operation is applied once
-    for each value, with constant indices. The node of the `argmin` then selects among the results.
+    For example, `centers[argmin(distances)]` with three distances has three cases: the `argmin` is 0, 1 or 2. This
+    function computes `centers[0]`, `centers[1]` and `centers[2]`, and adds nodes that select among them.
 
-    The operands `data` and `indices`, and the result, are arrays of graph nodes. `choices` knows each such `argmin`.
+    **Arguments:**
+    - `choices`: the record of all `argmin` and `argmax` nodes in the expression graph.
+    - `data`: the operands that are indexed, as arrays of graph nodes.
+    - `indices`: the index operands, as arrays of graph nodes.
+
+    **Returns:** the result, as an array of graph nodes.
     """
     name = eqn.primitive.name
     is_gather = name == "gather"
 
-    # A gather has one array of index vectors. A slice has one scalar index for each axis, and these form one vector.
+    # An index vector has one index for each indexed axis. A gather has an array of such vectors, along its last axis. A
+    # slice has separate scalar indices, which form one vector.
     index_vectors = indices[0] if is_gather else np.stack(indices)
 
-    # Each index vector gets a table of its possible values. The table's `label` is the node of its `argmin`, or None.
-    tables = _tabulate_index_vectors(choices, name, index_vectors)
+    # Make a table for each index vector. Row k is the vector's value if its `argmin` is k.
+    value_tables = _tabulate_index_vectors(choices, name, index_vectors)
 
-    possible_results = []
-    for possible_vectors in _list_possible_vectors(tables, index_vectors.shape):
-        constant_indices = [possible_vectors] if is_gather else list(possible_vectors)
-        possible_results.append(_move_by_constants(choices, eqn, data, constant_indices))
+    # Apply the operation once for each case k, in which the indices are constants.
+    result_by_case = []
+    for indices_in_case in _list_possible_vectors(value_tables, index_vectors.shape):
+        constant_indices = [indices_in_case] if is_gather else list(indices_in_case)
+        result_by_case.append(_move_by_constants(choices, eqn, data, constant_indices))
 
-    # The `argmin` nodes must broadcast against the result, to which a gather adds the axes of its slices.
-    argmin_nodes = np.array([table.label for table in tables], object).reshape(index_vectors.shape[:-1])
+    # Look up the `argmin` node of each index vector (`table.label`), which is None for a constant vector.
+    argmin_nodes = np.array([table.label for table in value_tables], object).reshape(index_vectors.shape[:-1])
+
+    # The result of a gather has a whole slice for each index vector, along the axes `offset_dims`. Insert these axes,
+    # so that all entries of a slice get the same `argmin` node.
     if is_gather:
         argmin_nodes = np.expand_dims(argmin_nodes, eqn.params["dimension_numbers"].offset_dims)
 
-    def select_entry(argmin_node: int | None, *possible_entries: int) -> int:
+    def select_entry(argmin_node: int | None, *entry_by_case: int) -> int:
         if argmin_node is None:  # The index is constant, so all possible entries are equal.
-            return possible_entries[0]
-        return choices.select_case(argmin_node, possible_entries)
+            return entry_by_case[0]
+        return choices.select_case(argmin_node, entry_by_case)
 
-    return map_entries(select_entry, argmin_nodes, *possible_results)
+    # For each entry of the result, select among its cases.
+    return map_entries(select_entry, argmin_nodes, *result_by_case)
 
 
 def _list_possible_vectors(tables: list[CaseTable], shape: tuple[int, ...]) -> list[np.ndarray]:
@@ -144,9 +155,10 @@ def _tabulate_index_vectors(choices: ArgmaxCases, primitive_name: str, index_vec
 def _move_by_constants(
     choices: ArgmaxCases, eqn: jex.JaxprEqn, data: list[np.ndarray], indices: Sequence[Constant]
 ) -> np.ndarray:
-    """Move nodes by constant indices: number the nodes, let JAX move the numbers, and look the nodes up again.
+    """Apply an indexing operation, such as a `gather` with constant `indices`, to arrays of graph nodes.
 
-    `data` are the operands whose entries are moved, as arrays of nodes. The result is an array of nodes too.
+    JAX cannot index arrays of nodes. So the nodes in `data` are numbered, JAX applies the operation to the numbers, and
+    the resulting numbers are replaced by their nodes. `choices` only supplies the expression graph.
     """
     # A node's number is its position in `all_nodes`.
     all_nodes: list[int] = []
@@ -165,8 +177,10 @@ def _move_by_constants(
         all_nodes.append(choices.graph.constant(fill_value))
         eqn = eqn.replace(params={**eqn.params, "fill_value": -1})
 
-    (moved_numbers,) = apply_equation(eqn, [*numbered_data, *indices])
-    return np.asarray(np.array(all_nodes, object)[np.asarray(moved_numbers)], object)
+    (result_numbers,) = apply_equation(eqn, [*numbered_data, *indices])
+
+    # Look up the node of each number. The outer `asarray` keeps a scalar result an array.
+    return np.asarray(np.array(all_nodes, object)[np.asarray(result_numbers)], object)
 
 
 def find_scatter_positions(eqn: jex.JaxprEqn, indices: Constant) -> np.ndarray:

@@ -88,12 +88,13 @@ class NormFinder:
         return isinstance(source, jex.Literal) and not np.any(source.val)
 
     def _match_squares(self, atom: Atom, positive_norm: Norm | None = None) -> Norm | None:
-        """Recognize the array `atom` as a sum of squares, and return its square root as a `Norm`, or else None.
+        """Recognize the array `atom` as a sum of squares s, and describe the norm √s. Return None for any other array.
 
-        A `Norm` lists the arrays that are squared, and the axes over which each array is summed.
+        The `Norm` lists the arrays that are squared, and for each array the axes that are summed. For example,
+        `sum(u**2, axis=1)` gives the arrays (u,) and the axes ((1,),).
 
-        Code often guards a sum of squares s, as in `where(s > 0, s, 1)`. If the caller knows that the norm √s is
-        positive, it passes that norm as `positive_norm`. `_skip_guard` then reads such a `where` as plain s.
+        `positive_norm` is a norm that may be assumed to be positive. A guard against a zero of that norm, such as
+        `where(s > 0, s, 1)`, is then read as plain s.
         """
         unguarded = self._skip_guard(atom, positive_norm)
         eqn = self._producer(unguarded)
@@ -113,6 +114,7 @@ class NormFinder:
         if not (is_entrywise_square or is_vector_dot_itself):
             return self._match_combined_squares(eqn, result_shape, positive_norm)
 
+        # The guard may also stand inside the square, as in `where(s > 0, u, 1) ** 2`.
         squared_array = self._skip_guard(operand, positive_norm)
         summed_axes = (0,) if is_vector_dot_itself else ()
         return Norm(arrays=(squared_array,), axes=(summed_axes,))
@@ -120,16 +122,19 @@ class NormFinder:
     def _match_combined_squares(
         self, eqn: jex.JaxprEqn, shape: tuple[int, ...], positive_norm: Norm | None
     ) -> Norm | None:
-        """Recognize a reshape, a reduction or an addition of squares. Return its square root as a `Norm`, or else None.
+        """Recognize a sum of squares s that comes from a reshape, a reduction or an addition, and describe the norm √s.
 
-        A `Norm` lists the arrays that are squared, and for each array a tuple of the axes that are summed.
+        **Arguments:**
+        - `shape`: the shape of s, which is the equation's result.
+        - `positive_norm`: a norm that may be assumed to be positive, so that guards against its zero are skipped.
 
-        `shape` is the shape of the equation's result. `positive_norm` is passed on to the matching of the operands.
+        **Returns:** a `Norm`, which lists the squared arrays and the summed axes of each, or None if there is no match.
         """
         name = eqn.primitive.name
         operand = eqn.invars[0]
 
-        # A reshape renumbers the axes. So it is accepted only after the summation, when the axes no longer matter.
+        # Accept reshape(sum(u²)), but not reshape(u²). A later sum over the reshaped squares would refer to other axes
+        # than those of u.
         if name in RESHAPES and math.prod(array_type(operand).shape) == math.prod(shape):
             operand_norm = self._match_squares(operand, positive_norm)
             if operand_norm is None:

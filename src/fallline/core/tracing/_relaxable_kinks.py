@@ -115,34 +115,37 @@ class FlatProgram:
     def _match_kink(self, eqn: jex.JaxprEqn, site: KinkSite) -> Kink | None:
         """Recognize an equation whose result consists of support functions σ(z) = max {s·z : s ∈ C}, or return None.
 
-        Each entry of the result is one kink. The set C depends on the operation:
+        Each entry of the result is one such function. The set C depends on the operation:
         - [0, 1] for max(a, b) = b + σ(a − b). This covers `min` too, and |z| = max(z, −z).
         - The simplex for the largest or smallest entry of a vector z.
         - The unit ball for the Euclidean norm of a vector z.
 
-        The returned `Block` records C, the number of kinks, and the length of z. `site` has the operation's name.
+        One `Kink` describes all entries. Its `Block` has C, the number of entries, and the length of z. Its `pattern`
+        has the operands of a norm or hinge that spans several equations. `site.kink_name` names the operation.
         """
-        num_kinks = _count_real_entries(eqn.outvars[0])
-        if num_kinks == 0 or is_complex(eqn.invars[0]):
+        # The count is 0 if the result is not a real floating-point array.
+        num_results = _count_real_entries(eqn.outvars[0])
+        if num_results == 0 or is_complex(eqn.invars[0]):
             return None
 
         operation_name = site.kink_name
         if operation_name in ("abs", "max", "min"):
-            return Kink(Block(SubgradientSet.INTERVAL, num_kinks, length=1))
+            return Kink(Block(SubgradientSet.INTERVAL, num_results, length=1))
         if operation_name in ("reduce_max", "reduce_min"):
-            length = array_type(eqn.invars[0]).size // num_kinks
+            length = array_type(eqn.invars[0]).size // num_results
             if length > 1:
-                return Kink(Block(SubgradientSet.SIMPLEX, num_kinks, length))
+                return Kink(Block(SubgradientSet.SIMPLEX, num_results, length))
 
+        # A norm spans several equations. `_producers` leads from each variable back to the equation that computes it.
         norm = NormFinder(self._producers).match(eqn)
         if norm is not None:
-            length = sum(array_type(variable).size for variable in norm.arrays) // num_kinks
-            return Kink(Block(SubgradientSet.BALL, num_kinks, length), pattern=norm)
+            length = sum(array_type(variable).size for variable in norm.arrays) // num_results
+            return Kink(Block(SubgradientSet.BALL, num_results, length), pattern=norm)
 
         # A hinge is a maximum or minimum that is written with a comparison, as in `where(z > 0, a, b)`.
         hinge = self._match_hinge(eqn)
         if hinge is not None:
-            return Kink(Block(SubgradientSet.INTERVAL, num_kinks, length=1), pattern=hinge)
+            return Kink(Block(SubgradientSet.INTERVAL, num_results, length=1), pattern=hinge)
         return None
 
     def _match_hinge(self, eqn: jex.JaxprEqn) -> Hinge | None:
@@ -197,18 +200,23 @@ class FlatProgram:
         if self._compares_in_inner_program():
             return False
 
-        # The results of comparisons can jump, and so can the intermediate values of hinges.
-        varying_equations = self._kink_map.sites
-        links = self._list_hinge_links()
-        jumping_ids = {variable_id for variable_id, _ in links}
-        for eqn, analysis in varying_equations.items():
-            if analysis.compares_reals:
-                jumping_ids.add(id(eqn.outvars[0]))
+        # This has an entry for each equation that depends on the point.
+        analysis_by_equation = self._kink_map.sites
 
-        # Such a value may be read only by the next equation of its hinge.
-        for eqn in varying_equations:
+        # A hinge is a chain of equations, as in m = z > 0, then f = float(m), then f · z. Each pair (id of a value,
+        # equation that reads it) in such a chain is an allowed read.
+        allowed_reads = self._list_hinge_links()
+
+        # The values inside these chains, here m and f, are discontinuous. So is the result of any other comparison.
+        discontinuous_value_ids = {variable_id for variable_id, _ in allowed_reads}
+        for eqn, analysis in analysis_by_equation.items():
+            if analysis.compares_reals:
+                discontinuous_value_ids.add(id(eqn.outvars[0]))
+
+        # Any other read of a discontinuous value may make the function jump.
+        for eqn in analysis_by_equation:
             for operand in eqn.invars:
-                if id(operand) in jumping_ids and (id(operand), eqn) not in links:
+                if id(operand) in discontinuous_value_ids and (id(operand), eqn) not in allowed_reads:
                     return False
         return True
 
@@ -245,39 +253,48 @@ class FlatProgram:
     def select_relaxable_kinks(self, continuous_hinges: frozenset[int]) -> dict[int, Kink]:
         """Select the kinks that may be relaxed, and return them by the index of their equation.
 
-        A kink is left unrelaxed in three cases:
+        To relax a kink, such as that of `abs` or `max`, is to replace it by a smooth function. All candidates are
+        selected except in three cases:
         - It is a hinge such as `where(z > 0, a, b)`, and its index is not among the `continuous_hinges`.
         - A discontinuous operation depends on it.
         - It is a clip that keeps an argument inside a domain, as in `log(maximum(p, 1e-9))`.
         """
         discontinuous_hinges = self.hinges.keys() - continuous_hinges
-        kinks = {index: kink for index, kink in self.kink_candidates.items() if index not in discontinuous_hinges}
+        selected_kinks = {
+            index: kink for index, kink in self.kink_candidates.items() if index not in discontinuous_hinges
+        }
 
         # One backward pass propagates three sets of variables from the results of each equation to its operands.
         needed = set(_select_variables(self.jaxpr.outvars))  # The outputs depend on these variables.
-        jump_inputs = set[jex.Var]()  # A discontinuous operation depends on these variables.
+        discontinuity_inputs = set[jex.Var]()  # A discontinuous operation depends on these variables.
         restricted = set[jex.Var]()  # These variables must stay inside a domain, such as the positive numbers.
         for index, eqn in reversed(list(enumerate(self.jaxpr.eqns))):
+            # Skip an equation that does not affect the outputs, or does not depend on the point.
             if not (_has_result_in(eqn, needed) and _has_result_in(eqn, self._varying)):
                 continue
 
-            feeds_jump = eqn.primitive.name in _JUMPS or _has_result_in(eqn, jump_inputs)
+            feeds_discontinuity = eqn.primitive.name in _JUMPS or _has_result_in(eqn, discontinuity_inputs)
             is_result_restricted = _has_result_in(eqn, restricted)
-            was_candidate = index in kinks
-            if was_candidate and (feeds_jump or (is_result_restricted and _is_elementwise_max_or_min(kinks[index]))):
-                del kinks[index]
+            has_kink = index in selected_kinks
 
-            operands = self.relaxed_operands(index, kinks)
+            # Drop a kink that feeds a discontinuity, or that is a `max` or `min` whose result must stay in a domain.
+            if has_kink and (
+                feeds_discontinuity or (is_result_restricted and _is_elementwise_max_or_min(selected_kinks[index]))
+            ):
+                del selected_kinks[index]
+
+            # A relaxed kink reads its own inputs directly. For example, a relaxed norm reads u instead of sum(u²).
+            operands = self.relaxed_operands(index, selected_kinks)
             needed.update(operands)
-            if feeds_jump:
-                jump_inputs.update(operands)
+            if feeds_discontinuity:
+                discontinuity_inputs.update(operands)
 
             # A restriction on the result passes back to the operands only through reshapes and kinks.
-            inherits_restriction = is_result_restricted and (eqn.primitive.name in RESHAPES or was_candidate)
+            inherits_restriction = is_result_restricted and (eqn.primitive.name in RESHAPES or has_kink)
             if inherits_restriction:
                 restricted.update(operands)
-            restricted.update(_list_restricted_operands(eqn, operands, is_relaxed=index in kinks))
-        return kinks
+            restricted.update(_list_restricted_operands(eqn, operands, is_relaxed=index in selected_kinks))
+        return selected_kinks
 
 
 def _select_variables(atoms: Iterable[Atom]) -> list[jex.Var]:

@@ -160,16 +160,17 @@ class RelaxedProgram:
         return jax.grad(weighted_results)(jnp.asarray(parameters.offsets))
 
     def _evaluate(self, parameters: Parameters, x: Array) -> tuple[Array, list[Array], _Reader]:
-        """Run the program at `x` with each kink replaced by its relaxation.
+        """Run the program at `x`, with each kink σ(z), such as max(z, 0), replaced by its smooth relaxation.
 
         `parameters` holds the function's own data arrays, and the parameters of all relaxations.
 
         **Returns:**
         - The program's output.
-        - The arguments z of the kinks σ(z), called gaps, as one array for each relaxed equation.
+        - The arguments z of the kinks, called gaps, as one array for each relaxed equation (JAX operation).
         - A function that returns the value of any variable in this evaluation.
         """
-        # A hinge is a maximum or minimum that is written with a comparison. Its orientation is +1 or −1 accordingly.
+        # A hinge is written with a comparison, as in `where(z > 0, z, 0)`. Its orientation is +1 if it is a maximum,
+        # and −1 if it is a minimum.
         hinge_indices = sorted(self.hinges)
         orientation_by_index = dict(zip(hinge_indices, parameters.orientations, strict=True))
         gaps_so_far: list[Array] = []
@@ -177,11 +178,14 @@ class RelaxedProgram:
         def relax(index: int, read_operand: _Reader) -> Array:
             """Compute the relaxed result of equation number `index`, and collect its gaps."""
             orientation = orientation_by_index.get(index)
+
+            # The sizes of the earlier gaps tell where this equation's entries begin in the vectors of `parameters`.
             result, gaps = self._relax_equation(index, read_operand, parameters, orientation, gaps_so_far)
             gaps_so_far.append(gaps)
             return result
 
-        # The interpreter calls `relax` for each equation with a kink, and evaluates all other equations as usual.
+        # Interpret the program: `relax` computes each equation with a kink, and all others run as usual. The result is
+        # a function that looks up the computed values.
         read_variable = self.trace.run(parameters.data, x, kinks=self.kinks, relax=relax)
         output = read_variable(self.trace.program.jaxpr.outvars[0])
         return output, gaps_so_far, read_variable
@@ -203,20 +207,24 @@ class RelaxedProgram:
         - `index`: the position of the equation in the program.
         - `read`: a function that returns the value of a variable.
         - `parameters`: flat vectors with the parameters of all relaxed equations, in the order of the equations.
-        - `orientation`: +1 or −1 for a maximum or minimum that is written with `where`, and otherwise None.
+        - `orientation`: the sign ± for a kink that is written with `where`. It is None for other kinks.
         - `earlier_gaps`: the gaps of the earlier equations. Their sizes locate this equation's part of `parameters`.
         """
+        # The block is (set C, number of result entries, length of z), where σ is the support function of C.
         block = self.kinks[index].block
-        convex_set, num_kinks, _ = block  # σ is the support function of this set.
+        convex_set, num_kinks, _ = block
+
+        # θ are the slopes and ρ the penalties of this equation's relaxations.
         theta, rho, extra_curvature = _slice_parameters(parameters, block, earlier_gaps)
 
-        # Infinite operands, as of masked entries, are replaced by huge finite numbers, since 0 · ∞ is NaN.
         sign, raw_a, raw_b = self._split_kink(index, read, orientation)
+
+        # Infinite operands, as of masked entries, are replaced by huge finite numbers, since 0 · ∞ is NaN.
         a = _clip_infinite(raw_a)
         b = _clip_infinite(raw_b)
         relaxation = self._compute_relaxation(convex_set, a, b, theta, rho)
 
-        # The added term has the value 0 and the gradient 0. It changes only the Hessian.
+        # Add `extra_curvature` to the Hessian, by a term whose value and gradient are 0.
         result = relaxation + _make_curvature_term(convex_set, a - b, theta, extra_curvature)
 
         # Optional offsets are added, so that a caller can differentiate the output with respect to each kink's value.
@@ -240,18 +248,23 @@ class RelaxedProgram:
 
         **Arguments:**
         - `read`: a function that returns the value of a variable.
-        - `orientation`: the sign of a maximum or minimum that is written with `where`, and otherwise None.
+        - `orientation`: the sign to return for a kink such as `where(z > 0, u, v)`. It is None for other kinks.
         """
         eqn = self._get_equation(index)
+
+        # σ is the support function of `convex_set`, and `num_kinks` is the number of entries of the result. `pattern`
+        # describes a `Norm` or a `Hinge` that spans several equations, and is otherwise None.
         (convex_set, num_kinks, _), pattern = self.kinks[index]
 
+        # A norm may combine several arrays, as in √(Σu² + Σv²). Each row then joins the entries of u and of v.
         if isinstance(pattern, Norm):
-            parts = []
+            row_blocks = []
             for variable, summed_axes in zip(pattern.arrays, pattern.axes, strict=True):
-                parts.append(_reshape_to_rows(read(variable), summed_axes, num_kinks))
-            vectors = jnp.concatenate(parts, axis=1)
+                row_blocks.append(_reshape_to_rows(read(variable), summed_axes, num_kinks))
+            vectors = jnp.concatenate(row_blocks, axis=1)
             return 1, vectors, jnp.zeros((), vectors.dtype)
 
+        # The support function of the simplex is the largest entry of a vector.
         is_max_or_min_over_axes = convex_set is SubgradientSet.SIMPLEX
         if is_max_or_min_over_axes:
             sign = -1 if eqn.primitive.name == "reduce_min" else 1
@@ -268,8 +281,12 @@ class RelaxedProgram:
     ) -> tuple[ArrayLike, Array, Array]:
         """Write an elementwise kink as sign · max(a, b), and return the sign and the column vectors a and b.
 
-        The kink is `abs`, `max`, `min`, or a `hinge` such as `where(z > 0, u, v)`. The sign of a hinge is its
-        `orientation`. `read` returns the value of a variable.
+        For example, |u| = max(u, −u), and min(u, v) = −max(−u, −v).
+
+        **Arguments:**
+        - `hinge`: describes a kink `where(z > 0, u, v)` that equals max(u, v) or min(u, v). None for other kinks.
+        - `read`: a function that returns the value of a variable.
+        - `orientation`: +1 if the hinge is a maximum, and −1 if it is a minimum.
         """
         name = eqn.primitive.name
         if hinge is not None:
@@ -282,6 +299,7 @@ class RelaxedProgram:
             sign = -1 if name == "min" else 1
             branches = tuple(map(read, eqn.invars))
 
+        # Every kind of kink has one row for each entry of its result. An elementwise kink has rows of length 1.
         def to_signed_column(branch: Array) -> Array:
             entries = jnp.broadcast_to(branch, array_type(eqn.outvars[0]).shape).ravel()
             return (sign * entries)[:, None]
@@ -292,28 +310,32 @@ class RelaxedProgram:
     def _compute_relaxation(self, convex_set: SubgradientSet, a: Array, b: Array, theta: Array, rho: Array) -> Array:
         """Compute the relaxation of b + σ(a − b) for each row, where σ is the support function of the convex set C.
 
-        With the multipliers θ and the penalties ρ, the relaxation is
+        With the slopes θ ∈ C and the penalties ρ, the relaxation is
 
             b + max {s·(a − b) − ‖s − θ‖² / (2ρ) : s ∈ C}.
 
-        The maximizer s is the projection of θ + ρ (a − b) on C. A linearized program (`self.is_linear`) uses s = θ
-        instead. Either b is 0, or each row has only one entry.
+        The maximizer s is the projection of θ + ρ (a − b) on C. If `self.is_linear`, s is fixed at θ instead, which
+        makes the result linear in a and b.
         """
-        gaps = a - b
+        # These differences serve only to compute s.
+        gaps_for_projection = a - b
         if convex_set is SubgradientSet.SIMPLEX:
             # Subtracting the largest entry does not change the projection, and keeps it accurate.
-            gaps = gaps - jax.lax.stop_gradient(jnp.max(gaps, axis=1, keepdims=True))
+            gaps_for_projection = gaps_for_projection - jax.lax.stop_gradient(
+                jnp.max(gaps_for_projection, axis=1, keepdims=True)
+            )
 
         # A Euclidean norm has no linear pieces, so it is not linearized. For a norm, b is 0.
         if self.is_linear and convex_set is SubgradientSet.BALL:
             return jnp.linalg.norm(a, axis=1)
 
-        s = theta if self.is_linear else convex_set.project(theta + _clip_infinite(rho * gaps))
+        s = theta if self.is_linear else convex_set.project(theta + _clip_infinite(rho * gaps_for_projection))
 
         # Where ρ = 0 the quadratic term is dropped. The inner `where` avoids a division by zero.
         inverse_rho = jnp.where(rho > 0, 1 / jnp.where(rho > 0, rho, 1), 0)
 
-        # This equals b + s (a − b), but stays accurate for s = 1 and a huge b.
+        # The sum over each row is b + s·(a − b), because either b is 0 or the row has only one entry. This form stays
+        # accurate for s = 1 and a huge b.
         linear_part = s * a + (1 - s) * b
         return jnp.sum(linear_part - inverse_rho / 2 * (s - theta) ** 2, axis=1)
 

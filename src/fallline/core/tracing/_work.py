@@ -41,15 +41,21 @@ def _add_up(parts: list[WorkEstimate]) -> WorkEstimate:
 def _estimate_equation(eqn: jex.JaxprEqn) -> WorkEstimate:
     """Estimate the work of an equation: that of its inner programs, or else the size of its largest array.
 
-    `WorkEstimate` counts the operations, the array entries that they handle, and those entries again with every
-    iteration of a loop counted (`repeated_entries`).
+    The estimate has three counts:
+    - `operations`: the number of operations.
+    - `entries`: the array entries that they handle, with the body of a loop counted once.
+    - `repeated_entries`: the same, but with the body of a loop counted once for each iteration.
     """
     name = eqn.primitive.name
+
+    # A partial write is a `dynamic_update_slice` or a scatter. Prefixes also match variants such as "scatter-add".
     is_partial_write = name.startswith(_PARTIAL_WRITES)
     parameters = jax.tree.leaves(list(eqn.params.values()))
-    bodies = [bare_jaxpr(value) for value in parameters if isinstance(value, jex.Jaxpr | jex.ClosedJaxpr)]
-    if bodies and not is_partial_write:  # the body of a scatter only combines two numbers
-        work = _add_up([estimate_work(body) for body in bodies])
+    inner_programs = [bare_jaxpr(value) for value in parameters if isinstance(value, jex.Jaxpr | jex.ClosedJaxpr)]
+
+    # Ignore the inner program of a scatter, which only says how to combine two numbers.
+    if inner_programs and not is_partial_write:
+        work = _add_up([estimate_work(body) for body in inner_programs])
 
         # A `scan` states its length, and a call or a branch runs once. For a `while` loop a typical count is assumed.
         iterations = _WHILE_ITERATIONS if name == "while" else int(eqn.params.get("length", 1))

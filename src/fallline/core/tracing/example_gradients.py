@@ -155,25 +155,27 @@ def _run_with_shifts(
 
     Return the model's outputs, and a dictionary that maps the position of each W to the layer's input u.
     """
-    # To find the layers, each W is tagged with a "mark", which is its position. All other arrays have the mark None.
-    marks = [position if position in shifts else None for position in range(len(args))]
+    # `follow_marks` runs the model with a tag ("mark") on some arrays. It calls `shift_product` on each operation that
+    # has a marked operand. Mark each W with its position in `args`, and leave the other arguments unmarked (None).
+    argument_marks = [weight_position if weight_position in shifts else None for weight_position in range(len(args))]
     layer_inputs: dict[int, Array] = {}
 
     def shift_product(
         operation: Operation, operands: list[Array], operand_marks: list[int | None]
     ) -> tuple[list[Array] | None, int | None]:
-        """Handle an operation on a marked array. Return replacements for its results (or None), and their mark."""
-        if operation.name in _REARRANGEMENTS:  # A transpose or reshape runs as usual, and its result is still W.
+        """Return (results, mark of the results). With None as the results, the operation runs as usual."""
+        # A transposed or reshaped W keeps its mark.
+        if operation.name in _REARRANGEMENTS:
             return None, operand_marks[0]
 
-        # The only other operation on W is the product W u.
-        (position,) = (mark for mark in operand_marks if mark is not None)
-        input_side = operand_marks.index(None)
-        layer_inputs[position] = operands[input_side]
+        # The only other operation on W is the product W u. Its marked operand is W, and its unmarked operand is u.
+        (weight_position,) = (mark for mark in operand_marks if mark is not None)
+        index_of_u = operand_marks.index(None)
+        layer_inputs[weight_position] = operands[index_of_u]
         (product,) = operation.apply(operands)
-        return [product + shifts[position]], None
+        return [product + shifts[weight_position]], None
 
-    (outputs,), _ = follow_marks(traced_model, args, marks, shift_product)
+    (outputs,), _ = follow_marks(traced_model, args, argument_marks, shift_product)
     return outputs, layer_inputs
 
 
@@ -185,23 +187,27 @@ def _find_dense_layers(
     `traced_model` is the program for one example, whose inputs are `leaves` and then `example_leaves`. The result maps
     the index of each such leaf to the shape and dtype of its product.
     """
-    # To follow the leaves through the program, each leaf is tagged with a "mark", which is its index. All other arrays
-    # have the mark None.
+    # `follow_marks` runs the model with a tag ("mark") on some arrays. It calls `count_use` on each operation that has
+    # a marked operand. Mark each leaf with its index. For two leaves and one example array, this is [0, 1, None].
     input_marks = [*range(len(leaves)), *[None] * len(example_leaves)]
     use_counts = Counter[int | None]()
     product_types: dict[int, jax.core.ShapedArray] = {}
 
     def count_use(operation: Operation, operands: list[Array], marks: list[int | None]) -> tuple[None, int | None]:
-        """Observe an operation on a marked array. Return None, which leaves its results unchanged, and their mark."""
+        """Count a use of each marked operand. Return None, to run the operation as usual, and the results' mark."""
         if operation.name in _REARRANGEMENTS:  # A transposed or reshaped leaf is still the same leaf.
             return None, marks[0]
 
         use_counts.update(marks)
+
+        # A product has two operands, and at least one is marked. If the other is unmarked, it may be a layer's input.
         if operation.name == "dot_general" and None in marks:
             (leaf_index,) = (mark for mark in marks if mark is not None)
             unmarked_side = marks.index(None)
             if _is_real_vector(operation, operands, side=unmarked_side):
                 product_types[leaf_index] = operation.result
+
+        # The result is no leaf any more, so it gets no mark.
         return None, None
 
     def trace_uses(args: list[Array]) -> None:

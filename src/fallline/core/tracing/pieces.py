@@ -76,24 +76,27 @@ class Pieces(Interpreter[Array]):
         return outputs
 
     def equation(self, eqn: jex.JaxprEqn, operands: list[Array]) -> list[Array]:
-        """Evaluate one equation of the program, and record its gaps, such as a − b for max(a, b).
+        """Evaluate one equation (JAX operation) of the program, and record its gaps.
 
-        If the interpreter was given a sign for each gap, these signs choose the branches. For example, a positive sign
-        makes max(a, b) return a, even if b is larger.
+        A gap is a number that is zero exactly at a kink, such as a − b for max(a, b). If the interpreter was given a
+        sign for each gap, these signs choose the branches. For example, a positive sign makes max(a, b) return a, even
+        if b is larger.
         """
         analysis = self._get_analysis(eqn)
         if analysis is None:  # The equation does not depend on the point.
             return apply_equation(eqn, operands)
 
-        # A call has one inner program, which is inlined. Loops and branches may also have kinks in inner programs.
-        inner_programs = analysis.inner_kink_maps
-        if inner_programs and eqn.primitive.name in CALL_PRIMITIVES:
-            return self._run_program(inner_programs[0], operands)
-        self._collect_inner_gaps(eqn, inner_programs, operands)
+        # A call, a loop or a branch has inner programs, each with a map of its kinks. The program of a call is inlined.
+        inner_kink_maps = analysis.inner_kink_maps
+        if inner_kink_maps and eqn.primitive.name in CALL_PRIMITIVES:
+            return self._run_program(inner_kink_maps[0], operands)
+        self._collect_inner_gaps(eqn, inner_kink_maps, operands)
 
-        # In `where(a > b, u, v)`, the gap a − b is recorded at the comparison, not at the `where`.
+        # Gaps are recorded at comparisons, and at operations with a kink. The exception is a kink that a comparison
+        # switches: in `where(a > b, u, v)`, the comparison has already recorded the gap a − b.
         has_gaps = analysis.compares_reals or (bool(analysis.kink_name) and not _is_switched_by_comparison(analysis))
         if has_gaps:
+            # This is the result on the branch that the given signs choose, or None if they choose none.
             forced_result = self._record_gaps_and_force_branch(eqn, analysis, operands)
             if forced_result is not None:
                 return [forced_result]
@@ -107,10 +110,12 @@ class Pieces(Interpreter[Array]):
     def _record_gaps_and_force_branch(
         self, eqn: jex.JaxprEqn, analysis: KinkSite, operands: list[Array]
     ) -> Array | None:
-        """Record the gaps of a comparison or of an operation with a kink, such as a − b for a > b or max(a, b).
+        """Record the gaps of a comparison or a kink, and evaluate it on a prescribed side if there is one.
 
-        If the interpreter was given a sign for each gap, return the result on the branch that these signs choose.
-        Return None if no branch is forced, so that the caller evaluates the equation as usual.
+        A gap is a number that is zero exactly at the kink. Both `a > b` and `max(a, b)` have the gap a − b. The
+        interpreter may prescribe the side of each gap, positive or negative. On the positive side, `max(a, b)` is a.
+
+        Return the result on the prescribed sides, or None if the caller must evaluate the equation as usual.
         """
         if analysis.compares_reals:
             name, gaps = "comparison", operands[0] - operands[1]
@@ -120,17 +125,19 @@ class Pieces(Interpreter[Array]):
             self.unlocated_kinks.append(name)
             return None
 
-        # Only some real operations, such as `abs` and `max`, can be forced onto a branch.
+        # Only some real operations, such as `abs` and `max`, have a formula for their result on a given side.
         is_complex = any(map(jnp.iscomplexobj, operands))
         evaluate_branch = None if is_complex else _RESULT_ON_SIDES.get(eqn.primitive.name)
+
+        # Count the earlier gaps before the new ones are recorded. The count is this equation's offset in `_sides`.
         num_earlier_gaps = sum(earlier.size for earlier in self.collected_gaps)
         self._record(name, gaps, has_sides=evaluate_branch is not None)
 
-        all_signs = self._sides  # one boolean for each gap of the program, in order; True means positive
-        if all_signs is None or evaluate_branch is None:
+        all_sides = self._sides  # one boolean for each gap of the program, in order; True means positive
+        if all_sides is None or evaluate_branch is None:
             return None
-        signs = all_signs[num_earlier_gaps : num_earlier_gaps + gaps.size].reshape(gaps.shape)
-        return evaluate_branch(signs, *operands)
+        sides = all_sides[num_earlier_gaps : num_earlier_gaps + gaps.size].reshape(gaps.shape)
+        return evaluate_branch(sides, *operands)
 
     def _collect_inner_gaps(self, eqn: jex.JaxprEqn, bodies: list[KinkMap], operands: list[Array]) -> None:
         """Record the gaps of the kinks inside the bodies of a `cond` or a `scan`.
@@ -222,12 +229,11 @@ class Kinked(Problem):
         return jnp.concatenate([jnp.zeros(0, trees.real_dtype(x)), *Pieces().gaps(self.objective, x)])
 
     def with_twins(self, x: PyTree) -> tuple[Float[Array, " gaps"], Int[Array, " gaps"]]:
-        """Compute the gaps at `x`, and group the gaps that are the same function near `x` ("twins").
+        """Return the gaps at `x`, and for each gap the index of the gap that represents its group of duplicates.
 
-        For example, repeated examples share their kinks, and so do examples whose signal ends in an earlier layer of a
-        network. Twins are recognized by equal values and equal derivatives along random directions.
-
-        **Returns:** the gaps, and for each gap the index of the gap that represents its group.
+        A gap is a number that is zero exactly at a kink, such as the input of a ReLU. Two gaps are duplicates ("twins")
+        if they are the same function near `x`. For example, two equal rows of data have the same gaps. Twins are
+        recognized by equal values and equal derivatives along random directions.
         """
         flat_x = trees.flatten(x)
         directions = jnp.asarray(np.random.default_rng(0).standard_normal((_NUM_PROBES, flat_x.size)), flat_x.dtype)
@@ -240,11 +246,13 @@ class Kinked(Problem):
         # Each column holds the derivatives and the value of one gap. Sorting by one derivative makes twins neighbors.
         order = jnp.argsort(derivatives[0])
         sorted_columns = jnp.concatenate([derivatives, gaps[None]])[:, order]
+
+        # For each sorted gap, find where its group begins. For example, a, a, b, b, c gives 0, 0, 2, 2, 4.
         group_starts = self._find_group_starts(sorted_columns, flat_x.dtype)
 
         # The first member of a group represents the group. The assignment undoes the sorting.
-        representatives = order[group_starts]
-        return gaps, jnp.zeros_like(order).at[order].set(representatives)
+        sorted_representatives = order[group_starts]
+        return gaps, jnp.zeros_like(order).at[order].set(sorted_representatives)
 
     @staticmethod
     def _find_group_starts(columns: Array, dtype: np.dtype) -> Array:
@@ -375,8 +383,10 @@ def _gaps_of_reduction(params: _Parameters, z: Array, sign: int = 1) -> Array:
 def _gaps_of_pooling(params: _Parameters, z: Array, sign: int = 1) -> Array | None:
     """Compute the gaps of a max pooling of `z`: in each window, the largest entry minus the second largest.
 
-    With `sign` −1 they are those of a min pooling. `params` are the parameters of `reduce_window`. Return None for a
-    dilated operand, or for a window that is too large, since each position in the window takes a copy of `z`.
+    The pooling has a kink where this difference is 0. With `sign` −1, the gaps are those of a min pooling. `params` are
+    the parameters of `reduce_window`.
+
+    Return None for a dilated operand. Also return None for a large window, which would take too much memory.
     """
     window = params["window_dimensions"]
     dilation = params["window_dilation"]
@@ -387,14 +397,19 @@ def _gaps_of_pooling(params: _Parameters, z: Array, sign: int = 1) -> Array | No
     padding = [(before, after, 0) for before, after in params["padding"]]
     padded = jax.lax.pad(sign * z, jnp.asarray(-jnp.inf, z.dtype), padding)
 
+    # This is the distance from the first entry of a window to its last entry. So along each axis, a window can start at
+    # `padded.shape - last_offset` places.
+    last_offset = (np.array(window) - 1) * dilation
+
     # For a fixed position within the window, the entries of all windows form one strided slice of the padded operand.
-    window_span = (np.array(window) - 1) * dilation
-    slices = []
+    entries_by_position = []
     for position in itertools.product(*map(range, window)):
         start = np.array(position) * dilation
-        stop = start + padded.shape - window_span
-        slices.append(jax.lax.slice(padded, start.tolist(), stop.tolist(), params["window_strides"]))
-    return _lead_of_largest(jnp.stack(slices, -1))
+        stop = start + padded.shape - last_offset
+        entries_by_position.append(jax.lax.slice(padded, start.tolist(), stop.tolist(), params["window_strides"]))
+
+    # The new last axis lists the entries of one window. Subtract the second largest from the largest.
+    return _lead_of_largest(jnp.stack(entries_by_position, -1))
 
 
 def _gaps_of_sort(params: _Parameters, keys: Array, *_: Array) -> Array | None:

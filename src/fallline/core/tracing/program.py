@@ -211,20 +211,24 @@ class JaxprKeyBuilder:
         Where the rule cannot be traced, the key is that of the equation's raw parameters. These compare the rule by
         identity, which is safe but shares less compiled code.
         """
+        # `parameter_key` makes a hashable key of a program, or of a container such as a dictionary.
         function_key = self.parameter_key(eqn.params["call_jaxpr"])
 
-        # Such a rule may branch on which cotangents are known to be zero, so that one trace does not describe it.
+        # With `symbolic_zeros`, the rule may branch on which cotangents are zero, so one trace does not describe it.
         if eqn.params["symbolic_zeros"]:
             return self.parameter_key(dict(eqn.params))
 
-        # Rules may call each other or themselves. Stop the recursion at the highest derivative that the library takes.
+        # A traced rule may contain further custom rules, or even itself. `_derivative_order` is the depth of this
+        # recursion. Stop at the highest order of derivative that the library takes.
         if self._derivative_order == _MAX_DERIVATIVE_ORDER:
             return function_key
 
         self._derivative_order += 1
+
+        # An error in the rule is ignored here. If the run needs the rule, the error will be raised again there.
         try:
             return (function_key, self.parameter_key(trace_custom_vjp(eqn)))
-        except Exception:  # a rule that fails here does so again where the run needs it
+        except Exception:
             return self.parameter_key(dict(eqn.params))
         finally:
             self._derivative_order -= 1

@@ -208,9 +208,11 @@ def classify_equation(
     - `differentiated`: the variables that reach an output without passing through `stop_gradient`.
     - `jaxpr`: the program that contains the equation.
 
-    **Returns:** the name of the kink, or "" if there is none, and whether the results vary.
+    **Returns:** the pair (kink name, results vary). The name is "" if there is no kink.
     """
     name = eqn.primitive.name
+
+    # The results of these two operations are treated as constants.
     if name in ("stop_gradient", "is_finite"):
         return "", False
 
@@ -218,8 +220,9 @@ def classify_equation(
     if name == "reduce_max" and differentiated.isdisjoint(eqn.outvars):
         return "", False
 
-    # The jump of a comparison is reported later, at the equation that uses the comparison to select a value.
+    # A comparison is no kink by itself. The kink is reported at the equation that uses its result, such as `where`.
     if name in COMPARISONS:
+        # Comparing an array with itself, as in `x != x`, only tests for NaN. That result is treated as a constant.
         is_test_for_nan = eqn.invars[0] is eqn.invars[1]
         return "", not is_test_for_nan
 
@@ -236,9 +239,11 @@ def _name_possible_kink(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> str:
     """
     name = eqn.primitive.name
 
-    # A primitive that is unknown, or whose inner programs cannot be read, is assumed to have a kink.
+    # An unknown primitive is assumed to have a kink.
     if name in NONSMOOTH_PRIMITIVES or name not in KNOWN_PRIMITIVES:
         return name
+
+    # So is a primitive with inner programs, if its operands cannot be matched to the inputs of these programs.
     if name in _NESTED and not _pair_bodies_with_inputs(eqn, operand_varies):
         return name
 
@@ -248,6 +253,8 @@ def _name_possible_kink(eqn: jex.JaxprEqn, operand_varies: list[bool]) -> str:
     if name == "select_n" and operand_varies[0]:
         return "where"
 
+    # A cast of a boolean, as in `float(x > 0)`, turns a comparison into a jump. A cast to an integer jumps too. A cast
+    # has only one operand, so `operand_varies` is not needed here.
     if name == "convert_element_type":
         if jnp.issubdtype(array_type(eqn.invars[0]).dtype, jnp.bool_):
             return "comparison"

@@ -114,19 +114,22 @@ def _judge_remedy(
 ) -> RemedyTestResult:
     """Decide whether a remedy helps, from the held-out losses after training without it and with it.
 
-    Return the verdict, both trials, and the fault report `sign` with an added sentence on the outcome.
+    `sign` reports the suspected fault. Return that report with the outcome added, the decision, and both trials.
     """
     usual = _summarize_trial(steps, usual_losses, baseline_losses=usual_losses)
     repaired = _summarize_trial(steps, repaired_losses, baseline_losses=usual_losses)
     helps = _is_gain_convincing(sign, repaired.gain, usual.loss.value)
 
-    verdict = CONFIRMED if helps else "a trial does not show a gain yet"
+    # The sentence reads "...: after 50 steps the loss is 0.3 with shuffled examples, and otherwise 0.9".
+    opening = CONFIRMED if helps else "a trial does not show a gain yet"
     start = " from new weights" if from_new_weights else ""
-    rescales_targets = remedy.changes_loss_unit
-    measure = "the unexplained fraction of the variance" if rescales_targets else "the loss"
+
+    # Rescaling the targets changes the unit of the loss. Such trials were scored by a measure without a unit.
+    is_loss_incomparable = remedy.changes_loss_unit
+    measure = "the unexplained fraction of the variance" if is_loss_incomparable else "the loss"
     with_remedy = remedy.name  # a phrase such as "with shuffled examples"
     sentence = (
-        f"{verdict}: after {steps} steps{start} {measure} is {repaired.loss} {with_remedy}, and otherwise {usual.loss}"
+        f"{opening}: after {steps} steps{start} {measure} is {repaired.loss} {with_remedy}, and otherwise {usual.loss}"
     )
     finding = dataclasses.replace(sign.finding, trial=sentence)
     trials_by_name = {f"{sign.finding.name}, as it is": usual, with_remedy: repaired}

@@ -91,26 +91,29 @@ def _explain_nonfinite_value(node: Node, batch_name: str) -> FaultSign:
     """
     backward_chain = _trace_nonfinite_to_origin(node)
     origin = backward_chain[-1]  # the first value that was not finite
-    nan_or_inf = origin.flaw
-    has_consumer = len(backward_chain) > 1
-    consumer = backward_chain[-2] if has_consumer else origin  # the operation that reads that value
+    nan_or_inf = origin.flaw  # the text "NaN" or "inf"
+    is_origin_read = len(backward_chain) > 1
+    reader_of_origin = backward_chain[-2] if is_origin_read else origin
 
     if origin.op == "data":
         sentence = f"the data are not finite: {batch_name}{origin.name} has {nan_or_inf}"
-        return make_fault_sign("data not finite", sentence, "drop or fill in missing values", consumer.location)
+        return make_fault_sign("data not finite", sentence, "drop or fill in missing values", reader_of_origin.location)
 
+    # An "unregistered" array requires a gradient, but is not a parameter of the model.
     is_trainable_array = origin.op in ("parameter", "unregistered")
     if is_trainable_array:
         array_name = origin.name or "outside the model"
         return make_nonfinite_weights_sign({array_name: nan_or_inf})
 
-    culprit = _choose_culprit(backward_chain)
-    is_constant_array = not culprit.inputs
-    if is_constant_array and has_consumer:
-        sentence = f"an array that enters {consumer} has {nan_or_inf}, on {batch_name}"
+    # Neither the batch nor the weights are at fault, so choose a node of the chain. A node without inputs is a constant
+    # array, such as a mask. The message identifies such an array by the operation that reads it.
+    node_to_blame = _choose_culprit(backward_chain)
+    is_constant_array = not node_to_blame.inputs
+    if is_constant_array and is_origin_read:
+        sentence = f"an array that enters {reader_of_origin} has {nan_or_inf}, on {batch_name}"
         advice = "check the targets, masks and buffers there"
-        return make_fault_sign("data not finite", sentence, advice, consumer.location)
-    return _blame_nonfinite_operation(culprit, origin, batch_name)
+        return make_fault_sign("data not finite", sentence, advice, reader_of_origin.location)
+    return _blame_nonfinite_operation(node_to_blame, origin, batch_name)
 
 
 def _choose_culprit(backward_chain: Sequence[Node]) -> Node:

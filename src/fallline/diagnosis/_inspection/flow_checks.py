@@ -77,22 +77,26 @@ def find_gradient_cuts(
         }
         return [name for name in names_without_gradient if name in cut_off]
 
-    # If some parameters still get a gradient, a `stop_gradient` may freeze the other parameters on purpose.
-    cuts = _list_cuts(trace, includes_python_conversions=affects_all_parameters)
-    may_be_partly_frozen = not affects_all_parameters
-    stop_gradients = [cut for cut in cuts if cut.op == "stop_gradient" and may_be_partly_frozen]
-    other_cuts = [cut for cut in cuts if cut not in stop_gradients]
+    # Conversions to Python or NumPy values, such as `item()`, count as cuts only if no parameter has a gradient.
+    all_cuts = _list_cuts(trace, includes_python_conversions=affects_all_parameters)
 
-    for cut in _sort_by_suspicion(other_cuts, trace):
+    # If some parameters still get a gradient, each `stop_gradient` may be intended. Otherwise all cuts are suspicious.
+    may_be_partly_frozen = not affects_all_parameters
+    possibly_intended_cuts = [cut for cut in all_cuts if cut.op == "stop_gradient" and may_be_partly_frozen]
+    suspicious_cuts = [cut for cut in all_cuts if cut not in possibly_intended_cuts]
+
+    # Report the most suspicious cut that blocks a parameter.
+    for cut in _sort_by_suspicion(suspicious_cuts, trace):
         names = list_parameters_behind([cut])
         if names:
             yield _blame_gradient_cut(trace, cut, names, affects_all_parameters)
             return
 
-    stopped_names = list_parameters_behind(stop_gradients)
+    # Otherwise report the `stop_gradient` calls that freeze a parameter.
+    stopped_names = list_parameters_behind(possibly_intended_cuts)
     if stopped_names:
-        effective_stop_gradients = [node for node in stop_gradients if list_parameters_behind([node])]
-        yield _blame_stop_gradient(trace, effective_stop_gradients, stopped_names)
+        freezing_cuts = [node for node in possibly_intended_cuts if list_parameters_behind([node])]
+        yield _blame_stop_gradient(trace, freezing_cuts, stopped_names)
 
     if affects_all_parameters and not any(node.op == "parameter" for node in trace.loss_ancestors):
         sentence = "the loss is not connected with any parameter of the model, so none gets a gradient"
@@ -267,14 +271,17 @@ def _check_next_token_labels(trace: Trace, experiment: _InputPerturbationTest, i
     """Check that a language model's labels are the next input tokens, and that the model cannot see those tokens.
 
     Nothing is checked unless the labels are a possibly shifted copy of the tokens that some embedding layer reads.
-    `input_path` is the default location of those tokens in the batch.
+    `experiment` reruns the model on altered copies of one batch. `input_path`, such as "input_ids", names the array of
+    that batch which is taken for the tokens if the embedding's own input is not found.
     """
-    embeddings_of_label_tokens = list(find_label_offsets(trace, trace.loss_function_calls[0]).values())
-    if not embeddings_of_label_tokens:
+    # This dictionary maps each shift between the labels and the tokens to the graph node that embeds those tokens.
+    embedding_nodes = list(find_label_offsets(trace, trace.loss_function_calls[0]).values())
+    if not embedding_nodes:
         return
 
-    # Find the batch's array that this embedding layer reads. Other inputs, such as an encoder's, need not be causal.
-    embedding = embeddings_of_label_tokens[0]
+    # Find the array of shape (examples, tokens) that this embedding reads. Other inputs, such as an encoder's, need not
+    # be causal.
+    embedding = embedding_nodes[0]
     arrays = arrays_by_path(experiment.rerunner.batch)
     token_paths = [path for path in arrays if path in embedding.batch_input_paths and arrays[path].ndim == 2]
     token_path = token_paths[0] if token_paths else input_path
@@ -327,19 +334,22 @@ def _check_independent_examples(experiment: _InputPerturbationTest, input_path: 
     Two faults can show: the predictions of other examples change too, or all examples get the same prediction.
     `input_path` locates the input array in the batch.
     """
-    rerunner = experiment.rerunner
+    rerunner = experiment.rerunner  # holds the test batch, and records passes of the model
     inputs = batch_array_to_numpy(arrays_by_path(rerunner.batch)[input_path])
-    example_count = len(inputs)
+    tested_example_count = len(inputs)
     other_example = next((row for row in inputs[::-1] if not np.array_equal(row, inputs[0])), None)
-    if other_example is None or example_count < _MIN_EXAMPLES:
+    if other_example is None or tested_example_count < _MIN_EXAMPLES:
         return None
 
+    # Mark the class scores that the replacement changes. A prediction has changed if any of its scores has.
     altered_inputs = np.concatenate([other_example[None], inputs[1:]])
-    is_score_changed = experiment.mark_changed_predictions(input_path, altered_inputs)
-    if is_score_changed is None:
+    changed_by_class = experiment.mark_changed_predictions(input_path, altered_inputs)
+    if changed_by_class is None:
         return None
-    is_prediction_changed = np.asarray(is_score_changed.any(axis=-1))
-    are_examples_mixed = _has_change_spread(is_prediction_changed, example_count)
+    changed_by_prediction = np.asarray(changed_by_class.any(axis=-1))
+
+    # All is well if the change stays within the first example, and the examples get different predictions.
+    are_examples_mixed = _has_change_spread(changed_by_prediction, tested_example_count)
     if not are_examples_mixed and _do_predictions_vary(experiment.predictions):
         return None
 
@@ -352,7 +362,11 @@ def _check_independent_examples(experiment: _InputPerturbationTest, input_path: 
     if not are_examples_mixed:
         return _blame_constant_result(original_trace, changed_fractions)
     return _blame_example_mixing(
-        original_trace, changed_fractions, is_prediction_changed, example_count, loader_batch_size=rerunner.batch_size
+        original_trace,
+        changed_fractions,
+        changed_by_prediction,
+        tested_example_count,
+        loader_batch_size=rerunner.batch_size,
     )
 
 

@@ -72,14 +72,14 @@ def _blames_data(fault: FaultSign) -> bool:
 
 
 def check_weights_finite(model: PyTree) -> list[FaultSign]:
-    """Return a list with one sign if the model has weights that are not finite, and otherwise an empty list.
+    """Return a list with one fault report if the model has NaN or inf weights, and otherwise an empty list.
 
     The model is a PyTorch module or a JAX pytree.
     """
     nonfinite_kinds: dict[str, str] = {}  # "NaN" or "inf", by the name of the parameter
     if is_torch_module(model):
         for name, parameter in model.named_parameters():
-            # Lazy and sharded parameters have other types, and cannot be read.
+            # Read only a plain `nn.Parameter`. Lazy and sharded parameters have other types, and cannot be read.
             is_readable = type(parameter).__name__ == "Parameter"
             if is_readable and (kind := classify_nonfinite_tensor(parameter)):
                 nonfinite_kinds[name] = kind
@@ -87,11 +87,15 @@ def check_weights_finite(model: PyTree) -> list[FaultSign]:
         for path, leaf in jax.tree_util.tree_leaves_with_path(model):
             # A leaf may be a constant mask with intended infinities, so only NaN counts.
             if is_array(leaf) and _classify_nonfinite(leaf) == "NaN":
+                # A model that is a single array has an empty path, and is named "x". Flax NNX appends ".value" to the
+                # path of each parameter.
                 name = jax.tree_util.keystr(path, simple=True, separator=".") or "x"
                 nonfinite_kinds[name.removesuffix(".value")] = "NaN"
 
     if not nonfinite_kinds:
         return []
+
+    # The advice may recommend `fallline.watch`, which supports only PyTorch.
     return [finite_checks.make_nonfinite_weights_sign(nonfinite_kinds, can_watch=is_torch_module(model))]
 
 
@@ -190,7 +194,7 @@ class Inspection:
         """
         recorder = self.pass_recorder
 
-        # Look for predictions that are unrelated to their targets.
+        # Look for predictions that are unrelated to their targets. With labels, this has been checked already.
         if not has_labels and self._first_batch_trace.loss_function_calls:
             self._run_check(
                 properties.INPUT_DEPENDENCE_CHECK, lambda: properties.find_collapsed_predictions(recorder, trial_steps)
@@ -202,11 +206,13 @@ class Inspection:
             lambda: properties.find_bounded_logits(recorder, trial_steps, loss_magnitude),
         )
 
+        # Look for a term of the loss that the other terms drown. With labels, this too has been checked already.
         has_certain_fault = self.has_certain_sign
         if not has_labels and not has_certain_fault:
             self._check_term_balance(trial_steps, has_labels=False)
 
-        # Look for labels and sequence positions that stay unlearned.
+        # Look for labels and sequence positions that stay unlearned. The user's list of completed checks omits this
+        # one.
         if isinstance(self.training.model, TorchModel):
             self._run_check(_UNLISTED_CHECK, self._check_learned_targets)
 
@@ -355,16 +361,20 @@ class Inspection:
         if names_with_gradient:
             yield from find_matrices_without_gradient(dict(model.module.named_parameters()), names_without_gradient)
 
+        # Without an optimizer, `optimizer` is None and the set of ids is empty.
         optimizer = self._get_torch_optimizer()
         optimized_ids = {id(p) for p in list_optimized_parameters(optimizer)}
         yield from torch_checks.find_unregistered_weights(
             self._first_batch_trace, self.pass_recorder.unregistered_tensors, [model.module], optimized_ids
         )
         if optimizer is not None:
-            signs = torch_checks.find_unoptimized_parameters(
+            # The last argument holds the ids of the parameters of other models. There are no other models here.
+            faults = torch_checks.find_unoptimized_parameters(
                 model.parameters, optimizer, names_with_gradient, optimized_ids, ()
             )
-            yield from (sign for sign in signs if sign.is_certain)  # a trial decides on the others
+
+            # Report only certain faults here. A mere suspicion is tested later, by a short trial training.
+            yield from (fault for fault in faults if fault.is_certain)
 
     def _choose_loss_scale(self, model: TorchModel) -> None:
         """Scale the loss up, as `GradScaler` would, if many entries of the gradient underflow to 0 in float16.
@@ -377,7 +387,8 @@ class Inspection:
         unscaled_nonzero_count = int((unscaled_gradient != 0).sum())
 
         for scale in _LOSS_SCALES:
-            # Recompute `_first_batch_gradient` with this scale, and skip the scale if the gradient overflows.
+            # `_has_finite_gradient` runs a backward pass with this scale, and stores the result in
+            # `_first_batch_gradient`. A scale at which the gradient overflows is skipped.
             model.loss_scale = scale
             is_finite = self._has_finite_gradient(batch_index=0)
             if not is_finite:
@@ -386,6 +397,7 @@ class Inspection:
             scaled_nonzero_count = int((self._first_batch_gradient != 0).sum())
             underflows_without_scale = unscaled_nonzero_count < _MIN_NONZERO_FRACTION * scaled_nonzero_count
             if underflows_without_scale:
+                # Tell the user of the underflow. With `is_certain=False` it is shown as a note, and not as a fault.
                 sentence = "gradients underflow in float16 without a loss scale, so all measurements use one"
                 advice = "use torch.amp.GradScaler, or bfloat16"
                 self.record_signs([make_fault_sign("underflow", sentence, advice, is_certain=False)])
@@ -539,6 +551,8 @@ class Inspection:
         if training.optimizer is None or gradient is None or has_certain_fault:
             return
 
+        # `take_step(state, gradient)` returns the next state, whose `x` are the weights. `flatten` joins them in a
+        # vector.
         take_step, flatten = training.follow, training.vector
         current_state = training.run
         with np.errstate(all="ignore"):
@@ -546,7 +560,8 @@ class Inspection:
         if training.is_finite(flatten(new_weights)):
             return
 
-        self.is_finite = False  # this flag ends the inspection
+        # Record that the inspection has met NaN or inf, so that it runs no further checks.
+        self.is_finite = False
         sentence = "weights and gradient are finite, but one step of the optimizer makes the weights NaN or inf"
         advice = "look for an eps of 0, a rate that is not finite, or NaN in a state that was loaded"
         yield make_fault_sign("optimizer step not finite", sentence, advice)
@@ -558,8 +573,8 @@ class Inspection:
         the failure does not recur, or if the training diverged first, since the learning rate is then to blame.
         """
         training = self.training
-        take_step = training.follow
-        state = training.run
+        take_step = training.follow  # (state, gradient) ↦ the state after one optimizer step
+        state = training.run  # the current weights `x`, with the optimizer's state
         losses: list[float] = []
         for step in range(trial_steps):
             batch_index = batches[step % len(batches)]

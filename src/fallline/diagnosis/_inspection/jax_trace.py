@@ -51,9 +51,10 @@ class LossJaxpr:
     def __init__(
         self, function: Callable[[PyTree, PyTree], Array], x: PyTree, batch: PyTree, parameter_names: Sequence[str]
     ):
-        """Trace the loss `function(x, batch)` to a flat list of primitives, and group the primitives by operation.
+        """Trace the loss `function(x, batch)` to a flat list of JAX primitives, and group them into operations.
 
-        `parameter_names` has a name for each leaf of the parameters `x`. Variables are identified by their numbers.
+        An operation is a call of a known function, such as a softmax, or else a single primitive. Each variable of the
+        jaxpr is represented by an integer. `parameter_names` has a name for each leaf of the parameters `x`.
         """
         program, array_paths = _trace_inlined_loss(function, x, batch)
         self._constants = program.constants
@@ -61,7 +62,7 @@ class LossJaxpr:
         self._argument_variables = program.arguments
         (self._loss_variable,) = program.results
 
-        # Consecutive primitives from the same call of a known function, such as a softmax, form one group.
+        # Each step of the program applies one primitive. Consecutive steps with equal `call_id` form one operation.
         self._primitives_by_operation = [
             list(group) for _, group in itertools.groupby(program.steps, key=lambda step: step.origin.call_id)
         ]
@@ -78,7 +79,7 @@ class LossJaxpr:
             if self._parameter_dependent_variables.intersection(step.inputs):
                 self._parameter_dependent_variables.update(step.outputs)
 
-        # The method `trace` caches its compiled passes here, under its options (checks, samples).
+        # The method `trace` caches one compiled function here for each pair of its two Boolean options.
         self._compiled_passes: dict[tuple[bool, bool], Callable[..., PyTree]] = {}
 
     # ---- reading -----------------------------------------------------------------------------------
@@ -123,25 +124,31 @@ class LossJaxpr:
         trace.loss_node = node_by_variable[self._loss_variable]
         return trace, node_by_variable
 
-    def _make_node(self, group: list[_Step], inputs: tuple[Node, ...], index: int) -> Node:
-        """Return the graph node for a group of primitives, given the nodes of its operands. The shape is set later.
+    def _make_node(self, primitives: list[_Step], inputs: tuple[Node, ...], index: int) -> Node:
+        """Return the graph node for one operation, such as a softmax, which consists of the JAX `primitives`.
 
-        `index` is its position in the pass. From its operands it inherits whether it depends on parameters
-        (`depends_on_parameters`), and on which arrays of the batch (`batch_input_paths`).
+        `inputs` are the nodes of its operands, and `index` is its position in the pass. The node's shape is set later.
         """
-        origin = group[-1].origin
+        origin = primitives[-1].origin  # the operation's name, and the user's line that calls it
         node = Node(origin.op, inputs, source_line=origin.source_line, index=index)
+
+        # The node depends on all parameters and all arrays of the batch that any of its operands depends on.
         node.depends_on_parameters = any(parent.depends_on_parameters for parent in inputs)
         node.batch_input_paths = frozenset[str]().union(*(parent.batch_input_paths for parent in inputs))
 
-        has_float_result = any(_is_floating(self._variable_types[variable]) for variable in group[-1].outputs)
+        # A gradient flows through the node if the operation is differentiable, and a gradient flows through an operand.
+        has_float_result = any(_is_floating(self._variable_types[variable]) for variable in primitives[-1].outputs)
         is_differentiable = has_float_result and origin.op not in _ZERO_DERIVATIVE_OPS
         node.passes_gradient = is_differentiable and any(parent.passes_gradient for parent in inputs)
 
-        # A softmax subtracts the maximum over the classes, so its `reduce_max` reveals the class axis. The default is
-        # −1.
-        max_axes = [step.operation.parameters["axes"] for step in group if step.operation.name == "reduce_max"]
-        node.class_axis = max_axes[0][0] if max_axes and len(max_axes[0]) == 1 else -1
+        # A softmax subtracts the maximum over the classes. So if the first `reduce_max` reduces a single axis, that is
+        # the class axis. Otherwise the last axis is assumed.
+        axes_of_each_max = [
+            primitive.operation.parameters["axes"]
+            for primitive in primitives
+            if primitive.operation.name == "reduce_max"
+        ]
+        node.class_axis = axes_of_each_max[0][0] if axes_of_each_max and len(axes_of_each_max[0]) == 1 else -1
 
         # Indexing a parameter by data is an embedding lookup.
         if node.op == "gather" and inputs[0].op == "parameter" and inputs[1].batch_input_paths:
@@ -155,7 +162,7 @@ class LossJaxpr:
     ) -> dict[int, Array]:
         """Interpret the jaxpr on the parameters `x` and a batch, and return the value of each variable by its number.
 
-        An operation, such as a softmax, consists of one or more JAX primitives.
+        Each operation, such as a softmax, is stored as a group (a list) of JAX primitives.
 
         **Arguments:**
         - `edit`: a change to some operations. If `edit.change` is `"only"`, the evaluation ends at the edited
@@ -168,18 +175,22 @@ class LossJaxpr:
         edited_operations = [] if edit is None else self._find_edited_groups(edit)
         edited_operation_ids = set(map(id, edited_operations))
 
-        for primitives in self._primitives_by_operation:
-            _evaluate_primitives(primitives, values)
-            result_variables = primitives[-1].outputs
+        for operation in self._primitives_by_operation:
+            _evaluate_primitives(operation, values)
+            result_variables = operation[-1].outputs
             for variable in result_variables:
                 if shifts and variable in shifts:
                     values[variable] = values[variable] + shifts[variable]
 
-            if edit is not None and id(primitives) in edited_operation_ids:
+            if edit is not None and id(operation) in edited_operation_ids:
                 edited_variable = result_variables[0]
+
+                # The edit "only" keeps only this term of the loss, and drops all later operations.
                 if edit.change == "only":
                     return {self._loss_variable: values[edited_variable]}
-                first_operand = values[self._list_operands(primitives)[0]]
+
+                # Other edits may compute a new result from the first operand. For example, "skip" returns it.
+                first_operand = values[self._list_operands(operation)[0]]
                 values[edited_variable] = _apply_edit(edit, first_operand, values[edited_variable])
         return values
 
@@ -199,25 +210,28 @@ class LossJaxpr:
         - `checks`: whether to mark the results and the gradients that are not finite.
         - `samples`: whether to keep some entries of each result.
         """
-        trace, node_by_variable = self._build_graph()
+        loss_graph, node_by_variable = self._build_graph()
         arrays = _list_arrays(batch)
 
         def run_pass(x: PyTree, arrays: list[Array]) -> tuple[Array, dict[int, _NodeFieldValues]]:
-            """Return the loss, and for each variable the values to store in the fields of its node."""
+            """Return the loss, and for each variable a dictionary {attribute name: value} to set on its graph node."""
             values = self._evaluate(x, arrays)
-            fields_by_variable = self._collect_node_fields(trace, values, checks=checks, samples=samples)
-            return values[self._loss_variable], fields_by_variable
+            node_values_by_variable = self._collect_node_fields(loss_graph, values, checks=checks, samples=samples)
+            return values[self._loss_variable], node_values_by_variable
 
-        # The pass is compiled once for each combination of the options.
+        # The pass is compiled once for each combination of the options. A cached pass refers to the graph of an earlier
+        # call. That is harmless, since all graphs of this jaxpr have the same structure.
         compiled_pass = self._compiled_passes.setdefault((checks, samples), jax.jit(run_pass))
-        loss, fields_by_variable = jax.device_get(compiled_pass(x, arrays))
-        for variable, fields in fields_by_variable.items():
-            _store_node_fields(node_by_variable[variable], fields)
+        loss, node_values_by_variable = jax.device_get(compiled_pass(x, arrays))
+        for variable, node_values in node_values_by_variable.items():
+            _store_node_fields(node_by_variable[variable], node_values)
 
-        trace.loss_value = float(loss)
-        if checks and np.isfinite(trace.loss_value):
-            trace.nonfinite_gradient_node = self._find_nonfinite_gradient_node(x, arrays, trace, node_by_variable)
-        return trace
+        loss_graph.loss_value = float(loss)
+        if checks and np.isfinite(loss_graph.loss_value):
+            loss_graph.nonfinite_gradient_node = self._find_nonfinite_gradient_node(
+                x, arrays, loss_graph, node_by_variable
+            )
+        return loss_graph
 
     def _collect_node_fields(
         self, trace: Trace, values: dict[int, Array], *, checks: bool, samples: bool
@@ -257,14 +271,18 @@ class LossJaxpr:
         return None
 
     def _mark_finite_gradients(self, x: PyTree, arrays: list[Array], nodes: dict[int, Node]) -> dict[int, bool]:
-        """Return whether the loss's gradient is finite, for each parameter and each differentiable intermediate result.
+        """Return {variable: whether the loss's gradient for it is finite}, for parameters and intermediate values.
 
-        The keys of the result and of `nodes` are the numbers of the variables. `arrays` are the arrays of the batch.
+        Each variable of the jaxpr is an integer, and `nodes` maps it to its graph node. `arrays` are the arrays of the
+        batch. Intermediate values through which no gradient flows are left out.
         """
-        result_variables = [variable for group in self._primitives_by_operation for variable in group[-1].outputs]
+        # An operation, such as a softmax, is a list of primitives. Its last primitive gives the operation's outputs.
+        intermediate_variables = [
+            variable for primitives in self._primitives_by_operation for variable in primitives[-1].outputs
+        ]
         differentiable_types = {
             variable: self._variable_types[variable]
-            for variable in result_variables
+            for variable in intermediate_variables
             if nodes[variable].passes_gradient and _is_floating(self._variable_types[variable])
         }
 
@@ -278,37 +296,39 @@ class LossJaxpr:
             gradients = jax.grad(shifted_loss, argnums=(0, 1))(x, shifts)
             return jax.tree.map(lambda gradient: jnp.isfinite(gradient).all(), gradients)
 
-        parameter_flags, flags_by_result = jax.device_get(check_gradients(x))
+        parameter_flags, flags_by_intermediate = jax.device_get(check_gradients(x))
 
         # The parameters are the first arguments of the jaxpr, so `zip` pairs them with their flags and drops the data.
         flags_by_parameter = dict(zip(self._argument_variables, jax.tree.leaves(parameter_flags), strict=False))
-        return flags_by_parameter | flags_by_result
+        return flags_by_parameter | flags_by_intermediate
 
 
-def _find_operation_origin(operation: Operation, outer: _OperationOrigin) -> _OperationOrigin:
-    """Return the origin of an operation: the known function (such as a softmax) it belongs to, and the user's line.
+def _find_operation_origin(equation: Operation, enclosing_origin: _OperationOrigin) -> _OperationOrigin:
+    """Find which known function (such as a softmax) and which line of the user's code a jaxpr equation belongs to.
 
-    `outer` is the origin of the call that encloses the operation. If `outer` has a function or a line, they take
-    precedence over those in the operation's own traceback.
+    In the result, `op` is the function's name, and `call_id` is shared by all equations from one call of the function.
+    `enclosing_origin` describes the call that contains the equation. Its function and its line, where it has them, take
+    precedence over those in the equation's own traceback.
     """
-    own = _read_traceback(operation)
-    function_origin = outer if outer.op else own
+    traceback_origin = _read_traceback(equation)
+    function_origin = enclosing_origin if enclosing_origin.op else traceback_origin
     function_name, call_id = function_origin.op, function_origin.call_id
-    source_line = outer.source_line or own.source_line
+    source_line = enclosing_origin.source_line or traceback_origin.source_line
 
-    is_nested_call = operation.body is not None
+    is_nested_call = equation.body is not None
     if is_nested_call:
-        # JAX caches the jaxpr of a library function with the traceback of its first call, so its operations must
-        # inherit the line of the current call. The operations in a function of the user's have correct lines.
-        is_user_function = bool(operation.body_file and graph.is_user_file(operation.body_file))
-        inherited_line = outer.source_line if is_user_function else source_line
+        # The equations in the body inherit the returned line. For a library function, pass on the line of this call,
+        # since JAX caches the body with the traceback of its first call. For a user's function, do not pass on this
+        # call's own line, since the body has correct lines.
+        is_user_function = bool(equation.body_file and graph.is_user_file(equation.body_file))
+        inherited_line = enclosing_origin.source_line if is_user_function else source_line
         return _OperationOrigin(op=function_name, call_id=call_id, source_line=inherited_line)
 
     if function_name:
         return _OperationOrigin(op=function_name, call_id=call_id, source_line=source_line)
 
     # A primitive outside any known function counts as a call of its own.
-    primitive_name = _OP_ALIASES.get(operation.name, operation.name)
+    primitive_name = _OP_ALIASES.get(equation.name, equation.name)
     unique_call_id = object()
     return _OperationOrigin(op=primitive_name, call_id=unique_call_id, source_line=source_line)
 
@@ -410,10 +430,11 @@ def _widen_to_float32(array: Array | None) -> Array | None:
 
 
 def _read_operands(node: Node, operands: list[Array]) -> _NodeFieldValues:
-    """Return small excerpts of the operands of an embedding or a loss function, keyed by the field of `Node` for each.
+    """Return small excerpts of the operands of an embedding or a loss function, to be stored on its `node`.
 
-    The field "operands" gets the first rows of the tokens, or of the predictions and the targets. The field "outline"
-    gets the scores of a few classes for all predictions. For other operations the result is empty.
+    The keys of the result are names of attributes of `Node`. For other operations the result is empty.
+    - "operands": the first rows of an embedding's tokens, or of a loss function's predictions and targets.
+    - "outline": the scores of a few classes, for all predictions.
     """
     if node.op == "embedding":
         _table, indices = operands
@@ -424,6 +445,8 @@ def _read_operands(node: Node, operands: list[Array]) -> _NodeFieldValues:
     if not may_be_loss_function:
         return {}
 
+    # The first two operands are the predictions and the targets, in either order. The predictions are the operand that
+    # depends on the parameters.
     predictions = next(
         operand for operand, parent in zip(operands, node.inputs, strict=True) if parent.depends_on_parameters
     )

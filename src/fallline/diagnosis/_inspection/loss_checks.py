@@ -183,8 +183,13 @@ def _find_term_without_gradient(trace: Trace) -> Iterator[FaultSign]:
     """
     if trace.loss_node is None or not _has_gradient_path(trace.loss_node):
         return
+
+    # Visit the nodes from which the loss follows by sums, products and powers alone.
     for term in trace.loss_formula_nodes:
+        # Consider known loss functions, except `sub` and `log_softmax`, which may be only parts of a formula.
         is_loss_function = term.op in PREDICTION_KIND_BY_LOSS and term.op not in _FORMULA_PART_OPS
+
+        # A term from unrecorded code, such as a compiled model, may have a gradient that the graph does not show.
         if not is_loss_function or _has_gradient_path(term) or _depends_on_unrecorded_model(term):
             continue
 
@@ -242,28 +247,32 @@ def _find_hidden_softmax(trace: Trace) -> Iterator[FaultSign]:
 
 
 def _find_wrong_label_axis(trace: Trace) -> Iterator[FaultSign]:
-    """Yield a sign if a hand-written cross entropy takes its softmax along another axis than that of the classes."""
+    """Report a hand-written cross entropy that takes its softmax along another axis than that of the classes."""
     # Look for an operation that applies labels to the logarithm of a softmax.
     for node in trace.loss_ancestors:
         if not node.parameter_dependent_inputs:
             continue
         predictions = node.parameter_dependent_inputs[0]
-        softmax = find_log_softmax(predictions)
-        if softmax is None or softmax.shape != predictions.shape:
+        softmax_node = find_log_softmax(predictions)
+        if softmax_node is None or softmax_node.shape != predictions.shape:
             continue
 
-        class_axes = _find_class_axes(node, softmax.shape)
-        axis_count = len(softmax.shape)
-        if class_axes and softmax.class_axis % axis_count not in class_axes:
+        # The way in which the labels are applied may fit several axes. The softmax must normalize one of them. The
+        # `class_axis` of a softmax node is the axis that it actually normalizes.
+        possible_class_axes = _find_class_axes(node, softmax_node.shape)
+        axis_count = len(softmax_node.shape)
+        if possible_class_axes and softmax_node.class_axis % axis_count not in possible_class_axes:
             sentence = (
-                f"{softmax} normalizes axis {softmax.class_axis} of the shape {softmax.shape}, "
-                f"but the labels have the classes along axis {class_axes[-1]}"
+                f"{softmax_node} normalizes axis {softmax_node.class_axis} of the shape {softmax_node.shape}, "
+                f"but the labels have the classes along axis {possible_class_axes[-1]}"
             )
+
+            # The only available repair moves the softmax to the last axis. "over the classes" names it in messages.
             remedy = None
-            if class_axes[-1] == axis_count - 1:
-                remedy = Remedy("over the classes", make_operation_edit(trace.nodes, softmax, "last axis"))
+            if possible_class_axes[-1] == axis_count - 1:
+                remedy = Remedy("over the classes", make_operation_edit(trace.nodes, softmax_node, "last axis"))
             advice = "normalize over the classes"
-            yield make_fault_sign("softmax over the wrong axis", sentence, advice, softmax.location, remedy=remedy)
+            yield make_fault_sign("softmax over the wrong axis", sentence, advice, softmax_node.location, remedy=remedy)
             return
 
 

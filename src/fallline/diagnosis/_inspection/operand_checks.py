@@ -94,7 +94,7 @@ def _check_argument_order(loss_call: LossFunctionCall) -> FaultSign | None:
 
 
 def _check_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None:
-    """Return a sign if a loss function that expects logits gets activations, probabilities or cosines."""
+    """Return a fault report if a loss function that expects logits gets activations, probabilities or cosines."""
     if loss_call.prediction_kind not in ("logits", "binary logits"):
         return None
     values = loss_call.predicted_values
@@ -110,9 +110,11 @@ def _check_logits(trace: Trace, loss_call: LossFunctionCall) -> FaultSign | None
     if _are_probabilities(values):
         return _blame_probabilities(loss_call.node, source)
 
+    # Logits are taken for cosines if they come from `normalize` or `cosine_similarity`, or from an operation on two
+    # normalized operands, as in `normalize(a) @ normalize(b).T`.
     operand_ops = [find_producer(operand).op for operand in source.inputs]
-    multiplies_unit_vectors = len(operand_ops) == 2 and all(op in _NORMALIZING_OPS for op in operand_ops)
-    if source.op in _NORMALIZING_OPS or multiplies_unit_vectors:
+    are_both_operands_normalized = len(operand_ops) == 2 and all(op in _NORMALIZING_OPS for op in operand_ops)
+    if source.op in _NORMALIZING_OPS or are_both_operands_normalized:
         sentence = f"the logits of {loss_call.node} are cosines{_describe_range(values)}, so the loss cannot approach 0"
         advice = "divide them by a temperature, such as 0.05"
         return make_fault_sign("bounded logits", sentence, advice, source.location, is_certain=False)
@@ -201,13 +203,14 @@ def _are_logits_clipped_at(logits: np.ndarray, extreme: float) -> bool:
 
 
 def _check_softmax_axis(trace: Trace, loss_call: LossFunctionCall, softmax: Node) -> FaultSign | None:
-    """Return a sign if the `log_softmax` node `softmax` normalizes another axis than the loss function's class axis."""
+    """Return a fault report if the `log_softmax` node `softmax` does not normalize the loss function's class axis."""
     # The recorded predictions have the classes on their last axis. If they sum to 1 there, all is well.
     log_probabilities = loss_call.predicted_values
     if log_probabilities is None or _are_probabilities(np.exp(log_probabilities)):
         return None
 
-    # After a reshape, the two axis numbers cannot be compared.
+    # Compare the axis that the softmax normalizes (`softmax.class_axis`) with the axis on which the loss function
+    # expects the classes. After a reshape between the two, the axis numbers cannot be compared.
     axis_count = len(softmax.shape)
     is_reshaped = softmax.shape != loss_call.prediction_node.shape
     if is_reshaped or softmax.class_axis % axis_count == loss_call.node.class_axis % axis_count:
@@ -217,6 +220,9 @@ def _check_softmax_axis(trace: Trace, loss_call: LossFunctionCall, softmax: Node
         f"{softmax} normalizes axis {softmax.class_axis} of the shape {softmax.shape}, "
         f"but {loss_call.node} has the classes along axis {loss_call.node.class_axis}"
     )
+
+    # The only available repair moves the softmax to the last axis, which suits the shape (examples, classes). The text
+    # "over the classes" names the repair in messages.
     remedy = (
         Remedy("over the classes", make_operation_edit(trace.nodes, softmax, "last axis")) if axis_count == 2 else None
     )

@@ -17,17 +17,19 @@ _MIN_AUTOCORRELATION = 0.4  # of consecutive batches; a sampler that draws few c
 
 
 def check_label_order(labels: Sequence[np.ndarray], location: str, remedy: Remedy | None = None) -> FaultSign | None:
-    """Return a sign of a fault if all labels are equal, or if the examples are sorted by their labels.
+    """Return a fault report if all labels are equal, or if the examples are sorted by their labels.
 
-    `labels` has the array of labels of each batch, in order. `location` says in the message where they are, and
-    `remedy` is the shuffling that a trial can apply.
+    `labels` has the array of labels of each batch, in order. `location` names the labels in the message. `remedy` is
+    attached to the report, so that a short training with shuffled examples can test it.
     """
-    # Convert one-hot rows to class numbers. Only tasks with one label for each example are judged.
+    # Skip scalars and empty arrays, and convert one-hot rows to class numbers.
     batches = [
         array.argmax(-1) if _is_one_hot(array) else array.reshape(len(array), -1)
         for array in labels
         if array.ndim and len(array)
     ]
+
+    # Only tasks with one label for each example are judged.
     has_one_label_per_example = all(batch.size == len(batch) for batch in batches)
     if len(batches) < _MIN_BATCHES or not has_one_label_per_example:
         return None
@@ -45,7 +47,12 @@ def check_label_order(labels: Sequence[np.ndarray], location: str, remedy: Remed
     are_classes = (
         bool(np.all(distinct_labels == np.round(distinct_labels))) and len(distinct_labels) <= all_labels.size / 4
     )
+
+    # Very small batches are joined into larger ones, since their means vary widely by chance.
     batch_size = max(int(np.median([len(batch) for batch in batches])), _MIN_GROUP_SIZE)
+
+    # The labels look sorted if much of their variance lies between batches, and neighboring batches have similar means.
+    # Otherwise `_measure_sorting` returns None.
     between_batch_fraction = _measure_sorting(all_labels, batch_size, are_classes)
     if between_batch_fraction is None:
         return None

@@ -38,18 +38,22 @@ def check_padding_invariance(
     - `predict`: computes the predictions for another batch.
     - `tolerance`: the relative change that rounding can cause.
     """
-    text = _find_shortest_padded_text(batch, predictions)
-    if text is None:
+    # This record has the row of the shortest text, and the positions of its tokens and of its padding in that row.
+    shortest = _find_shortest_padded_text(batch, predictions)
+    if shortest is None:
         return
-    example_count, _ = text.token_shape
+    example_count, _ = shortest.token_shape
     class_count = predictions.shape[-1]
-    padding_length = len(text.padding_positions)
-    text_start = text.text_positions[0]
+    padding_length = len(shortest.padding_positions)
+    text_start = shortest.text_positions[0]
 
-    unpadded = _predict_single_text(predict, batch, text, text.text_positions, class_count)
-    padded = predictions.reshape(example_count, -1, class_count)[text.row].astype(float)
-    standard_deviation, max_harmless_change = _measure_spread_and_threshold(predictions, tolerance)
-    change = _measure_padding_effect(padded, unpadded, text_start, padding_length)
+    unpadded_predictions = _predict_single_text(predict, batch, shortest, shortest.text_positions, class_count)
+    padded_predictions = predictions.reshape(example_count, -1, class_count)[shortest.row].astype(float)
+
+    # The spread is the standard deviation between predictions. A change is harmless if it is small beside the spread,
+    # or if rounding explains it. A threshold of 0 gives no scale to judge by, so nothing is reported then.
+    prediction_spread, max_harmless_change = _measure_spread_and_threshold(predictions, tolerance)
+    change = _measure_padding_effect(padded_predictions, unpadded_predictions, text_start, padding_length)
     does_padding_matter = max_harmless_change > 0 and change > max_harmless_change
     if not does_padding_matter:
         return
@@ -57,18 +61,20 @@ def check_padding_invariance(
     # Repeat the test with the padding moved to the other side of the text.
     if text_start > 0:
         side, other_side = "left", "right"
-        swapped_positions = np.concatenate([text.text_positions, text.padding_positions])
+        swapped_positions = np.concatenate([shortest.text_positions, shortest.padding_positions])
         swapped_text_start = 0
     else:
         side, other_side = "right", "left"
-        swapped_positions = np.concatenate([text.padding_positions, text.text_positions])
+        swapped_positions = np.concatenate([shortest.padding_positions, shortest.text_positions])
         swapped_text_start = padding_length
-    swapped = _predict_single_text(predict, batch, text, swapped_positions, class_count)
-    change_on_other_side = _measure_padding_effect(swapped, unpadded, swapped_text_start, padding_length)
+    swapped_predictions = _predict_single_text(predict, batch, shortest, swapped_positions, class_count)
+    change_on_other_side = _measure_padding_effect(
+        swapped_predictions, unpadded_predictions, swapped_text_start, padding_length
+    )
 
     sentence = (
         f"without its {padding_length} tokens of padding on the {side}, "
-        f"an example's prediction changes by {change:.2g}, where predictions differ by {standard_deviation:.2g}"
+        f"an example's prediction changes by {change:.2g}, where predictions differ by {prediction_spread:.2g}"
     )
     advice = "pass the attention mask on and pool with it; check the pad_token_id of the model's configuration"
     if change_on_other_side <= max_harmless_change:
@@ -85,6 +91,8 @@ def _find_shortest_padded_text(batch: PyTree, predictions: np.ndarray) -> _Padde
     is_text = _find_text_mask(batch)  # of shape (examples, tokens), and False at padding
     if is_text is None:
         return None
+
+    # The predictions must divide evenly among the `len(is_text)` examples.
     prediction_count = math.prod(predictions.shape[:-1])
     if prediction_count % len(is_text) != 0:
         return None
@@ -92,8 +100,10 @@ def _find_shortest_padded_text(batch: PyTree, predictions: np.ndarray) -> _Padde
     row = int(np.argmin(is_text.sum(axis=1)))
     text_positions = np.flatnonzero(is_text[row])
     padding_positions = np.flatnonzero(~is_text[row])
-    is_contiguous = len(text_positions) > 1 and np.ptp(text_positions) < len(text_positions)
-    if len(padding_positions) == 0 or not is_contiguous:
+
+    # The text needs two tokens or more, and no gaps. For n positions without gaps, last − first (`ptp`) is n − 1.
+    is_testable_text = len(text_positions) > 1 and np.ptp(text_positions) < len(text_positions)
+    if len(padding_positions) == 0 or not is_testable_text:
         return None
     return _PaddedText(is_text.shape, row, text_positions, padding_positions)
 

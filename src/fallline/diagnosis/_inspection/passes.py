@@ -48,11 +48,14 @@ class PassRecorder:
         samples: bool = False,
         evaluation: bool = False,
     ) -> Trace:
-        """Record one pass over `batch` as a graph, with the parameters `x` (by default the present ones).
+        """Record one pass over `batch` as a graph. For PyTorch, also set `self.unregistered_tensors`.
 
-        `seed` is the seed of dropout. With `checks`, the backward pass runs too, and NaN and inf are marked. With
-        `samples`, some entries of each result are kept. With `evaluation`, a PyTorch model is in evaluation mode. A
-        PyTorch pass also sets `self.unregistered_tensors`.
+        **Arguments:**
+        - `x`: the parameters, by default the present ones.
+        - `seed`: the seed of dropout.
+        - `checks`: whether to run the backward pass too, and to note which nodes produce NaN or inf.
+        - `samples`: whether each node keeps a few entries of its array, so that two passes can be compared.
+        - `evaluation`: whether to put a PyTorch model in evaluation mode.
         """
         model = self.training.model
         x = self.training.x if x is None else x
@@ -70,18 +73,19 @@ class PassRecorder:
             with intercept_calls(recorder):
                 return model.loss_function(module, device_batch)
 
-        # `using_parameters` loads the parameters temporarily, `loss_tensor` computes the loss, and `flat_gradient_of`
-        # runs the backward pass.
+        # Load the parameters `x` into the module for the duration of the pass.
         with model.using_parameters(x, seed):
             if evaluation:
                 model.module.eval()
             loss = model.loss_tensor(batch, recorded_loss)
+
+            # The recorder stores its own exceptions, so that they do not interrupt the user's code.
             if recorder.error is not None:
                 raise recorder.error
             trace = recorder.finish(loss)
             if checks:
                 with recorder.checking_gradients(loss):
-                    model.flat_gradient_of(loss)
+                    model.flat_gradient_of(loss)  # runs the backward pass
         self.unregistered_tensors = recorder.unregistered_tensors
         return trace
 

@@ -40,7 +40,7 @@ _MIN_LOGIT_SCALING_GAIN = _FITTED_LOSS_FRACTION  # as a fraction of the loss of 
 
 
 def find_collapsed_predictions(passes: PassRecorder, steps: int) -> Iterator[FaultSign]:
-    """Yield a sign if the predictions do not correlate with their targets, neither now nor after `steps` more steps.
+    """Report a fault if the predictions do not correlate with their targets, neither now nor after `steps` more steps.
 
     Unlike a test with shuffled labels, this test also covers autoencoders, whose inputs are their targets.
     """
@@ -48,15 +48,19 @@ def find_collapsed_predictions(passes: PassRecorder, steps: int) -> Iterator[Fau
     training_batches, held_out_batches = trials.split_train_and_held_out(len(training.batches))
 
     def find_uncorrelated_loss_call(x: PyTree) -> LossFunctionCall | None:
-        """Return the first call of a loss function if the held-out correlations at `x` are negligible, or else None."""
+        """Return None if the predictions at `x` follow their targets. Otherwise return a loss call for the message."""
         traces = [passes.record_trace(training.batches[i], x, seed=i) for i in held_out_batches[:_NUM_BATCHES]]
         loss_calls = [loss_call for trace in traces for loss_call in trace.loss_function_calls]
         correlations = [correlate_with_targets(loss_call) for loss_call in loss_calls]
+
+        # The mean correlation must stay below the threshold by a margin of one standard deviation.
         is_negligible = bool(loss_calls) and np.mean(correlations) + np.std(correlations) < MIN_CORRELATION
         return loss_calls[0] if is_negligible else None
 
     if find_uncorrelated_loss_call(training.x) is None:
         return
+
+    # Train for some more steps from `training.run`, the current weights and optimizer state, and test again.
     x_after_trial = trials.run_trial(training, training.run, steps, training_batches)
     loss_call = find_uncorrelated_loss_call(x_after_trial)
     if loss_call is not None:

@@ -165,14 +165,18 @@ def _find_single_class(targets: PerTargetResults, location: str) -> Iterator[Fau
 
 
 def _find_absent_classes(targets: PerTargetResults, location: str) -> Iterator[FaultSign]:
-    """Report as a possible fault that a classifier has outputs for classes which no label belongs to.
+    """Report as a possible fault that some output classes of a classifier never occur among the labels.
 
     The fault is uncertain, since those classes may just be rare. `location` names the loss function in the message.
     """
     label_count = len(targets.labels)
     class_count = targets.num_classes
+
+    # `positions` holds each label's position in its sequence. It is None if the examples are not sequences.
     has_one_label_per_example = targets.positions is None
     is_classifier = has_one_label_per_example and class_count <= _MAX_CLASSES
+
+    # With too few labels for each class, a class could be absent by chance.
     if not is_classifier or label_count < _TARGETS_PER_CLASS * class_count:
         return
 
@@ -180,6 +184,7 @@ def _find_absent_classes(targets: PerTargetResults, location: str) -> Iterator[F
     if absent_classes.size == 0:
         return
 
+    # For example, 2 of 10 classes occur in none of 500 labels.
     sentence = (
         f"{absent_classes.size} of {class_count} classes are none of {label_count} labels, "
         f"the first of them class {absent_classes[0]}"
@@ -202,23 +207,27 @@ def _are_other_targets_learned(targets: PerTargetResults, is_suspect: np.ndarray
 def _find_unlearned_label(
     targets: PerTargetResults, tokenizer: Tokenizer | None, location: str, *, has_trained_enough: bool
 ) -> Iterator[FaultSign]:
-    """Yield a sign for a frequent label that is never predicted, while the model has learned the other labels.
+    """Warn of a frequent label that is never predicted correctly, while the model has learned the other labels.
 
-    Its loss must exceed −log(its frequency), which a model that only knows the frequencies would reach. The sign is
-    certain if the excess is large and the training has been long enough (`has_trained_enough`).
+    The label's mean loss must exceed −log(its frequency), which a model that only knows the frequencies would reach.
+    The warning becomes a certain fault if the excess is large and the training has been long enough.
     """
+    # For each label, count its occurrences and its correct predictions.
     counts = np.bincount(targets.labels)
-    right_counts = np.bincount(targets.labels, targets.is_predicted_correctly)
-    never_predicted = np.flatnonzero((counts >= _MIN_TARGETS) & (right_counts == 0))
+    correct_counts = np.bincount(targets.labels, targets.is_predicted_correctly)
+    always_missed_labels = np.flatnonzero((counts >= _MIN_TARGETS) & (correct_counts == 0))
 
-    mean_losses = np.bincount(targets.labels, targets.losses)[never_predicted] / counts[never_predicted]
-    excess_losses = mean_losses - np.log(len(targets.labels) / counts[never_predicted])
-    is_suspect = np.isin(targets.labels, never_predicted[excess_losses > 0])
+    # These two arrays have an entry for each always missed label. Here −log(frequency) = log(total / count).
+    mean_losses = np.bincount(targets.labels, targets.losses)[always_missed_labels] / counts[always_missed_labels]
+    excess_losses = mean_losses - np.log(len(targets.labels) / counts[always_missed_labels])
+
+    # This mask has an entry for each target. It marks the targets whose label has an excess loss.
+    is_suspect = np.isin(targets.labels, always_missed_labels[excess_losses > 0])
     if not is_suspect.any() or not _are_other_targets_learned(targets, is_suspect):
         return
 
     worst = int(np.argmax(excess_losses))
-    label = int(never_predicted[worst])
+    label = int(always_missed_labels[worst])
     noun = "class" if targets.positions is None else "token"
     sentence = (
         f"the {noun} {describe_token(label, tokenizer)} is the label {counts[label]} times and never the prediction: "
@@ -228,8 +237,8 @@ def _find_unlearned_label(
         "train its row of the output layer, as by modules_to_save in PEFT; "
         "if that is trained, check the label's weight in the loss and its examples"
     )
-    sign = make_warning_sign("label stays unlearned", sentence, advice, location)
-    yield sign._replace(is_certain=has_trained_enough and excess_losses[worst] > _MIN_EXCESS_LOSS)
+    warning = make_warning_sign("label stays unlearned", sentence, advice, location)
+    yield warning._replace(is_certain=has_trained_enough and excess_losses[worst] > _MIN_EXCESS_LOSS)
 
 
 def _find_unlearned_position(targets: PerTargetResults, location: str) -> Iterator[FaultSign]:

@@ -68,17 +68,21 @@ def list_gradient_free_terms(trace: Trace) -> list[Node]:
         return []
 
     # Consider only the scalar sums and scalings at the end of the loss.
-    final_nodes = list(walk_ancestors([trace.loss_node], should_descend=_is_linear_in_scalars))
-    differentiable_nodes = {node for node in final_nodes if node.passes_gradient}
+    loss_sum_nodes = list(walk_ancestors([trace.loss_node], should_descend=_is_linear_in_scalars))
+    differentiable_nodes = {node for node in loss_sum_nodes if node.passes_gradient}
 
     additions: list[Node] = []
-    for node in final_nodes:
-        adds_term_without_gradient = node.summand_values is not None  # these values are recorded only for such sums
+    for node in loss_sum_nodes:
+        # The recorder stores `summand_values` only on a sum of two scalars of which one has no gradient.
+        adds_term_without_gradient = node.summand_values is not None
         if not adds_term_without_gradient:
             continue
+
+        # Collect the summand without a gradient, and all nodes from which it was computed.
         term_ancestors = list(walk_ancestors(operand for operand in node.inputs if not operand.passes_gradient))
 
-        # A formula such as `loss + (value - loss).detach()` is deliberate, so nothing is reported for such a loss.
+        # If that summand was computed from the differentiable loss, as in `loss + (value - loss).detach()`, the user
+        # cuts gradients on purpose. Then no term at all is reported, not even those that were found earlier.
         is_computed_from_loss = not differentiable_nodes.isdisjoint(term_ancestors)
         if is_computed_from_loss:
             return []
@@ -141,14 +145,18 @@ def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_
 
     @functools.cache
     def train_on_total_loss() -> PyTree:
-        return trials.run_trial(training, training.run, trial_steps, training_batches)
+        return trials.run_trial(training, training.run, trial_steps, training_batches)  # `run` is the current state
 
     def is_learned(term: Node, term_training: Training, x: PyTree, min_rise: float) -> bool:
-        """Test at `x` whether shuffled labels raise the term, or else whether its predictions follow their targets."""
+        """Return whether the model with the parameters `x` has learned the term."""
+        # A learned term rises by `min_rise` or more when the labels are shuffled.
         if has_labels:
             return _is_input_dependent(term_training, x, held_out, min_rise)
+
+        # Without labels, a term is learned if its predictions correlate with its targets.
         return _is_correlated_with_targets(passes, trace, term, x, held_out)
 
+    # Test the terms that depend on the batch, which leaves out regularizers.
     for term in _select_data_terms(terms):
         term_training = _isolate_term(passes, trace, term, has_labels=has_labels)
         if term_training is None:
@@ -156,20 +164,22 @@ def find_dominated_terms(passes: PassRecorder, trace: Trace, steps: int, *, has_
 
         # Changes of the term are judged relative to its value for a network whose weights are all 0.
         term_scale = abs(measurements.compute_uninformed_loss(term_training, held_out))
-        relevant_change = MIN_RELEVANT_GAIN * term_scale
-        clear_change = MIN_CLEAR_GAIN * term_scale
-        if is_learned(term, term_training, training.x, relevant_change):
+        lenient_threshold = MIN_RELEVANT_GAIN * term_scale
+        strict_threshold = MIN_CLEAR_GAIN * term_scale
+        if is_learned(term, term_training, training.x, lenient_threshold):
             continue
-        if is_learned(term, term_training, train_on_total_loss(), relevant_change):
+        if is_learned(term, term_training, train_on_total_loss(), lenient_threshold):
             continue
 
         # Test whether training on the term alone clearly lowers the term, and learns it.
-        start_new_run = term_training.begun
-        x_alone = trials.run_trial(term_training, start_new_run(training.x), trial_steps, training_batches)
+        make_initial_state = term_training.begun
+        x_alone = trials.run_trial(term_training, make_initial_state(training.x), trial_steps, training_batches)
         usual_losses = measurements.compute_batch_losses(term_training, train_on_total_loss(), held_out)
         losses_alone = measurements.compute_batch_losses(term_training, x_alone, held_out)
         gain = measurements.estimate_loss_gain(losses_alone, usual_losses)
-        if gain.value > max(2 * gain.error, clear_change) and is_learned(term, term_training, x_alone, clear_change):
+        if gain.value > max(2 * gain.error, strict_threshold) and is_learned(
+            term, term_training, x_alone, strict_threshold
+        ):
             outcome = (
                 f"after {trial_steps} steps it is {measurements.estimate_mean(usual_losses)}, "
                 f"but {measurements.estimate_mean(losses_alone)} if it is trained alone"

@@ -161,31 +161,35 @@ def _check_decoder_labels(
 
 
 def _check_causal_labels(
-    texts: Sequence[_LabeledSequence], model: nn.Module, tokenizer: Tokenizer | None
+    sequences: Sequence[_LabeledSequence], model: nn.Module, tokenizer: Tokenizer | None
 ) -> Iterator[FaultSign]:
-    """Report faults in the labels of a language model whose labels repeat the input tokens.
+    """Report faults in the labels of a language model, for token sequences whose labels are copies of their tokens.
 
-    The loss ignores negative labels, such as those of a prompt.
+    Such labels are right for a causal model, but wrong for a masked model. The loss ignores negative labels, such as
+    those of a prompt.
     """
-    labeled_texts = [text for text in texts if np.any(text.labels >= 0)]
-    yield from _find_unlabeled_examples(example_count=len(texts), labeled_count=len(labeled_texts))
-    if len(labeled_texts) < _MIN_CHECKED_EXAMPLES:
+    labeled_sequences = [sequence for sequence in sequences if np.any(sequence.labels >= 0)]
+    yield from _find_unlabeled_examples(example_count=len(sequences), labeled_count=len(labeled_sequences))
+    if len(labeled_sequences) < _MIN_CHECKED_EXAMPLES:
         return
 
     # A masked language model must not see the tokens that it predicts, but here its labels equal its inputs.
     if _is_masked_language_model(model):
-        sentence = "no token is masked: each label is the input token at its position, so the model learns to copy"
+        message = "no token is masked: each label is the input token at its position, so the model learns to copy"
         advice = "replace the tokens to be predicted, as mlm=True does"
-        yield make_fault_sign("labels shifted wrongly", sentence, advice)
+        yield make_fault_sign("labels shifted wrongly", message, advice)
         return
 
     # The end-of-sequence token may be present but ignored by the loss, or it may be absent from the texts.
-    used_labels = [text.labels[text.labels >= 0] for text in labeled_texts]
-    yield from _find_ignored_eos_token(labeled_texts, model, tokenizer)
-    if _are_separate_documents(labeled_texts):
+    used_labels = [sequence.labels[sequence.labels >= 0] for sequence in labeled_sequences]
+    yield from _find_ignored_eos_token(labeled_sequences, model, tokenizer)
+    if _are_separate_documents(labeled_sequences):
         yield from _find_missing_eos_token(used_labels, model)
 
-    yield from _find_ignored_first_word(labeled_texts, tokenizer)
+    # The mask over the prompt may reach one token too far, and hide the first word of each answer.
+    yield from _find_ignored_first_word(labeled_sequences, tokenizer)
+
+    # A label cannot be learned if a frozen output layer has the same weights for it as for another token.
     yield from _find_equal_output_rows(np.unique(np.concatenate(used_labels)), model, tokenizer)
 
 

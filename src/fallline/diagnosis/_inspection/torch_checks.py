@@ -75,50 +75,57 @@ def find_unregistered_weights(
     modules: Sequence[nn.Module],
     ids_in_optimizers: Collection[int],
 ) -> Iterator[FaultSign]:
-    """Yield a sign if the loss depends on weights that no module has registered, so that no optimizer trains them.
+    """Report a fault if the loss depends on weights that no module has registered, so that no optimizer trains them.
 
     `unregistered_tensors` maps leaves of the recorded pass to tensors that require gradients but are not parameters.
     Such a tensor counts as weights if a module stores it, or if the pass initializes it. Otherwise it is taken for an
     input whose gradient the user wants.
     """
     ancestors = set(trace.loss_ancestors)
-    untrained = {
+    tensor_by_untrained_leaf = {
         leaf: tensor
         for leaf, tensor in unregistered_tensors.items()
         if leaf in ancestors and id(tensor) not in ids_in_optimizers
     }
-    if not untrained:
+    if not tensor_by_untrained_leaf:
         return
 
-    # For the messages, find the attribute that holds each tensor, and an operation that uses it.
+    # For the messages, find the attribute that holds each tensor.
     path_by_id: dict[int, str] = {}
     for module in modules:
         path_by_id.update(_find_attribute_tensors(module))
-    consumer_by_leaf = {
-        leaf: node for node in reversed(trace.loss_ancestors) for leaf in node.inputs if leaf in untrained
+
+    # Map each leaf to an operation that uses it. Because of `reversed`, the first one in `loss_ancestors` wins.
+    consumer_of = {
+        leaf: node
+        for node in reversed(trace.loss_ancestors)
+        for leaf in node.inputs
+        if leaf in tensor_by_untrained_leaf
     }
-    used_leaves = [leaf for leaf in untrained if leaf in consumer_by_leaf]
+    used_leaves = [leaf for leaf in tensor_by_untrained_leaf if leaf in consumer_of]
 
     # The first fault is weights that a module stores in a plain attribute or container.
-    stored_leaves = [leaf for leaf in used_leaves if id(untrained[leaf]) in path_by_id]
-    if stored_leaves:
-        tensors = tuple(untrained[leaf] for leaf in stored_leaves)
+    attribute_leaves = [leaf for leaf in used_leaves if id(tensor_by_untrained_leaf[leaf]) in path_by_id]
+    if attribute_leaves:
+        tensors = tuple(tensor_by_untrained_leaf[leaf] for leaf in attribute_leaves)
         names = format_name_list([path_by_id[id(tensor)] for tensor in tensors])
         sentence = f"{names} get gradients, but are not registered in the module, so nothing trains them"
         advice = "keep layers in an nn.Module, nn.ModuleList or nn.ModuleDict, and tensors in nn.Parameter"
+
+        # A trial can train these tensors too. The text completes the message "the loss is lower ...".
         remedy = Remedy("with them trained", extra_parameters=tensors)
-        location = consumer_by_leaf[stored_leaves[0]].location
+        location = consumer_of[attribute_leaves[0]].location
         yield make_fault_sign("parameters not registered", sentence, advice, location, remedy=remedy)
         return
 
     # The second fault is weights that are created during the forward pass.
-    initialized_leaves = {leaf for node in trace.nodes if node.op in _INITIALIZERS for leaf in node.inputs}
-    created_leaves = [leaf for leaf in used_leaves if leaf in initialized_leaves]
+    initializer_inputs = {leaf for node in trace.nodes if node.op in _INITIALIZERS for leaf in node.inputs}
+    created_leaves = [leaf for leaf in used_leaves if leaf in initializer_inputs]
     if created_leaves:
         sentence = (
             f"{len(created_leaves)} arrays of weights are initialized during the pass, so each step has new random ones"
         )
-        location = consumer_by_leaf[created_leaves[0]].location
+        location = consumer_of[created_leaves[0]].location
         yield make_fault_sign("layer made in forward", sentence, "create the layer in __init__", location)
 
 
@@ -248,26 +255,26 @@ def _estimate_rounded_fraction(weights: Tensor, step: float) -> float:
 def find_uncleared_gradients(
     parameters: Mapping[str, Tensor], optimizer: Optimizer, largest_norm: float
 ) -> Iterator[FaultSign]:
-    """Report gradients that have piled up in the parameters, because the user's loop never calls `zero_grad`.
+    """Report gradients that have accumulated in the parameters, because the user's loop never calls `zero_grad`.
 
     `largest_norm` is the largest gradient norm of a single batch. Gradients that are never cleared hardly change from
-    step to step, and so they are parallel to the optimizer's momentum. In that case the fault is certain.
+    step to step, so they are parallel to the optimizer's momentum. Only such parallel gradients are a certain fault.
     """
-    leftovers = _list_leftover_gradients(parameters, optimizer)
-    leftover_norm = _compute_joint_norm([gradient for _, gradient in leftovers])
-    have_piled_up = largest_norm > 0 and leftover_norm > _ACCUMULATED_NORM_FACTOR * largest_norm
-    if not have_piled_up:
+    stored_gradients = _list_leftover_gradients(parameters, optimizer)
+    stored_norm = _compute_joint_norm([gradient for _, gradient in stored_gradients])
+    is_far_above_one_batch = largest_norm > 0 and stored_norm > _ACCUMULATED_NORM_FACTOR * largest_norm
+    if not is_far_above_one_batch:
         return
 
-    norm_ratio = leftover_norm / largest_norm
+    norm_ratio = stored_norm / largest_norm
     sentence = f"the gradients that your loop left in the parameters are {norm_ratio:.3g} times those of a batch"
-    is_parallel_to_momentum = _is_aligned_with_momentum(leftovers, leftover_norm, optimizer)
+    is_parallel_to_momentum = _is_aligned_with_momentum(stored_gradients, stored_norm, optimizer)
     if is_parallel_to_momentum:
         sentence += ", and hardly changed over the last steps"
 
-    # Otherwise the loop may accumulate gradients on purpose. Then report them only if they are extremely large, or if
-    # the optimizer has no momentum to compare with.
-    is_extreme = leftover_norm > _EXTREME_ACCUMULATION_FACTOR * largest_norm
+    # Gradients that are not parallel to the momentum may be accumulated on purpose. They are reported only if they are
+    # extremely large, or if `optimizer.state` is empty, so that there is no momentum to compare with.
+    is_extreme = stored_norm > _EXTREME_ACCUMULATION_FACTOR * largest_norm
     if is_parallel_to_momentum or is_extreme or not optimizer.state:
         advice = "call optimizer.zero_grad() before each backward pass"
         yield make_fault_sign("gradients accumulate", sentence, advice, is_certain=is_parallel_to_momentum)

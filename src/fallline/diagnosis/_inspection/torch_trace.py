@@ -317,24 +317,25 @@ class TraceRecorder:
             node.sample = _copy_to_host(result.take(positions))
 
     def _measure_gradient_direction(self, node: Node, predictions: Tensor, targets: Tensor) -> None:
-        """Register a backward hook that measures whether the loss rises as the predictions near their targets.
+        """Register a backward hook that tests whether moving the predictions toward their targets raises the loss.
 
-        It stores in `trace.target_gradient_cosines[node]` the cosine between targets − predictions and the gradient
-        with respect to the predictions, on the first rows. A positive cosine means a wrong sign. Only targets of 0 and
-        1 are measured.
+        The hook stores cos(gradient of the predictions, targets − predictions) in
+        `trace.target_gradient_cosines[node]`. A positive cosine means that the loss has the wrong sign. Only the first
+        few examples of the batch are used, and only if all their targets are 0 or 1.
         """
         predicted_values = _copy_first_rows(predictions)
         target_values = _copy_first_rows(targets)
         if predicted_values is None or target_values is None or not np.isin(target_values, (0, 1)).all():
             return
-        direction = target_values.astype(float) - predicted_values
+        toward_targets = target_values.astype(float) - predicted_values
         cosines = self.trace.target_gradient_cosines
 
         def note_cosine(gradient: Tensor) -> None:
+            # If the gradient cannot be read, or if a norm is 0, no cosine is stored and the backward pass continues.
             with contextlib.suppress(RuntimeError, ZeroDivisionError):
-                gradient_rows = as_array(gradient[: len(direction)])
-                norms = float(np.linalg.norm(gradient_rows) * np.linalg.norm(direction))
-                cosines[node] = float(np.vdot(gradient_rows, direction)) / norms
+                gradient_rows = as_array(gradient[: len(toward_targets)])
+                norms = float(np.linalg.norm(gradient_rows) * np.linalg.norm(toward_targets))
+                cosines[node] = float(np.vdot(gradient_rows, toward_targets)) / norms
 
         predictions.register_hook(note_cosine)
 
@@ -352,37 +353,40 @@ class TraceRecorder:
         `trace.nonfinite_gradient_node` becomes the operation that made the gradient of a parameter NaN or inf.
         `trace.underflow_node` becomes the first operation whose gradient underflows.
         """
-        sequence_number_table = sorted(self._autograd_order)  # pairs of autograd's number and an index into the trace
+        # Autograd numbers its backward functions in the order of the forward pass. This table of pairs (autograd's
+        # number, index of a node) leads from a backward function to its operation in the trace.
+        sequence_number_table = sorted(self._autograd_order)
         latest_suspect: Node | None = None  # the last operation that turned a finite gradient into NaN or inf
 
         def check_backward_function(
             sequence_number: int,
-            parameter_indices: set[int],
-            computed: Sequence[Tensor | None],
-            received: Sequence[Tensor | None],
+            indices_to_parameters: set[int],
+            outgoing_gradients: Sequence[Tensor | None],
+            incoming_gradients: Sequence[Tensor | None],
         ) -> None:
-            """Check the gradients of one backward function. `computed[i]` goes to a parameter for the given indices."""
+            """Check one backward function. The given indices select the outgoing gradients that go to parameters."""
             nonlocal latest_suspect
             if self.trace.nonfinite_gradient_node is not None or not sequence_number_table:
                 return
             node = self._find_node_by_sequence_number(sequence_number_table, sequence_number)
             with contextlib.suppress(RuntimeError):  # some kinds of tensor cannot be tested for NaN and inf
-                nonfinite_indices = [i for i, gradient in enumerate(computed) if _has_nan_or_inf(gradient)]
-                if nonfinite_indices and not any(map(_has_nan_or_inf, iterate_tensors(received))):
+                nonfinite_indices = [i for i, gradient in enumerate(outgoing_gradients) if _has_nan_or_inf(gradient)]
+                if nonfinite_indices and not any(map(_has_nan_or_inf, iterate_tensors(incoming_gradients))):
                     latest_suspect = node
 
                 # NaN or inf counts only once it reaches a parameter, since a ReLU on the way may set it to 0.
-                if parameter_indices.intersection(nonfinite_indices):
+                if indices_to_parameters.intersection(nonfinite_indices):
                     self.trace.nonfinite_gradient_node = latest_suspect
-                if self.trace.underflow_node is None and _is_float16_underflow(computed, received):
+                if self.trace.underflow_node is None and _is_float16_underflow(outgoing_gradients, incoming_gradients):
                     self.trace.underflow_node = node
 
         with contextlib.ExitStack() as hooks:
             for function in walk_autograd_graph(loss):
-                # PyTorch calls the hook with the two remaining arguments, `computed` and `received`.
                 sequence_number = _get_autograd_sequence_number(function)
-                parameter_indices = _find_parameter_gradient_indices(function.next_functions)
-                hook = functools.partial(check_backward_function, sequence_number, parameter_indices)
+                indices_to_parameters = _find_parameter_gradient_indices(function.next_functions)
+
+                # PyTorch supplies the last two arguments of the hook: the outgoing and the incoming gradients.
+                hook = functools.partial(check_backward_function, sequence_number, indices_to_parameters)
                 hooks.enter_context(function.register_hook(hook))
             yield
 

@@ -34,7 +34,8 @@ def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, i
     """
     training_batches, held_out_batches = trials.split_train_and_held_out(len(training.batches))
 
-    # Suspect the layers that move uphill. Only if there are none, suspect the layers with oversized updates.
+    # A layer moves uphill if its update has a positive cosine with its gradient. Suspect such layers first. Only if
+    # there are none, suspect the layers with oversized updates.
     cosines, relative_changes = _measure_updates(training, training_batches)
     suspect_indices = np.flatnonzero(cosines > MIN_ASCENT_COSINE)
     do_updates_go_uphill = suspect_indices.size > 0
@@ -47,10 +48,11 @@ def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, i
     def evaluate(x: PyTree) -> np.ndarray:
         return measurements.compute_batch_losses(training, x, held_out_batches)
 
+    # Both trials start from `training.run`, the current weights and optimizer state.
     usual_losses = evaluate(trials.run_trial(training, training.run, steps, training_batches))
     frozen_losses = evaluate(_train_with_frozen_layers(training, suspects, steps, training_batches))
-    gain = measurements.estimate_loss_gain(frozen_losses, usual_losses)
-    is_harmful = gain.value > max(2 * gain.error, MIN_RELEVANT_GAIN * loss_magnitude)
+    gain_from_freezing = measurements.estimate_loss_gain(frozen_losses, usual_losses)
+    is_harmful = gain_from_freezing.value > max(2 * gain_from_freezing.error, MIN_RELEVANT_GAIN * loss_magnitude)
 
     names = format_name_list([layer.name for layer in suspects])
     first_suspect = suspect_indices[0]
@@ -63,9 +65,9 @@ def find_bad_updates(training: Training, steps: int, loss_magnitude: float, *, i
         advice = ASCENT_ADVICE if is_torch else _OPTAX_ASCENT_ADVICE
         report = make_fault_sign("update goes uphill", sentence, advice, location=names, is_certain=is_harmful)
 
-        # The cosine is meaningless if the gradient is only rounding error. So an unconfirmed report is shown to the
-        # user as a note only if freezing has helped at least a little.
-        yield report._replace(is_note=gain.value > gain.error)
+        # A certain fault is always shown. An uncertain one is shown only if `is_note` is true. That requires a small
+        # gain from freezing, since the cosine is meaningless if the gradient is only rounding error.
+        yield report._replace(is_note=gain_from_freezing.value > gain_from_freezing.error)
     elif is_harmful:
         sentence = f"a step changes {names} by {relative_changes[first_suspect]:.0%} of their size; {outcome}"
         advice = "lower the learning rate of these weights"
@@ -85,13 +87,20 @@ def _measure_updates(training: Training, batches: Sequence[int]) -> tuple[np.nda
     Here x is a layer's weights, g their gradient, and d their update. `batches` holds batch indices.
     """
     take_step, flatten, to_device = training.follow, training.vector, training.own
+
+    # Each layer's `place` is its slice of the flat parameter vector.
     layer_slices = [layer.place for layer in training.layers]
 
     # These arrays hold the inner products ⟨d, g⟩, ⟨d, d⟩, ⟨g, g⟩ and ⟨x, x⟩ for each step and layer.
     shape = (_NUM_MEASURED_STEPS, len(layer_slices))
-    dg, dd, gg, xx = np.zeros(shape), np.zeros(shape), np.zeros(shape), np.zeros(shape)
+    update_dot_gradient, update_squared, gradient_squared, weights_squared = (
+        np.zeros(shape),
+        np.zeros(shape),
+        np.zeros(shape),
+        np.zeros(shape),
+    )
 
-    state = training.run
+    state = training.run  # the current weights `x`, with the optimizer's state
     with np.errstate(all="ignore"):
         for step in range(_NUM_MEASURED_STEPS):
             _, gradient = training.gradient(state.x, batches[step % len(batches)])
@@ -106,16 +115,16 @@ def _measure_updates(training: Training, batches: Sequence[int]) -> tuple[np.nda
                 x = weights_before[layer_slice]
                 g = gradient_copy[layer_slice]
                 d = weights_after[layer_slice] - x
-                dg[step, i] = float(d @ g)
-                dd[step, i] = float(d @ d)
-                gg[step, i] = float(g @ g)
-                xx[step, i] = float(x @ x)
+                update_dot_gradient[step, i] = float(d @ g)
+                update_squared[step, i] = float(d @ d)
+                gradient_squared[step, i] = float(g @ g)
+                weights_squared[step, i] = float(x @ x)
 
-        # A step that has diverged adds nothing to the cosines, and is not counted in their mean.
-        norm_products = np.sqrt(dd * gg)
-        cosines = np.nan_to_num(dg / norm_products, posinf=0, neginf=0)
+        # A step that has diverged gets the cosine 0, and is left out of the count by which the sum is divided.
+        norm_products = np.sqrt(update_squared * gradient_squared)
+        cosines = np.nan_to_num(update_dot_gradient / norm_products, posinf=0, neginf=0)
         finite_step_counts = np.isfinite(norm_products).sum(axis=0)
-        relative_changes = np.nan_to_num(np.sqrt(dd / xx), posinf=0)
+        relative_changes = np.nan_to_num(np.sqrt(update_squared / weights_squared), posinf=0)
     mean_cosines = cosines.sum(axis=0) / np.maximum(finite_step_counts, 1)
     return mean_cosines, np.median(relative_changes, axis=0)
 

@@ -50,22 +50,25 @@ def check_pretrained_weights(model: nn.Module) -> Iterator[FaultSign]:
 
     checkpoint_folder = str(getattr(transformer, "name_or_path", ""))
     stored_keys = _read_checkpoint_keys(Path(checkpoint_folder)) if checkpoint_folder else []
+
+    # Case 1, a certain fault: the checkpoint has at least one key, and none of its keys matches a key of the model.
     if _are_all_keys_foreign(stored_keys, transformer):
-        key_mismatch = (
+        mismatch_text = (
             f"none of the {len(stored_keys)} keys of its checkpoint, such as {stored_keys[0]!r}, is one of its"
         )
         advice = "load the checkpoint with the class that saved it, or remove the prefix of its keys"
-        yield make_fault_sign(CHECKPOINT_NOT_LOADED, f"{sentence}: {key_mismatch}", advice, location=name)
+        yield make_fault_sign(CHECKPOINT_NOT_LOADED, f"{sentence}: {mismatch_text}", advice, location=name)
         return
 
-    # A named checkpoint or frozen parameters suggest fine-tuning, where initial weights deserve a warning.
+    # Case 2, a warning: a named checkpoint or frozen parameters suggest that fine-tuning was intended.
     is_partly_frozen = any(not parameter.requires_grad for parameter in transformer.parameters())
     advice = "to fine-tune, use from_pretrained and not the configuration, and load checkpoints with strict=True"
     if checkpoint_folder or is_partly_frozen:
         yield make_warning_sign(CHECKPOINT_NOT_LOADED, sentence, advice, location=name)
         return
 
-    # In a training from scratch, initial weights are normal. They get a note, and are never blamed for a stall.
+    # Case 3, only a note: initial weights are normal in a training from scratch. They are not named as the cause even
+    # if the loss later fails to fall.
     note = make_fault_sign(CHECKPOINT_NOT_LOADED, sentence, advice, location=name, is_certain=False)
     yield note._replace(can_explain_stall=False)
 
@@ -172,8 +175,8 @@ def find_matrices_without_gradient(
     if not are_most_matrices_affected or not has_any_gradient:
         return
 
-    # Parts of a model that are simply unused are harmless. But a gradient of 0 shows that a part is used, and in a
-    # partly frozen model the user has chosen each trainable part.
+    # A missing gradient may only mean that a part of the model is unused, which is harmless. Two facts rule that out:
+    # gradients that exist and are 0, or a user who has frozen some parts and so has chosen the trainable ones.
     is_partly_frozen = len(trainable) < len(parameters)
     may_be_unused_parts = not are_gradients_zero and not is_partly_frozen
     if may_be_unused_parts:
@@ -185,5 +188,7 @@ def find_matrices_without_gradient(
         "look for adapters that are disabled, merged or initialized to 0; "
         "with gradient checkpointing, pass use_reentrant=False or call enable_input_require_grads()"
     )
+
+    # In a partly frozen model this is a certain fault. Otherwise it is only a warning.
     warning = make_warning_sign("no gradient", sentence, advice, location=affected[0])
     yield warning._replace(is_certain=is_partly_frozen)

@@ -98,35 +98,39 @@ class RecognizedLoss(NamedTuple):
         The constant is fitted to `target_batches`, or to the recorded batch if there are none. Both results are NaN if
         the loss function is not supported, or if its operands were not recorded.
         """
-        unknown = math.nan, ConstantPredictionLoss()
+        nan_results = math.nan, ConstantPredictionLoss()
         loss_call = self.loss_call
         if loss_call.predicted_values is None or loss_call.target_values is None or not loss_call.predicted_values.ndim:
-            return unknown
+            return nan_results
 
         # The recording keeps only the first rows of each operand, and not always equally many.
-        recorded_targets = np.atleast_1d(loss_call.target_values)
-        row_count = min(len(loss_call.predicted_values), len(recorded_targets))
+        all_recorded_targets = np.atleast_1d(loss_call.target_values)
+        row_count = min(len(loss_call.predicted_values), len(all_recorded_targets))
         predictions = loss_call.predicted_values[:row_count].astype(float)
-        targets = recorded_targets[:row_count]
+        recorded_rows = all_recorded_targets[:row_count]
 
         # With integer class labels, the best constant loss is their entropy.
         is_softmax_loss = loss_call.has_class_axis
-        has_integer_labels = is_softmax_loss and targets.shape == predictions.shape[:-1]
+        has_integer_labels = is_softmax_loss and recorded_rows.shape == predictions.shape[:-1]
         if has_integer_labels:
-            return _compute_entropies(predictions, targets, target_batches or [targets], loss_call.node.ignore_index)
+            return _compute_entropies(
+                predictions, recorded_rows, target_batches or [recorded_rows], loss_call.node.ignore_index
+            )
 
         # Otherwise there is a target for each prediction, and the loss is a mean over entries.
-        entry_loss = self._choose_entry_loss(targets) if targets.shape == predictions.shape else None
+        entry_loss = self._choose_entry_loss(recorded_rows) if recorded_rows.shape == predictions.shape else None
         if entry_loss is None:
-            return unknown
-        mean_loss = float(entry_loss(_convert_to_target_scale(loss_call, predictions), targets).mean())
+            return nan_results
 
-        # Pool the batches whose rows have the recorded shape. Soft class labels are not pooled, since only the recorded
-        # batch has its class axis moved to the end.
-        poolable = (
-            [] if is_softmax_loss else [batch for batch in target_batches if batch.shape[1:] == targets.shape[1:]]
+        # The predictions are first converted to the scale of the targets, for example from logits to probabilities.
+        mean_loss = float(entry_loss(_convert_to_target_scale(loss_call, predictions), recorded_rows).mean())
+
+        # Fit the constant to all batches whose rows have the same shape as the recorded rows. A softmax loss is an
+        # exception: it needs the classes on the last axis, and only the recorded batch has been arranged so.
+        matching_batches = (
+            [] if is_softmax_loss else [batch for batch in target_batches if batch.shape[1:] == recorded_rows.shape[1:]]
         )
-        pooled_targets = np.concatenate(poolable or [targets]).astype(float)
+        pooled_targets = np.concatenate(matching_batches or [recorded_rows]).astype(float)
         return mean_loss, _estimate_constant_loss(entry_loss, pooled_targets, are_distributions=is_softmax_loss)
 
     def _choose_entry_loss(self, targets: np.ndarray) -> _EntryLoss | None:

@@ -97,21 +97,28 @@ class FineTuningChecks:
         """
         self._num_steps += 1
         model = self._find_model()
+
+        # A parameter is reported after `_MIN_STEPS_WITHOUT_GRADIENT` steps without a gradient. Later steps are ignored.
         if model is None or self._num_steps > _MIN_STEPS_WITHOUT_GRADIENT:
             return
 
         parameters = dict(model.named_parameters())
         if self._names_without_gradient is None:
             self._names_without_gradient = {name for name, parameter in parameters.items() if parameter.requires_grad}
+
+        # Drop the names that the model no longer has, and then the names that have a nonzero gradient in this step.
         self._names_without_gradient &= parameters.keys()
         self._names_without_gradient -= _find_nonzero_gradients(
             {name: parameters[name] for name in self._names_without_gradient}
         )
 
         if self._num_steps == _MIN_STEPS_WITHOUT_GRADIENT:
-            are_zero = all(parameters[name].grad is not None for name in self._names_without_gradient)
+            # Each remaining gradient is either None or 0. So if none of them is None, all are 0.
+            are_zero_rather_than_missing = all(
+                parameters[name].grad is not None for name in self._names_without_gradient
+            )
             yield from find_matrices_without_gradient(
-                parameters, self._names_without_gradient, are_gradients_zero=are_zero
+                parameters, self._names_without_gradient, are_gradients_zero=are_zero_rather_than_missing
             )
 
     def finish(self) -> Iterator[FaultSign]:

@@ -335,21 +335,25 @@ class FirstPassInspector:
         `batch_sizes` are those of the loop's data loaders, and `pass_name` names the pass in messages.
         """
         recorder = self._recorder
-        calls = self._model_calls
+        model_calls = self._model_calls
         trace = self.last_trace
         self.discard_recording()
         if recorder is None or trace is None:
             return
 
-        finished_passes = _NUM_INSPECTED_PASSES - self._backward_passes_left  # including this pass
+        # The countdown `_backward_passes_left` has already been lowered for this pass.
+        finished_passes = _NUM_INSPECTED_PASSES - self._backward_passes_left
         is_first_pass = finished_passes == 1
         yield from _check_trace(trace, pass_name, is_first_pass=is_first_pass)
         yield from self._check_detached_terms(trace)
+
+        # Keep the trainable tensors that are not parameters, for a later check against the optimizer.
         self._unregistered_tensors = recorder.unregistered_tensors
 
-        # Rerunning the model on altered inputs is costly, so it is done only for a first pass with a single call.
-        if len(calls) == 1 and np.isfinite(trace.loss_value) and is_first_pass:
-            yield from _check_dependence(trace, calls[0], batch_sizes)
+        # Test whether the predictions depend on the wrong inputs, such as other examples. That needs costly reruns of
+        # the model, so it is done only for a first pass with a single model call.
+        if len(model_calls) == 1 and np.isfinite(trace.loss_value) and is_first_pass:
+            yield from _check_dependence(trace, model_calls[0], batch_sizes)
 
     def _check_detached_terms(self, trace: Trace) -> Iterator[FaultSign]:
         """Collect the passes whose loss has a term without a gradient, and report such terms after the last pass.

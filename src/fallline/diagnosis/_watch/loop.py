@@ -82,7 +82,7 @@ class LoopWatcher:
         `report` receives each fault, and `warn` the exception of a check that fails. If `models` or `optimizers` is
         empty, every model or optimizer that runs is watched.
         """
-        self._report_sign = report
+        self._report_sign = report  # a "sign" is the report of a certain or suspected fault
         self._warn_of_check_error = warn
 
         # The checks, each with its own state.
@@ -90,7 +90,7 @@ class LoopWatcher:
         self.loss_history = LossHistory()
         self.fine_tuning_checks = FineTuningChecks(tokenizer)
         self._mode_checks = TrainEvalModeChecks()
-        self._pass_replayer = ReplayProbes()
+        self._pass_replayer = ReplayProbes()  # reruns some passes with altered inputs, or in evaluation mode
         self._update_checks = UpdateChecks()
         self._clipping_detector = ManualClippingDetector()
         self._clip_order_check = ClipOrderCheck()
@@ -115,8 +115,10 @@ class LoopWatcher:
         self.optimizer_trackers = [OptimizerTracker(optimizer, search_for_schedulers=True) for optimizer in optimizers]
         self._tracker_by_optimizer = weakref.WeakKeyDictionary(zip(optimizers, self.optimizer_trackers, strict=True))
         self._recent_optimizer_ids: collections.deque[int] = collections.deque(maxlen=_NUM_RECENT_STEPS)
-        self._first_parameter_id = 0  # identifies the parameters of the newest optimizer
-        self._num_one_step_optimizers = 0  # how many in a row were replaced after a single step
+
+        # These two detect a loop that creates a new optimizer for the same parameters in every step.
+        self._first_parameter_id = 0  # the `id` of the newest optimizer's first parameter
+        self._num_one_step_optimizers = 0  # how many optimizers in a row made only one step
 
         # A call of `autograd.grad` need not train the model. Its faults are reported only once the weights change.
         self._pending_faults: list[FaultSign] = []
@@ -131,7 +133,7 @@ class LoopWatcher:
         # The gradient scaler.
         self._unscaled_loss: Tensor | None = None
         self._are_gradients_scaled = False  # whether the gradients are still multiplied by the loss scale
-        self._num_skipped_steps = 0  # in a row
+        self._num_skipped_steps = 0  # how many steps in a row the scaler has skipped because of NaN or inf
 
     def _report_signs(self, signs: Iterable[FaultSign]) -> None:
         for sign in signs:
@@ -222,13 +224,16 @@ class LoopWatcher:
 
         `frame` is the stack frame in which PyTorch calls the module.
         """
+        # The inspector records the first passes as graphs, and notes which layer runs each operation.
         if self.pass_inspector.is_recording:
             self.pass_inspector.on_module_enter(module)
         is_nested_call = self._running_model is not None
         if is_nested_call or not self._is_watched(module):
             return
         self._running_model = module
-        self._pass_replayer.pause()  # it records only the operations outside of models
+
+        # The replayer records how the loss follows from the model's output, so it pauses inside the model.
+        self._pass_replayer.pause()
         self._called_models.add(module)
 
         # Global hooks are not given the keyword arguments, so read them from PyTorch's frame.
@@ -237,6 +242,8 @@ class LoopWatcher:
 
         # The called module may be only a part of a model, such as its encoder.
         whole_model = self._find_whole_model(module)
+
+        # If this is a new trainable model, its first passes are inspected too.
         has_inspection_restarted = self.pass_inspector.restart_for_new_model(whole_model)
         if has_inspection_restarted:
             self._has_new_model = True
@@ -245,7 +252,9 @@ class LoopWatcher:
         if import_torch().is_grad_enabled():
             self._last_call = call
             self._record_event("forward")
-            self._look_for_manual_updates()
+            self._look_for_manual_updates()  # the loop may change the weights without an optimizer
+
+        # Report a call in the wrong mode, such as an evaluation without `model.eval()`.
         self._report_signs(self._mode_checks.check_call(module, self.event_counts["step"], self.has_one_optimizer))
 
     def _find_whole_model(self, module: nn.Module) -> nn.Module:
@@ -297,18 +306,25 @@ class LoopWatcher:
         # With a gradient scaler, use the loss from before it was scaled.
         unscaled_loss = loss if self._unscaled_loss is None else self._unscaled_loss
         self._unscaled_loss = None
+
+        # The loop may have clipped the gradients by hand since the previous backward pass.
         self._detect_manual_clipping()
 
+        # Until now, `autograd.grad` calls ("grad") counted as backward passes. A loop with `backward` does not train by
+        # them, so they are forgotten.
         is_first_backward = self.event_counts["backward"] == 0
         if is_first_backward and self.event_counts["grad"] > 0:
             self._forget_autograd_grad_passes()
         self._record_event("backward")
 
+        # If an input of the model requires a gradient, the pass may be meant for that input and not for training.
         is_for_training = model_call is not None and not _has_input_with_gradient(model_call)
         for tracker in self._tracker_by_optimizer.values():
             tracker.before_backward(is_for_training)
         self._update_checks.record_weight_changes()
         self._pass_replayer.before_backward(unscaled_loss)
+
+        # The loss comes from the user's call, so it may be another object than a tensor.
         if not is_tensor(unscaled_loss):
             return
 
@@ -345,17 +361,20 @@ class LoopWatcher:
 
         `gradients` maps the `id` of each parameter to its gradient.
         """
-        if not self._is_autograd_grad_running:  # the start of this call was ignored
+        # The flag is set only for a call that counts as a backward pass.
+        if not self._is_autograd_grad_running:
             return
         self._is_autograd_grad_running = False
 
+        # Run the checks that follow a backward pass, and collect the faults in the recorded graph.
         self._pass_replayer.after_backward()
         self._update_checks.sample_weights_and_gradients(self._called_models, gradients)
         if self.pass_inspector.is_recording:
             pass_name = f"pass {self.event_counts['grad']}"
             self._pending_faults.extend(self.pass_inspector.after_backward(self._batch_sizes, pass_name))
 
-        # These gradients may have another purpose. So their faults are reported only once the loop is known to train.
+        # A loop may call `autograd.grad` without training. So the faults are held back until the loop is known to
+        # train.
         while self._pending_faults and self.is_training:
             self._report_sign(self._pending_faults.pop(0))
 
@@ -371,16 +390,18 @@ class LoopWatcher:
         self._backward_source_line = self._backward_source_line or find_user_line()
         self._note_trained_model(call.module)
 
-        # Only the first few passes are recorded as graphs. If this pass is one of them, its graph is completed now.
+        # Only the first few passes are recorded as graphs. `before_backward` completes such a graph, and stores it as
+        # `last_trace`. In a later pass, `last_trace` is still the graph of an earlier pass.
         is_this_pass_recorded = self.pass_inspector.is_recording
         self.pass_inspector.before_backward(loss, self._are_gradients_scaled)
-        latest_trace = self.pass_inspector.last_trace
-        trace_of_this_pass = latest_trace if is_this_pass_recorded else None
+        newest_graph = self.pass_inspector.last_trace
+        graph_of_this_pass = newest_graph if is_this_pass_recorded else None
 
-        self._report_signs(self.loss_history.record_loss(loss, call, latest_trace, is_this_pass_recorded))
-        if trace_of_this_pass is not None:
-            self.loss_history.read_loss_function(trace_of_this_pass)
-        self._report_signs(self.fine_tuning_checks.check_pass(loss, call, trace_of_this_pass))
+        # Even an earlier graph helps to explain a NaN loss, since it shows risky operations such as a logarithm.
+        self._report_signs(self.loss_history.record_loss(loss, call, newest_graph, is_this_pass_recorded))
+        if graph_of_this_pass is not None:
+            self.loss_history.read_loss_function(graph_of_this_pass)
+        self._report_signs(self.fine_tuning_checks.check_pass(loss, call, graph_of_this_pass))
 
     def _note_trained_model(self, model: nn.Module) -> None:
         """Record that `model` has produced a loss. If the model is new, end the previous training and begin another."""
@@ -488,7 +509,7 @@ class LoopWatcher:
 
         Report a fault if many steps in a row are skipped.
         """
-        # This counts the calls since the last real step, since each real step resets the count to 0.
+        # Count this step as skipped. If the optimizer does step, `_count_step` resets the count to 0.
         self._num_skipped_steps += 1
 
         # If the step is skipped, its gradients go unused. The trackers must not report that as a fault.
@@ -544,15 +565,18 @@ class LoopWatcher:
         This normally runs before the step. A step with a closure computes its gradients itself, possibly several times,
         so for such a step this runs afterward.
         """
+        # Stop the two recorders of the pass, in case no backward pass has stopped them.
         self.pass_inspector.discard_recording()
         self._pass_replayer.discard_recording()
         self._running_model = None
 
-        # After a step with a closure, a change of the gradients may be the optimizer's own work, and not clipping.
+        # Manual clipping is detected as a change of the gradients' norms since the backward pass. After a step with a
+        # closure, the optimizer itself may have changed the gradients, so the test is skipped.
         if not has_closure:
             self._detect_manual_clipping()
         self._clipping_detector.forget_gradient_norms()
 
+        # Each watched optimizer has a tracker, which checks the order of `zero_grad`, `backward` and `step`.
         tracker = self._tracker_by_optimizer.get(optimizer)
         if tracker is None:  # the user has not asked to watch this optimizer
             return
@@ -567,7 +591,8 @@ class LoopWatcher:
         if self.has_one_optimizer:
             self._report_signs(self.fine_tuning_checks.check_step_gradients())
 
-        # Several backward passes in one step mean accumulation, unless a closure or other optimizers explain them.
+        # A loop that accumulates gradients should clip only after the step's last backward pass. Several backward
+        # passes in one step mean accumulation, unless a closure or other optimizers explain them.
         can_accumulate = self.has_one_optimizer and not has_closure
         self._report_signs(
             self._clip_order_check.check_step(self._events_since_step, self.event_counts, can_accumulate=can_accumulate)
@@ -657,13 +682,14 @@ class LoopWatcher:
         """Record an optimizer step, reset the per-step records, and update the epoch."""
         self._record_event("step")
 
-        # Keep the events of the second step as the typical order, since the first step includes the setup.
+        # Keep the events of a typical step. Step 1 includes the setup, so step 2 overwrites its events.
         if self.event_counts["step"] <= 2:
             self.step_event_order = self._events_since_step
         self._events_since_step = []
         self._num_skipped_steps = 0
 
-        # The epoch is the number of iterations that have begun over the loader that was used last.
+        # Each `for batch in loader` begins an epoch. `_last_loader` is a weak reference to the loader that was used
+        # last, so calling it returns that loader, or None if the loader has been freed.
         loader = None if self._last_loader is None else self._last_loader()
         if loader is not None:
             self._epoch = max(self._epoch, self._epochs_by_loader[loader])

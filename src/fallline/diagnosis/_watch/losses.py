@@ -136,10 +136,11 @@ class LossHistory:
             self._has_nonfinite_loss = True
             nonfinite_weights = _find_nonfinite_weights(call)
             is_first_pass = len(self.values) == 1
-            has_step_spoiled_weights = bool(nonfinite_weights) and not is_first_pass
+            has_earlier_step_spoiled_weights = bool(nonfinite_weights) and not is_first_pass
 
-            # The graph of a recorded pass is searched for the cause elsewhere. But it cannot reveal an earlier step.
-            if has_step_spoiled_weights or not is_recorded:
+            # If this pass is recorded, `FirstPassInspector` finds the cause in its graph. The cause must be found here
+            # in two cases: it lies in an earlier step, which the graph does not show, or there is no graph.
+            if has_earlier_step_spoiled_weights or not is_recorded:
                 yield self._explain_nonfinite_loss(loss, call, nonfinite_weights, trace)
 
         if self._is_collecting_labels:
@@ -157,7 +158,7 @@ class LossHistory:
     def _explain_nonfinite_loss(
         self, loss: Tensor, call: ModelCall, nonfinite_weights: dict[str, str], trace: Trace | None
     ) -> FaultSign:
-        """Return a sign for the cause of a loss that is NaN or inf.
+        """Return a fault report on the cause of a loss that is NaN or inf.
 
         The possible causes are tested in order: the data, a diverging loss, weights that the last step has spoiled, an
         operation in the model, and the loss function.
@@ -165,20 +166,24 @@ class LossHistory:
         `nonfinite_weights` maps the name of each spoiled parameter to "NaN" or "inf". `call` is the model's last call,
         and `trace` is an earlier recorded pass, if there is one.
         """
-        pass_name = f"pass {len(self.values)}"
+        pass_name = f"pass {len(self.values)}"  # `values` has the loss of each pass so far
         location = find_user_line()
-        data_sign = None if nonfinite_weights else _find_nonfinite_data(loss, call, pass_name, location)
-        if data_sign is not None:
-            return data_sign
-        divergence_sign = self._find_divergence(pass_name, location)
-        if divergence_sign is not None:
-            return divergence_sign
 
-        singular_operations = _list_singular_operations(trace)
-        guard_advice = f"guard the arguments of {singular_operations}" if singular_operations else ""
+        # Spoiled weights already explain the loss, so the data are tested only if the weights are finite.
+        data_fault = None if nonfinite_weights else _find_nonfinite_data(loss, call, pass_name, location)
+        if data_fault is not None:
+            return data_fault
+        divergence_fault = self._find_divergence(pass_name, location)
+        if divergence_fault is not None:
+            return divergence_fault
+
+        # These operations are not finite for some arguments, like the logarithm of 0.
+        risky_operations = _list_singular_operations(trace)
+        guard_advice = f"guard the arguments of {risky_operations}" if risky_operations else ""
         if nonfinite_weights:
-            layer, kind = next(iter(nonfinite_weights.items()))
-            sentence = f"the loss was finite until the step before {pass_name} made {layer} {kind}"
+            # The previous step has written NaN or inf into the weights, and its gradient is blamed.
+            layer, nan_or_inf = next(iter(nonfinite_weights.items()))
+            sentence = f"the loss was finite until the step before {pass_name} made {layer} {nan_or_inf}"
             advice = guard_advice or "lower the learning rate, or clip the gradients"
             return make_fault_sign("gradient not finite", sentence, advice, location)
 
@@ -186,13 +191,15 @@ class LossHistory:
         replayed = replay_model_call(call, evaluation=False, checks=True)
         if replayed is not None:
             replayed_trace, _ = replayed
-            signs_in_model = finite_checks.find_nonfinite_operation(replayed_trace, pass_name)
-            if signs_in_model:
-                return signs_in_model[0]
+            faults_in_model = finite_checks.find_nonfinite_operation(replayed_trace, pass_name)
+            if faults_in_model:
+                return faults_in_model[0]
 
         sentence = (
             f"inputs, weights and the model's output are finite in {pass_name}, but the loss is {self.values[-1]}"
         )
+
+        # If all labels of a batch are ignored, the mean loss is 0 / 0.
         advice = guard_advice or "look for a batch in which no label counts"
         return make_fault_sign("operation not finite", sentence, advice, location)
 

@@ -117,14 +117,14 @@ class TrainEvalModeChecks:
         yield make_fault_sign("evaluation in training mode", sentence, advice, find_user_line(), is_certain=is_certain)
 
     def check_step(self) -> Iterator[FaultSign]:
-        """At an optimizer step, yield a sign for each model whose last few steps were all made in evaluation mode.
+        """At an optimizer step, report each model whose last few steps were all made in evaluation mode.
 
-        `history.trains_in_this_step` says whether the model ran with gradients in training mode since the last step; it
-        is None if it did not run with gradients, and is reset here. The sign is certain if earlier steps used training
-        mode.
+        The fault is certain if earlier steps used training mode. Otherwise it is only suspected.
         """
         for module, history in self._histories.items():
-            if history.trains_in_this_step is None:  # the model took no part in this step
+            # The flag is True after a pass in training mode, False after passes only in evaluation mode, and None if
+            # the model has not run with gradients in this step.
+            if history.trains_in_this_step is None:
                 continue
             if history.trains_in_this_step:
                 history.was_trained = True
@@ -132,12 +132,13 @@ class TrainEvalModeChecks:
             else:
                 history.steps_in_evaluation_mode += 1
 
-            is_due = history.steps_in_evaluation_mode == _MIN_STEPS_IN_EVALUATION
-            if is_due and any(p.requires_grad for p in module.parameters()):
+            has_reached_limit = history.steps_in_evaluation_mode == _MIN_STEPS_IN_EVALUATION
+            if has_reached_limit and any(p.requires_grad for p in module.parameters()):
+                # The message names a layer that evaluation mode switches off, such as a dropout layer.
                 sentence = f"the model is trained in evaluation mode, so that {history.mode_dependent_layer} is off"
                 if history.was_trained:
                     sentence += "; earlier steps were in training mode"
                 advice = "call model.train() before the steps, also after each evaluation"
                 name = "training in evaluation mode"
                 yield make_fault_sign(name, sentence, advice, history.source_line, is_certain=history.was_trained)
-            history.trains_in_this_step = None
+            history.trains_in_this_step = None  # reset for the next step

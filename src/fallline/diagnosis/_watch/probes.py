@@ -99,31 +99,37 @@ class _RecordedPass:
             )
 
     def measure_replayed_losses(self, pass_number: int) -> _ProbeResult | None:
-        """Repeat the recorded pass in three ways: as it was, in evaluation mode, and with permuted inputs.
+        """Replay the recorded pass in three ways: as it was, in evaluation mode, and with permuted inputs.
 
-        Return the three losses, and the terms of the loss that the permutation leaves unchanged. The permutation is
-        left out where it is impossible. Return None if the plain repetition does not reproduce the loop's own loss.
+        Permuting the examples of the inputs mismatches them with their labels. It is skipped where it is impossible.
+
+        Return the three losses, and the source lines of the loss's terms that the permutation leaves unchanged. Return
+        None if the plain replay does not reproduce the loop's own loss.
         """
         assert self.loss is not None
-        replayed = self._replay_pass(self._first_call, evaluation=False)
+
+        # `_first_call` is the first call of a model in the pass, with its arguments.
+        plain_replay = self._replay_pass(self._first_call, evaluation=False)
         original_value = float(self.loss.detach().mean())
-        is_reproduced = abs(replayed.value - original_value) <= _REPLAY_TOLERANCE * abs(replayed.value)
+        is_reproduced = abs(plain_replay.value - original_value) <= _REPLAY_TOLERANCE * abs(plain_replay.value)
         if not is_reproduced:
             return None
-        can_mismatch_inputs = self._can_permute_inputs_alone()
+        can_permute_inputs = self._can_permute_inputs_alone()
 
         evaluation_loss = math.nan
-        with contextlib.suppress(Exception):  # some models return something else in that mode
+
+        # In evaluation mode some models return other outputs, on which the recorded loss fails.
+        with contextlib.suppress(Exception):
             evaluation_loss = self._replay_pass(self._first_call, evaluation=True).value
         model_names = ", ".join(dict.fromkeys(self._model_names))
-        result = _ProbeResult(pass_number, model_names, replayed, evaluation_loss)
+        result = _ProbeResult(pass_number, model_names, plain_replay, evaluation_loss)
 
         permuted_call = _permute_inputs(self._first_call)
-        if permuted_call is None or not can_mismatch_inputs:
+        if permuted_call is None or not can_permute_inputs:
             return result
-        mismatched = self._replay_with_permuted_inputs(permuted_call, replayed.value)
-        unchanged_term_lines = _find_unchanged_terms(replayed, mismatched)
-        return result._replace(mismatched_loss=mismatched.value, unchanged_term_lines=unchanged_term_lines)
+        permuted = self._replay_with_permuted_inputs(permuted_call, plain_replay.value)
+        unchanged_term_lines = _find_unchanged_terms(plain_replay, permuted)
+        return result._replace(mismatched_loss=permuted.value, unchanged_term_lines=unchanged_term_lines)
 
     def _can_permute_inputs_alone(self) -> bool:
         """Return whether permuting the first call's arguments would reorder all inputs, but none of the targets."""
@@ -188,10 +194,12 @@ class ReplayProbes:
             self._function_mode = None
 
     def on_model_return(self, call: ModelCall | None, output: object) -> None:
-        """After a model has returned, record the operations on its `output`, if this pass is due to be replayed.
+        """After a model has returned, record how the loss is computed from its `output`, if this pass is to be rerun.
 
-        `call` is None if the model ran without gradients. Such a call is not recorded, and its output is reused as is.
+        A few passes are later rerun ("replayed") with altered inputs. `call` is None if the model ran without
+        gradients. A rerun does not call such a model again, but treats its output as a constant.
         """
+        # Count the calls with gradients in every pass, even in a pass that is not recorded.
         if call is not None:
             self._num_model_calls += 1
         current_pass = self._num_passes + 1
@@ -203,6 +211,8 @@ class ReplayProbes:
 
         if call is not None:
             self._add_model_call(call, output)
+
+        # The operations after any model are recorded, whether or not the model ran with gradients.
         self._resume_recording()
 
     def _can_record(self, call: ModelCall | None) -> bool:
@@ -243,10 +253,16 @@ class ReplayProbes:
             self._recorded_pass.loss = loss
 
     def after_backward(self) -> None:
-        """If this pass was completely recorded, replay it and store its losses. Then schedule the next replay."""
-        self._num_passes += 1
-        self.pause()  # stop intercepting PyTorch's calls, so that the replay itself is not recorded
+        """If this pass was recorded, rerun it in altered ways, store the resulting losses, and schedule the next rerun.
 
+        The number of the pass that is rerun ("replayed") doubles each time, so reruns become rare.
+        """
+        self._num_passes += 1
+
+        # Stop recording, so that the rerun itself is not recorded. `on_model_return` resumes in a later pass.
+        self.pause()
+
+        # A recording is complete once it has its loss.
         recorded_pass = self._recorded_pass
         if recorded_pass is not None and recorded_pass.loss is not None:
             with contextlib.suppress(Exception):  # if the model cannot be rerun, this result is left out
@@ -283,28 +299,30 @@ class ReplayProbes:
         )
 
     def find_mode_gap(self, first_loss: float) -> Iterator[FaultSign]:
-        """Yield a sign if the loss is clearly higher in evaluation mode than in training mode, in the last two probes.
+        """Report a loss that is clearly higher in evaluation mode than in training mode, in the last two replays.
 
-        A probe is a repetition of one training pass. `first_loss`, the loss at the start of the training, sets the
-        scale. The sign is certain only after enough passes for running statistics to have settled.
+        A replay reruns one training pass in both modes. `first_loss`, the loss at the start of the training, sets the
+        scale. The fault is certain only after enough passes for running statistics to have settled.
         """
-        recent = self._replay_results[-2:]
-        if len(recent) < 2:
+        last_two_replays = self._replay_results[-2:]
+        if len(last_two_replays) < 2:
             return
-        for probe in recent:
+
+        # `replay.loss.value` is the loss in training mode.
+        for replay in last_two_replays:
             if not properties.is_harmful_mode_gap(
-                probe.evaluation_loss - probe.loss.value, probe.loss.value, first_loss
+                replay.evaluation_loss - replay.loss.value, replay.loss.value, first_loss
             ):
                 return
 
-        last = recent[-1]
+        last_replay = last_two_replays[-1]
         sentence = (
-            f"in pass {last.pass_number} the loss is {last.loss.value:.3g}, "
-            f"but {last.evaluation_loss:.3g} after model.eval()"
+            f"in pass {last_replay.pass_number} the loss is {last_replay.loss.value:.3g}, "
+            f"but {last_replay.evaluation_loss:.3g} after model.eval()"
         )
-        is_settled = last.pass_number >= _MIN_PASSES_FOR_CERTAINTY
+        is_settled = last_replay.pass_number >= _MIN_PASSES_FOR_CERTAINTY
         name = "evaluation differs from training"
-        yield make_fault_sign(name, sentence, properties.MODE_GAP_ADVICE, last.model_name, is_certain=is_settled)
+        yield make_fault_sign(name, sentence, properties.MODE_GAP_ADVICE, last_replay.model_name, is_certain=is_settled)
 
     def find_ignored_inputs(self, *, has_loss_plateaued: bool) -> Iterator[FaultSign]:
         """Report a model that ignores its inputs, so that permuting the inputs hardly changes the loss.
@@ -383,8 +401,8 @@ class ReplayProbes:
 def _permute_inputs(call: ModelCall, num_permuted_inputs: int | None = None) -> ModelCall | None:
     """Return the call with the examples in its input tensors permuted, while its labels keep their order.
 
-    By default all inputs are permuted. With `num_permuted_inputs`, only the first so many inputs are permuted, and the
-    call must have further inputs. Return None if it has no further inputs, or if the batch is too small.
+    By default all inputs are permuted. With `num_permuted_inputs` = n, only the first n inputs are permuted, so that
+    they no longer match the remaining inputs. Return None if no input remains, or if the batch is too small.
     """
     arguments = (call.args, call.kwargs)
     tensors = {path: array for path, array in arrays_by_path(arguments).items() if is_tensor(array) and array.ndim}
@@ -393,7 +411,8 @@ def _permute_inputs(call: ModelCall, num_permuted_inputs: int | None = None) -> 
     if batch_size < _MIN_EXAMPLES:
         return None
 
-    # The inputs are the tensors with one row for each example, except for those whose names mark them as labels.
+    # The inputs are the tensors with one row for each example, except for the labels. The labels' paths are relative to
+    # `kwargs`, so they are suffixes of the paths in `tensors`, which start from (args, kwargs).
     label_suffixes = tuple(find_label_paths(call.kwargs))
     input_paths = [
         path for path, tensor in tensors.items() if len(tensor) == batch_size and not path.endswith(label_suffixes)

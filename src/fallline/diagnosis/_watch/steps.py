@@ -90,28 +90,30 @@ class OptimizerTracker:
         self.num_steps = 0
         self._fault_streaks: collections.Counter[str] = collections.Counter()  # the steps in a row with each fault
 
-        # To save time, only one sample parameter is read. It had a gradient at the last step.
+        # To save time, a single parameter stands for all. It is chosen among those with a gradient at the last step.
         self._sample_parameter_ref: weakref.ref[Tensor] | None = None
-        self._sample_checksum = float("nan")
+        self._sample_checksum = float("nan")  # a number that reveals whether its gradient has changed
         self._was_gradient_cleared = True  # whether its gradient has been set to 0 since the last step
-        self._has_unused_gradient = False  # whether it has a gradient of training that no step has used yet
+        self._has_unused_gradient = False  # whether its gradient is still waiting for a step
 
-        # The backward passes since the last step.
+        # These count the backward passes since the last step.
         self._num_passes_since_step = 0
-        self._num_accumulated_passes = 0  # whose gradients are still there
-        self._num_discarded_passes = 0
+        self._num_accumulated_passes = 0  # the passes whose gradients are still stored
+        self._num_discarded_passes = 0  # the passes whose gradients `zero_grad` has erased
         self._last_pass_gave_gradient = False
 
         # For detecting gradients that are exactly 0 in every step.
         self._has_ever_had_nonzero_gradient = False
-        self._num_steps_until_nonzero_gradient = 0
+        self._num_steps_until_nonzero_gradient = 0  # the steps up to the first one with a nonzero gradient
 
         # The learning rate and its schedule.
         self.learning_rates = LearningRateSummary()
         self._has_learning_rate = all(group.get("lr") is not None for group in optimizer.param_groups)
         self._has_rate_only_risen = True
         self._steps_near_zero_rate = 0
-        self._scheduler_refs = [weakref.ref(a) for a in find_schedulers(optimizer)] if search_for_schedulers else []
+        self._scheduler_refs = (
+            [weakref.ref(scheduler) for scheduler in find_schedulers(optimizer)] if search_for_schedulers else []
+        )
         self._scheduler_states: list[SchedulerState] = []
 
     @property
@@ -171,7 +173,11 @@ class OptimizerTracker:
         self._num_accumulated_passes = 0
 
     def check_gradients(self, has_one_optimizer: bool, has_closure: bool) -> Iterator[FaultSign]:
-        """Check the order of `zero_grad`, `backward` and `step` in an early step, and prepare for the next step."""
+        """At each of the first steps, check the order of `zero_grad`, `backward` and `step`.
+
+        `has_one_optimizer` says that a single optimizer makes all steps. `has_closure` says that the step computes its
+        own gradients, by calling a closure.
+        """
         if self.num_steps > NUM_GRADIENT_CHECK_STEPS:
             return
         parameters = self.parameters
@@ -181,9 +187,12 @@ class OptimizerTracker:
             has_one_optimizer=has_one_optimizer,
             has_closure=has_closure,
         )
+
+        # Note whether any gradient has been nonzero yet. This call does not block.
         self._wait_for_nonzero_gradient(parameters)
 
-        # To save time, only this one parameter is watched until the next step.
+        # Reset the records for the next step. To save time, the next backward passes read the gradient of only one
+        # parameter, which stands for all.
         self._sample_parameter_ref = None if parameter_with_gradient is None else weakref.ref(parameter_with_gradient)
         self._was_gradient_cleared = False
         self._has_unused_gradient = False
@@ -215,11 +224,14 @@ class OptimizerTracker:
         parameters = self.parameters
         line = find_user_line()
         has_backward = self._num_passes_since_step > 0
-        had_gradient_after_backward = self._last_pass_gave_gradient
+        backward_gave_gradient = self._last_pass_gave_gradient
 
+        # A sample parameter is stored at each step in which some parameter has a gradient.
         previous_step_had_gradient = self._sample_parameter_ref is not None
-        is_old_gradient_left = previous_step_had_gradient and not self._was_gradient_cleared
-        adds_to_old_gradient = has_backward and has_gradient and is_old_gradient_left
+        is_zero_grad_missing = previous_step_had_gradient and not self._was_gradient_cleared
+        adds_to_old_gradient = has_backward and has_gradient and is_zero_grad_missing
+
+        # `_has_fault_recurred(name, condition)` counts, under `name`, the steps in a row in which the condition holds.
         if self._has_fault_recurred("stale", adds_to_old_gradient):
             sentence = "the gradients of each step are still there at the next backward pass, so they add up"
             advice = "call optimizer.zero_grad() before each backward pass"
@@ -231,14 +243,14 @@ class OptimizerTracker:
             advice = "call loss.backward(), with its parentheses, before the step"
             yield make_fault_sign("missing backward", sentence, advice, line)
 
-        is_gradient_erased = has_backward and had_gradient_after_backward and not has_gradient
+        is_gradient_erased = has_backward and backward_gave_gradient and not has_gradient
         if self._has_fault_recurred("erased", is_gradient_erased):
             sentence = "the gradients are set to 0 between the backward pass and the step"
             advice = "call zero_grad() after the step, or before backward()"
             yield make_fault_sign("zero_grad before step", sentence, advice, line)
 
         are_all_gradients_none = all(p.grad is None for p in parameters)
-        backward_misses_parameters = has_backward and not had_gradient_after_backward and are_all_gradients_none
+        backward_misses_parameters = has_backward and not backward_gave_gradient and are_all_gradients_none
         if self._has_fault_recurred("absent", backward_misses_parameters):
             sentence = f"none of the {len(parameters)} arrays of the optimizer gets a gradient from the backward pass"
             advice = "make the optimizer from the model that is trained, after it was copied, reloaded or unfrozen"
@@ -297,8 +309,8 @@ class OptimizerTracker:
         """Update the recorded states of the optimizer's schedulers, and return whether any scheduler still exists."""
         # The references are weak, so they return None once their objects have been freed.
         optimizer = self._optimizer_ref()
-        schedulers = [reference() for reference in self._scheduler_refs]
-        live_schedulers = [scheduler for scheduler in schedulers if scheduler is not None]
+        schedulers_or_none = [reference() for reference in self._scheduler_refs]
+        live_schedulers = [scheduler for scheduler in schedulers_or_none if scheduler is not None]
         if optimizer is None:
             return bool(live_schedulers)
 
@@ -307,6 +319,8 @@ class OptimizerTracker:
                 SchedulerState.from_scheduler(scheduler, optimizer) for scheduler in live_schedulers
             ]
         elif not self._scheduler_refs:
+            # No scheduler was ever found, so there is no earlier state to keep. The user may have created one and
+            # dropped it at once, which shows only in the optimizer.
             self._scheduler_states = self._infer_discarded_scheduler(optimizer)
         return bool(live_schedulers)
 

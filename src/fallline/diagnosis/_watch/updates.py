@@ -119,25 +119,27 @@ class UpdateChecks:
         For each parameter that has changed, record the cosine between its change and its gradient, and for a weight
         matrix also ‖change‖ / ‖weights‖.
         """
-        readings = [
-            reading
-            for reading in self._parameter_samples
-            if not reading.parameter.is_meta and reading.parameter.numel()
+        # Each sample is a named tuple (name, parameter, some of its old entries, their gradient). Meta tensors and
+        # empty tensors have no entries to read.
+        old_samples = [
+            sample for sample in self._parameter_samples if not sample.parameter.is_meta and sample.parameter.numel()
         ]
         self._parameter_samples = []
-        samples = _sample_entries([reading.parameter for reading in readings])
+        new_entries = _sample_entries([sample.parameter for sample in old_samples])
 
         with np.errstate(all="ignore"):
-            for (name, parameter, before, gradient), after in zip(readings, samples, strict=True):
-                if after.shape != before.shape:  # it has been sharded meanwhile
+            for (name, parameter, old_weights, gradient), new_weights in zip(old_samples, new_entries, strict=True):
+                if new_weights.shape != old_weights.shape:  # it has been sharded meanwhile
                     continue
-                change = after - before
+                change = new_weights - old_weights
                 cosine = change @ gradient / (np.linalg.norm(change) * np.linalg.norm(gradient))
                 if not np.isfinite(cosine):  # there was no step, or no gradient
                     continue
+
+                # This dictionary lists, for each parameter, the cosines between its updates and its gradients.
                 self._update_gradient_cosines[name].append(float(cosine))
-                if parameter.ndim > 1 and before.any():  # biases begin near 0, so their relative change is large
-                    self._relative_changes[name].append(float(np.linalg.norm(change) / np.linalg.norm(before)))
+                if parameter.ndim > 1 and old_weights.any():  # biases begin near 0, so their relative change is large
+                    self._relative_changes[name].append(float(np.linalg.norm(change) / np.linalg.norm(old_weights)))
 
     def find_uphill_updates(
         self, first_loss: float, last_loss: float, location: str, *, is_harmful: bool

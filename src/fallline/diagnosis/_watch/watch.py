@@ -109,22 +109,26 @@ class Watch:
     def _judge_outcome(self, loop: LoopWatcher) -> None:
         """After the loop, record whether the loss has stalled, and the other faults that the whole run shows.
 
-        The first finding becomes the verdict. So the possible causes of a stall are recorded first, then the stall
-        itself, and then the faults that may follow from a stall.
+        The order matters, because the first certain fault is shown as the verdict. So the faults that can cause a stall
+        are recorded first, then the stall itself, and then the faults that may follow from a stall.
         """
+        # If several optimizers take turns, the recorded losses do not form a single curve.
         has_loss_curve = loop.has_one_optimizer and loop.is_training
         stalls = list(loop.loss_history.find_stalled_trainings()) if has_loss_curve else []
-        faults = list(loop.find_failed_properties())
-        possible_causes = [fault for fault in faults if fault.finding.name in _CAUSES_OF_STALL]
-        possible_effects = [fault for fault in faults if fault.finding.name not in _CAUSES_OF_STALL]
+
+        # These faults, such as predictions that ignore the inputs, can be judged only at the end.
+        whole_run_faults = list(loop.find_failed_properties())
+        possible_causes = [fault for fault in whole_run_faults if fault.finding.name in _CAUSES_OF_STALL]
+        possible_effects = [fault for fault in whole_run_faults if fault.finding.name not in _CAUSES_OF_STALL]
 
         for fault in possible_causes:
             self._record_sign(fault)
 
-        # A stall confirms each earlier suspicion that could explain it. A confirmed report replaces the earlier one.
+        # If the loss has stalled, each fault that was only suspected so far and that could explain a stall becomes
+        # certain. Recording a fault again replaces its earlier entry.
         if stalls:
-            explanations = [fault for fault in self._signs_by_name.values() if fault.can_explain_stall]
-            for fault in [*explanations, *stalls]:
+            suspected_explanations = [fault for fault in self._signs_by_name.values() if fault.can_explain_stall]
+            for fault in [*suspected_explanations, *stalls]:
                 self._record_sign(fault._replace(is_certain=True))
 
         for fault in possible_effects:
@@ -233,13 +237,11 @@ class Watch:
         return rows + self._describe_coverage(loop)
 
     def _describe_coverage(self, loop: LoopWatcher) -> list[tuple[str, str]]:
-        """Return (name, text) rows on which checks were made, which were not, and why there is no all-clear.
-
-        `_HEALTH_PROPERTIES` are the general properties of a healthy training, and `loop.measured_properties` those that
-        could be measured. `trace.loss_function_calls` are the loss functions that were recognized in the recorded
-        passes.
-        """
+        """Return the summary table's (label, text) rows on the checks that were made and the checks that were not."""
+        # These checks always run. "modes" are training and evaluation mode, and "the rates" are the learning rates.
         checked = ["the order of the calls", "modes", "the rates", "numbers that are not finite"]
+
+        # Add the inspection of the first passes, and the properties of a healthy training that could be measured.
         trace = loop.pass_inspector.last_trace
         if trace is not None:
             checked.append(
@@ -248,12 +250,14 @@ class Watch:
         checked += [name for name in _HEALTH_PROPERTIES if name in loop.measured_properties]
         rows = [("checked", "; ".join(checked))]
 
+        # The limits of the checks matter only if no fault was found, since they then qualify the good result.
         unmeasured = [name for name in _HEALTH_PROPERTIES if name not in loop.measured_properties]
         if unmeasured and not self.findings:
             rows.append(("not measured", "; ".join(unmeasured)))
         if self._check_failure_text:
             rows.append(("left out", f"a check that failed with {self._check_failure_text}"))
         if self.verdict == "inconclusive" and not self._check_failure_text:
+            # Explain why the verdict is not "nothing wrong" (the all-clear).
             doubt = self._explain_inconclusive() or "the loss does not show that the model learns"
             rows.append(("no all-clear", f"no fault was found, but {doubt}"))
         if not self.findings:
@@ -292,7 +296,7 @@ def watch(
 
     `watch` follows the order of forward pass, backward pass, clipping, scaler, step and scheduler. It inspects the
     first passes as `diagnose` does. The results of the training stay bitwise identical. If a check fails, for example
-    for lack of memory, that check is left out with one warning. To write the result as a web page, pass it to
+    for lack of memory, that check is left out with one warning. To write the returned `Watch` as a web page, pass it to
     `fallline.report.write_diagnosis("folder", result)`.
 
     **Arguments:**
@@ -301,15 +305,16 @@ def watch(
     - `log`: called once with each `Finding`, when it appears. The default writes to stderr. Pass None for silence.
 
     **Limits:**
-    - `watch` runs a model up to six extra times at the start. Each time the number of passes has doubled, it makes up
-      to four more runs. Hooks on the model see these runs. Reading the loss waits for a GPU once in each backward pass.
-    - After an extra run, `watch` restores tensors, generators, containers, attributes, variables, and NumPy arrays of
-      up to 4,096 entries. It does not restore iterators, files, or the objects of other libraries. If the model refers
-      to a list, items that another thread appends during an extra run are lost. `Monitor` restores the same state, and
-      it too skips a failing check with one warning.
-    - `watch` follows one thread of one process and does not communicate, so it may run on any ranks. It does not look
-      inside compiled code, and does not rerun a sharded model. If optimizers take turns, it judges neither the order of
-      the labels nor the loss curve.
+    - `watch` runs a model up to six extra times at the start. It runs the model at most four more times whenever the
+      number of passes has doubled. Hooks on the model see these runs. Reading the loss waits for a GPU once in each
+      backward pass.
+    - An extra run may change the model's state, so `watch` restores that state afterward: tensors, generators,
+      containers, attributes, variables, and NumPy arrays of up to 4,096 entries. It does not restore iterators, files,
+      or the objects of other libraries. If the model refers to a list, items that another thread appends during an
+      extra run are lost. `Monitor` restores the same state, and it too skips a failing check with one warning.
+    - `watch` follows one thread of one process and does not communicate, so a distributed training may use it in any
+      subset of its processes. It does not look inside compiled code, and does not rerun a sharded model. If several
+      optimizers take turns, it does not check whether the labels are shuffled, or whether the loss falls.
     - `autograd.grad` counts as a backward pass only in a loop without `backward` or `create_graph`. Manual clipping is
       seen only if it has an effect in the first eight steps.
 

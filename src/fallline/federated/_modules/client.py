@@ -143,17 +143,19 @@ class ModuleClient:
 
         Return the final weights and the mean loss of the batches that have labels. Without such a batch, that is NaN.
         """
+        # Parameters that the loss does not use get fixed zero tensors as gradients. These are recognized by identity.
         unused_gradient_ids = {id(zeros) for zeros in self.loss.unused_gradients.values()}
         descent = LocalDescent(start, optimizer, step_size, unused_gradient_ids)
         self.loss.seed_all(numpy_seed_from_key(key) % 2**32)
 
         def evaluate_at_current_weights(k: int) -> tuple[Tensor, PyTree]:
+            # `descent.y` holds the current weights.
             return direction(descent.y, k, None)
 
         losses = []
         for k in range(steps):
             batch_loss = descent.step(functools.partial(evaluate_at_current_weights, k))
-            if self._is_unlabeled:  # Evaluating the batch has set this flag.
+            if self._is_unlabeled:  # The call of `direction` has set this flag if the batch has no labels.
                 continue
             losses.append(batch_loss)
         mean_loss = float(sum(losses)) / len(losses) if losses else math.nan
@@ -183,18 +185,21 @@ class ModuleClient:
         for indices in self.data.batch_indices():
             batch = take_rows(rows, indices)
 
-            # The mode "records" has no dropout, and normalizes by the statistics of the batch.
+            # In the mode "records", dropout is off, and batch normalization uses the statistics of the batch.
             with import_torch().no_grad():
                 batch_losses = as_array(self.loss.losses(x, self.loss.to_device(batch), mode="records", seed=0))
+
+            # Usually the user's loss returns one value for each row.
             if len(batch_losses) == len(indices):
                 row_losses[indices] = batch_losses
                 continue
 
-            # The user's loss has returned only the mean. So evaluate each row alone, normalized as in the batch.
-            statistics = self.loss.estimate_statistics(x, [batch]) if self.loss.statistics else None
+            # The user's loss has returned only the mean. So evaluate each row alone. If the module has batch
+            # normalization, it still gets the statistics of the whole batch.
+            batch_statistics = self.loss.estimate_statistics(x, [batch]) if self.loss.statistics else None
             for index in indices:
                 single_row = take_rows(rows, [index])
-                row_losses[index] = self.loss.mean_value(x, [single_row], mode="testing", statistics=statistics)
+                row_losses[index] = self.loss.mean_value(x, [single_row], mode="testing", statistics=batch_statistics)
         return row_losses
 
     def layer_gradient(self, x: Weights, layer: Layer, batch: ModuleBatch | None = None) -> Tensor:
@@ -205,13 +210,15 @@ class ModuleClient:
 
         Return the gradient as a matrix whose last row belongs to the bias.
         """
-        # The layer refers to its weights and its bias by their positions among the module's parameters.
-        positions = (layer.weights, layer.bias)
-        parameter_names = [name for position, name in enumerate(self.loss.parameters) if position in positions]
+        # `layer.weights` and `layer.bias` are indices into the module's parameters. `self.loss` wraps the module.
+        parameter_indices = (layer.weights, layer.bias)
+        parameter_names = [name for index, name in enumerate(self.loss.parameters) if index in parameter_indices]
         if batch is not None:
             _, gradient = self.loss.gradient(x, batch.rows, mode="training", seed=batch.seed, only=parameter_names)
             return layer.matrix(gradient)
 
+        # Average over all batches. In the mode "records", dropout is off, and batch normalization uses each batch's
+        # statistics.
         weighted_sum = 0
         row_count = 0
         for rows in map(self.loss.to_device, self.data.read_all()):
@@ -227,24 +234,28 @@ class ModuleClient:
         - `sums`: the initial sums, with one entry for each layer.
         - `add`: `add(layer_sums, layer_index, inputs, inputs_per_row, call_number)` returns the layer's sums with a
           matrix of inputs added. One row of data gives several inputs to a convolution or to a reused layer.
+          `call_number` counts the calls of `add` over all layers, and can seed random numbers.
 
         Return the final sums and the number of rows of the data.
         """
         from .layers import collect_inputs  # it loads the package `networks`
 
-        totals = list(sums)
+        running_sums = list(sums)
         call_numbers = itertools.count()
         row_count = 0
         for batch in self.data.read_all():
-            # Each use of a layer is a pair: an iterator over matrices of inputs, and the number of these inputs.
-            uses_by_layer = collect_inputs(self.loss, x, batch)
+            # The forward pass may call a layer several times. Each call gives a pair (input matrices, number of
+            # inputs).
+            calls_by_layer = collect_inputs(self.loss, x, batch)
             row_count += count_rows(batch)
-            for index, layer in enumerate(self.problem.layers):
-                uses = uses_by_layer.pop(layer, [])  # Removing the uses frees their memory.
-                inputs_per_row = sum(input_count for _, input_count in uses) / count_rows(batch)
-                for inputs in itertools.chain.from_iterable(matrices for matrices, _ in uses):
-                    totals[index] = add(totals[index], index, inputs, inputs_per_row, next(call_numbers))
-        return totals, row_count
+            for layer_index, layer in enumerate(self.problem.layers):
+                layer_calls = calls_by_layer.pop(layer, [])  # Removing the entry frees its memory.
+                inputs_per_row = sum(input_count for _, input_count in layer_calls) / count_rows(batch)
+                for input_matrix in itertools.chain.from_iterable(matrices for matrices, _ in layer_calls):
+                    running_sums[layer_index] = add(
+                        running_sums[layer_index], layer_index, input_matrix, inputs_per_row, next(call_numbers)
+                    )
+        return running_sums, row_count
 
 
 class IdleClient(ModuleClient):

@@ -88,17 +88,20 @@ class LoaderData:
     def stated_size(self) -> int:
         """The number of rows in one pass of a PyTorch `DataLoader`, found without reading any data.
 
-        The result is 0 if the number is unknown: for other loaders, and if the data set itself makes the batches.
+        The result is 0 if the loader has no batch sampler or no length. A `DataLoader` has no batch sampler if its data
+        set yields whole batches.
         """
         batch_sampler = getattr(self.loader, "batch_sampler", None)
         if batch_sampler is None or not self.batches_per_pass:
             return 0
         torch = import_torch()
         if type(batch_sampler) is torch.utils.data.BatchSampler:
+            # `count_items` gives 0 for a sampler without a length. Then the length of the data set is used.
             return count_items(batch_sampler.sampler) or count_items(getattr(self.loader, "dataset", None))
 
         # A custom batch sampler may use only some rows, so count the indices that it yields in one pass.
-        # The counting must leave the random generators unchanged.
+        # The counting runs with a 32-bit seed and restores the random generators afterward. The lock keeps other
+        # threads from using PyTorch's generator meanwhile.
         generator = getattr(batch_sampler, "generator", None)
         generators = [generator] if isinstance(generator, torch.Generator) else []
         with TORCH_CALL_LOCK, preserving_random_state(self.position["seed"] % 2**32, extra_generators=generators):
@@ -118,9 +121,10 @@ class LoaderData:
 
         **Raises:** `LoaderExhausted` if the loader is an iterator that has ended.
         """
+        # Batches are numbered from 0, so the count of batches taken is the number of the next batch.
         batch_number = self.position["taken"]
 
-        # The loader's first few batches are cached. This call reads them if necessary, up to the size of the cache.
+        # `sample(n)` returns the loader's first n batches from a cache. The cache is small, so it may return fewer.
         cached_batches = self.sample(batch_number + 1)
         if batch_number < len(cached_batches):
             batch, loader_state = cached_batches[batch_number], None
@@ -128,6 +132,7 @@ class LoaderData:
             batch, loader_state = self._read_uncached_batch(batch_number)
 
         if batch is None:
+            # The two phrases tell the user what was given and what was expected.
             raise LoaderExhausted(self.name, f"an iterator of {batch_number} batches", "enough for its rounds")
         self.position = LoaderPosition(seed=self.position["seed"], taken=batch_number + 1, state=loader_state)
         return batch
@@ -190,9 +195,12 @@ class LoaderData:
             self._next_batch_index = number
             return
 
-        # A `DataLoader` whose `generator` is None shuffles with the global generator, which is seeded for each batch.
-        # Earlier passes over the data then do not matter, so a new reader can begin at the current pass.
+        # Round down to the first batch of the current pass over the data. A loader without a length starts at 0.
         start_of_pass = number - number % self.batches_per_pass if self.batches_per_pass else 0
+
+        # A `DataLoader` whose `generator` is None shuffles with the global generator, which is seeded anew for each
+        # batch. Its order is then independent of earlier passes, so these need not be read. The default True excludes
+        # loaders that have no attribute `generator`.
         uses_global_generator = getattr(self.loader, "generator", True) is None
         if uses_global_generator and start_of_pass > self._next_batch_index:
             self._reader = None  # The next read opens a new reader.

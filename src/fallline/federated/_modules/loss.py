@@ -152,10 +152,12 @@ class ModuleLoss:
 
         **Arguments:**
         - `batch`: a batch that `to_device` has converted.
-        - `mode`: `"training"`, `"testing"`, or `"records"`, which has no dropout but uses the batch's statistics.
+        - `mode`: `"training"`, `"testing"`, or `"records"`. In the last mode, dropout is off as in testing, but batch
+          normalization uses the statistics of the batch as in training.
         - `seed`: the seed of the dropout.
 
-        Return a vector with the loss of each row, or with only their mean if the user's function returns that.
+        Return a vector with the loss of each row. If the user's function returns only the mean loss, the vector has a
+        single entry.
 
         **Raises:** `InputError` for any failure of the loss, except for a lack of memory.
         """

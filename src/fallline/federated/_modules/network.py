@@ -49,23 +49,28 @@ class ModuleNetwork(HostNetwork):
         - the memories of all clients.
         """
         problem = cast(ModuleClients, self.problem)
+
+        # A client's memory is the state that it keeps between rounds.
         memories = list(self.state.clients)
-        tally = ReplyAccumulator(self, request, chosen)
+        accumulator = ReplyAccumulator(self, request, chosen)
         changed_buffers: dict[int, BufferChanges] = {}
-        for number in tally.asked_clients:
-            client = ModuleClient(problem, self.data[number], number, int(self.round))
-            reply = run_task(request, client, memories[number])
-            tally.calls += reply.calls
+        for client_index in accumulator.asked_clients:
+            client = ModuleClient(problem, self.data[client_index], client_index, int(self.round))
+            reply = run_task(request, client, memories[client_index])
+            accumulator.calls += reply.calls
             is_usable = arrays.is_finite((reply.message, reply.value)) and not has_nan(client.changed_buffers)
             if is_usable:
-                tally.add(number, reply.message, reply.value)
-                memories[number] = reply.memory
-                changed_buffers[number] = client.changed_buffers
+                accumulator.add(client_index, reply.message, reply.value)
+                memories[client_index] = reply.memory
+                changed_buffers[client_index] = client.changed_buffers
             del reply  # A reply takes as much memory as the model.
 
+        # Overwrite the module's buffers with the weighted mean over the usable replies.
         replying_clients = list(changed_buffers)
         problem.loss.buffers.average(list(changed_buffers.values()), problem.weights[replying_clients].tolist())
 
-        # If nobody has replied, a client without data supplies the shapes of a message.
-        total = tally.total(make_template=lambda: run_task(request, IdleClient(problem), memories[0]).message)
-        return request.compress_message(total), tally.client_losses, tally.calls, memories
+        # If nobody has replied, the total is zero. The request then runs on a dummy client, only to find the shapes.
+        total = accumulator.total(make_template=lambda: run_task(request, IdleClient(problem), memories[0]).message)
+
+        # A request's compression is linear, so it is applied once to the total instead of to each message.
+        return request.compress_message(total), accumulator.client_losses, accumulator.calls, memories

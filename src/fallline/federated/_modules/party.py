@@ -66,6 +66,8 @@ class ModuleParty:
         layers = [Layer(layer["weights"], tuple(layer["axes"]), layer["bias"]) for layer in layer_descriptions]
         sizes_for_weights = np.array(sizes) if node_info["has_sizes"] else np.ones(len(sizes))
         weights = normalize_client_weights(agreement.weights, sizes_for_weights)
+
+        # For a PyTorch model, `user_model` is a `ModuleLoss`, which wraps both the module and the loss.
         loss = cast(ModuleLoss, agreement.user_model)
         self.clients = ModuleClients(loss, local_size, weights, agreement.batch_size, layers)
         self.problem = cast(Sharded, self.clients)  # the same object, with the type that the methods expect
@@ -73,17 +75,21 @@ class ModuleParty:
         self.key = agreement.key_for_step(step=0)  # the random key for the initialization
         self.method = methods.prepare_method(agreement.method, self.clients, agreement.rounds)
         trial_step_size = node_info.get("step_size")
+
+        # `measured` names the settings that may be chosen from the data. It is empty if the user has fixed them.
         user_left_step_size_open = bool(self.method.measured)
         if trial_step_size and user_left_step_size_open:
             self.method = cast(Federation, self.method.with_step_size(trial_step_size))
 
-        # These templates give the shapes and dtypes that are needed to decode messages.
+        # These templates give the shapes and dtypes that are needed to decode messages. The state leaves out the
+        # clients' memories, and the memory of client 0 stands for that of any client.
         self.state_template = methods.init_federation_state(self.method, self.clients, self.key, memories=None)
         self.memory_template = methods.init_client_memory(
             self.method, self.clients, agreement.x, number=0, key=self.key
         )
 
-        # Some methods send compact updates instead of the model. For all other methods this template is None.
+        # Some methods send compact updates instead of the model. `update_log` only reads the latest update from the
+        # server's memory. It returns None for all other methods.
         self.update_log_template: PyTree = self.method.update_log(self.state_template.server)
         self._replies: dict[tuple[str, int], PyTree] = {}  # a cache of reply templates, by phase and request number
 
@@ -97,17 +103,18 @@ class ModuleParty:
     def find_request(self, part: str, number: int) -> Request:
         """Find the request with this `number` in the method's phase `part`, which is `"round"` or `"finish"`.
 
-        The server sends only the number of a request, since the request contains a function. So the node runs the
-        server's code without any clients, and interrupts it by an exception as soon as it makes that request.
+        A request contains a function, so the server sends only the request's number. To recover the request, the node
+        runs the server's code without any clients. An exception stops that code when the number is reached.
 
         Return the request. Its message has the right shapes, but not the server's values.
         """
         collect_no_replies = functools.partial(self._collect_no_replies, part)
 
         class Rehearsal(HostNetwork):
-            """A stand-in for the server's connection to the clients."""
+            """A stand-in for the connection to the clients, which gives no replies to the earlier requests."""
 
             def collect(self, request: Request, chosen: Array) -> tuple[PyTree, PyTree, Calls, PyTree]:
+                # The base class increments `num_requests` after each call of `collect`.
                 if self.num_requests == number:
                     raise _RequestFound(request)
                 return collect_no_replies(self, request, chosen)
@@ -185,7 +192,7 @@ class ModuleSite:
         }
 
     def join(self, number: int, sizes: Sequence[int], node_info: Mapping[str, PyTree]) -> ModuleParty:
-        """Set up this node as the client with the given `number`.
+        """Set up this node as the client whose index among all clients is `number`.
 
         A data loader gets this client's seed, and continues from its stored position. Arrays are split into training
         rows and test rows.
@@ -196,19 +203,22 @@ class ModuleSite:
 
         Return a `ModuleParty`, which holds the prepared method and the problem.
         """
-        agreement = self._agreement
+        run_settings = self._agreement
         self._number = number
-        self._party = ModuleParty(agreement, sizes, node_info, local_size=self.size)
+        self._party = ModuleParty(run_settings, sizes, node_info, local_size=self.size)
         self._test_data = None
 
         if isinstance(self._data, LoaderData):
             seed = numpy_seed_from_key(self._party.key) + number
             self._data = _open_resumable_loader(self._data.loader, seed)
+
+            # Without a stored position, the newly opened loader stays at its beginning.
             self._data.position = node_info.get("position") or self._data.position
-        elif agreement.held_out:
-            training, testing = split_held_out_rows(self._data.rows, agreement.held_out, number)
-            self._data = ArrayData(training, agreement.batch_size, _DATA_NAME)
-            self._test_data = ArrayData(testing, agreement.batch_size, _DATA_NAME)
+        elif run_settings.held_out:
+            # `held_out` is the fraction of the rows that is kept for testing.
+            training, testing = split_held_out_rows(self._data.rows, run_settings.held_out, number)
+            self._data = ArrayData(training, run_settings.batch_size, _DATA_NAME)
+            self._test_data = ArrayData(testing, run_settings.batch_size, _DATA_NAME)
         return self._party
 
     def choose_step_size(self) -> float:

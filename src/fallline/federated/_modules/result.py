@@ -36,7 +36,7 @@ def build_training_result(
     Losses are computed only if `is_evaluated`. With `has_local_statistics` each client keeps its own running
     statistics.
     """
-    loss = simulation.loss
+    module_and_loss = simulation.loss
     warn_if_diverged(run.status)
 
     # Run what the method does once after its last round. Below, a model is a pair (weights, running statistics).
@@ -48,30 +48,36 @@ def build_training_result(
     models = [own_models.get(client, common_model) for client in range(len(clients))]
 
     evaluation = _evaluate(simulation, run, models, clients) if is_evaluated else Evaluation.unknown(len(clients))
-    left_out = report_excluded_clients(np.asarray(state.missed), simulation.is_finite, simulation.given_weights)
+
+    # `state.missed` counts for each client the requests to which it gave no finite reply.
+    missed_by_excluded_client = report_excluded_clients(
+        np.asarray(state.missed), simulation.is_finite, simulation.given_weights
+    )
     remarks = list(simulation.method.remarks(cast(Sharded, simulation.problem), state))
     if run.carry.step_size:
         remarks.append(f"the step size is {run.carry.step_size:.3g}, by short trials")
 
-    common_module = loss.export(*common_model)
+    common_module = module_and_loss.export(*common_model)
     return Trained(
+        # `x` is the common module even if the clients have personal models. `own_model` gives those.
         x=common_module,
         common=common_module,
         is_personal=is_personal,
         losses=evaluation.final_losses,
         losses_before=evaluation.initial_losses,
         is_tested=bool(simulation.test_data),
-        left_out=left_out,
+        left_out=missed_by_excluded_client,
         status=run.status,
         history=run.history,
         calls=state.calls,
         state=state,
+        # The summary has three kinds of sentences: neutral remarks, reasons for a failure, and warnings.
         remarks=(*remarks, *simulation.remarks),
         shortfalls=evaluation.failure_reasons,
-        doubts=(*evaluation.data_warnings, *run.warnings, *loss.buffers.describe_resized()),
+        doubts=(*evaluation.data_warnings, *run.warnings, *module_and_loss.buffers.describe_resized()),
         baseline=evaluation.baseline,
         is_evaluated=is_evaluated,
-        own_model=functools.partial(_export_client_model, loss.export, models) if own_models else None,
+        own_model=functools.partial(_export_client_model, module_and_loss.export, models) if own_models else None,
     )
 
 
@@ -119,22 +125,25 @@ def _evaluate(simulation: Simulation, run: RoundLoop, models: Sequence[Model], c
     initial_losses = _test_initial_model(simulation, len(clients))
     final_losses = mark_diverged(_test_models(simulation, models), initial_losses)
 
-    # A model predicts a constant if its inputs are replaced by their mean. The transform is None if that is impossible.
-    use_mean_inputs = _make_mean_input_transform(simulation)
-    failure_reasons = _check_training_loss(simulation, run, models, use_mean_inputs)
-    evaluation = Evaluation.unknown(len(clients))._replace(
+    # The baseline is a constant prediction. To get it, a transform replaces the inputs of every row by the mean inputs.
+    # The transform is None if the data do not allow that.
+    mean_input_transform = _make_mean_input_transform(simulation)
+    failure_reasons = _check_training_loss(simulation, run, models, mean_input_transform)
+    basic_evaluation = Evaluation.unknown(len(clients))._replace(
         initial_losses=initial_losses, final_losses=final_losses, failure_reasons=failure_reasons
     )
-    if use_mean_inputs is None:
-        return evaluation
+    if mean_input_transform is None:
+        return basic_evaluation
 
-    constant_losses = _test_models(simulation, models, use_mean_inputs)
+    constant_losses = _test_models(simulation, models, mean_input_transform)
     if simulation.has_loaders:  # The warnings examine the columns of whole arrays, which loaders do not provide.
-        return evaluation._replace(constant_losses=constant_losses)
+        return basic_evaluation._replace(constant_losses=constant_losses)
+
+    # `loss.x` holds the module's weights.
     dtype = arrays.real_dtype(simulation.loss.x)
     advice = "standardize the columns"
     data_warnings = find_data_warnings(as_pytree(clients), dtype, advice, failure_reasons, run.status)
-    return evaluation._replace(constant_losses=constant_losses, data_warnings=data_warnings)
+    return basic_evaluation._replace(constant_losses=constant_losses, data_warnings=data_warnings)
 
 
 def _test_initial_model(simulation: Simulation, client_count: int) -> np.ndarray:
@@ -175,25 +184,28 @@ def _export_client_model(export: Callable[..., PyTree], models: Sequence[Model],
 def _test_models(
     simulation: Simulation, models: Sequence[Model], transform: BatchTransform = lambda batch: batch
 ) -> np.ndarray:
-    """Compute each client's loss on its held-out data, or else on its training data. It is NaN without any.
+    """Compute each client's loss on its held-out data, or else on its training data.
 
-    `models` has a pair (weights, running statistics) for each client, and `transform` is applied to each batch first.
+    `models` has a pair (weights, running statistics) for each client, and `transform` is applied to each batch first. A
+    client without any batches gets the loss NaN.
     """
     loss = simulation.loss
 
     def read_batches(client: int) -> Iterable[PyTree]:
         """Return the batches on which a client is tested. There are none if the run has never read its data."""
+        # `is_finite` marks the clients whose arrays contain no NaN or infinity.
         if simulation.test_data and simulation.is_finite[client]:
             return simulation.test_data[client].read_all()
         if not simulation.was_read(client):
             return ()
-        if simulation.has_loaders or loss.is_large:  # a whole pass would be costly
+        if simulation.has_loaders or loss.is_large:  # A whole pass is costly for loaders and large models.
             return simulation.sample_batches(client)
         return simulation.training_data[client].read_all()
 
     def test(client: int, x: Weights, statistics: PyTree) -> float:
-        data = (simulation.test_data or simulation.training_data)[client]
-        with loss.attribute_errors_to(data.name):
+        # The data object is needed only for its name, which appears in error messages.
+        named_data = (simulation.test_data or simulation.training_data)[client]
+        with loss.attribute_errors_to(named_data.name):
             return loss.mean_value(x, map(transform, read_batches(client)), "testing", statistics)
 
     with loss.borrow_module():

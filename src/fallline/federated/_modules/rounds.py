@@ -100,15 +100,17 @@ class RoundLoop:
         A carry is the whole state of the loop. `self.initial_carry` keeps the state before the first round.
         """
         simulation = self._simulation
-        identity = self._describe_run()
+        checkpoint_identity = self._describe_run()
         self.initial_carry = self._make_initial_carry()
 
         def has_met_stopping_rule(carry: Carry) -> bool:
-            return carry.met != SOLVER_TEST_INDEX  # This index stands for no rule.
+            # `met` is the index of the stopping rule that was met. Until a rule is met, it holds this placeholder, −1.
+            return carry.met != SOLVER_TEST_INDEX
 
-        # Callbacks and metrics get a complete module in place of the weights.
+        # Within this block, `export` turns the weights into a complete module for callbacks and metrics. The first
+        # argument is a change of variables, and a module has none.
         with using_point_transform(lambda x: x, simulation.export, self._metrics):
-            loop = run_host_loop(
+            loop_result = run_host_loop(
                 simulation.method.name,
                 self.initial_carry,
                 self._advance,
@@ -117,22 +119,26 @@ class RoundLoop:
                 is_done=has_met_stopping_rule,
                 compute_metrics=self._read_metrics,
                 get_point=self._read_point,
-                identity=identity,
+                identity=checkpoint_identity,
             )
 
         # The final state may come straight from a checkpoint, so the buffers and the loaders must be set from it.
-        self.carry = loop.state
+        self.carry = loop_result.state
         self._restore_from_carry(self.carry)
 
-        self.history = {name: loop.history[name][:: self._record_interval] for name in (*self._recorded_names, "step")}
+        self.history = {
+            name: loop_result.history[name][:: self._record_interval] for name in (*self._recorded_names, "step")
+        }
         if self._metrics is not None:
             self.history |= self._metrics.columns(self.history["step"])
 
-        self.status = self._make_status(loop.stop_reason or Ending.STEP_LIMIT, loop.step)
+        self.status = self._make_status(loop_result.stop_reason or Ending.STEP_LIMIT, loop_result.step)
         self.warnings: tuple[str, ...] = ()
-        has_loader_run_out = self.status.ending is Ending.STEP_LIMIT and loop.step < rounds
+
+        # The host loop calls a round a "step". It reports the step limit also if the data have ended early.
+        has_loader_run_out = self.status.ending is Ending.STEP_LIMIT and loop_result.step < rounds
         if has_loader_run_out:
-            self.warnings = (f"the stream ended after {loop.step} of {rounds} steps",)
+            self.warnings = (f"the stream ended after {loop_result.step} of {rounds} steps",)
 
     def _describe_run(self) -> dict[str, object]:
         """Return the settings that must be unchanged when a run resumes from a checkpoint.
@@ -219,29 +225,31 @@ class RoundLoop:
         return loss, _hash_batches(batches)
 
     def _advance(self, carry: Carry, number: int) -> Carry:
-        """Run one round, and return the loop's new state. The round's `number` is counted from 1.
+        """Run the round with this `number`, counted from 1, and return the loop's new carry.
 
-        If a loader runs out or the round diverges, the returned state still has the old count of rounds. The host loop
-        stops when that count does not advance.
+        A successful round increments `carry.state.rounds`. If a loader runs out or the round diverges, the old carry is
+        returned. The host loop then sees the unchanged count, and stops.
         """
         simulation = self._simulation
         self._restore_from_carry(carry)
         carry = self._ensure_step_size(carry)
         try:
-            state = simulation.run_phase("round", carry.state, carry.step_size)
+            federation_state = simulation.run_phase("round", carry.state, carry.step_size)
         except LoaderExhausted:
             if number == 1:  # The data must suffice for at least one round.
                 raise
             return carry
 
+        # The carry also records the module's buffers and how far each loader has been read.
         buffers = simulation.loss.buffers.as_list()
-        new_carry = carry._replace(state=state, positions=self._encode_positions(), buffers=buffers)
-        is_measured = number % self._record_interval == 0
-        if is_measured:
+        new_carry = carry._replace(state=federation_state, positions=self._encode_positions(), buffers=buffers)
+        is_metric_due = number % self._record_interval == 0
+        if is_metric_due:
+            # This stores the monitored metric in the field `measure`.
             new_carry = self._compute_metric(new_carry)
-        if not arrays.is_finite((state.x, state.batch_value, new_carry.measure)):
+        if not arrays.is_finite((federation_state.x, federation_state.batch_value, new_carry.measure)):
             return carry._replace(has_diverged=True)
-        return self._check_stopping_rules(new_carry, is_measured=is_measured)
+        return self._check_stopping_rules(new_carry, is_measured=is_metric_due)
 
     def _ensure_step_size(self, carry: Carry) -> Carry:
         """Choose the step size by short trials on a few clients, unless the user or an earlier round has set it."""
@@ -326,19 +334,20 @@ class RoundLoop:
 
     def _observe_run(self, carry: Carry) -> RunObservation:
         """Collect what the stopping rules look at: the metric, the oracle calls with their prices, and the time."""
-        # The prices are in units of one pass over all data.
-        clients = self._simulation.training_data
-        batches_per_pass = math.fsum(data.batches_per_pass or 1 for data in clients)
+        # The prices are in units of one pass over all data. A loader of unknown length counts as one batch.
+        data_by_client = self._simulation.training_data
+        total_batch_count = math.fsum(data.batches_per_pass or 1 for data in data_by_client)
         prices = {
             **DEFAULT_ORACLE_COSTS,
-            "local_gradient": 1 / batches_per_pass,
-            "local_value": DEFAULT_ORACLE_COSTS["value"] / len(clients),
+            "local_gradient": 1 / total_batch_count,
+            "local_value": DEFAULT_ORACLE_COSTS["value"] / len(data_by_client),
         }
         seconds: PyTree = time.perf_counter() - self._start_time
         return RunObservation(
             measures={self._metric_name: carry.measure},
             lower_bound=None,
             calls=carry.state.calls,
+            # All counted calls are the solver's own, so both counts are equal.
             solver_calls=carry.state.calls,
             prices=prices,
             seconds=seconds,

@@ -64,9 +64,10 @@ class Simulation:
         self._batch_size = batch_size
         self._clients_per_round = methods.get_base_method(method).sampled  # clients in each round, or None for all
 
-        # All loaders share this list. It gets the first data frame that is read, which fixes the order of the columns.
-        first_tables = []
-        self._open_loader = functools.partial(LoaderData, tracks=has_checkpoint, tables=first_tables)
+        # All loaders must order the columns of data frames alike. So they share this list, in which the first loader to
+        # read a data frame stores it as the reference.
+        shared_reference_table = []
+        self._open_loader = functools.partial(LoaderData, tracks=has_checkpoint, tables=shared_reference_table)
 
         with jax.enable_x64(True):  # the module's precision decides, not JAX's
             if self.has_loaders or has_loaders(held_out):
@@ -75,18 +76,20 @@ class Simulation:
                 self.training_data, self.test_data = self._read_arrays(clients, held_out)
         methods.check_data(method, self.training_data[0])
 
-        # A client whose arrays are not finite gets no weight.
+        # `given_weights` follow the user's argument. In `effective_weights`, a client with NaN or infinite data gets 0.
         self.is_finite = self._find_finite_clients()
-        sizes = self._count_rows(weights)
-        self.given_weights = normalize_client_weights("size" if weights is None else weights, np.array(sizes))
+        row_counts = self._count_rows(weights)
+        self.given_weights = normalize_client_weights("size" if weights is None else weights, np.array(row_counts))
         if not self.given_weights[self.is_finite].any():
             self._raise_for_nonfinite_arrays()
-        effective_weights = normalize_client_weights(self.given_weights * self.is_finite, np.array(sizes))
+        effective_weights = normalize_client_weights(self.given_weights * self.is_finite, np.array(row_counts))
 
-        # The losses and the step size are measured on the data of the monitored clients.
+        # Choose the clients on whose data the training loss is reported and the step size is tuned.
         self.monitored_clients = self._choose_monitored_clients(effective_weights)
+
+        # Some methods work layer by layer, and need a list of the module's layers.
         layers = methods.find_needed_layers(method, loss, self.training_data[self.monitored_clients[0]])
-        self.problem = ModuleClients(loss, max(sizes), effective_weights, batch_size, layers)
+        self.problem = ModuleClients(loss, max(row_counts), effective_weights, batch_size, layers)
         self.method = methods.prepare_method(method, self.problem, rounds)
 
     def _raise_for_nonfinite_arrays(self) -> None:
@@ -257,8 +260,8 @@ class Simulation:
     def _count_rows(self, weights: str | ArrayLike | None) -> list[int]:
         """Return each client's number of rows, from which weights by size are computed.
 
-        For data loaders, counting may be unnecessary, impossible or costly. Then all counts are 1, or they are the
-        numbers of batches. If that changes the weights, `self.remarks` says so.
+        Counting the rows of a loader may need a pass over its data, so loaders may get substitute counts. If the
+        substitutes change the weights, `self.remarks` says so.
         """
         loaders = [data for data in self.training_data if isinstance(data, LoaderData)]
         if not loaders:
@@ -266,18 +269,20 @@ class Simulation:
 
         equal_counts = [1] * len(loaders)
         weighs_by_size = weights is None or (isinstance(weights, str) and weights == "size")
-        if not weighs_by_size:
+        if not weighs_by_size:  # The counts will not be used.
             return equal_counts
 
+        # `batches_per_pass` is 0 for a loader without a length.
         all_have_length = all(loader.batches_per_pass for loader in loaders)
         if not all_have_length:
-            if weights is not None:
+            if weights is not None:  # The user has explicitly asked for "size".
                 expected = "a number for each client, since a loader has no length"
                 raise InputError("weights", got='"size"', expected=expected)
             self.remarks = ("all clients have the same weight, since a loader has no length",)
             return equal_counts
 
-        # If the rounds sample clients, some loaders may never be needed. Avoid opening them only to count their rows.
+        # If each round samples only some clients, a loader may never be needed. Do not read it only to count its rows.
+        # `stated_size` is the count that is known without reading, or else 0.
         is_counting_costly = self._clients_per_round and not all(loader.stated_size for loader in loaders)
         if is_counting_costly:
             self.remarks = ("the clients' weights are the numbers of their batches",)
@@ -291,11 +296,14 @@ class Simulation:
         only the clients of the first round are candidates.
         """
         candidates = range(len(weights))
-        if self._clients_per_round:
-            # Derive the key of the first round's sample in the same way as `Federation.run_phase` and `FedAvg.round`.
+        if self._clients_per_round:  # This count is None if every round uses all clients.
+            # A round takes the first clients of a random permutation. Reproduce the permutation of round 1, by deriving
+            # its key as `Federation.run_phase` and `FedAvg.round` do.
             server_key, _ = split_keys(fold_into_key(self.key, 1), 2)
             choice_key, _ = split_keys(server_key, 2)
             candidates = draw_permutation(choice_key, len(weights)).tolist()
+
+            # `is_large` says that the module has many parameters.
             is_measuring_costly = self.has_loaders or self.loss.is_large
             if is_measuring_costly:
                 candidates = candidates[: self._clients_per_round]

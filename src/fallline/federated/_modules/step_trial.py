@@ -74,23 +74,26 @@ class _StepSizeTrials:
         self.max_loss = _compute_blow_up_limit(initial_batch_losses)
 
     def _keep_labeled_batches_and_get_losses(self, clients: Sequence[ArrayData | LoaderData]) -> list[float]:
-        """Remove the batches without labels from `self.training_batches`, and the clients who have no others.
+        """Remove the unlabeled batches from `self.training_batches`, and drop any client that is left without batches.
 
-        Return the initial losses of the remaining batches. `labeled_value` is None for a batch without labels.
+        Return the losses of the remaining batches at the initial weights.
         """
-        loss = self.loss
+        module_and_loss = self.loss
         batch_losses = []
         labeled_by_client = []
         for data, batches in zip(clients, self.training_batches, strict=False):
-            labeled = []
+            labeled_batches = []
             for batch in batches:
-                with loss.attribute_errors_to(data.name):
-                    value = loss.labeled_value(loss.x, loss.to_device(batch), "training", 0)
-                if value is not None:
-                    labeled.append(batch)
-                    batch_losses.append(value)
-            if labeled:
-                labeled_by_client.append(labeled)
+                with module_and_loss.attribute_errors_to(data.name):
+                    # Evaluate the initial weights with the dropout seed 0. An unlabeled batch gives None.
+                    batch_loss = module_and_loss.labeled_value(
+                        module_and_loss.x, module_and_loss.to_device(batch), "training", 0
+                    )
+                if batch_loss is not None:
+                    labeled_batches.append(batch)
+                    batch_losses.append(batch_loss)
+            if labeled_batches:
+                labeled_by_client.append(labeled_batches)
         self.training_batches = labeled_by_client
         return batch_losses
 
@@ -100,20 +103,25 @@ class _StepSizeTrials:
         self.initial_loss = self._test_loss(self.loss.x)
 
     def measure_decrease(self, power: int) -> float:
-        """Run a few rounds of federated averaging with the usual step size times 2^power, from the initial weights.
+        """Run a few rounds of federated averaging with the default step size times 2^power, from the initial weights.
 
         Return the decrease of the test loss, or −∞ if the trial blows up.
         """
         step_size = self.default_step_size * 2.0**power
-        x = self.loss.x
-        for round_ in range(self.rounds):
+        x = self.loss.x  # the module's initial weights
+        for round_index in range(self.rounds):
             mean_model = None
-            for client_count, batches in enumerate(self.training_batches, start=1):
-                local_model = self._descend(x, batches, round_ * self.steps, step_size)
+            for models_in_mean, batches in enumerate(self.training_batches, start=1):
+                # The third argument is the number of local steps in the earlier rounds.
+                local_model = self._descend(x, batches, round_index * self.steps, step_size)
                 if local_model is None:
                     return -math.inf
-                mean_model = local_model if mean_model is None else _update_mean(mean_model, local_model, client_count)
-            x = mean_model or x  # without any labeled batch the model stays as it is
+                mean_model = (
+                    local_model if mean_model is None else _update_mean(mean_model, local_model, models_in_mean)
+                )
+
+            # The mean is None if there are no clients with training batches. The model then stays as it is.
+            x = mean_model or x
 
         decrease = self.initial_loss - self._test_loss(x)
         return decrease if math.isfinite(decrease) else -math.inf

@@ -52,16 +52,20 @@ class ResidualEvaluator:
     """
 
     def __init__(self, problem: Residuals, trial_points: np.ndarray):
-        """Call the model at `trial_points`, rows of parameters, to find its cost and the quickest way to call it."""
+        """Call the model at a few parameter vectors, to find its cost and the quickest way to call it.
+
+        The rows of `trial_points` are these parameter vectors. `problem` holds the model and the data.
+        """
         self.work_tally = _WorkTally()  # This records the model's cost and the work that has been spent.
         self.weights = np.ones(1)  # The residuals are unweighted, except in a sample of the data.
         self.monitor = SearchMonitor()  # This lets a time limit or Ctrl-C stop the search.
 
-        # Probing drops the trials at which the model fails. It also sets `work_tally.call_limit` if the model runs an
-        # adaptive solver, such as an ODE integrator.
-        self.problem, usable_trials = self._probe_model(_to_least_squares(problem), trial_points)
+        # `self.problem` is the least-squares form of `problem`. Probing drops the vectors at which the model fails. As
+        # a side effect, it sets `work_tally.call_limit` if the model runs an adaptive solver, such as an ODE
+        # integrator.
+        self.problem, usable_parameters = self._probe_model(_to_least_squares(problem), trial_points)
         has_adaptive_solver = self.work_tally.call_limit is not None
-        self._inspect_residuals(usable_trials[0])
+        self._inspect_residuals(usable_parameters[0])  # This sets `num_points`, `num_parts` and `_residuals`.
 
         # If the model has a single input variable, `x` holds its values. If a covariance matrix mixes the data points,
         # a residual no longer belongs to one value of x.
@@ -71,24 +75,28 @@ class ResidualEvaluator:
         )
         self.x = input_variables[0] if len(input_variables) == 1 else None
 
-        # Test whether the model can take many rows of parameters at once, and a subset of the data points.
+        # Test at the first few vectors whether the model accepts many vectors at once, and a subset of the data points.
         self.is_vectorized = False
         self._is_pointwise = False
         if np.ndim(problem.targets) == 1 and has_independent_errors and not has_adaptive_solver:
-            self._detect_fast_evaluation(usable_trials[:_SHORTCUT_TRIALS])
+            self._detect_fast_evaluation(usable_parameters[:_SHORTCUT_TRIALS])
 
     def _inspect_residuals(self, parameters: np.ndarray) -> None:
-        """Evaluate the residuals once, and record their number, whether they are complex, and whether JAX made them."""
+        """Set up the function `self._residuals`, and call it once to record the number and the kind of the residuals.
+
+        If the model returns JAX arrays, `self.problem` is replaced by a version that returns NumPy arrays.
+        """
+        # This function maps parameters to residuals. Its result is still a JAX array if the model itself uses JAX.
         self._residuals = self.problem.in_numpy()
-        residuals = self._residuals(parameters)
-        self.num_points = residuals.size
-        self.num_parts = 2 if np.iscomplexobj(residuals) else 1  # A complex residual has a real and an imaginary part.
+        residual_values = self._residuals(parameters)
+        self.num_points = residual_values.size
+        self.num_parts = 2 if np.iscomplexobj(residual_values) else 1  # real and imaginary parts
 
         # JAX compiles each operation for each shape, so the inputs of a JAX model will be padded to a few fixed shapes.
-        is_jax_model = isinstance(residuals, jax.Array)
+        is_jax_model = isinstance(residual_values, jax.Array)
         self._needs_padding = is_jax_model
         if is_jax_model:
-            # Convert the model's values, so that all further arithmetic is done by NumPy.
+            # Wrap the model so that it returns NumPy arrays, and rebuild the function from the wrapped model.
             model = self.problem.model
             self.problem = self.problem.replaced(model=lambda p, inputs: np.asarray(model(p, inputs)))
             self._residuals = self.problem.in_numpy()
@@ -127,13 +135,14 @@ class ResidualEvaluator:
         This sets three flags:
         - `_is_pointwise`: the model can be evaluated on a subset of the data points.
         - `is_vectorized`: the model also takes many rows of parameters in one call.
-        - `work_tally.can_broadcast`: the model takes parameters of different shapes.
+        - `work_tally.can_broadcast`: the model broadcasts a column of one parameter against a grid of another. This
+          flag starts as True, and is cleared if the test fails.
         """
-        reference = self(trial_parameters)
-        if not np.isfinite(reference).any():
+        plain_residuals = self(trial_parameters)
+        if not np.isfinite(plain_residuals).any():
             return
-        subset = self._choose_test_subset(reference)
-        expected = reference[:, self._get_residual_indices(subset)]
+        subset = self._choose_test_subset(plain_residuals)
+        expected = plain_residuals[:, self._get_residual_indices(subset)]
 
         def agrees(residuals: np.ndarray) -> bool:
             return np.allclose(residuals, expected, rtol=1e-9, atol=0, equal_nan=True)
@@ -147,11 +156,13 @@ class ResidualEvaluator:
             self._is_pointwise = True
             self.is_vectorized = is_vectorized
 
-            # The test ran on restricted data, which have no missing points. So all data are restricted in the same way.
+            # The test has covered only evaluators from `_restrict_to_points`, which remove missing points before they
+            # call the model. So use the residual function of such an evaluator from now on, for all points.
             full_evaluator = self._restrict_to_points(np.arange(self.num_points))
             self._residuals = full_evaluator._residuals
 
-            # The grid's second column has the trials in reverse, so that the parameters vary along both axes.
+            # Test broadcasting on a grid of two columns. The second column has the trials in reverse, only so that the
+            # parameters vary along both axes. The first column has the original trials, whose residuals are known.
             grid = np.stack([trial_parameters, trial_parameters[::-1]], axis=1)
             first_column_residuals = subset_evaluator.evaluate_grid(grid)[:, 0]
             if not agrees(first_column_residuals):
@@ -178,35 +189,40 @@ class ResidualEvaluator:
         return np.concatenate([data_indices + part * self.num_points for part in range(self.num_parts)])
 
     def __call__(self, points: np.ndarray) -> np.ndarray:
-        """Compute a row of weighted residuals for each row of parameters in `points`, and record the cost.
+        """Compute a row of weighted residuals for each parameter vector (row) in `points`, and record the cost.
 
         For complex data, a row has the real parts and then the imaginary parts. A row is NaN if the model fails, or if
         the row is skipped after a time limit or Ctrl-C.
         """
-        row_count = len(points)
-        self.work_tally.work += row_count * self.cost_per_row
+        vector_count = len(points)
+        self.work_tally.work += vector_count * self.cost_per_row
 
-        # The axes are the row of parameters, the real or imaginary part, and the data point.
-        residuals = np.full((row_count, self.num_parts, self.num_points), np.nan)
+        # The axes are the parameter vector, the real or imaginary part, and the data point.
+        residuals = np.full((vector_count, self.num_parts, self.num_points), np.nan)
 
-        # A vectorized model takes as many rows in one call as fit in the processor's cache.
-        values_per_row = self._padded_length(self.num_points)
-        rows_per_call = max(1, _NUMBERS_PER_CALL // values_per_row) if self.is_vectorized else 1
-        for start in range(0, row_count, rows_per_call):
+        # A vectorized model takes as many vectors in one call as fit in the processor's cache. The data of a JAX model
+        # are padded to one of a few lengths, to avoid recompilation.
+        values_per_vector = self._padded_length(self.num_points)
+        vectors_per_call = max(1, _NUMBERS_PER_CALL // values_per_vector) if self.is_vectorized else 1
+        for start in range(0, vector_count, vectors_per_call):
+            # The monitor counts the call, and returns True after a time limit or Ctrl-C.
             is_stop_requested = self.monitor.count_call()
             if is_stop_requested:
-                # Solving for n linear parameters takes n + 1 finite rows, so that many are computed in any case.
+                # Even then, continue until there are more finite results than parameters. The caller may need that many
+                # to solve for the linear parameters, and so to return any fit at all.
                 parameter_count = points.shape[1]
-                finite_row_count = np.isfinite(residuals[:start]).all(axis=(1, 2)).sum()
-                if finite_row_count > parameter_count:
+                finite_result_count = np.isfinite(residuals[:start]).all(axis=(1, 2)).sum()
+                if finite_result_count > parameter_count:
                     break
 
-            rows = slice(start, start + rows_per_call)
+            vector_slice = slice(start, start + vectors_per_call)
             try:
-                self._store_real_and_imaginary(self._evaluate_block(points[rows], rows_per_call), out=residuals[rows])
+                self._store_real_and_imaginary(
+                    self._evaluate_block(points[vector_slice], vectors_per_call), out=residuals[vector_slice]
+                )
             except Exception:  # Far from the answer, a model may fail in any way.
                 continue
-        return self._apply_weights(residuals.reshape(row_count, self.num_parts * self.num_points))
+        return self._apply_weights(residuals.reshape(vector_count, self.num_parts * self.num_points))
 
     def _evaluate_block(self, points: np.ndarray, padded_rows: int) -> np.ndarray:
         """Call the model once: for all these rows of parameters if it is vectorized, and otherwise for the only one."""
@@ -236,28 +252,28 @@ class ResidualEvaluator:
         return residuals if len(self.weights) == 1 else residuals * self.weights
 
     def evaluate_grid(self, points: np.ndarray) -> np.ndarray:
-        """Compute the residuals for a grid of parameter vectors, `points`, of shape (rows, columns, parameters).
+        """Compute the residuals for a grid of parameter vectors, `points`, of shape (height, width, parameters).
 
-        The result has the shape (rows, columns, residuals). Broadcasting is used if the model allows it. A term whose
-        parameters are constant along a row is then computed only once for that row.
+        The result has the shape (height, width, residuals). Broadcasting is used if the model allows it. For example,
+        in `a*exp(-k*x)` the exponential is then computed only once for a grid row along which k is constant.
         """
-        rows, columns, parameter_count = points.shape
-        shared_record = self.work_tally  # This holds the work spent, and what is known about the model.
-        is_jax_model = self._needs_padding
-        may_broadcast = self.is_vectorized and shared_record.can_broadcast and not is_jax_model
-        if rows and may_broadcast:
+        grid_height, grid_width, parameter_count = points.shape
+        work_tally = self.work_tally  # It counts the work spent, and remembers whether broadcasting works.
+        is_jax_model = self._needs_padding  # Only JAX models have their inputs padded.
+        may_broadcast = self.is_vectorized and work_tally.can_broadcast and not is_jax_model
+        if grid_height and may_broadcast:
             try:
                 residuals = self._broadcast_over_grid(points)
             except Exception:  # For example, the model adds in place to an array that is too small.
-                shared_record.can_broadcast = False
+                work_tally.can_broadcast = False
             else:
-                # Broadcasting saves about half of the work.
-                shared_record.work += rows * columns * self.cost_per_row / 2
-                return self._apply_weights(residuals.reshape(rows, columns, -1))
+                # `cost_per_row` is the cost of one parameter vector. Broadcasting saves about half of the work.
+                work_tally.work += grid_height * grid_width * self.cost_per_row / 2
+                return self._apply_weights(residuals.reshape(grid_height, grid_width, -1))
 
-        residuals = self(points.reshape(rows * columns, parameter_count))
+        residuals = self(points.reshape(grid_height * grid_width, parameter_count))
         residual_count = self.num_parts * self.num_points  # A complex data point has two parts, and a real one has one.
-        return residuals.reshape(rows, columns, residual_count)
+        return residuals.reshape(grid_height, grid_width, residual_count)
 
     def _broadcast_over_grid(self, points: np.ndarray) -> np.ndarray:
         """Evaluate a grid of points, passing each parameter only along the axes of the grid on which it varies.
@@ -369,36 +385,40 @@ def _run_trials(
 ) -> tuple[list[int], list[int]]:
     """Evaluate the residuals at each row of trial parameters, and append what the model raises to `errors`.
 
-    `limited_call` runs a function, counts its Python calls, and raises `TimeoutError` if there are too many.
+    `limited_call(f, x)` returns f(x), and leaves the number of Python calls that f made in `limited_call.calls`. It
+    raises `TimeoutError` if there are too many.
 
     Return two lists for the trials that raised no error:
     - their indices, beginning with the trials whose residuals are finite,
     - their numbers of Python calls, in the order in which the trials ran.
     """
     compute_residuals = problem.in_numpy()
-    usable_trials = list[int]()
+    error_free_indices = list[int]()
     call_counts = list[int]()
     for index, trial in enumerate(trial_points):
         try:
             residuals = limited_call(compute_residuals, trial)
-        except Exception as error:  # The model may refuse these parameters, or need integers.
+        except Exception as error:  # The model may refuse these parameters.
             errors.append(error)
             continue
         call_counts.append(limited_call.calls)
+
+        # A trial with finite residuals goes to the front of the list, and any other trial goes to the back.
         if np.isfinite(residuals).all():
-            usable_trials.insert(0, index)
+            error_free_indices.insert(0, index)
         else:
-            usable_trials.append(index)
+            error_free_indices.append(index)
 
         # Trials on long data are expensive, so a few must suffice. Only a model with an adaptive solver gets all
         # trials, since its cost depends on the parameters.
-        has_enough_trials = len(usable_trials) >= _SHORTCUT_TRIALS
+        has_enough_trials = len(error_free_indices) >= _SHORTCUT_TRIALS
         if has_enough_trials and np.size(residuals) > SAMPLE_SIZE:
+            # The first call may include one-time setup. Very many Python calls after it reveal an adaptive solver.
             counts_after_warmup = call_counts[1:]
             has_adaptive_solver = max(counts_after_warmup) >= _MAX_PLAIN_CALLS
             if not has_adaptive_solver:
                 break
-    return usable_trials, call_counts
+    return error_free_indices, call_counts
 
 
 def _has_timeout(errors: list[Exception]) -> bool:

@@ -46,7 +46,7 @@ class ParameterSampler:
         initial_values: np.ndarray,
         bounds: tuple[np.ndarray, np.ndarray],
     ):
-        """Find the typical magnitudes of the data, and the possible physical units of each parameter.
+        """Find the typical magnitudes of the data, and the possible physical units of each parameter in `names`.
 
         **Arguments:**
         - `formula`: the model's formula for dimensional analysis, or None if the units must be guessed.
@@ -62,7 +62,9 @@ class ParameterSampler:
         self._data_values = [_sample_distinct_values(array) for array in (*columns.values(), targets)]
         self._log_magnitude_ranges = np.log([_estimate_magnitude_range(values) for values in self._data_values])
 
-        # Each parameter gets a matrix with a row for each possible unit. The row (a, b, c) means c · xᵃ · yᵇ.
+        # Each parameter gets a matrix with a row for each unit that it may have. A row lists a power for each input, a
+        # power for the targets, and a numerical factor. With one input x and the targets y, a slope has the unit 1 ·
+        # x⁻¹ · y¹, which is the row (−1, 1, 1).
         if formula is None:
             common_units = _guess_units(len(columns))
             self._units = [common_units] * len(names)
@@ -136,11 +138,11 @@ class ParameterSampler:
     ) -> tuple[np.ndarray, np.ndarray]:
         """Draw `count` rows of parameters for one term of a model, so that the term matches a feature of the residuals.
 
-        The features are peaks, followed by waves. The "location" of a peak is its position, and that of a wave is its
-        angular frequency. In each row, one parameter takes the location of a random feature. The other parameters
+        A feature is a peak or a sine wave in the residuals. Each row aims at one random feature. One parameter gets the
+        feature's "location": the position of the peak, or the angular frequency of the wave. The other parameters
         become widths, decay times or phases.
 
-        Return the rows, and the index of each row's feature.
+        Return the rows, and the index of each row's feature. The peaks are numbered before the waves.
         """
         if not len(features.strengths):
             return self.draw(parameter_indices, count), np.zeros(count, int)
@@ -152,47 +154,53 @@ class ParameterSampler:
         is_peak = feature_indices < len(features.peak_positions)
 
         # A wave counts as being as wide as the whole range of the input.
-        extent = self.input_range[1] - self.input_range[0]
-        widths = np.append(features.peak_widths, np.full(len(features.frequencies), extent))[feature_indices]
+        x_range = self.input_range[1] - self.input_range[0]
+        widths = np.append(features.peak_widths, np.full(len(features.frequencies), x_range))[feature_indices]
 
-        # The location is jittered by a fraction of its resolution.
+        # Add noise to the location. A peak moves by a fraction of its width. A wave's frequency changes so much that
+        # its phase drifts by about `_PHASE_JITTER` radians over the range of x.
         locations = np.append(features.peak_positions, features.frequencies)[feature_indices]
-        locations += random.normal(size=count) * np.where(is_peak, _POSITION_JITTER * widths, _PHASE_JITTER / extent)
+        locations += random.normal(size=count) * np.where(is_peak, _POSITION_JITTER * widths, _PHASE_JITTER / x_range)
 
-        # A parameter's physical unit decides its role, such as a width or a phase. An uncertain unit is drawn too.
-        units = np.stack([self._draw_units(parameter, count) for parameter in parameter_indices], axis=1)
-        shape_values = self._draw_shape_parameters(units, widths, is_peak)
-        values = self._insert_locations(shape_values, units, locations, is_peak)
+        # A parameter's physical unit decides its role: a width has the unit of x, and a phase has none. If a parameter
+        # has several possible units, one is chosen at random for each row.
+        physical_units = np.stack([self._draw_units(parameter, count) for parameter in parameter_indices], axis=1)
+
+        # First draw all parameters as widths or phases. Then overwrite one parameter of each row with the location.
+        widths_and_phases = self._draw_shape_parameters(physical_units, widths, is_peak)
+        values = self._insert_locations(widths_and_phases, physical_units, locations, is_peak)
         return self._enforce_bounds(parameter_indices, values), feature_indices
 
     def _draw_shape_parameters(self, units: np.ndarray, widths: np.ndarray, is_peak: np.ndarray) -> np.ndarray:
         """Draw parameters such as widths and phases for given peaks or waves, as a matrix (draws, parameters).
 
         **Arguments:**
-        - `units`: an array (draws, parameters, entries). The entries (a, b, c) mean the physical unit c · xᵃ · yᵇ.
+        - `units`: the physical unit c · xᵃ · yᵇ of each parameter in each draw, stored as (a, b, c) along the last
+          axis. Here x is the input, and y is the target.
         - `widths`: the width in x of each draw's peak or wave.
         - `is_peak`: whether each draw is for a peak, and not for a wave.
         """
         random = self.random
-        x_powers = units[..., 0]
-        factors = units[..., -1]
+        x_powers = units[..., 0]  # a
+        unit_factors = units[..., -1]  # c
 
-        # A parameter of the unit xᵃ becomes lengthᵃ. The lengths scatter log-normally around the width, and more widely
-        # for a wave, whose decay time is less certain.
-        log_deviations = np.where(is_peak, 0.4, 1.0)[:, None]
-        lengths = widths[:, None] * np.exp(random.normal(size=x_powers.shape) * log_deviations)
+        # A parameter of the unit xᵃ becomes lengthᵃ, for a random length near the width. The logarithm of the length
+        # has the standard deviation 0.4 for a peak. It has 1.0 for a wave, whose width is only a rough guess.
+        log_spreads = np.where(is_peak, 0.4, 1.0)[:, None]
+        lengths = widths[:, None] * np.exp(random.normal(size=x_powers.shape) * log_spreads)
 
         # A dimensionless parameter becomes a fraction for a peak, and a phase for a wave.
         fractions = random.random(x_powers.shape)
         phases = random.uniform(-np.pi, np.pi, x_powers.shape)
-        pure_numbers = np.where(is_peak[:, None], fractions, phases)
-        from_width = np.where(x_powers == 0, pure_numbers, lengths**x_powers) * factors
+        dimensionless_values = np.where(is_peak[:, None], fractions, phases)
+        values_from_width = np.where(x_powers == 0, dimensionless_values, lengths**x_powers) * unit_factors
 
-        # A parameter whose unit involves more than x is drawn at the scales of the data, with no extreme magnitudes.
+        # A parameter whose unit involves more than x is drawn at the scales of the data. With
+        # `any_magnitude_fraction=0`, no value is also scaled by a random power of ten.
         parameter_count = units.shape[1]
         columns = [self._draw_in_units(units[:, k], any_magnitude_fraction=0.0) for k in range(parameter_count)]
-        from_data_scales = np.array(columns).T
-        return np.where(_is_power_of_x(units), from_width, from_data_scales)
+        values_from_data_scales = np.array(columns).T
+        return np.where(_is_power_of_x(units), values_from_width, values_from_data_scales)
 
     def _insert_locations(
         self, values: np.ndarray, units: np.ndarray, locations: np.ndarray, is_peak: np.ndarray
@@ -202,7 +210,8 @@ class ParameterSampler:
         A row without a parameter of a suitable physical unit stays as it is.
 
         **Arguments:**
-        - `units`: an array (rows, parameters, entries). The entries (a, b, c) mean the unit c · xᵃ · yᵇ.
+        - `units`: the physical unit c · xᵃ · yᵇ of each entry of `values`, stored as (a, b, c) along the last axis.
+          Here x is the input, and y is the target.
         - `locations`: for each row, the position of a peak where `is_peak`, and otherwise an angular frequency.
         """
         random = self.random
@@ -211,20 +220,23 @@ class ParameterSampler:
 
         # Each suitable parameter gets a random score, and the highest score of each row wins.
         scores = np.where(is_suitable, random.random(is_suitable.shape), 0.0)
-        chosen = np.argmax(scores, axis=1)
-        chosen_units = units[np.arange(count), chosen]
+        chosen_parameter = np.argmax(scores, axis=1)
+        chosen_units = units[np.arange(count), chosen_parameter]
         x_powers = chosen_units[:, 0]
-        factors = chosen_units[:, -1]
+        unit_factors = chosen_units[:, -1]
 
-        # The model may count a frequency in radians or in cycles, or take a period, which has the unit of x.
+        # A wave's parameter may be a period instead of a frequency. If the units are known, a period is recognized by
+        # the unit x¹. Otherwise it is guessed at random.
         is_period = x_powers == 1 if self.are_units_known else random.random(count) < _PERIOD_PROBABILITY
+
+        # The model may be sin(w·x) or sin(2π·f·x). So the angular frequency is divided by 1 or by 2π, at random.
         frequencies = locations / random.choice([1, 2 * np.pi], count)
-        wave_values = np.where(is_period, 1 / frequencies, frequencies)
-        location_values = np.where(is_peak, locations, wave_values)
+        frequencies_or_periods = np.where(is_period, 1 / frequencies, frequencies)
+        location_values = np.where(is_peak, locations, frequencies_or_periods)
 
         rows = np.flatnonzero(is_suitable.any(axis=1))
         new_values = values.copy()
-        new_values[rows, chosen[rows]] = location_values[rows] * factors[rows]
+        new_values[rows, chosen_parameter[rows]] = location_values[rows] * unit_factors[rows]
         return new_values
 
     def _mark_location_parameters(self, units: np.ndarray, is_peak: np.ndarray) -> np.ndarray:
@@ -300,19 +312,24 @@ def _derive_units(formula: Formula, names: Sequence[str], columns: list[str]) ->
 def _analyze_dimensions(tree: Tree, columns: list[str]) -> dict[str, np.ndarray]:
     """Find the physical unit of each parameter in a formula's tree by dimensional analysis.
 
-    For one input column x and the targets y, the array (a, b, c) means the unit c · xᵃ · yᵇ. The factor c comes from
-    very large or small numbers in the formula. For example, k in `exp(-1e-23 * k * x)` has the unit 1e23 · x⁻¹.
+    A unit is an array: a power for each input column, a power for the targets y, and a numerical factor. The factor
+    comes from very large or small numbers in the formula. For example, k in `exp(-1e-23 * k * x)` has the unit 1e23 ·
+    x⁻¹ · y⁰, which is the array (−1, 0, 1e23).
     """
-    # Each very large or small number is replaced by a name, and treated like a column with a unit of its own.
-    magnitude_by_constant: dict[str, float] = {}  # The next call fills this.
+    # A number such as 1e-23 may be a physical constant. So it is replaced by a name, and analyzed like an input.
+    # `_name_extreme_constants` records the magnitude for each new name in this dictionary.
+    magnitude_by_constant: dict[str, float] = {}
     named_tree = _name_extreme_constants(tree, magnitude_by_constant)
     magnitudes = np.array(list(magnitude_by_constant.values()))
-    formula = Formula(text="", tree=named_tree, names=names_in(named_tree))
-    powers_by_parameter = formula.derive_units([*columns, *magnitude_by_constant])
+
+    # `derive_units` needs a `Formula`, but does not read its text.
+    formula_of_tree = Formula(text="", tree=named_tree, names=names_in(named_tree))
+    powers_by_parameter = formula_of_tree.derive_units([*columns, *magnitude_by_constant])
 
     units = {}
     for name, powers in powers_by_parameter.items():
-        # `powers` refers to the columns, then to the constants, and last to the targets.
+        # `powers` lists the columns, then the constants, and last the targets. The constants are merged into the
+        # factor.
         column_powers = powers[: len(columns)]
         constant_powers = powers[len(columns) : -1]
         target_power = powers[-1]

@@ -73,30 +73,32 @@ class VariableProjection:
         The nonlinear parameters stay as they are. The best fit is reported to the search's `monitor`, which may end
         the search after a time limit or Ctrl-C.
         """
-        # For each point, the residuals are offset + c · design in the linear parameters c.
+        # For each parameter vector, residuals = offset + Σₖ cₖ · design[k], where the cₖ are the linear parameters.
         offset, design = self.linearize(points)
-        is_robust_loss = self.loss != "linear"
+        is_robust_loss = self.loss != "linear"  # "linear" is SciPy's name for plain least squares.
         if is_robust_loss:
-            solution, values, root_weights = self._solve_robustly(offset, design)
+            solution, objective_values, root_weights = self._solve_robustly(offset, design)
         else:
             solution = solve_bounded_least_squares(
                 design, offset, self.lower[self.linear_indices], self.upper[self.linear_indices]
             )
-            values = np.einsum("ij,ij->i", solution.residuals, solution.residuals) / 2
-            root_weights = self.root_weights[None]  # Without reweighting, all points keep the initial weights.
+            objective_values = np.einsum("ij,ij->i", solution.residuals, solution.residuals) / 2
 
-        solved_points = points.copy()
-        solved_points[:, self.linear_indices] = solution.coefficients
+            # These are the square roots of the residuals' weights, which only a robust loss changes.
+            root_weights = self.root_weights[None]
 
-        # A fit with any NaN or infinity, in its value or its parameters, gets an infinite value.
-        parameter_sums = solved_points.sum(axis=1)
-        is_finite = np.isfinite(values + parameter_sums)
-        values[~is_finite] = np.inf
-        self.evaluator.monitor.record(solved_points, values)
+        solved_vectors = points.copy()
+        solved_vectors[:, self.linear_indices] = solution.coefficients
+
+        # A sum is NaN or infinite if any of its terms is. So one test covers the objective and all parameters.
+        parameter_sums = solved_vectors.sum(axis=1)
+        is_finite = np.isfinite(objective_values + parameter_sums)
+        objective_values[~is_finite] = np.inf
+        self.evaluator.monitor.record(solved_vectors, objective_values)
 
         # A linear parameter at a bound cannot adjust, so its derivatives are set to zero.
         free_design = design * solution.is_free[..., None]
-        return ProjectedFits(solved_points, solution.residuals, values, free_design, root_weights)
+        return ProjectedFits(solved_vectors, solution.residuals, objective_values, free_design, root_weights)
 
     def _solve_robustly(self, offset: np.ndarray, design: np.ndarray) -> tuple[LinearSolution, np.ndarray, np.ndarray]:
         """Minimize the robust loss of offset + c · design over c, by iteratively reweighted least squares.
@@ -108,24 +110,32 @@ class VariableProjection:
         lower = self.lower[self.linear_indices]
         upper = self.upper[self.linear_indices]
 
-        # On a sample of the data, each residual already includes such a weight, which must stay outside of the loss ρ.
-        sample_weights = self.evaluator.weights
+        # If the data are subsampled, each residual has been multiplied by a factor, since it stands for several data
+        # points. The loss ρ must see the residual without that factor. These factors are unrelated to the robust
+        # weights, whose square roots are `root_weights`.
+        sampling_factors = self.evaluator.weights
 
         def reweight(root_weights: np.ndarray) -> tuple[LinearSolution, np.ndarray, np.ndarray]:
             """Solve one weighted problem. Return its solution, z = (residual / scale)², and the new weights √ρ′(z)."""
             solution = solve_bounded_least_squares(design * root_weights[:, None], offset * root_weights, lower, upper)
             residuals = offset + (solution.coefficients[:, None] @ design)[:, 0]
-            scaled_squares = (residuals / (self.loss_scale * sample_weights)) ** 2
+            scaled_squares = (residuals / (self.loss_scale * sampling_factors)) ** 2
+
+            # `loss_derivatives` returns (ρ′, ρ″), computed with the module `np`.
             new_root_weights = np.sqrt(loss_derivatives(self.loss, scaled_squares, np)[0])
             return solution._replace(residuals=residuals), scaled_squares, new_root_weights
 
+        # The first round uses the stored initial weights.
         solution, scaled_squares, root_weights = reweight(self.root_weights[None])
         if self.linear_indices:  # without linear parameters, further rounds would change nothing
             for _ in range(_NUM_REWEIGHTINGS - 1):
                 solution, scaled_squares, root_weights = reweight(root_weights)
 
-        values = np.sum(LOSSES[self.loss](scaled_squares, np) * sample_weights**2, axis=1) * self.loss_scale**2 / 2
-        return solution, values, root_weights
+        # objective = ½ · scale² · Σ sampling_factor² · ρ(z)
+        objective_values = (
+            np.sum(LOSSES[self.loss](scaled_squares, np) * sampling_factors**2, axis=1) * self.loss_scale**2 / 2
+        )
+        return solution, objective_values, root_weights
 
     def solve_linear_parameters(self, points: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return many points with their best linear parameters, and their objective values, in bounded memory."""
@@ -205,22 +215,24 @@ class VariableProjection:
 
         J is the Jacobian of the residuals r with respect to the nonlinear parameters with these indices.
         """
-        projected = self(points)
-        jacobian = self.differentiate(projected, parameter_indices)
-        design = projected.design
-        residuals = projected.residuals
+        # Calling `self` solves for the linear parameters. The Jacobian and the design are stored transposed, with the
+        # shape (points, parameters, residuals).
+        fits = self(points)
+        jacobian_t = self.differentiate(fits, parameter_indices)
+        design = fits.design
+        residuals = fits.residuals
 
-        # A robust loss becomes weighted least squares.
+        # Any loss but "linear" (plain least squares) is robust. Scale each residual by the square root of its weight.
         if self.loss != "linear":
-            jacobian = jacobian * projected.root_weights[:, None]
-            design = design * projected.root_weights[:, None]
-            residuals = residuals * projected.root_weights
+            jacobian_t = jacobian_t * fits.root_weights[:, None]
+            design = design * fits.root_weights[:, None]
+            residuals = residuals * fits.root_weights
 
         # The linear parameters absorb the part of each derivative that lies in the span of the design matrix.
-        reduced_jacobian = _project_out(jacobian, design)
-        gram = reduced_jacobian @ reduced_jacobian.mT
-        gradient = (reduced_jacobian @ residuals[..., None])[..., 0]
-        return NormalEquations(projected.objective_values, gram, gradient)
+        reduced_jacobian_t = _project_out(jacobian_t, design)
+        gram = reduced_jacobian_t @ reduced_jacobian_t.mT  # JᵀJ
+        gradient = (reduced_jacobian_t @ residuals[..., None])[..., 0]
+        return NormalEquations(fits.objective_values, gram, gradient)
 
 
 def _normalize_rows(design: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

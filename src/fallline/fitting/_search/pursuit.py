@@ -56,23 +56,25 @@ class MatchingPursuit:
     candidates: list[Candidate] = dataclasses.field(default_factory=list)
 
     def place_terms(self, point: np.ndarray, terms: list[Term]) -> Candidate:
-        """Remove these terms of the model's sum from a point, place them anew one by one, and return the result.
+        """Fit the given terms of the model's sum anew, one at a time, starting from the parameter vector `point`.
 
-        Terms that wait for their turn are switched off by amplitudes of 0. A term without amplitudes cannot be switched
-        off, and so is placed first.
+        To "place" a term, such as a peak, is to search for its parameters. Terms that wait for their turn are switched
+        off by setting their amplitudes to 0.
         """
-        unplaced = sorted(terms, key=lambda term: bool(term.amplitude_indices))
-        current = Candidate(point, np.inf)
-        while unplaced:
-            placements = []
-            for term in self._list_next_terms(unplaced):
-                absent_terms = [other for other in unplaced if other is not term]
-                placements.append((term, self._place_term(current.point, term, absent_terms)))
+        # Terms without amplitudes cannot be switched off, so they are sorted to the front (False before True).
+        unfitted_terms = sorted(terms, key=lambda term: bool(term.amplitude_indices))
+        current_fit = Candidate(point, np.inf)
+        while unfitted_terms:
+            # Try one waiting term of each kind, such as one peak and one background, with the other waiting terms off.
+            fits_by_term = []
+            for term in self._list_next_terms(unfitted_terms):
+                absent_terms = [other for other in unfitted_terms if other is not term]
+                fits_by_term.append((term, self._place_term(current_fit.point, term, absent_terms)))
 
-            # Keep the simplest term that fits nearly as well as the best term.
-            placed_term, current = _choose_placement(placements)
-            unplaced.remove(placed_term)
-        return current
+            # Prefer a simple term if it fits nearly as well, since the tail of a peak can imitate any background.
+            chosen_term, current_fit = _choose_placement(fits_by_term)
+            unfitted_terms.remove(chosen_term)
+        return current_fit
 
     @staticmethod
     def _list_next_terms(unplaced: list[Term]) -> list[Term]:
@@ -103,25 +105,29 @@ class MatchingPursuit:
         return sorted(self.terms, key=measure_width)[-2:]
 
     def improve(self, best: Candidate, max_work: float) -> Candidate:
-        """Improve a fit by placing each term of the sum anew, and return the best candidate that is found.
+        """Improve a fit by searching again for the parameters of each term of the sum. Return the best fit found.
 
-        The least useful term, without which the objective is lowest, goes first. After a gain the other terms are tried
-        again. The search ends when no term brings a gain, or when the total work of the model reaches `max_work`.
+        After each gain the other terms are tried again. The search ends when no term brings a gain, or when the
+        accumulated cost of all evaluations of the model reaches `max_work`.
         """
+        # A wide peak with a negative peak inside can imitate two peaks side by side. Try to replace such a pair.
         best = self._resolve_cancellation(best)
-        untried = list(self.terms)
-        while untried and self.projection.evaluator.work_tally.work < max_work:
-            term = min(untried, key=lambda term: self._value_without_term(best.point, term))
-            untried.remove(term)
-            replaced = self._place_term(best.point, term, absent_terms=[])
-            if replaced.value < best.value * (1 - MIN_RELATIVE_GAIN):
-                best = self._resolve_cancellation(replaced)
-                untried = [other for other in self.terms if other is not term]
-            elif not untried:  # no single term can be improved, but an exchange of two may help
+        untried_terms = list(self.terms)
+        while untried_terms and self.projection.evaluator.work_tally.work < max_work:
+            # Take the least useful term first: the one whose removal leaves the lowest objective.
+            term = min(untried_terms, key=lambda term: self._value_without_term(best.point, term))
+            untried_terms.remove(term)
+
+            # Search for this term's parameters, while all other terms stay in the sum.
+            refitted = self._place_term(best.point, term, absent_terms=[])
+            if refitted.value < best.value * (1 - MIN_RELATIVE_GAIN):
+                best = self._resolve_cancellation(refitted)
+                untried_terms = [other for other in self.terms if other is not term]
+            elif not untried_terms:  # no single term can be improved, but an exchange of two may help
                 swapped = self._swap_terms(best)
                 if swapped.value < best.value * (1 - MIN_RELATIVE_GAIN):
                     best = swapped
-                    untried = list(self.terms)
+                    untried_terms = list(self.terms)
         return best
 
     def _resolve_cancellation(self, candidate: Candidate) -> Candidate:
@@ -166,20 +172,26 @@ class MatchingPursuit:
         `term` is the peak, and `norm` is the norm of its values. `spare_term` has the same form, and becomes the second
         peak. It is not known which parameter is the position, so each parameter is tried in turn.
         """
-        # Each row of `shifts` moves one parameter far enough to change the term by half of its norm, to first order.
-        projected = self.projection(point[None])
-        (derivatives,) = self.projection.differentiate(projected, term.nonlinear_indices)
-        distances = np.nan_to_num(0.5 * norm / np.linalg.norm(derivatives, axis=1), posinf=0)
-        shifts = np.diag(distances)
+        # `self.projection` is the fitting problem, which solves for the linear parameters. `derivatives` has a row for
+        # each nonlinear parameter of the term, with the derivatives of all residuals.
+        linear_fit = self.projection(point[None])
+        (derivatives,) = self.projection.differentiate(linear_fit, term.nonlinear_indices)
 
+        # Find how far each parameter must move to change the term by half of its norm, to first order.
+        shift_lengths = np.nan_to_num(0.5 * norm / np.linalg.norm(derivatives, axis=1), posinf=0)
+        shifts = np.diag(shift_lengths)
+
+        # In row k, the two peaks are copies of the original, moved in opposite directions in their parameter k.
         split_points = np.tile(point, (len(shifts), 1))
         split_points[:, spare_term.nonlinear_indices] = point[term.nonlinear_indices] - shifts
         split_points[:, term.nonlinear_indices] = point[term.nonlinear_indices] + shifts
         starts = np.clip(split_points, self.projection.lower, self.projection.upper)
 
         refined_indices = _list_nonlinear_indices([term, spare_term])
-        ends, values = self.projection.refine(starts, refined_indices, _REFINEMENT_STEPS, _REFINEMENT_TOLERANCE)
-        return ends[np.argmin(values)]
+        refined_points, objective_values = self.projection.refine(
+            starts, refined_indices, _REFINEMENT_STEPS, _REFINEMENT_TOLERANCE
+        )
+        return refined_points[np.argmin(objective_values)]
 
     def _refine_and_choose(self, incumbent: Candidate, points: np.ndarray) -> Candidate:
         """Refine all terms from these points, and return the best result, or the incumbent if none is better."""
@@ -194,20 +206,28 @@ class MatchingPursuit:
         The most promising exchanges are refined. Return the best result, or `candidate` if no result is better.
         """
         swapped_points = []
-        for first, second in itertools.combinations(self.terms, 2):
+        for term_a, term_b in itertools.combinations(self.terms, 2):
             # Exchange as many parameters as both terms have.
-            count = min(len(first.nonlinear_indices), len(second.nonlinear_indices))
-            first_indices = first.nonlinear_indices[:count]
-            second_indices = second.nonlinear_indices[:count]
+            count = min(len(term_a.nonlinear_indices), len(term_b.nonlinear_indices))
+            index_list_a = term_a.nonlinear_indices[:count]
+            index_list_b = term_b.nonlinear_indices[:count]
             point = candidate.point.copy()
-            point[first_indices + second_indices] = point[second_indices + first_indices]
+
+            # `+` concatenates the two lists of indices, so this assignment swaps the two sets of parameters.
+            point[index_list_a + index_list_b] = point[index_list_b + index_list_a]
             swapped_points.append(np.clip(point, self.projection.lower, self.projection.upper))
-        points, values = self.projection.solve_linear_parameters(np.array(swapped_points))
+
+        # `self.projection` is the fitting problem. Solve for the best linear parameters after each exchange.
+        points, objective_values = self.projection.solve_linear_parameters(np.array(swapped_points))
 
         # An exchange between terms of the same shape changes nothing, and is not refined.
-        is_different = np.isfinite(values) & (np.abs(values - candidate.value) > MIN_RELATIVE_GAIN * candidate.value)
-        best_first = points[is_different][np.argsort(values[is_different])]
-        return self._refine_and_choose(candidate, best_first[:_NUM_REFINED_DRAWS])
+        is_different = np.isfinite(objective_values) & (
+            np.abs(objective_values - candidate.value) > MIN_RELATIVE_GAIN * candidate.value
+        )
+        points_by_rank = points[is_different][np.argsort(objective_values[is_different])]
+
+        # Only the few best exchanges are refined, as many as for random draws.
+        return self._refine_and_choose(candidate, points_by_rank[:_NUM_REFINED_DRAWS])
 
     def _switch_off_terms(self, point: np.ndarray, terms: list[Term]) -> tuple[np.ndarray, VariableProjection]:
         """Set the amplitudes of these terms to 0. Return the new point, and a projection that leaves them there."""
@@ -241,26 +261,42 @@ class MatchingPursuit:
         return best if np.isfinite(best.value) else Candidate(point, np.inf)
 
     def _search_placements(self, point: np.ndarray, term: Term, omitted_terms: list[Term]) -> list[Candidate]:
-        """Draw many values for the nonlinear parameters of `term`, and return fits that start from the best draws.
+        """Search for the parameters of one term of the sum, such as a peak, and return several refined fits.
 
-        The `omitted_terms` get the amplitude 0. All other terms stay in the sum, and their parameters may adjust.
+        `point` has the current values of all parameters. The `omitted_terms` are switched off by amplitudes of 0. All
+        other terms stay in the sum, and their parameters may adjust.
         """
         other_terms = [other for other in self.terms if other is not term and other not in omitted_terms]
+
+        # The nonlinear parameters of `term` are drawn at random. Those of the other terms are only adjusted.
         drawn_indices, adjustable_indices = self._divide_parameters(term, other_terms)
 
-        # Fit the other terms alone, and draw the term at the peaks and frequencies of their residuals.
-        base_point, residuals, jacobian = self._fit_without_terms(point, [term, *omitted_terms], adjustable_indices)
-        features = self._find_residual_features(residuals)
-        draws, feature_of_draw = self._draw_placements(base_point, drawn_indices, features)
+        # 1. Fit the other terms alone. Peaks and sine waves in their residuals show where `term` may be missing.
+        point_without_term, residuals, jacobian = self._fit_without_terms(
+            point, [term, *omitted_terms], adjustable_indices
+        )
+        peaks_and_waves = self._find_residual_features(residuals)
 
-        # Score the draws on a sample of the data. Residuals in the span of the other terms' Jacobian do not count,
-        # since these terms could absorb them.
-        _, on_all_data = self._switch_off_terms(point, omitted_terms)  # This projection holds the amplitudes at 0.
-        on_sample, jacobian_basis = self._subsample(on_all_data, jacobian, features)
-        scores = _score_draws(on_sample.with_linear_indices(term.amplitude_indices), draws, jacobian_basis)
+        # 2. Draw many parameter vectors, each of which puts `term` at one of these peaks or waves.
+        candidate_points, peak_or_wave_of_draw = self._draw_placements(
+            point_without_term, drawn_indices, peaks_and_waves
+        )
 
-        starts = draws[self._select_best_per_feature(scores, feature_of_draw)]
-        return _refine_placements(starts, _list_nonlinear_indices([*other_terms, term]), on_sample, on_all_data)
+        # 3. Set up the fitting problem without the omitted terms, and a cheaper copy on a sample of the data points.
+        _, problem_on_all_data = self._switch_off_terms(point, omitted_terms)
+        problem_on_sample, jacobian_basis = self._subsample(problem_on_all_data, jacobian, peaks_and_waves)
+
+        # 4. Score each draw on the sample, solving only for the amplitudes of `term`. Residuals in the span of the
+        # other terms' Jacobian do not count, since these terms could absorb them.
+        scores = _score_draws(
+            problem_on_sample.with_linear_indices(term.amplitude_indices), candidate_points, jacobian_basis
+        )
+
+        # 5. Refine the best draws of each peak or wave by a local optimization.
+        starts = candidate_points[self._select_best_per_feature(scores, peak_or_wave_of_draw)]
+        return _refine_placements(
+            starts, _list_nonlinear_indices([*other_terms, term]), problem_on_sample, problem_on_all_data
+        )
 
     def _divide_parameters(self, term: Term, other_terms: list[Term]) -> tuple[list[int], list[int]]:
         """Return the indices of the nonlinear parameters to draw for `term`, and the remaining ones of `other_terms`.

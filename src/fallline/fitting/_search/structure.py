@@ -72,22 +72,27 @@ def find_terms(projection: VariableProjection, trial_points: np.ndarray, nonline
 
         residuals = offset + amplitudes · design.
 
-    Amplitudes whose rows of the design depend on the same nonlinear parameters form one term. The offset is split into
-    further terms, which have no amplitudes. Terms may share parameters, as peaks of a common width do.
+    Each amplitude multiplies one row of the design. For example, a in `a*exp(-k*x)` multiplies the row exp(−kx).
+    Amplitudes whose rows depend on the same nonlinear parameters form one term. The offset holds all summands without
+    an amplitude, and each of them becomes a further term. Terms may share parameters, as peaks of a common width do.
     """
-    # Find which rows of the design, and whether the offset, change with each parameter at any trial.
+    # `offset` has the shape (trials, residuals), and `design` has the shape (trials, amplitudes, residuals).
     offset, design = projection.linearize(trial_points)
     amplitude_depends_on = np.zeros((len(projection.linear_indices), trial_points.shape[1]), bool)
     changed_offsets: dict[int, np.ndarray] = {}
     for parameter in nonlinear_indices:
         new_offset, new_design = projection.linearize(_change_parameters(trial_points, [parameter]))
+
+        # The comparison gives a flag for each trial and amplitude. A change in any trial shows a dependence.
         amplitude_depends_on[:, parameter] = _differ_beyond_rounding(new_design, design).any(axis=0)
         if _differ_beyond_rounding(new_offset, offset).any():
             changed_offsets[parameter] = new_offset
 
     terms = _group_amplitudes(projection.linear_indices, amplitude_depends_on)
-    for group in _group_by_interaction(projection, trial_points, offset, changed_offsets):
-        terms.append(Term(group, amplitude_indices=[]))
+
+    # Parameters whose effects on the offset simply add up belong to different summands.
+    for parameter_group in _group_by_interaction(projection, trial_points, offset, changed_offsets):
+        terms.append(Term(parameter_group, amplitude_indices=[]))
 
     # Parameters that had no visible effect must still be searched for.
     assigned = {parameter for term in terms for parameter in term.nonlinear_indices}
@@ -112,7 +117,7 @@ def _group_amplitudes(amplitude_indices: list[int], depends_on: np.ndarray) -> l
 
 
 def _group_by_interaction(
-    projection: VariableProjection, trial_points: np.ndarray, offset: np.ndarray, changed_offsets: dict[int, np.ndarray]
+    projection: VariableProjection, trial_points: np.ndarray, r: np.ndarray, r_changed: dict[int, np.ndarray]
 ) -> list[list[int]]:
     """Split nonlinear parameters into groups that enter the residuals additively, and return each group's indices.
 
@@ -120,28 +125,31 @@ def _group_by_interaction(
 
         r(both changed) + r − r(i changed) − r(j changed) ≠ 0.
 
-    A group consists of the parameters that a chain of interactions links.
+    To change a parameter is to give it its value from another trial point. A group consists of the parameters that a
+    chain of interactions links.
 
     **Arguments:**
-    - `offset`: r at the `trial_points`.
-    - `changed_offsets`: maps the index i of each parameter that affects r to r(i changed).
+    - `r`: r at the `trial_points`.
+    - `r_changed`: maps the index i of each parameter that affects r to r(i changed).
     """
     base_points = trial_points.copy()
     base_points[:, projection.linear_indices] = 0
 
     def interact(i: int, j: int) -> bool:
         """Tell whether the mixed difference exceeds the rounding errors of its four terms."""
-        both_changed = projection.evaluator(_change_parameters(base_points, [i, j]))
-        mixed_difference = both_changed + offset - changed_offsets[i] - changed_offsets[j]
-        magnitudes = np.abs(both_changed) + np.abs(offset) + np.abs(changed_offsets[i]) + np.abs(changed_offsets[j])
+        # The evaluator computes the residuals for each row of parameters.
+        r_both_changed = projection.evaluator(_change_parameters(base_points, [i, j]))
+        mixed_difference = r_both_changed + r - r_changed[i] - r_changed[j]
+        magnitudes = np.abs(r_both_changed) + np.abs(r) + np.abs(r_changed[i]) + np.abs(r_changed[j])
 
-        # A mere rounding error would vanish when it is added to the magnitudes of the terms.
-        shifted_magnitudes = mixed_difference + magnitudes
-        return bool(_differ_beyond_rounding(shifted_magnitudes, magnitudes).any())
+        # The helper compares two vectors relative to their size. Comparing magnitudes + difference with magnitudes
+        # therefore tests whether the difference is significant relative to the magnitudes.
+        magnitudes_plus_difference = mixed_difference + magnitudes
+        return bool(_differ_beyond_rounding(magnitudes_plus_difference, magnitudes).any())
 
     # Each parameter joins all earlier groups with which it interacts into one.
     groups: list[list[int]] = []
-    for parameter in changed_offsets:
+    for parameter in r_changed:
         linked = [group for group in groups if any(interact(parameter, other) for other in group)]
         merged = sorted([parameter, *itertools.chain.from_iterable(linked)])
         groups = [group for group in groups if group not in linked] + [merged]

@@ -27,35 +27,39 @@ def normalize_signs(
 ) -> np.ndarray:
     """Flip signs of the parameters `point` toward those of `start`, wherever that leaves `curve(point)` unchanged.
 
-    Each nonlinear parameter with the wrong sign is flipped in turn, alone or together with partners. For example, w in
-    a·sin(w·x) can flip together with the partner a. Where `start` is NaN, the desired sign is positive.
+    Each nonlinear parameter with the wrong sign is flipped in turn, alone or together with one or two other parameters,
+    its partners. For example, w in a·sin(w·x) can flip together with a. A linear parameter such as a flips only as a
+    partner, since the data determine its sign once the other parameters are set. Where `start` is NaN, the desired sign
+    is positive.
 
     The result stays within the bounds. If nothing changes, `point` itself is returned.
     """
     desired_signs = np.sign(np.nan_to_num(start, nan=1.0))
     if not np.any(point * desired_signs < 0):
         return point
-    curve_values = try_limited_call(curve, point)
-    if curve_values is None:  # The model has failed, or has taken too long.
+    original_curve = try_limited_call(curve, point)
+    if original_curve is None:  # The model has failed, or has taken too long.
         return point
 
     @functools.cache  # Linearity belongs to the model, so each parameter is tested once, at the current point.
     def is_linear(i: int) -> bool:
-        return _is_linear_in(curve, point, i, curve_values, lower, upper)
+        return _is_linear_in(curve, point, i, original_curve, lower, upper)
 
     def must_keep_sign(j: int, flipped_index: int) -> bool:
         """Tell whether parameter j is an earlier nonlinear parameter whose sign is already right."""
+        # `not … <= 0` is true for the right sign, and also for NaN.
         return j < flipped_index and not point[j] * desired_signs[j] <= 0 and not is_linear(j)
 
+    # Each accepted flip replaces `point`. The two functions above always see the latest `point`.
     for i in range(len(point)):
         if point[i] * desired_signs[i] >= 0 or is_linear(i):
             continue
         others = [j for j in range(len(point)) if j != i and point[j] != 0]
-        partners = [j for j in others if not must_keep_sign(j, flipped_index=i)]
-        for indices in _list_joint_flips(i, partners):
+        possible_partners = [j for j in others if not must_keep_sign(j, flipped_index=i)]
+        for indices in _list_joint_flips(i, possible_partners):
             flipped = _scale_entries(point, indices, -1)
-            tolerance = _SAME_CURVE_TOLERANCE * np.max(np.abs(curve_values))
-            if _is_close(_evaluate_within_bounds(curve, flipped, lower, upper), curve_values, tolerance):
+            tolerance = _SAME_CURVE_TOLERANCE * np.max(np.abs(original_curve))
+            if _is_close(_evaluate_within_bounds(curve, flipped, lower, upper), original_curve, tolerance):
                 point = flipped
                 break
     return point

@@ -64,35 +64,41 @@ class TradeoffModel(NamedTuple):
 def choose_pruning_levels(tradeoff_model: TradeoffModel, max_time_fraction: float) -> tuple[list[int], float]:
     """Minimize the predicted output error subject to a limit on the running time, by block coordinate descent.
 
-    Each coordinate is an integer level that says how far one layer width or one stack of blocks shrinks. Level 0 is the
-    dense model, and the last level is the smallest model. The descent starts at the smallest model.
+    Each coordinate is an integer level that says how far a layer width, or a sequence of repeated blocks, shrinks.
+    Level 0 is the dense model, and the last level is the smallest model. The descent starts at the smallest model.
 
     Return the levels and their predicted error. If even the smallest model takes more than `max_time_fraction` of the
     dense model's time, the error is infinite.
     """
-    curves = (*tradeoff_model.width_curves, *tradeoff_model.stack_curves)
-    level_counts = [len(curve.output_error) for curve in curves]
+    # Each coordinate has a curve, which holds the measured output error at each of its levels.
+    error_curves = (*tradeoff_model.width_curves, *tradeoff_model.stack_curves)
+    level_counts = [len(curve.output_error) for curve in error_curves]
     levels = [count - 1 for count in level_counts]
     best_error, min_time = map(float, tradeoff_model.predict_error_and_time(levels))
     if min_time > max_time_fraction:
         return levels, np.inf
 
-    # At the time limit, one part of the model can grow only if another part shrinks. So coordinates move in pairs.
-    pairs = list(itertools.combinations(range(len(levels)), min(2, len(levels))))
+    # At the time limit, one part of the model can grow only if another part shrinks. So coordinates move in pairs. If
+    # there is only one coordinate, it moves alone.
+    coordinate_pairs = list(itertools.combinations(range(len(levels)), min(2, len(levels))))
     has_improved = True
     while has_improved:
         has_improved = False
-        for pair in pairs:
-            # Evaluate a grid of all levels of the pair, while the other coordinates stay fixed.
+        for pair in coordinate_pairs:
+            # Try all combinations of the pair's levels at once.
             grids = np.meshgrid(*(np.arange(level_counts[coordinate]) for coordinate in pair))
             grid_by_coordinate = dict(zip(pair, grids, strict=True))
-            trial_levels = [grid_by_coordinate.get(coordinate, level) for coordinate, level in enumerate(levels)]
-            errors, times = tradeoff_model.predict_error_and_time(trial_levels)
+
+            # The other coordinates keep their scalar levels, which broadcast against the grids.
+            broadcast_levels = [grid_by_coordinate.get(coordinate, level) for coordinate, level in enumerate(levels)]
+            errors, times = tradeoff_model.predict_error_and_time(broadcast_levels)
             feasible_errors = np.where(times <= max_time_fraction, errors, np.inf)
 
             if feasible_errors.min() < best_error:
                 best_error = float(feasible_errors.min())
                 has_improved = True
+
+                # Move the pair to the best grid point. `argmin` gives an index into the flattened grid.
                 for coordinate, grid in grid_by_coordinate.items():
                     levels[coordinate] = int(grid.flat[feasible_errors.argmin()])
     return levels, best_error

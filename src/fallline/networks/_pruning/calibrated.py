@@ -137,16 +137,17 @@ def _select_unit_groups(
         if group.count_kept_units(sparsity) < group.num_units
     }
     config_changes = find_config_changes(model, kept_counts)
-    groups_without_entry = find_groups_missing_from_config(model, list(kept_counts), config_changes)
+    groups_missing_from_config = find_groups_missing_from_config(model, list(kept_counts), config_changes)
 
-    # The configuration of a convolutional network states hardly any width. Skipping would leave little to prune, so
-    # such a network is narrowed anyway and keeps its old configuration.
-    if groups_without_entry and not _resizes_fully_connected_layer(config_changes):
+    # If no change of the configuration resizes a fully connected layer, the model is taken for a convolutional network.
+    # Most widths of such a network are missing from its configuration, so almost all groups would be skipped. Instead,
+    # narrow all groups, leave the configuration unchanged, and warn that the model cannot be reloaded.
+    if groups_missing_from_config and not _resizes_fully_connected_layer(config_changes):
         notes.append(NOT_LOADABLE_WARNING)
         return groups, []
 
-    _note_skipped_groups(network, groups_without_entry, notes)
-    return [group for group in groups if group not in groups_without_entry], config_changes
+    _note_skipped_groups(network, groups_missing_from_config, notes)
+    return [group for group in groups if group not in groups_missing_from_config], config_changes
 
 
 def _resizes_fully_connected_layer(config_changes: Sequence[ConfigChange]) -> bool:

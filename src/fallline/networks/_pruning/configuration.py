@@ -47,21 +47,30 @@ def find_config_changes(model: Model, unit_counts: Mapping[UnitGroup, int]) -> l
 
     # Each Transformers model inside `model` has its own configuration. Its parameter names start with `prefix`.
     for prefix, submodel in find_transformers_models(model):
+        # A group's `producers` are the layers that compute its units. A layer's `weight` is a parameter name.
         unmatched_groups = {group for group in unit_counts if group.producers[0].weight.startswith(prefix)}
         old_and_new_widths = sorted({(group.num_units, unit_counts[group]) for group in unmatched_groups})
         probe = ConfigShapeProbe(prefix, submodel)
 
-        for entries in _list_width_entry_candidates(submodel.config, old_and_new_widths):
+        for trial_entries in _list_width_entry_candidates(submodel.config, old_and_new_widths):
             if not unmatched_groups:
                 break
-            resized_axes = probe.find_resized_axes(entries)
 
-            # A group is narrowed if all of its axes are among the resized axes.
-            axes_by_group = {group: probe.predict_resized_axes(group, unit_counts[group]) for group in unmatched_groups}
-            narrowed_groups = frozenset(group for group in unmatched_groups if axes_by_group[group] <= resized_axes)
-            axes_of_narrowed_groups = set().union(*(axes_by_group[group] for group in narrowed_groups))
-            if narrowed_groups and resized_axes == axes_of_narrowed_groups:
-                changes.append(ConfigChange(submodule_prefix=prefix, entries=entries, groups=narrowed_groups))
+            # Observe which axes the trial change resizes.
+            observed_axes = probe.find_resized_axes(trial_entries)
+
+            # The trial narrows a group if all axes that must shrink with that group are among the observed axes.
+            expected_axes_by_group = {
+                group: probe.predict_resized_axes(group, unit_counts[group]) for group in unmatched_groups
+            }
+            narrowed_groups = frozenset(
+                group for group in unmatched_groups if expected_axes_by_group[group] <= observed_axes
+            )
+
+            # Accept the trial if the narrowed groups account for every observed axis.
+            expected_axes = set().union(*(expected_axes_by_group[group] for group in narrowed_groups))
+            if narrowed_groups and observed_axes == expected_axes:
+                changes.append(ConfigChange(submodule_prefix=prefix, entries=trial_entries, groups=narrowed_groups))
                 unmatched_groups -= narrowed_groups
     return changes
 
@@ -163,24 +172,27 @@ class ConfigShapeProbe:
 
 
 def _list_width_entry_candidates(config: object, widths: Sequence[tuple[int, int]]) -> list[ConfigEntries]:
-    """List the changes of one configuration entry that may narrow a layer, each as {path of the entry: new value}.
+    """List guesses for the configuration entry that sets a layer's width, the most likely first.
 
-    `widths` has pairs of an old and a new width. Entries that equal an old width are listed first. After them come the
-    entries that are unset, and those that may be the ratio of the width to another size, as `mlp_ratio` is.
+    `widths` has pairs (old width, new width). Each guess is a dictionary {path of the entry: new value}.
     """
-    likely = []
-    unlikely = []
+    likely_guesses = []
+    unlikely_guesses = []
     for path, value in list_config_entries(config).items():
         for old_width, new_width in widths:
             if type(value) is int and value == old_width:
-                likely.append({path: new_width})
+                # The entry may be the width itself.
+                likely_guesses.append({path: new_width})
             elif value is None:
-                unlikely.append({path: new_width})
+                # The entry may be an optional width, for which the model now uses a default.
+                unlikely_guesses.append({path: new_width})
             elif type(value) in (int, float) and value >= 1 and old_width % value == 0:
-                # Scale the presumed ratio like the width, and keep an integer entry an integer if possible.
+                # The entry may be a ratio, as in width = mlp_ratio * hidden_size. Scale it like the width.
                 new_ratio = value * new_width / old_width
-                unlikely.append({path: type(value)(new_ratio) if new_ratio.is_integer() else new_ratio})
-    return likely + unlikely
+
+                # A whole number keeps the entry's type, so that an int stays an int.
+                unlikely_guesses.append({path: type(value)(new_ratio) if new_ratio.is_integer() else new_ratio})
+    return likely_guesses + unlikely_guesses
 
 
 def _set_config_entries(config: object, entries: ConfigEntries) -> None:

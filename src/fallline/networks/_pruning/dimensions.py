@@ -117,35 +117,44 @@ def find_prunable_widths(network: TorchNetwork, layers: Collection[Layer]) -> li
 
 
 def _find_hidden_widths(network: TorchNetwork, layers: Collection[Layer]) -> list[PrunableWidth]:
-    """Partition the groups of nonlinear hidden units that `layers` compute into sets that must shrink together.
+    """Find the hidden widths of a network that pruning can reduce.
 
-    Return a `PrunableWidth` for each set. It holds the groups and the numbers of units to which they may shrink.
+    A `UnitGroup` is one hidden layer's neurons or channels. Several groups may have to keep equal sizes, as the MLPs of
+    all blocks of a transformer do. Each returned `PrunableWidth` holds such groups and their allowed numbers of units.
+    Only nonlinear units that `layers` compute are considered.
     """
-    selected_groups = [group for group in find_unit_groups(network) if set(group.producers) <= set(layers)]
+    groups_in_layers = [group for group in find_unit_groups(network) if set(group.producers) <= set(layers)]
 
     # A group shrinks to a multiple of `WIDTH_MULTIPLE` units, so it must have more units than that.
-    groups = [group for group in selected_groups if group.has_activation and group.num_units > WIDTH_MULTIPLE]
+    shrinkable_groups = [
+        group for group in groups_in_layers if group.has_activation and group.num_units > WIDTH_MULTIPLE
+    ]
 
-    # In a Transformers model, groups shrink together if one change of the configuration halves them all.
+    # In a Transformers model, one configuration entry sets the size of several groups. To find these entries, ask which
+    # changes of the configuration would halve the groups. Each change found gives one width.
     widths = []
-    halved_counts = {group: group.num_units // 2 for group in groups}
+    halved_counts = {group: group.num_units // 2 for group in shrinkable_groups}
     config_changes = find_config_changes(network.module, halved_counts)
     for change in config_changes:
         members = _sort_groups(network, change.groups)
         counts = _list_allowed_unit_counts(members)
 
-        # The change is stored with the number of units that it sets, so that it can be rescaled to other numbers.
+        # Store the size that this change sets, so that the change can be rescaled to other sizes.
         halved_count = halved_counts[members[0]]
         widths.append(PrunableWidth(members, counts, change, units_in_config_change=halved_count))
 
     # A group in a Transformers model cannot shrink if the configuration does not state its size.
-    configured_groups = {group for change in config_changes for group in change.groups}
-    fixed_groups = set(find_groups_missing_from_config(network.module, groups, config_changes))
+    groups_in_config = {group for change in config_changes for group in change.groups}
+    groups_missing_from_config = set(find_groups_missing_from_config(network.module, shrinkable_groups, config_changes))
 
     # The remaining groups lie outside any Transformers model. There, groups of equal size shrink together.
-    other_groups = [group for group in groups if group not in configured_groups and group not in fixed_groups]
-    for size in sorted({group.num_units for group in other_groups}):
-        members = _sort_groups(network, [group for group in other_groups if group.num_units == size])
+    non_transformers_groups = [
+        group
+        for group in shrinkable_groups
+        if group not in groups_in_config and group not in groups_missing_from_config
+    ]
+    for size in sorted({group.num_units for group in non_transformers_groups}):
+        members = _sort_groups(network, [group for group in non_transformers_groups if group.num_units == size])
         widths.append(PrunableWidth(members, _list_allowed_unit_counts(members)))
     return widths
 
@@ -181,37 +190,42 @@ def _list_allowed_unit_counts(groups: Sequence[UnitGroup]) -> tuple[int, ...]:
     return (full, *reversed(aligned))
 
 
-def _keep_accepted_counts(module: Model, dimension: PrunableWidth) -> PrunableWidth:
+def _keep_accepted_counts(module: Model, width: PrunableWidth) -> PrunableWidth:
     """Keep only the sizes of a set of layers that the model's configuration accepts.
 
-    `dimension` describes layers that shrink together, and its `counts` are their possible numbers of units or heads. A
+    `width` describes layers that shrink together, and its `counts` are their possible numbers of units or heads. A
     Transformers configuration restricts these numbers. For example, the number of heads may have to divide the hidden
-    size. Return a copy of `dimension` with the accepted counts.
+    size. Return a copy of `width` with the accepted counts.
     """
-    example_change = dimension.config_change  # the change of the configuration for one particular count
+    # `config_change` is an example: it changes the configuration to `units_in_config_change` units.
+    example_change = width.config_change
     if example_change is None:  # The model has no configuration.
-        return dimension
+        return width
 
-    # The configuration gives a number of hidden units either directly or as a ratio. A direct entry accepts any number.
+    # If the example writes exactly that number, then the configuration states the count itself, not a ratio.
     example_values = list(example_change.entries.values())
-    example_count = dimension.units_in_config_change
-    is_direct_entry = example_values == [example_count]
-    if is_direct_entry and not dimension.is_attention:
-        return dimension
+    units_in_example = width.units_in_config_change
+    config_states_count_directly = example_values == [units_in_example]
 
-    # For a ratio, keep the multiples of 1/8 of the full count. They are exact in binary, so no rounding changes them.
-    full_count, *smaller_counts = dimension.counts
-    if not dimension.is_attention:
+    # Any number of hidden units can be stated directly. A number of attention heads must still be checked.
+    if config_states_count_directly and not width.is_attention:
+        return width
+
+    # The first count is the unpruned size.
+    full_count, *smaller_counts = width.counts
+    if not width.is_attention:
+        # These are hidden units, given by a ratio. Keep the multiples of 1/8 of the full count, since these fractions
+        # are exact in binary.
         smaller_counts = [count for count in smaller_counts if 8 * count % full_count == 0]
 
     # Try to build the model for each count. `build_meta_model` returns None if Transformers refuses the configuration.
     submodel = module.get_submodule(example_change.submodule_prefix.rstrip("."))
     accepted_counts = [full_count]
     for count in smaller_counts:
-        (change,) = dimension.make_config_changes(count)
+        (change,) = width.make_config_changes(count)
         if build_meta_model(submodel, change.entries) is not None:
             accepted_counts.append(count)
-    return dataclasses.replace(dimension, counts=tuple(accepted_counts))
+    return dataclasses.replace(width, counts=tuple(accepted_counts))
 
 
 def find_removable_stacks(network: TorchNetwork, layers: Collection[Layer]) -> list[BlockStack]:
@@ -266,39 +280,40 @@ def _can_run_without_block(network: TorchNetwork, block: str) -> bool:
 
 
 def _find_depth_entry(model: Model, stack: BlockStack) -> BlockStack | None:
-    """Find the entry of a Transformers configuration that holds the number of a stack's blocks, by trying each entry.
+    """Return a copy of `stack` that records which configuration entry holds its number of blocks, or None.
 
-    A trial lowers the entry by one and builds a skeleton, which is the model without weights. A block stays removable
-    only if deleting it leaves exactly the parameters of that skeleton, by name and shape.
-
-    Return a copy of the stack with the entry and the removable blocks, or None if no entry fits.
+    `stack` is a sequence of repeated blocks, such as a transformer's layers. Each candidate entry, such as
+    `num_layers`, is lowered by one, and the model is built without weights. A block stays removable only if deleting it
+    leaves exactly the parameter names and shapes of that shorter model. None means that no entry fits.
     """
-    dense_skeleton = build_meta_model(model, {})
-    block_count, child_count = len(stack.blocks), stack.length  # The stack's container may hold other modules too.
-    if dense_skeleton is None or not stack.removable or block_count != child_count:
+    # `build_meta_model` builds a model without weights, with the given changes to its configuration.
+    unpruned_model = build_meta_model(model, {})
+    block_count, container_length = len(stack.blocks), stack.length  # The stack's container may hold other modules too.
+    if unpruned_model is None or not stack.removable or block_count != container_length:
         return None
-    dense_shapes = list_parameter_shapes(dense_skeleton)
+    unpruned_shapes = list_parameter_shapes(unpruned_model)
     model_prefix = stack.owner  # the path of `model` inside the user's module
     last_block = stack.removable[-1]
 
     def predict_shapes_without(block: str) -> dict[str | None, tuple[int, ...]]:
         """Return the shapes of the parameters by name, as they are after deleting the block with this path."""
         removed = [block.removeprefix(model_prefix)]
-        shapes = {path_after_deletion(name, model, removed): shape for name, shape in dense_shapes.items()}
+        shapes = {path_after_deletion(name, model, removed): shape for name, shape in unpruned_shapes.items()}
         shapes.pop(None, None)  # The parameters of the deleted block have the new name None.
         return shapes
 
-    # Each trial stack is a copy of `stack` that names another entry of the configuration as its depth.
-    for trial_stack in _list_depth_candidates(model.config, stack):
-        (depth_change,) = trial_stack.make_config_changes(removed_blocks=(last_block,))
-        skeleton = build_meta_model(model, depth_change.entries)
-        if skeleton is None:  # Transformers refuses this configuration.
+    # Each candidate is a copy of `stack` with one guess for the entry.
+    for stack_with_entry in _list_depth_candidates(model.config, stack):
+        # Deleting one block takes exactly one change of the configuration.
+        (depth_change,) = stack_with_entry.make_config_changes(removed_blocks=(last_block,))
+        shorter_model = build_meta_model(model, depth_change.entries)
+        if shorter_model is None:  # Transformers refuses this configuration.
             continue
-        shapes = list_parameter_shapes(skeleton)
-        if len(shapes) < len(dense_shapes):
+        shapes = list_parameter_shapes(shorter_model)
+        if len(shapes) < len(unpruned_shapes):
             removable = tuple(block for block in stack.removable if predict_shapes_without(block) == shapes)
             if removable:
-                return dataclasses.replace(trial_stack, removable=removable)
+                return dataclasses.replace(stack_with_entry, removable=removable)
     return None
 
 
@@ -308,28 +323,31 @@ def _list_depth_candidates(config: object, stack: BlockStack) -> Iterator[BlockS
     An entry is a candidate if its value equals the length of the stack. Each copy has the path of one candidate in
     `depth_entry`, such as ("num_layers",), or ("depths", 2) for an item of a list.
     """
+    # A path is a tuple of keys into nested configurations, such as ("text_config", "num_layers").
     entries = list_config_entries(config)
     lists_by_path = {path: value for path, value in entries.items() if isinstance(value, list | tuple)}
     depth_paths = [path for path, value in entries.items() if type(value) is int and value == stack.length]
 
     for depth_path in depth_paths:
-        # Lists beside the entry that have one item per block must shrink too. Lists of token IDs are unrelated.
-        parent_path = depth_path[:-1]
-        block_lists = {}
+        # The same configuration may have lists with one item per block, which must shrink with the stack. A list with
+        # "token" in its name holds token IDs, so its length matches only by chance.
+        config_path = depth_path[:-1]
+        per_block_lists = {}
         for path, items in lists_by_path.items():
-            is_sibling = path[:-1] == parent_path
-            if is_sibling and len(items) == stack.length and "token" not in str(path[-1]):
-                block_lists[path] = items
+            is_in_same_config = path[:-1] == config_path
+            if is_in_same_config and len(items) == stack.length and "token" not in str(path[-1]):
+                per_block_lists[path] = items
 
-        # A model with named stages also lists its output stages. These two entries must be unset if the depth changes.
-        derived_entries = ()
-        if (*parent_path, "stage_names") in lists_by_path:
-            derived_entries = ((*parent_path, "_out_features"), (*parent_path, "_out_indices"))
+        # A configuration with `stage_names` also lists which of these stages the model outputs, in `_out_features` and
+        # `_out_indices`. Both lists must be unset when blocks are deleted.
+        entries_to_unset = ()
+        if (*config_path, "stage_names") in lists_by_path:
+            entries_to_unset = ((*config_path, "_out_features"), (*config_path, "_out_indices"))
         yield dataclasses.replace(
-            stack, depth_entry=depth_path, block_lists=block_lists, derived_entries=derived_entries
+            stack, depth_entry=depth_path, block_lists=per_block_lists, derived_entries=entries_to_unset
         )
 
-    # A model with several stages has a list of their depths.
+    # A model with several stacks may list their lengths in one entry, such as depths = [2, 2, 6, 2].
     for path, items in lists_by_path.items():
         for index, item in enumerate(items):
             if type(item) is int and item == stack.length:

@@ -201,33 +201,38 @@ class _Student:
         **Arguments:**
         - `removed_blocks`: the paths of the blocks that the pruning has deleted. A deletion renumbers the later blocks.
         - `mask`: a boolean array for each parameter, which is False for the pruned weights.
-        - `where`: selects the layers to train by their path.
+        - `where`: a predicate on a layer's path, which tells whether to train that layer.
         """
         self._network = network
+
+        # The teacher is a copy of the unpruned model that shares all its weights, with no array replaced.
         self._teacher = make_traceable(network.copy_sharing_weights(changed_arrays={}))
 
         self.caches_teacher_outputs = True
         self._teacher_cache: dict[int, _Activations] = {}  # the teacher's cached activations, by batch
         self._cached_bytes = 0
 
-        # The loss compares the output of each surviving block with the output of one target block of the teacher.
+        # The loss compares the outputs of the blocks `_student_blocks[i]` and `_teacher_blocks[i]`, given as paths.
+        # `_is_in_decoder[i]` tells whether the decoder's or the encoder's padding mask applies to that pair.
         self._student_blocks: list[str] = []
         self._teacher_blocks: list[str] = []
         self._is_in_decoder: list[bool] = []
-        for surviving_block, target_block in _pair_student_teacher_blocks(network, removed_blocks):
+        for surviving_block, teacher_block in _pair_student_teacher_blocks(network, removed_blocks):
             path_in_student = path_after_deletion(surviving_block.name, network.module, removed_blocks)
             output_node = surviving_block.nodes[-1]
             self._student_blocks.append(str(path_in_student))
-            self._teacher_blocks.append(target_block.name)
+            self._teacher_blocks.append(teacher_block.name)
             self._is_in_decoder.append(output_node in network.decoder_nodes)
 
-        # The first batch tells whether the outputs are logits, embeddings or plain values.
+        # The output's `role` says whether it holds logits, embeddings or plain values.
         self.output_role = self._get_teacher_activations(batch_index=0).output.role
 
         # Make the student, in which only the selected parameters require a gradient.
-        names_in_teacher = self._select_trained_parameters(where)
-        names_in_student = {path_after_deletion(name, network.module, removed_blocks) for name in names_in_teacher}
-        self._module = self._copy_for_training(pruned_model, trained=names_in_student)
+        trained_names_before_deletion = self._select_trained_parameters(where)
+        trained_names_after_deletion = {
+            path_after_deletion(name, network.module, removed_blocks) for name in trained_names_before_deletion
+        }
+        self._module = self._copy_for_training(pruned_model, trained=trained_names_after_deletion)
         self.parameters = {name: p for name, p in self._module.named_parameters() if p.requires_grad}
 
         # Remember where the pruned weights are, to reset them to 0 after each step.
@@ -304,23 +309,30 @@ class _Student:
         """Run a module on one batch, and return its output together with the outputs of the submodules `blocks`.
 
         The output of a block is its first tensor, flattened to a row for each example, token or pixel. Padding tokens
-        are left out. A block that does not run on this batch gets an empty tensor.
+        are left out. `blocks[i]` belongs to the decoder if `self._is_in_decoder[i]` is True. A block that does not run
+        on this batch gets an empty tensor.
         """
         runner = self._network.runner
+
+        # The batch's inputs are needed here only to find the padding tokens.
         args, kwargs = runner.make_call_arguments(module, batch_index)
-        inputs = runner.get_arguments_by_name(args, kwargs)
+        batch_inputs = runner.get_arguments_by_name(args, kwargs)
         block_outputs = [import_torch().zeros(0)] * len(blocks)
 
         def record_block_output(index: int, block: Model, args: tuple, result: object) -> None:
             """Store the result of `blocks[index]`. The other arguments are those of a PyTorch forward hook."""
-            is_token = find_token_mask(inputs, in_decoder=self._is_in_decoder[index])
-            first_tensor = next(iter(arrays_by_path(result).values()))
-            block_outputs[index] = runner.flatten_features(first_tensor, is_token)
+            is_token = find_token_mask(batch_inputs, in_decoder=self._is_in_decoder[index])
+
+            # A block may return several tensors. Take the first.
+            block_output = next(iter(arrays_by_path(result).values()))
+            block_outputs[index] = runner.flatten_features(block_output, is_token)
 
         with contextlib.ExitStack() as hooks:
             for index, path in enumerate(blocks):
                 hook = functools.partial(record_block_output, index)
                 hooks.enter_context(module.get_submodule(path).register_forward_hook(hook))
+
+            # This call runs the module, and the hooks fill `block_outputs` meanwhile.
             output = runner.read_output(module, batch_index, with_gradient=with_gradient)
         return _Activations(output, block_outputs)
 

@@ -41,13 +41,13 @@ class ShapeMismatch(Exception):
 def judge_fidelity(output_pairs: Iterable[tuple[ModelOutput, ModelOutput]]) -> FidelityVerdict:
     """Measure how well a pruned model reproduces the unpruned model, and decide whether the pruning ruined it.
 
-    `output_pairs` has the outputs (unpruned, pruned) for each held-out batch. The model is judged by a score that suits
-    the kind of output: the agreement of classes, the divergence of next tokens, or the cosine of embeddings. If no such
-    score decides, the model is judged by the relative change of its outputs.
+    `output_pairs` has the outputs (unpruned, pruned) for each held-out batch. The model is judged by a task metric: the
+    agreement of classes, the divergence of next tokens, or the cosine of embeddings. If no task metric can decide, the
+    model is judged by the relative change of its outputs.
 
-    The verdict holds the score, the relative change, and whichever of the two the model fails, or None if it passes.
+    Return the metric to report, the relative change, and `failing_metric`, which is None if the model passes.
     """
-    # Accumulate the change and the task's score over the batches. The `role` of an output tells its kind.
+    # Accumulate both measures over the batches. An output's `role`, such as logits, selects the task metric.
     change_accumulator = _OutputChangeMetric()
     task_accumulator = None
     for unpruned, pruned in output_pairs:
@@ -59,17 +59,21 @@ def judge_fidelity(output_pairs: Iterable[tuple[ModelOutput, ModelOutput]]) -> F
             task_accumulator.add(unpruned, pruned)
 
     relative_change = change_accumulator.compute()
-    change_score = describe_output_change(relative_change)
-    failing_change = None if relative_change < _MAX_RELATIVE_OUTPUT_CHANGE else change_score
-    if task_accumulator is None:
-        return FidelityVerdict(change_score, relative_change, failing_metric=failing_change)
+    change_metric = describe_output_change(relative_change)
+    change_metric_if_failed = None if relative_change < _MAX_RELATIVE_OUTPUT_CHANGE else change_metric
 
-    # The task's score cannot decide if there are too few examples, or if the change is NaN, which always fails.
-    task_score, is_faithful = task_accumulator.conclude()
+    # Without a task metric, the relative change decides.
+    if task_accumulator is None:
+        return FidelityVerdict(change_metric, relative_change, failing_metric=change_metric_if_failed)
+
+    # The relative change also decides if the task metric has too few examples, or if the change is NaN (a failure).
+    task_metric, is_faithful = task_accumulator.conclude()
     has_too_few_examples = is_faithful is None
     if has_too_few_examples or math.isnan(relative_change):
-        return FidelityVerdict(task_score, relative_change, failing_metric=failing_change)
-    return FidelityVerdict(task_score, relative_change, failing_metric=None if is_faithful else task_score)
+        return FidelityVerdict(task_metric, relative_change, failing_metric=change_metric_if_failed)
+
+    # Otherwise the task metric decides.
+    return FidelityVerdict(task_metric, relative_change, failing_metric=None if is_faithful else task_metric)
 
 
 def describe_output_change(change: float) -> Quality:

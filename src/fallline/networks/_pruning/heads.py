@@ -21,11 +21,13 @@ _NUM_QKV_PROJECTIONS = 3  # of queries, keys and values; where one matrix holds 
 
 
 def find_head_config_changes(network: TorchNetwork, layers: Collection[Layer]) -> list[ConfigChange]:
-    """Find the changes of a Transformers configuration that reduce attention modules to one key-value head.
+    """Find which entries of a Transformers configuration set the numbers of attention heads.
 
-    These changes reveal which entries of the configuration set the numbers of heads. A change counts only if it resizes
-    nothing else. Only attention modules whose projections are all among `layers` are considered.
+    Each result is an example of a change: it leaves some attention modules with one key-value head, and resizes nothing
+    else. Only attention modules whose projections are all among `layers` are considered.
     """
+    # An attention module is described by a `UnitGroup` whose units are its key-value heads. The group's `producers` are
+    # the query, key and value layers. Its only consumer is the output layer.
     query_head_counts: dict[UnitGroup, int] = {}
     for layer in layers:
         for attention, query_heads in _find_attention_heads(network, layer):
@@ -38,8 +40,8 @@ def find_head_config_changes(network: TorchNetwork, layers: Collection[Layer]) -
     for prefix, submodel in find_transformers_models(network.module):
         counts_in_submodel = {}
         for attention, query_heads in query_head_counts.items():
-            output_projection = attention.consumers[0]
-            is_in_submodel = output_projection.weight.startswith(prefix)  # `weight` is the path of the weights.
+            output_layer = attention.consumers[0]
+            is_in_submodel = output_layer.weight.startswith(prefix)  # `weight` is a parameter name.
             if is_in_submodel:
                 counts_in_submodel[attention] = query_heads
         changes += _match_head_entries(network, prefix, submodel, counts_in_submodel)
@@ -49,13 +51,15 @@ def find_head_config_changes(network: TorchNetwork, layers: Collection[Layer]) -
 def _match_head_entries(
     network: TorchNetwork, prefix: str, submodel: Model, query_head_counts: dict[UnitGroup, int]
 ) -> list[ConfigChange]:
-    """Find by trial the changes of one model's configuration that leave attention modules one key-value head.
+    """Find by trial which entries of one model's configuration set the numbers of attention heads.
 
-    A trial sets a few values, such as `num_attention_heads`, and checks which parameters change their shapes.
+    A trial sets entries such as `num_attention_heads` so that one key-value head should remain, and checks which
+    parameters change their shapes. Return the successful trials.
 
     **Arguments:**
     - `submodel`: a Transformers model inside the network, whose parameter names start with `prefix`.
-    - `query_head_counts`: the number of query heads of each attention module in that model.
+    - `query_head_counts`: the number of query heads of each attention module in that model. A module is described by a
+      `UnitGroup` whose units are its key-value heads.
     """
     shape_probe = ConfigShapeProbe(prefix, submodel)
 
@@ -67,21 +71,24 @@ def _match_head_entries(
 
     changes = []
     for query_heads, key_value_heads in sorted(modules_by_head_counts):
-        unmatched = modules_by_head_counts[query_heads, key_value_heads]
+        unmatched_modules = modules_by_head_counts[query_heads, key_value_heads]
         for trial_values in _list_head_entry_candidates(submodel.config, query_heads, key_value_heads):
-            if not unmatched:
+            if not unmatched_modules:
                 break
 
-            # Each resized module maps to a description of all arrays that shrink with its heads.
-            arrays_by_module = _find_attentions_resized_by(network, unmatched, shape_probe, trial_values)
-            if arrays_by_module:
-                changes.append(ConfigChange(prefix, trial_values, groups=frozenset(arrays_by_module.values())))
-                unmatched = [attention for attention in unmatched if attention not in arrays_by_module]
+            # For each module that the trial resizes, get a completed `UnitGroup`. That group also includes any extra
+            # arrays with a slice per head, such as a position bias.
+            group_by_resized_module = _find_attentions_resized_by(network, unmatched_modules, shape_probe, trial_values)
+            if group_by_resized_module:
+                changes.append(ConfigChange(prefix, trial_values, groups=frozenset(group_by_resized_module.values())))
+                unmatched_modules = [
+                    attention for attention in unmatched_modules if attention not in group_by_resized_module
+                ]
     return changes
 
 
 def _find_attention_heads(network: TorchNetwork, output_layer: Layer) -> Iterator[tuple[UnitGroup, int]]:
-    """Yield a description of the attention module whose output projection is `output_layer`, if there is one.
+    """Yield the attention module whose output projection is `output_layer`, or nothing if there is none.
 
     The description is a pair: a `UnitGroup` whose units are the key-value heads, and the number of query heads.
     """
@@ -97,29 +104,35 @@ def _find_attention_heads(network: TorchNetwork, output_layer: Layer) -> Iterato
     _, query_heads, _, _ = graph.shapes[softmax_nodes[0]]
 
     # A head has a slice of the outputs of the three projections, and a slice of the inputs of the output projection.
-    axes = [(layer.weight, layer.output_axes[0]) for layer in projections]
-    axes += [(layer.bias, 0) for layer in projections if layer.bias]
-    axes.append((output_layer.weight, output_layer.input_axes[0]))
-    widths = [network.arrays[name].shape[axis] for name, axis in axes]
+    # List these axes as pairs (parameter name, axis). A layer's `weight` and `bias` are parameter names.
+    names_and_axes = [(layer.weight, layer.output_axes[0]) for layer in projections]
+    names_and_axes += [(layer.bias, 0) for layer in projections if layer.bias]
+    names_and_axes.append((output_layer.weight, output_layer.input_axes[0]))
+    axis_lengths = [network.arrays[parameter_name].shape[axis] for parameter_name, axis in names_and_axes]
 
-    # All heads have the same size, so the numbers of heads are in the ratio of the projections' widths.
-    key_width, query_width = min(widths), max(widths)
-    key_heads = query_heads * key_width // query_width
-    if key_heads <= 1 or any(width % key_heads for width in widths):
+    # All heads have the same size, and there are at most as many key heads as query heads. So the shortest axis belongs
+    # to the keys, the longest belongs to the queries, and their ratio is the ratio of the head counts.
+    key_width, query_width = min(axis_lengths), max(axis_lengths)
+    key_value_heads = query_heads * key_width // query_width
+    if key_value_heads <= 1 or any(width % key_value_heads for width in axis_lengths):
         return
 
     # Divide each axis evenly among the heads.
     head_axes = []
-    for (name, axis), width in zip(axes, widths, strict=True):
-        indices_by_head = np.arange(width).reshape(key_heads, -1)
-        head_axes.append(UnitAxis(name, axis, indices_by_head))
-    yield UnitGroup(key_heads, projections, (output_layer,), tuple(head_axes), has_activation=True), query_heads
+    for (parameter_name, axis), width in zip(names_and_axes, axis_lengths, strict=True):
+        indices_by_head = np.arange(width).reshape(key_value_heads, -1)
+        head_axes.append(UnitAxis(parameter_name, axis, indices_by_head))
+
+    # The arguments are the number of units, the layers that compute them, the layers that read them, and their axes.
+    # Attention is nonlinear, so it counts as an activation.
+    yield UnitGroup(key_value_heads, projections, (output_layer,), tuple(head_axes), has_activation=True), query_heads
 
 
 def _find_input_projections(network: TorchNetwork, output_layer: Layer) -> tuple[Layer, ...] | None:
     """Return the layers that may project the queries, keys and values for an attention's output layer, or None.
 
-    These are the three nearest layers before `output_layer`, which must run only once.
+    The candidates are the three nearest layers before `output_layer`. The result is None if `output_layer` runs more
+    than once in the forward pass.
     """
     graph = network.graph
     layer_node, *later_uses = graph.nodes_by_layer[output_layer]
@@ -128,13 +141,16 @@ def _find_input_projections(network: TorchNetwork, output_layer: Layer) -> tuple
     if len(source_nodes) != _NUM_QKV_PROJECTIONS or later_uses:
         return None
     source_layers = [graph.nodes[source].layer for source in source_nodes]
+
+    # Every source node has a layer. The filter only removes None from the type.
     projections = tuple(layer for layer in source_layers if layer)
 
-    # All four layers must be ordinary fully connected layers.
+    # All four layers must be ordinary fully connected layers. This excludes convolutions (several input axes), slices
+    # of a fused matrix (`part`), and mixtures of experts (`experts`).
     for layer in (*projections, output_layer):
-        is_matrix = len(layer.input_axes) == 1
+        has_one_input_axis = len(layer.input_axes) == 1
         is_part_of_fused_matrix = layer.part is not None
-        if not is_matrix or is_part_of_fused_matrix or layer.experts:
+        if not has_one_input_axis or is_part_of_fused_matrix or layer.experts:
             return None
     return projections
 
@@ -167,32 +183,37 @@ def _list_head_entry_candidates(config: object, num_query_heads: int, num_kv_hea
 def _find_attentions_resized_by(
     network: TorchNetwork, attentions: Sequence[UnitGroup], probe: ConfigShapeProbe, entries: ConfigEntries
 ) -> dict[UnitGroup, UnitGroup]:
-    """Find the attention modules that the new configuration values `entries` reduce to one key-value head.
+    """Find the attention modules that a trial configuration reduces to one key-value head.
 
-    Each of the `attentions` lists, as its `members`, the array axes that run over its heads. Some modules use further
-    arrays with a slice for each head, such as the position bias of T5. These arrays must shrink too.
+    **Arguments:**
+    - `attentions`: a `UnitGroup` for each module. Its `members` are the array axes that run over the heads.
+    - `probe`: tells which array axes a change of the configuration resizes.
+    - `entries`: the trial's new configuration values.
 
-    Return a map from each reduced module to a copy that also lists these further arrays. The map is empty if `entries`
-    also resize an array that belongs to none of the modules.
+    Return a map from each reduced module to a copy whose `members` include any extra arrays with a slice per head, such
+    as the position bias of T5. The map is empty if the trial also resizes an unrelated array.
     """
     # A resized axis is a triple (parameter name, axis, new length).
-    resized_axes = probe.find_resized_axes(entries)
-    explained_axes = set()
+    observed_axes = probe.find_resized_axes(entries)
+    expected_axes = set()
     matches = {}
     for attention in attentions:
-        if not probe.predict_resized_axes(attention, num_units=1).issubset(resized_axes):
+        # Skip a module unless the trial resized every axis as a single head would require.
+        if not probe.predict_resized_axes(attention, num_units=1).issubset(observed_axes):
             continue
         head_count = attention.num_units
         output_projection = attention.consumers[0]
 
-        # The further arrays are used between the input projections and the output projection.
+        # Look for extra arrays among those used between the input projections and the output projection.
         inner_arrays = network.graph.find_non_layer_arrays(_list_inner_nodes(network, output_projection))
-        further_axes = []
-        for name, axis, _ in sorted(resized_axes):
+        extra_axes = []
+        for name, axis, _ in sorted(observed_axes):
             if name in inner_arrays and network.arrays[name].shape[axis] % head_count == 0:
                 indices_by_head = np.arange(network.arrays[name].shape[axis]).reshape(head_count, -1)
-                further_axes.append(UnitAxis(name, axis, indices_by_head))
+                extra_axes.append(UnitAxis(name, axis, indices_by_head))
 
-        matches[attention] = dataclasses.replace(attention, members=(*further_axes, *attention.members))
-        explained_axes |= probe.predict_resized_axes(matches[attention], num_units=1)
-    return matches if resized_axes == explained_axes else {}
+        matches[attention] = dataclasses.replace(attention, members=(*extra_axes, *attention.members))
+        expected_axes |= probe.predict_resized_axes(matches[attention], num_units=1)
+
+    # The reduced modules must account for every observed axis.
+    return matches if observed_axes == expected_axes else {}

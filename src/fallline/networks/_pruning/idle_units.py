@@ -104,41 +104,48 @@ def _mark_connected_units(
     return is_connected
 
 
-def _fold_constant_units_into_bias(network: Network, group: UnitGroup, changed_arrays: dict[str, Tensor]) -> None:
+def _fold_constant_units_into_bias(
+    network: Network, hidden_units: UnitGroup, changed_arrays: dict[str, Tensor]
+) -> None:
     """Fold the hidden units with constant outputs into the bias of the layer that reads them.
 
     A unit without incoming weights has a constant output c. If its outgoing weights are w, the fold is
 
         bias ← bias + c w,  w ← 0.
 
-    The new weights and bias are stored in `changed_arrays`. A group that several layers read is left alone.
+    The new arrays are stored in `changed_arrays`, under the parameter names `layer.weight` and `layer.bias`. Nothing is
+    folded if several layers read `hidden_units`.
     """
-    has_no_inputs = ~_mark_connected_units(network, group, changed_arrays, outgoing=False)
-    if not has_no_inputs.any() or len(group.consumers) != 1:
+    has_no_inputs = ~_mark_connected_units(network, hidden_units, changed_arrays, outgoing=False)
+    if not has_no_inputs.any() or len(hidden_units.consumers) != 1:
         return
     xp = network.xp
-    (layer,) = group.consumers
+    (layer,) = hidden_units.consumers
 
-    # Read the layer's inputs in the original model, as a matrix with a row for each example or image patch.
-    first_use = network.graph.nodes_by_layer[layer][0]
-    chunks = list(network.read_layer_inputs(changed_arrays=None, batch=0, layer=layer, first_changeable_node=first_use))
-    only_group = 0  # Inputs and weights have a leading axis for the groups of a grouped convolution.
-    layer_inputs = xp.cat(chunks, dim=1)[only_group]
+    # Run the unchanged model on the first batch, and read the layer's inputs: a row for each example or image patch.
+    layer_node = network.graph.nodes_by_layer[layer][0]
+    chunks = list(
+        network.read_layer_inputs(changed_arrays=None, batch=0, layer=layer, first_changeable_node=layer_node)
+    )
 
-    # These columns hold the constants c. If the layer has no bias, only the columns with c = 0 qualify.
-    columns = _find_foldable_columns(group, layer, layer_inputs, has_no_inputs)
+    # Inputs and weights have a leading axis for grouped convolutions. Here that axis has length 1.
+    convolution_group = 0
+    layer_inputs = xp.cat(chunks, dim=1)[convolution_group]
+
+    # Find the input columns that come from constant units. A layer without a bias can fold only those with c = 0.
+    constant_columns = _find_foldable_columns(hidden_units, layer, layer_inputs, has_no_inputs)
 
     changed_arrays[layer.weight] = network.arrays[layer.weight].clone()
-    matrix = layer.weight_matrices(xp, changed_arrays[layer.weight])[only_group]
+    weight_matrix = layer.weight_matrices(xp, changed_arrays[layer.weight])[convolution_group]
     if layer.bias:
         bias = network.arrays[layer.bias]
-        constants = layer_inputs[0, columns].to(matrix)  # All rows are equal in these columns.
-        changed_arrays[layer.bias] = (bias + matrix[:, columns] @ constants).to(bias)
-    matrix[:, columns] = 0
+        constants = layer_inputs[0, constant_columns].to(weight_matrix)  # All rows are equal in these columns.
+        changed_arrays[layer.bias] = (bias + weight_matrix[:, constant_columns] @ constants).to(bias)
+    weight_matrix[:, constant_columns] = 0
 
-    # Write the matrix back into the stored weights. It is cloned first, since the two may share their memory.
+    # Write the matrix back in the layout of the stored weights. Clone it, since source and target may share memory.
     weights_view = layer.view_outputs_first(xp, changed_arrays[layer.weight])
-    weights_view[...] = matrix.reshape(weights_view.shape).clone()
+    weights_view[...] = weight_matrix.reshape(weights_view.shape).clone()
 
 
 def _find_foldable_columns(

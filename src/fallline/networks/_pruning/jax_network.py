@@ -206,16 +206,16 @@ class _GraphRecorder:
         return None, self._record_operation(operation, operands, marks)
 
     def _record_operation(self, operation: Operation, operands: list[Array], marks: list[_Mark]) -> _Mark:
-        """Add a graph node for an operation on data and return its index, or return a `_WeightMark` for the result.
+        """Record one traced operation, and return a mark that says where its result comes from.
 
-        `marks` has a node index for each operand that depends on the data. It has a `_WeightMark` for each operand that
-        is computed from the model's arrays alone.
+        There are two kinds of mark. A value that depends on the data is marked by the index of its graph node. A value
+        that depends only on the model's arrays is marked by a `_WeightMark`. `marks` has the marks of the operands.
         """
         input_nodes = [mark for mark in marks if isinstance(mark, int)]
         weight_marks = [mark for mark in marks if isinstance(mark, _WeightMark)]
         array_names = tuple(name for mark in weight_marks for name in mark.array_names)
 
-        # An operation without data needs no node, except for a table lookup, by which embeddings are recognized later.
+        # An operation without data gets no node. A table lookup is the exception: its node identifies an embedding.
         is_table_lookup = operation.name == "gather"
         if not input_nodes and not is_table_lookup:
             if operation.name in _RESHAPE_OPS:
@@ -227,6 +227,8 @@ class _GraphRecorder:
         recognized = _recognize_layer(operation, operands, marks)
         if recognized is not None:
             layer, read_layer_inputs = recognized
+
+            # `_observe` is an optional callback. It gets the layer and a function that returns the layer's inputs.
             if self._observe is not None:
                 self._observe(layer, read_layer_inputs)
             node = self.graph.add_node(operation.name, input_nodes, layer=layer)
@@ -282,7 +284,7 @@ def _recognize_layer(
     """If an operation multiplies or convolves data with one of the model's arrays, describe it as a layer.
 
     Return the layer and a function that gives its inputs in the shape (groups, rows, inputs), or None for any other
-    operation. `marks` has a `_WeightMark` for each operand that is made of the model's arrays alone.
+    operation. `marks[i]` is a `_WeightMark` if operand i depends only on the model's arrays, and not on the data.
     """
     if operation.name not in ("dot_general", "conv_general_dilated"):
         return None
@@ -290,8 +292,8 @@ def _recognize_layer(
     is_weight_on_right = isinstance(marks[1], _WeightMark)
     data_position, weight_position = (0, 1) if is_weight_on_right else (1, 0)
 
-    # The weights must be a stored array with at least two axes, which may have been cast or transposed. Then axis i of
-    # the operand is axis `weight_mark.axes[i]` of the stored array. After any other operation, `axes` is None.
+    # The weight operand must be one of the model's stored arrays, at most cast or transposed, with two axes or more.
+    # `weight_mark.axes` is the permutation, such as (1, 0) for W.T. It is None after any other operation.
     weight_mark = marks[weight_position]
     if not isinstance(weight_mark, _WeightMark) or weight_mark.axes is None or len(weight_mark.axes) < 2:
         return None
@@ -300,25 +302,30 @@ def _recognize_layer(
     data = operands[data_position]
     dimensions = operation.params["dimension_numbers"]
     if operation.name == "dot_general":
-        contracted, batched = dimensions
-        if batched[0]:  # a stack of matrices
+        contracted_axes_by_operand, batch_axes_by_operand = dimensions
+
+        # A product with batch axes multiplies a stack of matrices, and is not treated as a layer.
+        if batch_axes_by_operand[0]:
             return None
-        input_axes = tuple(contracted[weight_position])
-        read_inputs = functools.partial(_reshape_to_input_rows, data, contracted[data_position])
+        operand_input_axes = tuple(contracted_axes_by_operand[weight_position])
+        read_inputs = functools.partial(_reshape_to_input_rows, data, contracted_axes_by_operand[data_position])
     else:
         if not is_weight_on_right:  # the data are the kernel
             return None
 
         # `rhs_spec` lists the kernel's axes as (output channels, input channels, *window).
-        input_axes = (*dimensions.rhs_spec[2:], dimensions.rhs_spec[1])
-        read_inputs = functools.partial(_extract_patches, operation, data, [weight_shape[axis] for axis in input_axes])
+        operand_input_axes = (*dimensions.rhs_spec[2:], dimensions.rhs_spec[1])
+        read_inputs = functools.partial(
+            _extract_patches, operation, data, [weight_shape[axis] for axis in operand_input_axes]
+        )
 
-    # The patches of a convolution do not overlap if its stride equals its window. A matrix product has an empty window.
-    window = tuple(weight_shape[axis] for axis in input_axes[:-1])
+    # The input axes of a convolution are (*window, channels). Its patches are disjoint if the stride equals the window.
+    # A matrix product has no `window_strides`, so the test is False for it.
+    window = tuple(weight_shape[axis] for axis in operand_input_axes[:-1])
     has_disjoint_patches = math.prod(window) > 1 and window == operation.params.get("window_strides")
 
     # A `Layer` refers to the axes of the stored array, so any transposition is undone.
-    stored_input_axes = tuple(weight_mark.axes[axis] for axis in input_axes)
+    stored_input_axes = tuple(weight_mark.axes[axis] for axis in operand_input_axes)
     layer = Layer(
         weight=weight_mark.array_names[0],
         output_axes=tuple(axis for axis in weight_mark.axes if axis not in stored_input_axes),

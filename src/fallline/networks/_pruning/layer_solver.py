@@ -84,14 +84,20 @@ def compute_outlier_row_weights(xp: ModuleType, weights: Tensor, sample: Calibra
 
 
 def _list_squared_row_norms(weights: Tensor, sample: CalibrationSample) -> list[Tensor]:
-    """List several measures of the size of a sample's rows, each as a vector of squared norms.
+    """List the squared norms of a sample's rows, by which outlying rows are detected.
 
-    The arrays of `sample` have the shape (groups, rows, features), and `weights` has (groups, outputs, features).
+    The first vector estimates the norms of the layer's outputs in the pruned model. If the layer adds its output to a
+    skip connection (`residual_stream`), two more vectors hold the norms of that connection, unpruned and pruned.
+    Otherwise, one more vector estimates the norms of the outputs in the unpruned model.
+
+    The arrays of `sample` have the shape (groups, rows, features), and `weights` has (groups, outputs, features). Only
+    a grouped convolution has several groups.
     """
     # Weighting each feature by the norm of its outgoing weights estimates the norm of the layer's output cheaply.
     squared_column_norms = (weights * weights).sum(1)[..., None]
     squared_norms = [(sample.inputs * sample.inputs) @ squared_column_norms]
 
+    # `dense_reference` comes from the unpruned model. It is the skip connection if there is one, and else the inputs.
     if sample.residual_stream is None:
         unpruned_inputs = sample.dense_reference
         squared_norms.append((unpruned_inputs * unpruned_inputs) @ squared_column_norms)
@@ -126,25 +132,43 @@ class _MomentSums:
     """Running sums of x, e, xxᵀ and exᵀ over a layer's inputs x and output errors e. See `measure_moments`."""
 
     def __init__(self, xp: ModuleType, weights: Tensor, *, center: bool):
-        """Start all sums at 0. `xp` is `torch` or `numpy`, and `weights` are the layer's unpruned weights."""
+        """Start the sums over a layer's input rows x and its output errors e.
+
+        `xp` is `torch` or `numpy`, and `weights` are the layer's unpruned weights. If `center` is True, the moments
+        will be taken about the means.
+        """
         self._xp = xp
         self._layer_weights = weights
         self._is_centered = center
 
-        groups, outputs, features = weights.shape
+        group_count, output_count, feature_count = weights.shape
         dtype_and_device = {"dtype": weights.dtype, "device": weights.device}
-        self._origin: Tensor = xp.zeros((groups, 1, features), **dtype_and_device)  # is subtracted from each input x
+
+        # This shift is subtracted from each x, to avoid cancellation. With centering, it becomes the first sample's
+        # mean.
+        self._origin: Tensor = xp.zeros((group_count, 1, feature_count), **dtype_and_device)
         self._input_sum: Tensor = xp.zeros_like(self._origin)  # Σ x
-        self._error_sum: Tensor = xp.zeros((groups, 1, outputs), **dtype_and_device)  # Σ e, for the output errors e
-        self._gram: Tensor = xp.zeros((groups, features, features), **dtype_and_device)  # Σ xxᵀ
+        self._error_sum: Tensor = xp.zeros(
+            (group_count, 1, output_count), **dtype_and_device
+        )  # Σ e, for the output errors e
+        self._gram: Tensor = xp.zeros((group_count, feature_count, feature_count), **dtype_and_device)  # Σ xxᵀ
         self._error_products: Tensor = xp.zeros_like(weights)  # Σ exᵀ
-        self._input_error_products: Tensor = None  # Σ (x₀ − x)xᵀ, for the unpruned model's inputs x₀
+
+        # For a layer with many outputs, Σ (x₀ − x)xᵀ is summed instead of Σ exᵀ, where x₀ is the unpruned model's
+        # input. This array is allocated on first use.
+        self._input_error_products: Tensor = None
+
+        # Outlying rows count less than 1 in the weighted count.
         self._weighted_row_count = 0.0
         self._row_count = 0
 
     def add_sample(self, sample: CalibrationSample) -> None:
-        """Add the rows of a sample to the sums. Its arrays have the shape (groups, rows, features)."""
-        # Outlying rows are scaled down. Each row counts in the sums with the square of its factor.
+        """Add a sample's input rows x to Σ x and Σ xxᵀ, and its output errors e to Σ e and Σ exᵀ.
+
+        Here e is the change of the layer's output that earlier pruning has caused. The sample's arrays have the shape
+        (groups, rows, features).
+        """
+        # Each row gets a factor f, which is below 1 for outliers, and counts with f². The shape is (1, rows, 1).
         row_factors = compute_outlier_row_weights(self._xp, self._layer_weights, sample)
 
         # Measuring the inputs from the first sample's mean avoids cancellation in the covariance.
@@ -154,10 +178,14 @@ class _MomentSums:
 
         self._row_count += scaled_inputs.shape[1]
         self._weighted_row_count += float((row_factors**2).sum())
-        self._input_sum += row_factors.mT @ scaled_inputs
-        _add_lower_panels(self._gram, scaled_inputs)  # The Gram matrix is symmetric, so half of it suffices.
 
-        # Before any layer is pruned, the inputs are those of the unpruned model, and all errors are 0.
+        # `scaled_inputs` already contains one factor f, so this adds Σ f² x.
+        self._input_sum += row_factors.mT @ scaled_inputs
+
+        # Add Σ f² xxᵀ. The matrix is symmetric, so only its lower blocks are computed.
+        _add_lower_panels(self._gram, scaled_inputs)
+
+        # `dense_reference` holds the unpruned model's values. If it is the same array as the inputs, all errors are 0.
         has_unpruned_inputs = sample.dense_reference is sample.inputs
         if not has_unpruned_inputs:
             self._add_errors(sample, scaled_inputs, row_factors)
@@ -165,44 +193,52 @@ class _MomentSums:
     def _add_errors(self, sample: CalibrationSample, scaled_inputs: Tensor, row_factors: Tensor) -> None:
         """Add a sample's output errors e, and their products exᵀ with its inputs x, to the sums.
 
-        `row_factors` scale the outlying rows down. They have already been applied to `scaled_inputs`.
+        Each row has a factor f in `row_factors`, and counts with f². `scaled_inputs` holds f x.
         """
-        _, outputs, features = self._layer_weights.shape
-        has_many_outputs = 2 * outputs >= features
+        _, output_count, feature_count = self._layer_weights.shape
+        has_many_outputs = 2 * output_count >= feature_count
+
+        # Compute e directly if there are few outputs, or if e includes the error of a skip connection.
         if sample.residual_stream is not None or not has_many_outputs:
-            errors = _compute_output_errors(self._layer_weights, sample) * row_factors
-            self._error_products += errors.mT @ scaled_inputs
-            self._error_sum += row_factors.mT @ errors
+            scaled_errors = _compute_output_errors(self._layer_weights, sample) * row_factors
+            self._error_products += scaled_errors.mT @ scaled_inputs
+            self._error_sum += row_factors.mT @ scaled_errors  # Σ f² e
             return
 
-        # Here e = W (x₀ − x), with the layer's weights W and the unpruned model's input x₀. With many outputs it is
-        # cheaper to sum (x₀ − x)xᵀ, and to multiply by W once at the end.
-        input_errors = (sample.dense_reference - sample.inputs) * row_factors
-        products = input_errors.mT @ scaled_inputs
-        previous = self._input_error_products
-        self._input_error_products = products if previous is None else previous + products
-        self._error_sum += row_factors.mT @ input_errors @ self._layer_weights.mT
+        # Otherwise e = W (x₀ − x), with the weights W and the unpruned model's input x₀ (`dense_reference`). With many
+        # outputs it is cheaper to sum (x₀ − x)xᵀ, and to multiply by W once at the end.
+        scaled_input_errors = (sample.dense_reference - sample.inputs) * row_factors
+        products = scaled_input_errors.mT @ scaled_inputs
+        previous_sum = self._input_error_products
+        self._input_error_products = products if previous_sum is None else previous_sum + products
+        self._error_sum += row_factors.mT @ scaled_input_errors @ self._layer_weights.mT
 
     def convert_to_means(self) -> LayerMoments:
-        """Return the means of xxᵀ, exᵀ, x and e, for the inputs x and the errors e. This overwrites the sums."""
+        """Turn the sums over the inputs x and the output errors e into moments. This overwrites the sums.
+
+        With centering, `gram` is Cov(x, x) and `drift` is Cov(e, x). Otherwise they are the means of xxᵀ and exᵀ.
+        """
+        # Only the lower blocks of the symmetric matrix Σ xxᵀ were summed. Fill in the upper blocks.
         _mirror_lower_panels(self._gram)
 
-        # Multiplying by the layer's weights turns the errors of the inputs into errors of the outputs.
+        # Some samples were summed as Σ (x₀ − x)xᵀ, with the unpruned input x₀. Multiplying by the weights gives Σ exᵀ.
         if self._input_error_products is not None:
             self._error_products += self._layer_weights @ self._input_error_products
 
-        # Without centering, the means of x and e are taken as 0.
-        count = self._weighted_row_count or 1.0
-        mean_factor = (1.0 if self._is_centered else 0.0) / count
-        mean_input = self._input_sum * mean_factor
+        # The rows were weighted, so divide by their total weight and not by their number.
+        total_row_weight = self._weighted_row_count or 1.0
+
+        # Without centering, the factor 0 sets both means to 0, so that nothing is subtracted below.
+        mean_factor = (1.0 if self._is_centered else 0.0) / total_row_weight
+        mean_shifted_input = self._input_sum * mean_factor
         mean_error = self._error_sum * mean_factor
 
-        self._gram /= count
-        self._gram -= mean_input.mT * mean_input
+        self._gram /= total_row_weight
+        self._gram -= mean_shifted_input.mT * mean_shifted_input
         return LayerMoments(
             gram=self._gram,
-            drift=self._error_products / count - mean_error.mT * mean_input,
-            mean=self._origin + mean_input,
+            drift=self._error_products / total_row_weight - mean_error.mT * mean_shifted_input,
+            mean=self._origin + mean_shifted_input,  # The inputs were summed relative to `_origin`.
             mean_error=mean_error,
             rows=self._row_count,
         )
@@ -321,8 +357,8 @@ class LayerProblem:
     def rank_units(self, columns: np.ndarray, num_kept: int) -> np.ndarray:
         """Rank the units that feed the layer by backward elimination. Return their indices, the most needed first.
 
-        Row j of `columns` lists the columns of the weight matrix that unit j feeds. Each round removes the units whose
-        loss raises the error least, and refits the other weights, until `num_kept` units are left.
+        `columns[j]` holds the indices of the weight columns that unit j feeds. Each round removes the units whose
+        removal raises the error least, and refits the other weights, until `num_kept` units are left.
         """
         xp = self.xp
         unit_count = len(columns)
@@ -330,20 +366,25 @@ class LayerProblem:
         if num_kept == unit_count:
             return ranking
 
-        # Start from the unconstrained minimizer, which is one Newton step away from the unpruned weights.
-        only_group = 0  # The arrays have a leading axis for the groups of a grouped convolution.
-        inverse_hessian = self._invert_shifted_hessian()[only_group]
-        weights = self._scaled_dense_weights[only_group] + self._negative_gradient[only_group] @ inverse_hessian
+        # The arrays have a leading axis for grouped convolutions. Here that axis has length 1.
+        convolution_group = 0
+        inverse_hessian = self._invert_shifted_hessian()[convolution_group]
+
+        # Start from the unconstrained minimizer: one Newton step from the unpruned ("dense") weights.
+        weights = (
+            self._scaled_dense_weights[convolution_group] + self._negative_gradient[convolution_group] @ inverse_hessian
+        )
 
         # The number of survivors falls geometrically. They are always the first entries of the ranking.
         schedule = np.geomspace(unit_count, num_kept, _NUM_ELIMINATION_ROUNDS + 1).round().astype(int)
         survivor_counts = np.unique(schedule)[::-1]
-        for count, next_count in itertools.pairwise(survivor_counts):
-            survivors = ranking[:count]
+        for survivor_count, next_survivor_count in itertools.pairwise(survivor_counts):
+            # Sort the survivors within the ranking. The least needed come last, and are removed.
+            survivors = ranking[:survivor_count]
             saliency = _compute_saliency(xp, weights, inverse_hessian, columns[survivors])
             most_needed_first = np.argsort(-saliency, kind="stable")
-            ranking[:count] = survivors[most_needed_first]
-            removed_units = ranking[next_count:count]
+            ranking[:survivor_count] = survivors[most_needed_first]
+            removed_units = ranking[next_survivor_count:survivor_count]
 
             # The optimal brain surgeon's update eliminates these columns from the weights and the inverse Hessian.
             removed_columns = xp.asarray(columns[removed_units].ravel(), device=weights.device)
@@ -381,13 +422,15 @@ class LayerProblem:
         return self.xp.cholesky_inverse(by_columns, out=by_columns).mT
 
     def _choose_kept_mask(self, scores: Tensor, fraction: float, two_of_four: bool, *, is_last: bool) -> Tensor:
-        """Return a mask that removes the `fraction` of the weights with the lowest scores.
+        """Return a mask that is False for the `fraction` of the weights with the lowest scores, and True for the rest.
+
+        Pruning proceeds in rounds with a growing `fraction`, and calls this method once per round.
 
         **Arguments:**
         - `scores`: a score for each weight, of shape (groups, outputs, inputs). Only grouped convolutions have several
           groups.
         - `two_of_four`: whether the two largest of every four consecutive scores are always kept.
-        - `is_last`: whether this is the final mask, whose fraction must be exact. Earlier masks are approximate.
+        - `is_last`: whether this is the last round, in which the fraction must be exact.
         """
         xp = self.xp
         group_count = len(scores)
@@ -396,17 +439,19 @@ class LayerProblem:
             if is_last:  # The final mask is the 2:4 pattern itself, which removes exactly half of the weights.
                 return is_top_two
 
-            # An earlier mask removes fewer weights. Infinite scores protect the weights of the pattern.
+            # Before the last round, infinite scores ensure that the two largest of every four are not removed.
             scores = xp.where(is_top_two, math.inf, scores)
         elif group_count > 1:
-            # A group with small weights may matter as much as the others, since a normalization layer may follow. So
-            # the scores are divided by the norm of their group's unpruned weights.
+            # Make the groups comparable: divide the scores by the norm of their group's unpruned weights. The scale of
+            # a group says little about its importance, since a normalization layer may undo that scale.
             unpruned_weights = self._scaled_dense_weights
             group_norms = xp.sqrt((unpruned_weights**2).sum((1, 2)))[:, None, None]
             scores = scores / (group_norms + xp.finfo(scores.dtype).tiny)
 
         if is_last:
             return _mask_lowest_scores(xp, scores, fraction)
+
+        # In earlier rounds, an approximate threshold suffices.
         return scores >= _estimate_quantile(scores, fraction)
 
     def _refine_by_cg(self, weights: Tensor, mask: Tensor) -> Tensor:

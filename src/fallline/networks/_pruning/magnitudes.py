@@ -45,10 +45,14 @@ class Scoring(NamedTuple):
 def prune_by_scores(
     model: Model, sparsity: float, scoring: Scoring, minimum: int, where: Callable[[str], bool] | None, x: Batch
 ) -> PrunedModel:
-    """Set the fraction `sparsity` of the weights with the lowest scores to 0, in a copy of the model.
+    """Set the lowest-scoring weights to 0, in a copy of the model.
 
-    `scoring` says how weights are scored, `minimum` is the least number that each array keeps, and `where` selects the
-    arrays by their path. If an example input `x` is given, the result also counts the multiplications that are left.
+    **Arguments:**
+    - `sparsity`: the fraction of the weights to set to 0.
+    - `scoring`: how the weights are scored.
+    - `minimum`: the least number of weights that each array keeps.
+    - `where`: selects the arrays by their path.
+    - `x`: an example input, or None. With an input, the result also counts the remaining multiplications.
     """
     parameters, rebuild = models.split(model)
     arrays = select_prunable_arrays(parameters, where)
@@ -62,30 +66,34 @@ def prune_by_scores(
     is_loss_ignored = scoring.loss is not None and scoring.method not in _GRADIENT_METHODS
     warn_of_ignored_options(f"with {scoring.method!r}", loss=is_loss_ignored)
 
-    # The masks are chosen in a loop of one step, since the loop handles the options for progress and checkpoints.
-    placeholders = [jax.device_put(np.zeros(0, bool))] * len(arrays)
+    # `run_host_loop` provides progress reports and checkpoints, so the single call of `_choose_masks` runs as its only
+    # step. The loop needs an initial state, which that step ignores.
+    empty_masks = [jax.device_put(np.zeros(0, bool))] * len(arrays)
     finished_run = run_host_loop(
         "prune",
-        state=placeholders,
+        state=empty_masks,
         advance=lambda *_: _choose_masks(model, arrays, scoring, kept_count, minimum),
         steps=1,
     )
     array_masks = finished_run.state
-    model_mask = build_full_mask(
-        parameters, arrays, array_masks
-    )  # This also covers the parameters that are not pruned.
+
+    # Extend the masks to all parameters, including those that are not pruned.
+    model_mask = build_full_mask(parameters, arrays, array_masks)
 
     if models.is_torch_module(model):
-        # NumPy applies the mask, since JAX may round float64 weights to float32.
+        # Here `rebuild` takes the changed arrays by name. NumPy applies the mask, since JAX may round float64 weights.
         pruned = rebuild({name: np.where(model_mask[name], array.values, 0) for name, array in arrays.items()})
         multiplications = None if x is None else _count_multiplications_per_weight(model, x, arrays, parameters)
     else:
+        # Here `rebuild` takes the whole tree of parameters.
         pruned = rebuild(jax.tree.map(lambda values, is_kept: jnp.where(is_kept, values, 0), parameters, model_mask))
         multiplications = None if x is None else count_jax_multiplications(rebuild, parameters, x)
 
     warnings = _warn_of_embeddings(model, list(arrays)) if where is None and sparsity else ()
-    layers = _count_weights(arrays, array_masks, multiplications)
-    return PrunedModel(pruned, model_mask, layers, measure_size(model), measure_size(pruned), warnings=warnings)
+    counts_by_layer = _count_weights(arrays, array_masks, multiplications)
+    return PrunedModel(
+        pruned, model_mask, counts_by_layer, measure_size(model), measure_size(pruned), warnings=warnings
+    )
 
 
 def _count_multiplications_per_weight(
@@ -157,8 +165,8 @@ def _enforce_quotas(
 ) -> list[Array]:
     """Repeat the selection of the `num_kept` largest scores until each array keeps at least its quota of entries.
 
-    `masks` is the selection without quotas. An array that is below its quota gets new scores which keep exactly its
-    quota. That takes places from the other arrays, which may then fall below their quotas in turn.
+    `masks` is the selection without quotas. If an array keeps fewer entries than its quota q, its scores are changed so
+    that exactly its q best entries win. These entries displace entries of other arrays, so the selection repeats.
 
     Return the final masks.
     """
@@ -173,9 +181,11 @@ def _enforce_quotas(
     def select_again(carry: tuple[list[Array], list[Array]]) -> tuple[list[Array], list[Array]]:
         old_scores, old_masks = carry
         new_scores = []
-        for array, is_below, quota in zip(old_scores, mark_below_quota(old_masks), quotas, strict=True):
-            reserve = functools.partial(_reserve_quota, quota=quota)
-            new_scores.append(jax.lax.cond(is_below, reserve, lambda unchanged: unchanged, array))
+        for array_scores, is_below, quota in zip(old_scores, mark_below_quota(old_masks), quotas, strict=True):
+            force_best_entries = functools.partial(_reserve_quota, quota=quota)
+            new_scores.append(jax.lax.cond(is_below, force_best_entries, lambda unchanged: unchanged, array_scores))
+
+        # `largest_of_all` returns masks of the `num_kept` largest scores over all arrays.
         return new_scores, largest_of_all(new_scores, num_kept)
 
     _, final_masks = jax.lax.while_loop(is_any_below_quota, select_again, (scores, masks))
@@ -237,23 +247,28 @@ def _score_by_gradient(model: Model, arrays: Mapping[str, PrunableArray], scorin
     if not callable(loss):
         raise InputError("loss", got=repr(loss), expected=f"a function loss(model) -> number, which {method!r} needs")
 
-    # The adapter presents a model of any framework as a function of its trainable parameters. Gradients are needed for
-    # all arrays to prune, so none of them may be frozen.
+    # The adapter presents a model of any framework as a function of its trainable parameters.
     adapter = models.adapt(model, lambda model, _batch: loss(model))
     adapter.check(batch=None, name="loss")  # This raises an error unless the loss returns a real number.
-    frozen = [name for name in arrays if name in adapter.frozen]
-    if frozen:
+
+    # A frozen array has no gradient and cannot be scored. The user must unfreeze it, or exclude it with `where`.
+    frozen_names = [name for name in arrays if name in adapter.frozen]
+    if frozen_names:
         raise InputError(
-            "model", got=f"{frozen[0]}, which is frozen", expected=f"a gradient for {method!r}, or `where` without it"
+            "model",
+            got=f"{frozen_names[0]}, which is frozen",
+            expected=f"a gradient for {method!r}, or `where` without it",
         )
 
+    # `adapter.x` holds the trainable parameters. The gradient and the Hessian product come as flat vectors, so only the
+    # weights need flattening.
     weights = adapter.x
     _, gradient = adapter.gradient(weights, batch=None, seed=0)
     multiply_by_hessian = functools.partial(adapter.product, weights, batch=None, seed=0)
-    sensitivity = gradient if method == "snip" else multiply_by_hessian(gradient)
-    flat_scores = np.asarray(sensitivity) * adapter.flat(weights)
+    flat_g_or_hg = gradient if method == "snip" else multiply_by_hessian(gradient)
+    flat_scores = np.asarray(flat_g_or_hg) * adapter.flat(weights)
 
-    # Each array occupies one slice of the flat vector.
+    # `layer.place` is the slice of the flat vector that belongs to one array.
     slice_by_name = {layer.name: layer.place for layer in adapter.layers}
     scores = []
     for path, array in arrays.items():

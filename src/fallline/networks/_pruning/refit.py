@@ -102,7 +102,7 @@ class ResidualStreamPruner(Pruner):
 def plan_refit(
     trials: ArchitectureTrials, architecture: Architecture, layers: list[Layer], held_out_batches: range
 ) -> ResidualStreamPruner:
-    """Delete an architecture's blocks from a copy of the model, and return the pruner that will finish the job.
+    """Delete the blocks `architecture.removed` from a copy of the model, and return a pruner that refits the copy.
 
     The pruner removes hidden units and refits layers. Each refitted layer imitates a teacher layer of the unpruned
     model, which is usually the same layer. But if blocks 3 and 4 are deleted, the last layer of block 2 imitates the
@@ -114,30 +114,31 @@ def plan_refit(
     - `held_out_batches`: the indices of the batches that validate each refit.
     """
     unpruned = trials.network
-    removed = architecture.removed
+    removed_blocks = architecture.removed
 
-    # In the example, block 2 also takes over the arrays that follow that layer in block 4, such as a normalization.
-    teachers_in_deleted_blocks, replaced_arrays = _plan_compensation_for_deleted_blocks(trials, removed, layers)
+    # A block that stands in for deleted blocks gets teacher layers from them. It also copies the arrays that follow its
+    # teacher, such as those of a normalization.
+    teachers_in_deleted_blocks, replaced_arrays = _plan_compensation_for_deleted_blocks(trials, removed_blocks, layers)
     module = unpruned.copy_sharing_weights(changed_arrays=replaced_arrays)
-    apply_architecture(module, Architecture(removed=removed), trials.stacks)
-    shallow = TorchNetwork(module, unpruned.runner.batches)
+    apply_architecture(module, Architecture(removed=removed_blocks), trials.stacks)
+    network_after_deletion = TorchNetwork(module, unpruned.runner.batches)
 
-    # Each task refits the layers that read one group of hidden units.
+    # Each task refits the layers that read one set of hidden units. These layers are the `consumers` of the set.
     tasks = _list_tasks(trials, architecture, layers, teachers_in_deleted_blocks)
     refitted_layers = [layer for task in tasks for layer in task.group.consumers]
 
-    # The deletion renumbers the blocks, so the layers have new names in the shallow model.
-    teachers = {}
+    # The deletion renumbers the blocks. Map each layer, under its new name, to its teacher in the unpruned model.
+    teacher_by_layer = {}
     for layer in refitted_layers:
-        shallow_layer = _rename_layer(layer, unpruned, removed)
-        teachers[shallow_layer] = teachers_in_deleted_blocks.get(layer, layer)
+        renamed_layer = _rename_layer(layer, unpruned, removed_blocks)
+        teacher_by_layer[renamed_layer] = teachers_in_deleted_blocks.get(layer, layer)
     return ResidualStreamPruner(
-        shallow,
+        network_after_deletion,
         unpruned,
-        teachers=teachers,
+        teachers=teacher_by_layer,
         calibration=trials.choose_batches(refitted_layers, _REFIT_ROWS_PER_INPUT),
         held_out_batches=held_out_batches[:_MAX_HELD_OUT_BATCHES],
-        tasks=[task._replace(group=_rename_group(task.group, unpruned, removed)) for task in tasks],
+        tasks=[task._replace(group=_rename_group(task.group, unpruned, removed_blocks)) for task in tasks],
     )
 
 
@@ -196,6 +197,8 @@ def _list_tasks(
     """List the tasks that remove hidden units and refit layers, in the order of the unpruned model's forward pass.
 
     **Arguments:**
+    - `trials`: holds the unpruned network and its `stacks`, which are sequences of repeated blocks.
+    - `architecture`: the new widths, and the paths of the blocks to delete.
     - `layers`: the layers that may be refitted.
     - `compensating_layers`: its keys are the layers that must make up for deleted blocks.
     """
@@ -207,17 +210,18 @@ def _list_tasks(
         """Return the first layer that reads the task's units."""
         return task.group.consumers[0]
 
-    # Find the first node of the graph that changes. A layer before that node has no error to correct.
+    # Find the first graph node that changes. Nodes are numbered in the order of the forward pass, and `block.nodes` is
+    # a range of these numbers. A layer before that node has no error to correct.
     removed_blocks = [block for stack in trials.stacks for block in stack.blocks if block.name in architecture.removed]
     changed_nodes = [graph.nodes_by_layer[get_refitted_layer(task)][0] for task in tasks]
     changed_nodes += [block.nodes.start for block in removed_blocks]
-    first_change = min(changed_nodes, default=len(graph.nodes))
+    first_changed_node = min(changed_nodes, default=len(graph.nodes))
 
-    # Any later layer that adds to a residual stream is refitted too.
+    # Also refit each later layer whose output is added to a skip connection.
     already_refitted = {layer for task in tasks for layer in task.group.consumers}
     for layer in layers:
-        has_error = layer in compensating_layers or graph.nodes_by_layer[layer][0] > first_change
-        if has_error and layer not in already_refitted and network.find_residual_path(layer):
+        needs_refit = layer in compensating_layers or graph.nodes_by_layer[layer][0] > first_changed_node
+        if needs_refit and layer not in already_refitted and network.find_residual_path(layer):
             tasks.append(_make_refit_only_task(network, layer))
 
     def is_in_deleted_block(task: UnitTask) -> bool:

@@ -42,11 +42,11 @@ class ActivationCache:
         **Arguments:**
         - `batch`: the index of the batch. Each batch has its own cache.
         - `skip_plan`: its keys name the submodules to cache. Each runs once, and is skipped in later passes.
-          The value is True if later operations read the submodule's result, and False if the result's shape suffices.
-
-        After the pass, the cached results that are no longer read are freed.
+          Its values matter only after the pass: True keeps the cached result, and False keeps only its shape.
         """
         stored_results = self._results.setdefault(batch, {})
+
+        # Submodules that earlier passes have cached are skipped too, even if this plan does not name them.
         submodules = {name: self.module.get_submodule(name) for name in (*stored_results, *skip_plan)}
         original_forwards = {name: submodule.forward for name, submodule in submodules.items()}
 

@@ -36,9 +36,10 @@ class Architecture(NamedTuple):
 
 
 def apply_architecture(module: Model, architecture: Architecture, stacks: Sequence[BlockStack]) -> bool:
-    """Delete an architecture's blocks from `module` in place, and update its Transformers configuration to match.
+    """Delete the blocks `architecture.removed` in place, and update the Transformers configuration to match.
 
-    `module` is a copy of the model whose arrays already have the new widths, and `stacks` are all its stacks of blocks.
+    `module` is a copy of the model whose arrays already have the new widths, and `stacks` are its sequences of repeated
+    blocks, such as the layers of an encoder.
 
     Return True on success. Return False if the new configuration would build other blocks than those that are left.
     That can happen if a stack mixes several kinds of blocks.
@@ -51,15 +52,17 @@ def apply_architecture(module: Model, architecture: Architecture, stacks: Sequen
     for prefix, submodel in find_transformers_models(module):
         if prefix not in changed_prefixes:
             continue
-        _set_decoder_depth(submodel.config)  # An encoder–decoder model needs this if its encoder has become shallower.
 
-        # The skeleton is the model that `from_pretrained` would build from the new configuration, without its weights.
-        skeleton = build_meta_model(submodel, {})
-        if skeleton is None or not _has_same_block_shapes(submodel, skeleton, prefix, stacks):
+        # In a model like T5, the decoder's cache is sized by the encoder's depth unless the decoder's depth is set.
+        _set_decoder_depth(submodel.config)
+
+        # Build the model as `from_pretrained` would, but without weights. `{}` means no further configuration changes.
+        rebuilt_model = build_meta_model(submodel, {})
+        if rebuilt_model is None or not _has_same_block_shapes(submodel, rebuilt_model, prefix, stacks):
             return False
 
         # Take over the attributes that are derived from the configuration, such as head counts and layer indices.
-        _copy_derived_attributes(skeleton, submodel)
+        _copy_derived_attributes(rebuilt_model, submodel)
     return True
 
 

@@ -95,17 +95,18 @@ class PrunedModel(Result):
 
     def __str__(self) -> str:
         """Summarize what is left: of the whole model if it was pruned with data, and otherwise of each layer."""
-        kept = sum(layer.kept for layer in self.layers)
-        total = sum(layer.weights for layer in self.layers)
-        lines = [f"{kept:,} of {total:,} weights are left ({self.sparsity:.2%} pruned)"]
+        kept_weight_count = sum(layer.kept for layer in self.layers)
+        weight_count = sum(layer.weights for layer in self.layers)
+        lines = [f"{kept_weight_count:,} of {weight_count:,} weights are left ({self.sparsity:.2%} pruned)"]
 
         # Multiplications were counted only if an example input was given.
-        all_products = sum(layer.all_products for layer in self.layers)
-        if all_products:
-            products = sum(layer.products for layer in self.layers)
-            lines[0] += f", with {products / all_products:.2%} of the multiplications"
+        unpruned_multiplications = sum(layer.all_products for layer in self.layers)
+        if unpruned_multiplications:
+            remaining_multiplications = sum(layer.products for layer in self.layers)
+            lines[0] += f", with {remaining_multiplications / unpruned_multiplications:.2%} of the multiplications"
 
-        # Only pruning with data measures the `change` of the outputs. `before` and `after` are the model's sizes.
+        # A model that was pruned with data gets an overall summary. Only such a model has a measured output `change`,
+        # and the sizes `before` and `after` pruning.
         if self.change is not None and self.before and self.after:
             lines[0] += f"; the whole model keeps {self.after.nonzero / self.before.parameters:.1%} of its parameters"
             if self.speedup is not None:
@@ -113,6 +114,7 @@ class PrunedModel(Result):
                 lines.append(f"measured speed-up: {self.speedup:.2f}{blocks}")
             return self.summary(*lines, f"before: {self.before}", f"after:  {self.after}")
 
+        # A model that was pruned without data gets a line for each layer.
         lines += [f"  {layer.name}: {layer.kept:,} of {layer.weights:,}" for layer in self.layers]
 
         # A collapsed layer has no weights left.

@@ -59,12 +59,14 @@ def find_architecture(
 ) -> tuple[Architecture | None, int]:
     """Search for the architecture with the least output error that reaches `target_speedup`.
 
-    The search asks for one measurement at a time, such as a timing. A loop makes these measurements, so that it can
-    show progress and write checkpoints. A checkpoint holds only the results so far, which determine the state of the
-    search. It is resumed only if `checkpoint_identity` and the arguments of the call are the same.
+    The search is a generator that requests one measurement at a time, such as a timing. `run_host_loop` makes one
+    measurement per step, shows progress and writes checkpoints. A checkpoint holds only the results so far, from which
+    the search is replayed. It is resumed only if `checkpoint_identity` and the arguments of the call are the same.
 
     Return the architecture, or None if the loop was stopped early, and the number of measurements.
     """
+    # The driver feeds results to the generator. It skips results that it has already fed, so passing them twice is
+    # safe.
     search = _SearchDriver(_generate_search_measurements(trials, target_speedup))
 
     def measure(state: _State, _step: int) -> _State:
@@ -72,21 +74,21 @@ def find_architecture(
         make_measurement = search.get_next_measurement(state.results)
         return _State(np.append(state.results, make_measurement()))
 
-    def is_done(state: _State) -> bool:
+    def advance_search_and_check_done(state: _State) -> bool:
         """Report the results to the search, and tell whether it has now found its architecture."""
         search.report_results(state.results)
         return search.architecture is not None
 
-    loop = run_host_loop(
+    finished_run = run_host_loop(
         "prune: search",
         state=_State(results=np.zeros(0)),
         advance=measure,
         steps=None,  # no limit
-        is_done=is_done,
+        is_done=advance_search_and_check_done,
         get_point=lambda _: {},  # The search has no parameters to show to a callback.
         identity=checkpoint_identity,
     )
-    return search.architecture, loop.step
+    return search.architecture, finished_run.step
 
 
 class _SearchDriver:
@@ -152,24 +154,30 @@ class _BlockDeletionPlan:
             self.block_time_fraction = _speedup_to_time_saved(speedup) / len(blocks)
 
     def delete_next_block(self) -> _MeasurementGenerator[None]:
-        """Append the block whose deletion adds the least output error to the greedy order of deletions.
+        """Choose the next block to delete: the one that adds the least output error. Append it to `deletion_order`.
 
-        Each earlier deletion changes the errors of the remaining blocks. To save time, only the few blocks with the
-        lowest known errors are measured again. This generator yields those measurements.
+        Each deletion changes the errors of the remaining blocks. To save time, only the most promising blocks are
+        measured again. Each measurement is yielded as a function for the caller to run.
         """
-        increments = self._error_increments
-        candidates = sorted(increments, key=lambda block: increments[block])[:_NUM_REMEASURED_BLOCKS]
+        added_error_by_block = self._error_increments
+        candidates = sorted(added_error_by_block, key=lambda block: added_error_by_block[block])[
+            :_NUM_REMEASURED_BLOCKS
+        ]
+
+        # Before the first deletion, the known errors are still current.
         if self.deletion_order:
             for block in candidates:
+                # This updates the block's entry in `added_error_by_block`, or drops the entry if the model fails
+                # without it.
                 yield from self._measure_error_increment(block)
 
-        # A measurement drops a block from `increments` if the model fails without that block.
-        deletable = [block for block in candidates if block in increments]
+        # Keep the candidates that were not dropped.
+        deletable = [block for block in candidates if block in added_error_by_block]
         if not deletable:
             return
-        best_block = min(deletable, key=lambda block: increments[block])
+        best_block = min(deletable, key=lambda block: added_error_by_block[block])
         self.deletion_order.append(best_block)
-        added_error = max(increments.pop(best_block), 0.0)
+        added_error = max(added_error_by_block.pop(best_block), 0.0)
         self.output_errors.append(self.output_errors[-1] + added_error)
 
     def _measure_error_increment(self, block: str) -> _MeasurementGenerator[None]:
@@ -187,42 +195,40 @@ def _generate_search_measurements(
 ) -> _MeasurementGenerator[Architecture]:
     """Search for the architecture with the least output error that reaches `target_speedup`, or else the fastest one.
 
-    A model shrinks by narrowing sets of layers, and by deleting blocks from stacks. First, each set and each stack is
-    shrunk alone, to measure the error and the saved time. These measurements predict the best combination whose forward
-    pass is fast enough. That combination is timed, and the prediction is corrected, until the speed-up is just above
-    the target.
+    A model shrinks by reducing widths, which several layers may share, and by deleting blocks from stacks (sequences of
+    repeated blocks). The search has three steps:
+    1. Shrink each width and each stack alone, and measure the output error and the saved time.
+    2. Predict from these measurements the best combination that is fast enough.
+    3. Time that combination, correct the prediction, and repeat step 2 until the speed-up is just above the target.
 
-    `trials` builds and measures the candidates. This generator yields each measurement as a function without arguments,
-    and is sent the result.
+    `trials` builds and measures the candidates. `result = yield function` asks the caller to run one measurement.
     """
     width_curves = []
-    for layer_set in trials.widths:
-        curve = yield from _measure_width_tradeoff(trials, layer_set)
+    for width in trials.widths:
+        curve = yield from _measure_width_tradeoff(trials, width)
         width_curves.append(curve)
     deletion_plans = [_BlockDeletionPlan(trials, stack) for stack in trials.stacks]
     for deletion_plan in deletion_plans:
         yield from deletion_plan.measure_single_deletions()
 
-    # `overlap[i, s]` is the fraction of the multiplications of layer set i that one block of stack s does.
+    # Deleting a block also deletes layers that could be narrowed. Of all multiplications in the layers of width i, the
+    # fraction `overlap[i, s]` lies in one block of stack s.
     overlap = np.array(
-        [
-            [_compute_overlap_fraction(trials, layer_set, stack) for stack in trials.stacks]
-            for layer_set in trials.widths
-        ]
+        [[_compute_overlap_fraction(trials, width, stack) for stack in trials.stacks] for width in trials.widths]
     )
 
     # Times are fractions of the dense model's time. The search aims a little beyond the target, since timings scatter.
     aimed_time = 1 / (_AIMED_SPEED_MARGIN * target_speedup)
     max_predicted_time = aimed_time
     attempts: list[_Attempt] = []
-    time_prediction_errors = []  # the measured time minus the predicted time, for each attempt
+    time_residuals = []  # the measured time minus the predicted time, for each attempt
     while not _is_search_finished(attempts, target_speedup):
-        # The plan has an integer for each layer set and each stack, which says how far it shrinks.
-        shrink_plan, tradeoff_model = yield from _plan_architecture(
+        # Each width and each stack gets an integer level, which says how far it shrinks.
+        shrink_levels, tradeoff_model = yield from _plan_architecture(
             width_curves, deletion_plans, overlap, max_predicted_time
         )
-        architecture = _levels_to_architecture(trials, deletion_plans, shrink_plan)
-        predicted_error, predicted_time = map(float, tradeoff_model.predict_error_and_time(shrink_plan))
+        architecture = _levels_to_architecture(trials, deletion_plans, shrink_levels)
+        predicted_output_error, predicted_time = map(float, tradeoff_model.predict_error_and_time(shrink_levels))
 
         # An architecture that was timed before is not timed again.
         speedup = next((attempt.speedup for attempt in attempts if attempt.architecture == architecture), None)
@@ -230,11 +236,11 @@ def _generate_search_measurements(
             speedup = yield functools.partial(trials.measure_speedup, architecture)
         if math.isnan(speedup):  # The architecture does not run.
             break
-        attempts.append(_Attempt(architecture, predicted_error, speedup))
+        attempts.append(_Attempt(architecture, predicted_output_error, speedup))
 
-        # Similar architectures have similar prediction errors. Averaging the last two errors reduces the noise.
-        time_prediction_errors.append(1 / speedup - predicted_time)
-        max_predicted_time = aimed_time - float(np.mean(time_prediction_errors[-2:]))
+        # Similar architectures have similar residuals. Correct the time limit by the last two, averaged against noise.
+        time_residuals.append(1 / speedup - predicted_time)
+        max_predicted_time = aimed_time - float(np.mean(time_residuals[-2:]))
     return _choose_attempt(attempts, target_speedup)
 
 

@@ -44,13 +44,16 @@ def select_layers(network: Network, where: Callable[[str], bool] | None) -> list
     if where is None:
         selected = _select_default_layers(network, layers)
     else:
-        # A node's `array_names` are the arrays that it uses other than as a layer's weights. Such arrays are spared,
-        # as when an output layer is tied to the embeddings. Stacked experts are exempt, since they are always indexed.
-        used_outside_layers = {name for node in graph.nodes for name in node.array_names}
-        prunable = [layer for layer in layers if layer.experts or layer.weight not in used_outside_layers]
+        # Do not prune weights that also have another use, as when the output layer is tied to the embeddings.
+        # `node.array_names` lists such uses.
+        arrays_with_other_uses = {name for node in graph.nodes for name in node.array_names}
+
+        # The weights of a mixture of experts stay prunable: their other use is only the indexing that picks an expert.
+        prunable = [layer for layer in layers if layer.experts or layer.weight not in arrays_with_other_uses]
         selected = [layer for layer in prunable if where(layer.weight)]
 
     if not selected:
+        # The message points to the alternative: `prune` without `data` needs no layers, and accepts any weight array.
         expected = "hidden dense or convolutional layers; without `data`, any array is pruned by magnitude"
         raise InputError("where" if where else "model", got="no layer to prune", expected=expected)
     return selected
@@ -104,31 +107,35 @@ def count_entries(network: Network, names: Sequence[str]) -> int:
 def _find_lookup_tables(network: Network) -> set[str]:
     """Return the names of the parameters that are lookup tables, such as position embeddings, rather than weights.
 
-    A table is recognized by its use. It is indexed by the data, is combined with the data elementwise, or is itself the
-    input of a layer.
+    A parameter is a table if it is used in one of three ways: as the input x of a layer Wx, in an elementwise operation
+    with the data, or as a matrix that the data index.
     """
     graph = network.graph
 
-    # A constant node does not depend on the data. This maps each constant node to the arrays from which it is computed.
-    arrays_of_constant_node: dict[int, set[str]] = {}
-    tables = set()
-    for number, node in enumerate(graph.nodes):
+    # The keys are the nodes that do not depend on the data. Each value names the parameters that the node depends on.
+    parameters_by_constant_node: dict[int, set[str]] = {}
+    table_names = set()
+    for node_index, node in enumerate(graph.nodes):
         if node.layer:
+            # Parameters that reach a layer as its input, and not as its weights, are tables.
             layer_input = node.inputs[0]
-            tables.update(arrays_of_constant_node.get(layer_input, ()))
+            table_names.update(parameters_by_constant_node.get(layer_input, ()))
             continue
 
         # Collect the arrays that the node uses directly or through constant operands.
-        arrays = set(node.array_names)
+        parameter_names = set(node.array_names)
         for operand in node.inputs:
-            arrays.update(arrays_of_constant_node.get(operand, ()))
+            parameter_names.update(parameters_by_constant_node.get(operand, ()))
 
-        is_constant = node.operation != "input" and all(operand in arrays_of_constant_node for operand in node.inputs)
+        is_constant = node.operation != "input" and all(
+            operand in parameters_by_constant_node for operand in node.inputs
+        )
         if is_constant:
-            arrays_of_constant_node[number] = arrays
+            parameters_by_constant_node[node_index] = parameter_names
         elif node.operation in _TABLE_OPS:
-            tables.update(arrays)
+            # This is an elementwise operation with the data, as in tokens + position_embeddings.
+            table_names.update(parameter_names)
         elif node.operation in _INDEXING_OPS:
-            # Only a matrix counts, since an index into a stack of matrices selects an expert.
-            tables.update(name for name in arrays if network.arrays[name].ndim == 2)
-    return tables
+            # An indexed matrix is a table. An indexed array with three axes holds the weights of a mixture of experts.
+            table_names.update(name for name in parameter_names if network.arrays[name].ndim == 2)
+    return table_names

@@ -41,17 +41,21 @@ def prune_to_speedup(
     layers = select_layers(network, where)
     warnings = describe_unprunable_matrices(network, where)
 
-    # `ArchitectureTrials` measures the error and the speed of candidate architectures.
+    # `trials` measures the error and the speed of candidate architectures. A candidate reduces some `widths` (numbers
+    # of hidden units or heads), and deletes blocks from some `stacks` (sequences of repeated blocks).
     trials = ArchitectureTrials(
         network, find_prunable_widths(network, layers), find_removable_stacks(network, layers), calibration_indices
     )
-    # Layers shrink in steps of 8 units. A Transformers model shrinks only where its configuration states the size.
+    # Refuse a model in which nothing can shrink. The message lists what a width needs in order to shrink, and suggests
+    # pruning to a `sparsity` instead.
     if not (trials.widths or trials.stacks):
         got = "one without hidden units, attention heads or residual blocks that can be removed"
         expected = "layers wider than 8 units, whose sizes a Transformers configuration must hold; or a `sparsity`"
         raise InputError("model", got, expected)
 
     weight_names = [layer.weight for layer in layers]
+
+    # A checkpoint of the search is resumed only for the same data and the same layers.
     checkpoint_identity = {"data": [arrays_by_path(batch) for batch in batches], "where": weight_names}
     architecture, search_steps = find_architecture(trials, target_speedup, checkpoint_identity)
     if architecture is None:
@@ -83,30 +87,37 @@ def _build_and_refit(
     """Build the model with the given smaller architecture, and refit its `layers` on the calibration data.
 
     **Arguments:**
-    - `trials`: the context of the architecture search, with the unpruned network and its stacks of blocks.
+    - `trials`: holds the unpruned network and its sequences of repeated blocks.
     - `held_out_batches`: the indices of the batches that validate each refit.
     - `notes`: the list to which warnings are appended.
 
     Return an `UndistilledModel`, which holds the new model and the new names of its weights.
     """
-    # The plan deletes the blocks. The run then refits the layers, and sets the outgoing weights of pruned units to 0.
+    # `plan_refit` deletes the blocks. `run_pruner` refits the layers, and zeroes the outgoing weights of pruned units.
     pruner = plan_refit(trials, architecture, layers, held_out_batches)
     with contextlib.closing(trials.network):  # Closing frees the network's cached activations.
-        # The pruner has its own data. The two empty arguments would only add details that identify a checkpoint.
+        # The pruner already holds its data. `batches` and `checkpoint_identity` only label checkpoints, and stay empty.
         finished_run = run_pruner(pruner, batches=[], checkpoint_identity={}, notes=notes)
-    shallow_network = pruner.shallow_network
+    network_after_deletion = pruner.shallow_network
     refitted_arrays = finished_run.state.changed_arrays
 
     # After an early stop, the layers would have different widths, which no configuration can describe. The pruned
     # units then stay in the model as zeros.
     if finished_run.stop_reason:
-        model = shallow_network.build_model(refitted_arrays)
+        model = network_after_deletion.build_model(refitted_arrays)
     else:
-        kept_units = dict(zip(pruner.groups, finished_run.state.kept, strict=True))
-        narrowed = {group: units for group, units in kept_units.items() if units.shape[-1] < group.num_units}
-        model = shallow_network.build_model(remove_units(shallow_network, refitted_arrays, narrowed))
+        # A group is one layer's hidden units. Cut out the pruned units of each group that keeps fewer than it had.
+        kept_indices_by_group = dict(zip(pruner.groups, finished_run.state.kept, strict=True))
+        narrowed_groups = {
+            group: kept_indices
+            for group, kept_indices in kept_indices_by_group.items()
+            if kept_indices.shape[-1] < group.num_units
+        }
+        model = network_after_deletion.build_model(
+            remove_units(network_after_deletion, refitted_arrays, narrowed_groups)
+        )
 
-        # The blocks are already gone, so this only writes the new widths into the configuration.
+        # The blocks are already gone, so only write the new widths (`counts`) into the configuration.
         apply_architecture(model, Architecture(counts=architecture.counts), trials.stacks)
 
     unpruned_module = trials.network.module

@@ -80,16 +80,19 @@ class Pruner:
         task = self.tasks[task_index]
         kept_units_by_task = list(state.kept)
 
-        # `state.arrays` has an empty placeholder for each unchanged array, which `changed_arrays` leaves out. The task
-        # stores its results in `changed_arrays`.
-        changed_arrays = state.changed_arrays
+        # Get a new dictionary of the arrays that earlier tasks have pruned. The task adds its results to it in place.
+        pruned_arrays = state.changed_arrays
+
+        # In a mixture of experts, the task runs once per expert. For an ordinary layer, it runs once.
         if isinstance(task, WeightTask):
-            self._prune_weights_of_each_expert(task, changed_arrays)
+            self._prune_weights_of_each_expert(task, pruned_arrays)
         else:
-            kept_units_by_task[task_index] = self._prune_units_of_each_expert(task, changed_arrays)
+            kept_units_by_task[task_index] = self._prune_units_of_each_expert(task, pruned_arrays)
 
         trim_heap()  # Return freed memory to the operating system.
-        return State(arrays=state.arrays | changed_arrays, kept=kept_units_by_task)
+
+        # `state.arrays` has an entry for every array, with an empty placeholder until that array is pruned.
+        return State(arrays=state.arrays | pruned_arrays, kept=kept_units_by_task)
 
     def _prune_weights_of_each_expert(self, task: WeightTask, changed_arrays: dict[str, Tensor]) -> None:
         """Make the task's layers sparse. In a mixture of experts, prune one expert at a time."""
@@ -140,35 +143,37 @@ class Pruner:
     def measure_input_moments(
         self, layers: Sequence[Layer], changed_arrays: ArraysByName, first_changeable_layer: Layer
     ) -> tuple[Tensor, LayerMoments]:
-        """Measure the means of xxᵀ and exᵀ for layers that share the input x, on the calibration batches.
+        """Return the stacked weights of layers that share the input x, and the means of xxᵀ and exᵀ.
 
-        Here e is the error of the layers' outputs that the pruning of earlier layers has caused.
+        Here e is the error of the layers' outputs that the pruning of earlier layers has caused. The means are taken
+        over the calibration batches.
 
         **Arguments:**
         - `changed_arrays`: the arrays that have already been pruned, which replace the model's arrays.
         - `first_changeable_layer`: the first layer that may still change. Earlier activations are cached.
 
-        Return the weights of all layers in one array of shape (groups, outputs, inputs), and the moments.
+        The weights have the shape (groups, outputs, inputs). Only a grouped convolution has several groups.
         """
         xp = self.network.xp
-        matrices = [layer.weight_matrices(xp, self.network.arrays[layer.weight]) for layer in layers]
+        matrices = [first_layer.weight_matrices(xp, self.network.arrays[first_layer.weight]) for first_layer in layers]
         output_axis = 1
         weights = xp.concatenate(matrices, output_axis)
 
         # All layers have the same input, so it is read at the first layer. The weights are needed to compute e.
-        layer = layers[0]
+        first_layer = layers[0]
         samples = self._collect_samples(
-            layer, changed_arrays, self.calibration_batches, first_changeable_layer, weights
+            first_layer, changed_arrays, self.calibration_batches, first_changeable_layer, weights
         )
-        moments = measure_moments(xp, weights, samples, center=layer.bias is not None)
+        moments = measure_moments(xp, weights, samples, center=first_layer.bias is not None)
         mean_xx, mean_ex = moments.gram, moments.drift
         if not math.isfinite(float(mean_xx.sum() + mean_ex.sum())):
-            got = f"batches for which the inputs of {layer.weight} are not finite"
+            got = f"batches for which the inputs of {first_layer.weight} are not finite"
             expected = "finite inputs that take the same path through the model, without overflow"
             raise InputError("data", got, expected)
 
-        # The row count is kept for the warning about too little data. Each expert of a mixture has its own count.
-        self._row_counts[layer, layer.expert] = moments.rows
+        # Keep the row count for the warning about too little data. `expert` is the index within a mixture of experts,
+        # or None for an ordinary layer.
+        self._row_counts[first_layer, first_layer.expert] = moments.rows
         trim_heap()  # Return freed memory to the operating system.
         return weights, moments
 
@@ -179,21 +184,23 @@ class Pruner:
         """
         xp = self.network.xp
 
-        # The experts of a mixture share one stacked array. The first expert copies it, and the others reuse that copy.
-        is_later_expert = layer.expert is not None and layer.expert > 0
-        for name in filter(None, (layer.weight, layer.bias)):
-            if is_later_expert and name in changed_arrays:
+        # Copy the arrays before writing to them. `layer.weight` and `layer.bias` are parameter names.
+        is_after_first_expert = layer.expert is not None and layer.expert > 0
+        for parameter_name in filter(None, (layer.weight, layer.bias)):
+            # All experts of a mixture share one array, which the first expert has already copied.
+            if is_after_first_expert and parameter_name in changed_arrays:
                 continue
-            array = changed_arrays.get(name, self.network.arrays[name])
+            array = changed_arrays.get(parameter_name, self.network.arrays[parameter_name])
 
-            # Flattening makes the copy contiguous, which is also the memory layout of an array from a checkpoint.
+            # Copy through a flat array, to get the same contiguous layout as after loading a checkpoint.
             flat_copy = xp.asarray(array.reshape(-1), copy=True)
-            changed_arrays[name] = flat_copy.reshape(array.shape)
+            changed_arrays[parameter_name] = flat_copy.reshape(array.shape)
 
-        # A layer may own only a slice of an array. Assigning to a view of that slice changes `changed_arrays`.
+        # Write through a view of this layer's slice of the array, with the output axes first, as in `fit.weights`.
         weights_view = layer.view_outputs_first(xp, changed_arrays[layer.weight])
         weights_view[...] = fit.weights.reshape(weights_view.shape)
         if layer.bias is not None:
+            # This is a view of the layer's slice of the bias.
             bias_view = layer.select_part(changed_arrays[layer.bias])
             bias_view[...] = bias_view + fit.bias_shift.reshape(bias_view.shape)
 
@@ -201,7 +208,7 @@ class Pruner:
         """Make the layers of a task sparse, and store their new weights and biases in `changed_arrays`.
 
         The layers read the same input, so they share one Gram matrix. Their weights are stacked along the axis of the
-        outputs, in an array of shape (groups, outputs, inputs).
+        outputs, in an array of shape (groups, outputs, inputs). Only a grouped convolution has several groups.
         """
         xp = self.network.xp
         first_layer = task.layers[0]
@@ -222,8 +229,8 @@ class Pruner:
             start = output_rows.stop
             unpruned_weights = stacked_weights[:, output_rows]
 
-            # Select this layer's outputs in the moments of the errors. `LayerProblem` overwrites the Gram matrix,
-            # so the matrix is copied while later layers still need it.
+            # `drift` and `mean_error` are the means of exᵀ and e, for the inputs x and the output errors e. Select this
+            # layer's outputs in both. `LayerProblem` overwrites the Gram matrix, so all but the last layer get a copy.
             is_last_layer = layer is task.layers[-1]
             layer_moments = moments._replace(
                 gram=xp.asarray(moments.gram, copy=not is_last_layer),
@@ -234,10 +241,12 @@ class Pruner:
             sparse_weights = problem.prune_weights(task.sparsity, two_of_four=task.two_of_four)
 
             # Shift the bias so that the outputs keep their mean.
-            refit = add_bias_shift(unpruned_weights, sparse_weights, layer_moments)
+            sparse_fit = add_bias_shift(unpruned_weights, sparse_weights, layer_moments)
 
-            # The refit is kept only if, on held-out data, it beats the unpruned weights with the same zeros.
-            self.store_fit(layer, self._choose_better_fit(unpruned_weights, refit, held_out_samples), changed_arrays)
+            # Compare the fit on held-out data with simply zeroing the same weights, and store the better of the two.
+            self.store_fit(
+                layer, self._choose_better_fit(unpruned_weights, sparse_fit, held_out_samples), changed_arrays
+            )
 
     def _count_outputs_per_group(self, layer: Layer) -> int:
         """Return the number of a layer's outputs. For a grouped convolution, count the outputs of one group."""
@@ -247,41 +256,44 @@ class Pruner:
         return math.prod(own_weights.shape) // (layer.groups * input_count)
 
     def _prune_units(self, task: UnitTask, changed_arrays: dict[str, Tensor]) -> np.ndarray:
-        """Choose the hidden units that a group keeps, refit the layers that read them, and return the kept units.
+        """Choose which units of a hidden layer to keep, refit the layers that read them, and return the kept indices.
 
-        If the task does not prescribe the units, those are kept that matter most to the last reading layer. The
-        refitted arrays are stored in `changed_arrays`, at their full size and with zeros for the removed units.
+        `task.units` may prescribe the indices. Otherwise the `task.kept` units that matter most to the last reading
+        layer are kept. The refitted arrays are stored in `changed_arrays`, at their full size and with zeros for the
+        removed units.
         """
         xp = self.network.xp
-        readers = list(task.group.consumers)
-        first_reader, last_reader = readers[0], readers[-1]
+        reading_layers = list(task.group.consumers)
+        first_layer, last_layer = reading_layers[0], reading_layers[-1]
 
         def set_up_problem(layer: Layer) -> tuple[Tensor, LayerMoments, LayerProblem]:
             """Return a layer's unpruned weights, the moments of its current inputs, and its least-squares problem."""
-            weights, moments = self.measure_input_moments([layer], changed_arrays, first_changeable_layer=first_reader)
+            # Nothing before the first reading layer changes, so the activations up to that layer can be cached.
+            weights, moments = self.measure_input_moments([layer], changed_arrays, first_changeable_layer=first_layer)
             return weights, moments, LayerProblem(xp, weights, moments)
 
-        weights, moments, problem = set_up_problem(last_reader)
+        weights, moments, problem = set_up_problem(last_layer)
         kept_units = task.units
         if kept_units is None:
-            columns_by_unit = task.group.find_unit_columns(last_reader, weights.shape[-1])
+            columns_by_unit = task.group.find_unit_columns(last_layer, weights.shape[-1])
             kept_units = problem.choose_units(columns_by_unit, num_kept=task.kept)
 
-        for layer in readers:
-            # With several readers, each is measured anew, since refitting one may change the inputs of the next.
-            if len(readers) > 1:
+        for layer in reading_layers:
+            # A single reading layer reuses the problem from above. With several, each is measured anew, since refitting
+            # one layer may change the inputs of the next.
+            if len(reading_layers) > 1:
                 weights, moments, problem = set_up_problem(layer)
 
             # Fit the weights of the kept units, and shift the bias so that the outputs keep their mean.
             kept_columns = task.group.find_unit_columns(layer, weights.shape[-1])[kept_units]
             refit = add_bias_shift(weights, problem.fit_columns(kept_columns), moments)
 
-            # The refit is kept only if, on held-out data, it beats the unpruned weights with the same zeros.
+            # Compare the refit on held-out data with simply zeroing the same weights, and store the better of the two.
             held_out_samples = self._collect_samples(
                 layer,
                 changed_arrays,
                 batches=self.held_out_batches,
-                first_changeable_layer=first_reader,
+                first_changeable_layer=first_layer,
                 weights=weights,
             )
             self.store_fit(layer, self._choose_better_fit(weights, refit, held_out_samples), changed_arrays)

@@ -53,37 +53,42 @@ def refit_at_trial_widths(
     """Refit layers for a few smaller numbers of hidden units, so that the architecture search can try these sizes.
 
     **Arguments:**
-    - `widths`: the prunable dimensions of the model. Each has groups of units or heads that shrink together.
+    - `widths`: the widths that can shrink. Each has `groups` of equal size. A group is the hidden units of one
+      layer, or the heads of one attention module.
     - `batches`: the indices of the calibration batches.
 
-    Return the refitted arrays and the kept units for each dimension and size, and a ranking of the attention heads.
+    Return the refitted arrays and the kept units for each width and size, and a ranking of the attention heads.
     """
     pruner = Pruner(network, batches, held_out_batches=())
     refits = TrialRefits(
         refitted_arrays=collections.defaultdict(dict), kept_units=collections.defaultdict(dict), head_rankings={}
     )
-    dimension_by_group = {group: dimension for dimension in widths for group in dimension.groups}
-    forward_order = sorted(dimension_by_group, key=lambda group: network.graph.nodes_by_layer[group.consumers[0]])
+    width_by_group = {group: width for width in widths for group in width.groups}
 
-    # Refit for ordinary units at once. For attention heads, only measure the inputs of the output projection.
+    # Sort the groups by the position, in the forward pass, of the first layer that reads them.
+    groups_in_forward_order = sorted(width_by_group, key=lambda group: network.graph.nodes_by_layer[group.consumers[0]])
+
+    # Hidden units are ranked and refitted in this loop. For attention heads, it only measures the inputs of the output
+    # projection.
     projection_statistics: dict[UnitGroup, _ConsumerStatistics] = {}
     with contextlib.closing(network):  # Closing frees the cached activations.
-        for group in forward_order:
-            dimension = dimension_by_group[group]
-            if dimension.is_attention:
+        for group in groups_in_forward_order:
+            width = width_by_group[group]
+            if width.is_attention:
                 (projection_statistics[group],) = _measure_consumers(pruner, group)
             else:
-                _rank_and_refit_units(pruner, refits, dimension, group)
+                _rank_and_refit_units(pruner, refits, width, group)
 
     # The heads are ranked last, since attention modules that share an array must keep the same heads.
     refits.head_rankings.update(_rank_heads(projection_statistics))
     for group, statistics in projection_statistics.items():
+        # This helper also serves mixtures of experts. Attention counts as one expert with one reading layer.
         _add_trial_refits(
             pruner,
             refits,
-            dimension_by_group[group],
+            width_by_group[group],
             group,
-            statistics_by_expert=[[statistics]],  # one expert, with one layer
+            statistics_by_expert=[[statistics]],
             rankings=[refits.head_rankings[group]],
         )
     return refits

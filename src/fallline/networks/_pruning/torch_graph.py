@@ -220,7 +220,8 @@ class TorchGraph(Graph):
         One call can contain several layers. For example, PyTorch's fused attention has four projections.
 
         **Arguments:**
-        - `layer_calls`: the layers in the call, each with the `data` that it multiplies by its weights.
+        - `layer_calls`: the layers in the call, each with its input tensor as `data`, or None if the call hides that
+          input.
         - `argument_nodes`: the nodes of all arguments of the call.
         """
         layer_nodes = []
@@ -229,17 +230,19 @@ class TorchGraph(Graph):
             # tensor depends on the earlier projections and on the arguments.
             reads_internal_tensor = layer_call.data is None
             if reads_internal_tensor:
-                data_node = self.add_node(ATTENTION_FUNCTION_NAME, inputs=layer_nodes + argument_nodes)
+                input_node = self.add_node(ATTENTION_FUNCTION_NAME, inputs=layer_nodes + argument_nodes)
             else:
-                producer_nodes = self._find_producer_nodes(layer_call.data)
-                data_node = producer_nodes[0] if producer_nodes else self.add_node("constant")
+                # Find the node that has computed the input. An input without a node is a constant, and gets a new node.
+                source_nodes = self._find_producer_nodes(layer_call.data)
+                input_node = source_nodes[0] if source_nodes else self.add_node("constant")
 
-            # By convention, a layer's data are the first input of its node.
-            layer_node = self.add_node(operation, inputs=[data_node, *argument_nodes], layer=layer_call.layer)
+            # By convention, the layer's input comes first among the inputs of its node.
+            layer_node = self.add_node(operation, inputs=[input_node, *argument_nodes], layer=layer_call.layer)
             layer_nodes.append(layer_node)
 
-            # If the data are a selection of rows, such as the tokens of one expert, then so is the layer's output.
-            if data_node in self.row_selection_nodes:
+            # `row_selection_nodes` marks the results of data-dependent filters, such as x[is_routed_to_expert]. A layer
+            # passes this mark on to its output.
+            if input_node in self.row_selection_nodes:
                 self.row_selection_nodes.add(layer_node)
         return layer_nodes[-1]
 
@@ -281,21 +284,24 @@ class TorchGraph(Graph):
             self.row_selection_nodes.add(node_index)
 
     def _picks_rows_by_value(self, node_index: int, is_mask_by_operand: Mapping[int, bool]) -> bool:
-        """Whether a node picks rows by values that a layer has computed, as when tokens are routed to an expert.
+        """Whether a node selects rows by a computed condition, as in tokens[router_scores > 0].
 
-        `is_mask_by_operand` describes the operands that can serve as indices and depend on a layer. It maps the node of
-        a boolean mask to True, and the node of an integer tensor to False.
+        The keys of `is_mask_by_operand` are the nodes of the integer or boolean operands that depend on a layer. The
+        value is True for a boolean operand.
         """
         node = self.nodes[node_index]
 
         # `nonzero(mask)` and the one-argument `where(mask)` return the positions of certain values.
         has_index_operand = len(is_mask_by_operand) > 0
         is_unary_where = node.operation == "where" and len(node.inputs) == 1 and has_index_operand
+
+        # Such positions count only if some layer contributes to them, which `upstream_layer_nodes` shows.
         finds_positions = node.operation in _DYNAMIC_SHAPE_OPS or is_unary_where
         if finds_positions and node.upstream_layer_nodes:
             return True
 
-        # `x[index]` picks rows by value if the index is a mask, or if the index holds such positions.
+        # `x[index]` counts if the index is a boolean mask, or holds positions that were found as above. The nodes of
+        # such positions are in `row_selection_nodes`.
         return node.operation in _INDEXING_OPS and any(
             is_mask or operand in self.row_selection_nodes for operand, is_mask in is_mask_by_operand.items()
         )

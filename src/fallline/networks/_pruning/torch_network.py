@@ -39,10 +39,12 @@ class TorchNetwork:
         One copy stays unpruned, and the other receives the pruned arrays. `argument_name` names the batches in errors.
         """
         self.module = module
+
+        # `xp` is the array library, here `torch`.
         self.xp = import_torch()
         self.runner = BatchRunner(module, batches, argument_name)
 
-        # `arrays` has the buffers as well as the parameters.
+        # `parameter_names` lists all parameters, trainable or frozen. `arrays` also has the buffers.
         all_parameters = trainable_parameters(module, includes_frozen=True)
         self.parameter_names = list(all_parameters)
         self.arrays = {name: _detach(tensor) for name, tensor in _get_tensors_by_name(module).items()}
@@ -52,10 +54,10 @@ class TorchNetwork:
                 raise InputError("model", got=f"NaN or infinity in {name}", expected="finite parameters")
         self.machine_epsilon = max(float(self.xp.finfo(self.arrays[name].dtype).eps) for name in self.parameter_names)
 
-        # Both copies share the module's arrays at first. Each copy has a cache for the results of its submodules.
+        # The copies start identical, and share the module's arrays. Each caches the results of its submodules.
         unpruned_copy = make_traceable(self.copy_sharing_weights(changed_arrays={}))
         pruned_copy = make_traceable(self.copy_sharing_weights(changed_arrays={}))
-        self._dense_cache = ActivationCache(unpruned_copy)
+        self._dense_cache = ActivationCache(unpruned_copy)  # "Dense" means unpruned.
         self._pruned_cache = ActivationCache(pruned_copy)
         self.graph = self._record_graph(unpruned_copy)
 
@@ -63,7 +65,8 @@ class TorchNetwork:
         self._plan_skips = functools.lru_cache(maxsize=1)(self.graph.plan_skips)
         self.find_residual_path = functools.cache(self.graph.find_residual_path)
 
-        # In an encoder–decoder model, the nodes of the decoder have their own padding mask.
+        # Padding tokens are ignored in all measurements. An encoder and its decoder have different padding, so record
+        # which nodes belong to the decoder.
         self.decoder_nodes = self._find_decoder_nodes()
 
         # Tell the runner how to read the model's output.
@@ -74,26 +77,29 @@ class TorchNetwork:
     ) -> Iterator[Tensor]:
         """Run the model on one batch, and yield the inputs of a layer in pieces of shape (groups, rows, inputs).
 
-        A row is one example, token or image patch. Padding tokens are left out.
+        A row is one example, token or image patch. Padding tokens are left out. Only a grouped convolution has several
+        groups.
 
         **Arguments:**
         - `changed_arrays`: the arrays that replace the model's arrays, or None for the unpruned model.
         - `batch`: the index of the batch.
         - `first_changeable_node`: the first graph node that may still change. Earlier results are cached.
         """
-        # The pass can end at the layer unless the layer runs again. In a mixture, the uses belong to different experts.
-        uses = self.graph.nodes_by_layer[layer]
-        stops_at_first_use = len(uses) == 1 or layer.expert is not None
+        # The pass can end at the layer unless the layer runs again. A mixture of experts has a node for each expert,
+        # but only one expert is read here.
+        layer_nodes = self.graph.nodes_by_layer[layer]
+        stops_at_first_use = len(layer_nodes) == 1 or layer.expert is not None
 
-        # The geometry of a convolution is its kernel size, stride, padding and dilation. Other layers have None.
-        inputs_and_geometries = []
+        # The `window` of a convolution holds its kernel size, stride, padding and dilation. Other layers have None.
+        inputs_and_windows = []
 
+        # This callback wraps each PyTorch operation. `compute()` runs the operation, and `_LayerReached` ends the pass.
         def observe(layer_calls: list[LayerCall], compute: Callable[[], object], args: tuple) -> object:
             """Keep the layer's input if this operation uses the layer, and then run the operation."""
             for call in layer_calls:
-                # All experts of a mixture compare as the same layer, so the expert's index is compared too.
+                # Equality of layers ignores the index of the expert, so compare that index separately.
                 if call.layer == layer and call.layer.expert == layer.expert:
-                    inputs_and_geometries.append((call.read_input().clone(), call.window))
+                    inputs_and_windows.append((call.read_input().clone(), call.window))
                     if stops_at_first_use:
                         raise _LayerReached
             return compute()
@@ -102,56 +108,59 @@ class TorchNetwork:
         token_mask = self._run_until_layer(changed_arrays, batch, layer, first_changeable_node, observe)
 
         # Inside PyTorch's fused attention, the tokens run along the first axis.
-        is_sequence_first = self.graph.nodes[uses[0]].operation == ATTENTION_FUNCTION_NAME
-        for inputs, geometry in inputs_and_geometries:
-            if geometry is None:
+        is_sequence_first = self.graph.nodes[layer_nodes[0]].operation == ATTENTION_FUNCTION_NAME
+        for inputs, window in inputs_and_windows:
+            if window is None:
                 yield self.runner.flatten_to_token_rows(inputs, token_mask, is_sequence_first=is_sequence_first)[None]
             else:
-                yield from extract_patches(inputs, geometry, layer.groups)
+                yield from extract_patches(inputs, window, layer.groups)
 
     def read_inputs_and_residual_stream(
         self, changed_arrays: ArraysByName | None, batch: int, layer: Layer, first_changeable_node: int
     ) -> tuple[Tensor, Tensor]:
-        """Return the inputs of a layer that adds to a residual stream, and the stream after that addition.
+        """Return a layer's inputs x, and the residual sum skip + layer(x) to which the layer's output is added.
 
         Both results have the shape (1, rows, width), and exclude padding tokens.
 
         **Arguments:**
         - `changed_arrays`: the arrays that replace the model's arrays, or None for the unpruned model.
         - `batch`: the index of the batch on which the model runs.
-        - `first_changeable_node`: the first graph node that may still change. Earlier results are cached.
+        - `first_changeable_node`: results before this graph node are final, and come from a cache.
         """
-        # A few operations, such as dropout, lead from the layer's output to the residual sum. The sum counts too.
-        operations_left = len(self.find_residual_path(layer))
+        # Count the operations from the layer's output up to and including the sum. For dropout and sum, this is 2.
+        steps_to_sum = len(self.find_residual_path(layer))
         layer_inputs = []
-        results = []  # the layer's output, and then the result of each of these operations
+        path_results = []  # the layer's output, and then the result of each of these operations
 
+        # This callback wraps each PyTorch operation. `layer_calls` lists the layers that the operation applies, if any.
+        # `compute()` runs the operation, and raising `_LayerReached` ends the pass.
         def observe(layer_calls: list[LayerCall], compute: Callable[[], object], operands: tuple) -> object:
             """Run one operation of the model. Follow the layer's output, and end the pass at the residual sum."""
-            nonlocal operations_left
+            nonlocal steps_to_sum
             result = compute()
             is_the_layer = bool(layer_calls) and layer_calls[0].layer == layer
             if is_the_layer:
                 layer_inputs.append(layer_calls[0].read_input().clone())
-                results.append(result)
+                path_results.append(result)
                 return result
 
-            reads_latest_result = bool(results) and any(operand is results[-1] for operand in operands)
+            # An operation that reads the latest result is the next step toward the sum.
+            reads_latest_result = bool(path_results) and any(operand is path_results[-1] for operand in operands)
             if reads_latest_result and is_tensor(result):
-                results.append(result)
-                operations_left -= 1
-                if operations_left == 0:
+                path_results.append(result)
+                steps_to_sum -= 1
+                if steps_to_sum == 0:
                     raise _LayerReached
             return result
 
         # The run returns a mask that is False for padding tokens.
         token_mask = self._run_until_layer(changed_arrays, batch, layer, first_changeable_node, observe)
-        if operations_left:
+        if steps_to_sum:
             raise InputError(
                 "data", got=f"a batch that bypasses {layer.weight}", expected="batches that take the same path"
             )
         input_rows = self.runner.flatten_to_token_rows(layer_inputs[0], token_mask)
-        stream_rows = self.runner.flatten_to_token_rows(results[-1], token_mask)
+        stream_rows = self.runner.flatten_to_token_rows(path_results[-1], token_mask)
         return input_rows[None], stream_rows[None]
 
     def make_output_function(self, changed_arrays: ArraysByName) -> Callable[[int], ModelOutput]:
@@ -209,27 +218,29 @@ class TorchNetwork:
         return decoder
 
     def _configure_output_reading(self) -> None:
-        """Tell the batch runner whether the model has a decoder, how large its vocabulary is, and what to compare."""
+        """Tell the batch runner how to read the model's output, for comparing a pruned model with the unpruned one."""
         graph = self.graph
         self.runner.has_decoder = bool(self.decoder_nodes)
 
-        # A model with an output layer may predict tokens. Then one embedding table has a row for each token of the
-        # vocabulary. The configured size is trusted if a table matches it. Otherwise the longest table counts.
+        # A model with an output layer may predict tokens. Its vocabulary size is the configured `vocab_size` if an
+        # embedding table has that many rows, and otherwise the row count of the longest table.
         embedding_tables = [self.arrays[name] for name in graph.find_embeddings() if self.arrays[name].ndim == 2]
         if graph.find_output_layer_weights():
-            lengths = [len(table) for table in embedding_tables]
+            table_lengths = [len(table) for table in embedding_tables]
             config = getattr(self.module, "config", None)
-            stated_size = getattr(config, "vocab_size", 0)
-            self.runner.vocabulary_size = stated_size if stated_size in lengths else max(lengths, default=0)
+            configured_size = getattr(config, "vocab_size", 0)
+            self.runner.vocabulary_size = (
+                configured_size if configured_size in table_lengths else max(table_lengths, default=0)
+            )
 
-        # The outputs of two models cannot be compared in two cases, both typical of object detectors. Then the output
-        # of the last layer is compared instead.
-        traced_outputs = [index for index in graph.output_nodes if graph.nodes[index].upstream_layer_nodes]
-        if not traced_outputs:
-            # No output can be traced back to a layer, as when the boxes pass through NumPy.
+        # Find the outputs that depend on some layer. In two cases, both typical of object detectors, the model's output
+        # cannot be compared, and the last layer's output is used instead.
+        outputs_from_layers = [index for index in graph.output_nodes if graph.nodes[index].upstream_layer_nodes]
+        if not outputs_from_layers:
+            # No output can be traced back to a layer, as when the results pass through NumPy.
             self.use_last_layer_as_output()
-        elif traced_outputs[0] in graph.row_selection_nodes:
-            # The main output has rows that were picked by their values, such as the boxes with high scores.
+        elif outputs_from_layers[0] in graph.row_selection_nodes:
+            # The main output is filtered by value, as in detections[scores > 0.5]. Pruning can change its rows.
             self.use_last_layer_as_output()
 
     def _run_until_layer(
@@ -240,19 +251,19 @@ class TorchNetwork:
         first_changeable_node: int,
         observe: Callable,
     ) -> Tensor | None:
-        """Run the model on one batch, and pass each PyTorch operation to a callback that can end the run at `layer`.
+        """Run the model on one batch until a callback ends the run, and return the padding mask for `layer`.
 
         **Arguments:**
         - `changed_arrays`: the arrays that replace the model's arrays, or None for the unpruned model.
         - `batch`: the index of the batch.
-        - `first_changeable_node`: the first graph node that pruning may still change. Earlier results are cached.
-        - `observe`: the callback `observe(layer_calls, compute, operands)`. It gets the layers that the operation uses,
-          and runs the operation by calling `compute()`. It ends the run by raising `_LayerReached`.
+        - `layer`: only selects the returned mask.
+        - `first_changeable_node`: results before this graph node are final, and come from a cache.
+        - `observe`: `observe(layer_calls, compute, operands)` replaces each PyTorch operation. `layer_calls` lists the
+          layers that the operation applies, if any. `compute()` runs it, and raising `_LayerReached` ends the run.
 
-        Return a mask of shape (examples, tokens) that is False for padding in the layer's input, or None if no mask
-        applies.
+        The mask has the shape (examples, tokens), and is False for padding. It is None if no mask applies.
         """
-        # There are two working copies of the model, each with its own cache. The pruned copy keeps the changed arrays.
+        # Choose the unpruned ("dense") or the pruned working copy, and load the changed arrays into it.
         cache = self._dense_cache if changed_arrays is None else self._pruned_cache
         working_copy = cache.module
         name_by_id = {}
@@ -262,16 +273,20 @@ class TorchNetwork:
                 parameter.data = changed_arrays[name]
 
         def pass_to_observer(function: Callable, args: tuple, kwargs: dict) -> object:
+            # `with_experts` tells the experts of a mixture apart.
             layer_calls = find_layer_calls(function, args, kwargs, name_by_id, with_experts=True)
             return observe(layer_calls, lambda: function(*args, **kwargs), (*args, *kwargs.values()))
 
         args, kwargs = self.runner.make_call_arguments(working_copy, batch)
+
+        # Submodules that end before `first_changeable_node` return their cached results instead of running.
         cached_submodules = self._plan_skips(first_changeable_node)
         with (
             cache.skipping(batch, cached_submodules),
             contextlib.suppress(_LayerReached),
             intercept_torch_calls(pass_to_observer),
         ):
+            # Run the model with a fixed random seed.
             self.runner.call_seeded(working_copy, args, kwargs)
         return self._find_token_mask_for(layer, args, kwargs)
 

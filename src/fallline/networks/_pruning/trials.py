@@ -67,14 +67,16 @@ class ArchitectureTrials:
     def measure_output_error(self, architecture: Architecture) -> float:
         """Return the distillation loss of a smaller architecture against the dense model, on a few sample batches.
 
-        The narrowed layers get the rough refits that `self.survey` has stored for their numbers of units. The result is
-        infinite if the architecture cannot be built, fails to run, or gives outputs that cannot be compared.
+        The result is infinite if the architecture cannot be built, fails to run, or gives outputs that cannot be
+        compared.
         """
+        # `architecture.counts` gives the new number of units for each set of layers that shrink together. `self.survey`
+        # holds precomputed weights and kept units for each such set and number.
         refitted_arrays = {}
         kept_units = {}
-        for width, count in architecture.counts.items():
-            refitted_arrays |= self.survey.refitted_arrays[width, count]
-            kept_units |= self.survey.kept_units[width, count]
+        for layer_set, unit_count in architecture.counts.items():
+            refitted_arrays |= self.survey.refitted_arrays[layer_set, unit_count]
+            kept_units |= self.survey.kept_units[layer_set, unit_count]
 
         narrowed_arrays = remove_units(self.network, refitted_arrays, kept_units)
         model = self._build_trial_model(narrowed_arrays, architecture)
@@ -82,14 +84,16 @@ class ArchitectureTrials:
             return math.inf
 
         losses = []
-        for batch, dense_output in enumerate(self._sample_outputs):
+        for batch_index, unpruned_output in enumerate(self._sample_outputs):
             try:
-                pruned_output = self._sample_runner.read_output(model, batch)
+                pruned_output = self._sample_runner.read_output(model, batch_index)
             except InputError:
                 return math.inf
-            if dense_output.rows.shape != pruned_output.rows.shape:
+
+            # `rows` is the output as a matrix, with a row for each example or token.
+            if unpruned_output.rows.shape != pruned_output.rows.shape:
                 return math.inf
-            losses.append(float(compute_distillation_loss(dense_output, pruned_output)))
+            losses.append(float(compute_distillation_loss(unpruned_output, pruned_output)))
         return math.inf if np.isnan(losses).any() else float(np.mean(losses))
 
     def measure_speedup(self, architecture: Architecture, *, is_rough: bool = False) -> float:
@@ -175,7 +179,7 @@ class ArchitectureTrials:
         The first access chooses these batches, and stores them in `_sample_runner`. Batches are read until the outputs
         have `_MIN_SAMPLE_OUTPUT_ROWS` rows.
         """
-        # The sample comes from the end of the shuffled order, since the refits use its start.
+        # Take the batches from the end of the shuffled order. The trial weights are fitted on batches from its start.
         all_batches = self.network.runner.batches
         last_to_first = self._shuffled_batch_indices[::-1]
         self._sample_runner.batches = [all_batches[index] for index in last_to_first[:_MAX_SAMPLE_BATCHES]]
@@ -185,11 +189,13 @@ class ArchitectureTrials:
         for batch_index in range(len(self._sample_runner.batches)):
             if row_count >= _MIN_SAMPLE_OUTPUT_ROWS:
                 break
+
+            # For a language model, a batch with far more tokens than needed is cut down to fewer examples.
             output = self._shorten_and_read_sample_batch(batch_index)
             row_count += len(output.rows)
 
-            # Class logits are compared as plain values, by their squared error. The few examples near a class boundary
-            # would dominate the Kullback–Leibler divergence.
+            # An output's `role` selects the loss. Give class logits the role of plain values, to get the squared error.
+            # The usual Kullback–Leibler divergence would be dominated by the few examples near a class boundary.
             outputs.append(output._replace(role=OutputRole.VALUES) if output.role is OutputRole.CLASSES else output)
         return outputs
 

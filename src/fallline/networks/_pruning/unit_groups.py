@@ -135,23 +135,29 @@ def remove_units(
       each expert. Groups that share an array must keep the same units.
     """
     # Translate the kept units to indices along each array axis that runs over the units.
-    kept_indices = {}
-    for group, units in kept_units.items():
-        expert_shape = units.shape[:-1]  # This is () without experts.
+    kept_indices_by_axis = {}
+    for group, kept_unit_numbers in kept_units.items():
+        expert_shape = kept_unit_numbers.shape[:-1]  # This is () without experts.
+
+        # Each member of a group is one axis of one array. `indices_by_unit[j]` holds the indices of unit j along it.
         for name, axis, indices_by_unit in group.members:
-            # Row j of `indices_by_unit` has the indices of unit j, which may be several.
-            indices = indices_by_unit[units].reshape(*expert_shape, -1)
-            kept_indices[name, axis] = np.sort(indices)
+            # Join the indices of all kept units into one vector, or into one vector per expert.
+            indices = indices_by_unit[kept_unit_numbers].reshape(*expert_shape, -1)
+            kept_indices_by_axis[name, axis] = np.sort(indices)
 
     arrays = dict(changed_arrays)
-    for (name, axis), indices in kept_indices.items():
+    for (name, axis), indices in kept_indices_by_axis.items():
         array = arrays.get(name, network.arrays[name])
         if indices.ndim == 1:
             array = _take(array, axis, indices)
         else:
-            # Each expert keeps its own indices. Indexing the expert removes the first axis.
-            array = network.xp.stack([_take(array[expert], axis - 1, row) for expert, row in enumerate(indices)])
-        arrays[name] = array.reshape(-1).reshape(array.shape)  # contiguous, as safetensors requires
+            # Axis 0 runs over the experts. In `array[expert]` it is gone, so `axis` becomes `axis - 1`.
+            array = network.xp.stack(
+                [_take(array[expert], axis - 1, expert_indices) for expert, expert_indices in enumerate(indices)]
+            )
+
+        # Flattening and reshaping back makes the array contiguous, as safetensors requires.
+        arrays[name] = array.reshape(-1).reshape(array.shape)
     return arrays
 
 
@@ -188,29 +194,33 @@ def _propose_unit_group(network: Network, component: Sequence[int], consumers: S
     if not _is_channelwise(graph, component, producers, consumers):
         return None
 
-    # List the channel axes of the weights as pairs (array name, axis). The shortest axis has one entry per unit.
-    producer_pairs = [(layer.weight, layer.output_axes[0]) for layer in producers]
-    consumer_pairs = [(layer.weight, layer.input_axes[-1]) for layer in consumers]
-    widths = [network.arrays[name].shape[axis] for name, axis in producer_pairs + consumer_pairs]
-    unit_count = min(widths)
-    divides_all_widths = all(width % unit_count == 0 for width in widths)
+    # List the axes that run over the units, as pairs (array name, axis). A producer has them on its only output axis. A
+    # consumer has them on its last input axis, after any window axes of a convolution.
+    producer_axes = [(layer.weight, layer.output_axes[0]) for layer in producers]
+    consumer_axes = [(layer.weight, layer.input_axes[-1]) for layer in consumers]
+
+    # The shortest of these axes has one entry per unit. Every other length must be a multiple of that.
+    axis_lengths = [network.arrays[name].shape[axis] for name, axis in producer_axes + consumer_axes]
+    unit_count = min(axis_lengths)
+    divides_all_widths = all(width % unit_count == 0 for width in axis_lengths)
     are_dense_or_depthwise = all(layer.groups in (1, unit_count) for layer in producers)
     if unit_count < 2 or not divides_all_widths or not are_dense_or_depthwise:
         return None
 
     # Biases, normalizations and activation slopes also have an entry for each unit.
     other_names = graph.find_non_layer_arrays(component) + [layer.bias for layer in producers if layer.bias]
-    vector_pairs = _find_vector_axes(network, other_names, widths)
+    vector_axes = _find_vector_axes(network, other_names, axis_lengths)
 
     # PyTorch and Equinox store a kernel with its output channels first, and their feature maps have channels first too.
     is_convolution = len(producers[0].input_axes) > 1
     has_channels_first = is_convolution and producers[0].output_axes == (0,)
 
-    # A longer axis has several entries per unit. With two units it runs 0 0 1 1 (order "C") if it reads a flattened
-    # feature map with channels first. Otherwise it runs 0 1 0 1 (order "F").
+    # An axis may have several entries per unit. Example: four entries, which belong to two units a and b.
+    # - After flattening a feature map with channels first, the entries are a a b b (order "C").
+    # - In all other cases, they are a b a b (order "F").
     unit_axes = []
-    for name, axis in dict.fromkeys(producer_pairs + vector_pairs + consumer_pairs):
-        order = "C" if has_channels_first and (name, axis) in consumer_pairs else "F"
+    for name, axis in dict.fromkeys(producer_axes + vector_axes + consumer_axes):
+        order = "C" if has_channels_first and (name, axis) in consumer_axes else "F"
         indices_by_unit = np.arange(network.arrays[name].shape[axis]).reshape(unit_count, -1, order=order)
         unit_axes.append(UnitAxis(name, axis, indices_by_unit))
 
@@ -239,18 +249,27 @@ def _is_channelwise(
     - `producers`: the layers inside that part, which compute the channels.
     - `consumers`: the layers after that part, which read the channels.
     """
-    # The data flow forks if more layers read the channels than compute them. Grouped convolutions do not count, since
-    # they only pass channels on.
+    # Reject channels that more layers read than write. A grouped convolution only passes channels on, so it does not
+    # count as a writer.
     ungrouped_producer_count = sum(layer.groups == 1 for layer in producers)
-    has_fork = len(consumers) > ungrouped_producer_count
+    has_more_readers_than_writers = len(consumers) > ungrouped_producer_count
+
+    # The model's outputs must keep their size.
     is_output = any(node_index in graph.output_nodes for node_index in component)
 
-    # The channels cannot be located in the weights of the following kinds of layers.
+    # The channels cannot be located in some weights. A layer's `part` is its slice of a matrix that several layers
+    # share, and `experts` is its number of experts in a mixture.
     layers = (*producers, *consumers)
     has_slice_of_fused_matrix = any(layer.part is not None for layer in layers)
     has_several_output_axes = any(len(layer.output_axes) != 1 for layer in layers)
     has_unequal_expert_counts = len({layer.experts for layer in layers}) > 1
-    if has_fork or is_output or has_slice_of_fused_matrix or has_several_output_axes or has_unequal_expert_counts:
+    if (
+        has_more_readers_than_writers
+        or is_output
+        or has_slice_of_fused_matrix
+        or has_several_output_axes
+        or has_unequal_expert_counts
+    ):
         return False
 
     # No operation between the layers may add a residual stream or mix channels.

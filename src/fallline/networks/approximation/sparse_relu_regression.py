@@ -648,14 +648,22 @@ def _balance_units(network: DenseNetwork) -> DenseNetwork:
     weight, and every layer must have one.
     """
     weights = list(network.weights)
+
+    # No bias is None. The filter only narrows the type.
     biases = [jnp.asarray(bias) for bias in network.biases if bias is not None]
     for layer in range(len(weights) - 1):
         max_incoming = jnp.maximum(jnp.max(jnp.abs(weights[layer]), axis=1), jnp.abs(biases[layer]))
         max_outgoing = jnp.max(jnp.abs(weights[layer + 1]), axis=0)
 
-        # A unit that has only zeros on one side gets weights within ±1 on the other.
-        idle_factor = jnp.maximum(max_outgoing, 1) / jnp.maximum(max_incoming, 1)
-        factor = jnp.where((max_incoming > 0) & (max_outgoing > 0), jnp.sqrt(max_outgoing / max_incoming), idle_factor)
+        # Balancing is impossible if one side of a unit is all zeros. Then only shrink the other side into [−1, 1]. The
+        # factor is 1 / max(max_incoming, 1) without outgoing weights, and max(max_outgoing, 1) without incoming
+        # weights.
+        one_sided_factor = jnp.maximum(max_outgoing, 1) / jnp.maximum(max_incoming, 1)
+
+        # Otherwise both maxima become √(max_incoming · max_outgoing).
+        factor = jnp.where(
+            (max_incoming > 0) & (max_outgoing > 0), jnp.sqrt(max_outgoing / max_incoming), one_sided_factor
+        )
         weights[layer] = factor[:, None] * weights[layer]
         biases[layer] = factor * biases[layer]
         weights[layer + 1] = weights[layer + 1] / factor

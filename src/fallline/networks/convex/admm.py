@@ -179,7 +179,7 @@ def run_admm_in_chunks(
       `state` is None. Its result holds the last state of ADMM in the field `split`.
     - `multiplications_per_step`: the approximate cost of a step, which sets the size of a chunk.
 
-    Return the last result of `fit`.
+    In ADMM's state, `taken` counts the steps and `copies` holds the variables z. Return the last result of `fit`.
     """
     # ADMM adapts its penalty parameters after each round of steps, so a chunk consists of whole rounds.
     rounds_per_chunk = max(_MULTIPLICATIONS_PER_CHUNK // (_STEPS_PER_ROUND * multiplications_per_step), 1)
@@ -191,7 +191,7 @@ def run_admm_in_chunks(
         return jax.tree.map(lambda leaf: np.zeros(leaf.shape, leaf.dtype), shapes)
 
     def run_chunk(result: PyTree | None, step_limit: int) -> PyTree:
-        """Continue from the previous chunk's result up to step number `limit`."""
+        """Continue from the previous chunk's result up to step number `step_limit`."""
         admm_state = None if result is None else jax.tree.map(np.asarray, result.split)
         return fit(step_limit, admm_state)
 
@@ -202,7 +202,8 @@ def run_admm_in_chunks(
         """Return ADMM's variables z, which a callback gets to see."""
         return None if result is None else result.split.copies
 
-    # If there are several chunks, the first resumes from zeros, so that all share one compiled program.
+    # None and a zero result both make ADMM start afresh, but `fit` compiles separately for None. With several chunks,
+    # start from the zero result, so that one compiled program serves all chunks.
     start = None if steps <= chunk_steps else make_zero_result()
     loop = run_host_loop(
         label,
@@ -212,7 +213,7 @@ def run_admm_in_chunks(
         chunk=chunk_steps,
         count=count_steps_taken,
         get_point=get_iterate,
-        template=make_zero_result,
+        template=make_zero_result,  # gives the structure in which to load a checkpoint
     )
     return loop.state
 

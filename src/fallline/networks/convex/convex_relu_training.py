@@ -313,16 +313,20 @@ def _prepare_setup(
     sample_argument: str,
     sample_size: int,
 ) -> _TrainingSetup:
-    """Read the data and the initial `model`, check that memory suffices, and standardize the inputs if asked to.
+    """Read the data and the initial model, check that memory suffices, and standardize the inputs if asked to.
 
-    Without a model, the initial network has no units, but has biases in both layers. `loss` and `radius` are those of
-    `convex_relu`. The memory grows with `sample_size`, the number of random units or patterns. If it does not suffice,
-    the error blames the user's argument with the name `sample_argument`.
+    **Arguments:**
+    - `model`: the initial model. None stands for a network without units, with biases in both layers.
+    - `radius`: how far an adversary may move each input entry, or 0 for ordinary training.
+    - `sample_size`: how many random hidden units or activation patterns will be drawn.
+    - `sample_argument`: the name of the user's argument that sets `sample_size`, for the error message.
     """
     with jax.enable_x64(True):
-        examples, targets = read_inputs_and_targets(x, y, loss)
-    inputs = examples.reshape(len(examples), -1)  # Each example is flattened to a row.
-    n, d = inputs.shape
+        shaped_inputs, targets = read_inputs_and_targets(x, y, loss)
+    flat_inputs = shaped_inputs.reshape(len(shaped_inputs), -1)  # Each example is flattened to a row.
+    n, d = flat_inputs.shape
+
+    # The solver stores n × n matrices, and an activation for each example and each drawn unit.
     check_fits_in_memory("x", f"{n:,} examples", _BYTES_PER_PAIR * n**2, "train on a part of them")
     check_fits_in_memory(sample_argument, sample_size, _BYTES_PER_ACTIVATION * sample_size * n, "draw fewer")
 
@@ -331,7 +335,7 @@ def _prepare_setup(
             units=np.zeros((0, d + 1)), output_weights=np.zeros(0), output_bias=0.0, has_biases=(True, True)
         )
     else:
-        model, initial_network = read_two_layer_network(model, examples[0])
+        model, initial_network = read_two_layer_network(model, shaped_inputs[0])
 
     has_hidden_biases, _ = initial_network.has_biases
 
@@ -339,15 +343,15 @@ def _prepare_setup(
     scale = np.ones(d)
     warnings = ()
     if standardize:
-        column_statistics = column_scales(inputs)
+        column_statistics = column_scales(flat_inputs)
         scale = column_statistics.scale
 
         # Only biases can absorb a shift of the inputs, so the center is 0 without them.
         center = column_statistics.center if has_hidden_biases else 0 * column_statistics.center
-        inputs = (inputs - center) / scale
+        flat_inputs = (flat_inputs - center) / scale
 
-        # The initial network must now first undo the standardization. For a standardized input z, the original input
-        # is (z − inverse_center) / inverse_scale.
+        # The initial network f expects x, but will now get z = (x − center) / scale. `absorb_standardization(c, s)`
+        # returns z ↦ f((z − c) / s). With c = −center / scale and s = 1 / scale, this is f(scale · z + center) = f(x).
         inverse_center, inverse_scale = -center / scale, 1 / scale
         initial_network = initial_network.absorb_standardization(inverse_center, inverse_scale)
     else:
@@ -355,10 +359,10 @@ def _prepare_setup(
 
     return _TrainingSetup(
         model=model,
-        example_input=examples[0],
+        example_input=shaped_inputs[0],
         initial_network=initial_network,
-        inputs=inputs,
-        design_matrix=initial_network.make_design_matrix(inputs),
+        inputs=flat_inputs,
+        design_matrix=initial_network.make_design_matrix(flat_inputs),
         targets=targets,
         input_center=center,
         input_scale=scale,
@@ -408,41 +412,46 @@ def _plan_pattern_fit(
 ) -> tuple[_AdmmRunner, int]:
     """Set up the convex program for hidden units with given activation patterns.
 
-    The program has the units of the initial network, and two new units for each pattern: one with a positive and one
-    with a negative output weight. The patterns are `all_patterns`, or `sample_size` random patterns if that is None.
+    A unit's activation pattern says on which examples it is active. The program has the units of the initial network,
+    and two new units for each pattern: one with a positive and one with a negative output weight. The patterns are
+    `all_patterns`, or `sample_size` random patterns if that is None.
 
-    Return a function that runs ADMM on the program, and a rough count of a step's multiplications for each example.
+    Return a function that runs ADMM, and the approximate multiplications per step and example, which size the chunks.
     """
-    program, loss_derivatives = _make_program(task, penalty)
+    program_data, loss_derivatives = _make_program(task, penalty)
     is_sampled = all_patterns is None
     new_patterns = sample_patterns(task.design_matrix, sample_size, rng) if all_patterns is None else all_patterns
 
     # List the pattern of each unit: first the initial units, then the new positive units, then the new negative units.
     # The new units start at 0.
     is_initially_active = task.design_matrix @ task.initial_network.units.T >= 0
-    is_active = np.concatenate([is_initially_active, new_patterns.T, new_patterns.T], axis=1)  # (examples, units)
-    patterns = is_active.T
+    patterns_as_columns = np.concatenate(
+        [is_initially_active, new_patterns.T, new_patterns.T], axis=1
+    )  # (examples, units)
+    patterns = patterns_as_columns.T
     initial_units = _add_zero_units(task.initial_network, len(new_patterns))
 
     column_count = task.design_matrix.shape[1]
     if task.radius:
-        is_input = np.arange(column_count) < task.inputs.shape[1]  # the column of ones does not change
+        # A positive radius asks for robustness: each input may change by that much. The last column of the design
+        # matrix may be the constant 1 for the biases, which gets the radius 0.
+        is_input = np.arange(column_count) < task.inputs.shape[1]
         radii = np.where(is_input, task.radius, 0.0)
         fit = functools.partial(
-            fit_robust_network, program, radii, patterns, initial_units, loss_derivatives, loss=task.loss
+            fit_robust_network, program_data, radii, patterns, initial_units, loss_derivatives, loss=task.loss
         )
     else:
-        # Whitening badly scaled inputs helps ADMM reach the high accuracy that a lower bound needs. But with sampled
-        # patterns, whitening leads to a worse objective value.
+        # With all patterns, the solution yields a lower bound on the optimum, which needs high accuracy. Whitening
+        # badly scaled inputs helps with that. With sampled patterns, whitening leads to a worse objective value.
         should_whiten = task.has_badly_scaled_inputs and not is_sampled
         fit = functools.partial(
             fit_with_fixed_patterns,
-            program,
+            program_data,
             patterns,
             initial_units,
             loss_derivatives,
             loss=task.loss,
-            moving=is_sampled,  # Sampled patterns may be updated during the run.
+            moving=is_sampled,  # whether ADMM may replace the patterns as the network improves
             whitened=should_whiten,
         )
     return fit, len(patterns) * (column_count + _EXTRA_MULTIPLICATIONS_PER_ACTIVATION)

@@ -270,11 +270,13 @@ def _choose_hinge_dual(
 def _stationarity_conditions(
     network: TwoLayerNetwork, design_matrix: np.ndarray, penalty: float
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return the Jacobian J of a network's predictions and the gradient g of its penalty, both by the weights.
+    """Return the Jacobian J of a network's predictions and the gradient g of its weight penalty.
 
-    If ℓ′ has the derivatives of the loss by the predictions, a stationary network satisfies ℓ′ᵀJ + g = 0. J has a row
-    for each example, which is a row of `design_matrix`. J has a column for each direction in which a hidden unit's
-    weights or the output's bias can move smoothly.
+    A stationary network satisfies θᵀJ + g = 0, where θ_i is the derivative of the loss with respect to prediction i.
+    `penalty` is the coefficient of the weight penalty.
+
+    J has a row for each example, that is, for each row of `design_matrix`. Its columns are the directions in which the
+    hidden weights and the output bias can move smoothly. The output weights are held fixed.
     """
     example_count = len(design_matrix)
     example_norms = np.linalg.norm(design_matrix, axis=1)
@@ -282,6 +284,8 @@ def _stationarity_conditions(
     # The empty blocks let the concatenation work for a network without units.
     jacobians = [np.zeros((example_count, 0))]
     penalty_gradients = [np.zeros(0)]
+
+    # Each row of `network.units` is the weight vector of one hidden unit.
     for unit_weights, output_weight in zip(network.units, network.output_weights, strict=True):
         preactivations = design_matrix @ unit_weights
         is_active = preactivations > 0
@@ -294,7 +298,7 @@ def _stationarity_conditions(
         jacobians.append(weight_jacobian @ directions)
         penalty_gradients.append(penalty * unit_weights @ directions)
 
-    _, has_output_bias = network.has_biases
+    _, has_output_bias = network.has_biases  # (hidden layer, output)
     if has_output_bias:
         jacobians.append(np.ones((example_count, 1)))
         penalty_gradients.append(np.full(1, penalty * network.output_bias))

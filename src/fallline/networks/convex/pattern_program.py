@@ -101,15 +101,24 @@ class _PatternProgram(NamedTuple):
         - `patterns`: row j is the activation pattern d_j of unit j.
         - `theta`: the derivatives of the loss at the network's predictions.
         """
+        # `self.data` holds the inputs, the targets, the coefficient of the norm penalty, and a term for the output
+        # bias.
         X, _, norm_penalty, _ = self.data
-        mean_eigenvalue = jnp.sum(self.curvatures) / X.shape[1]  # of XᵀX
+
+        # `curvatures` are the eigenvalues of XᵀX.
+        mean_eigenvalue = jnp.sum(self.curvatures) / X.shape[1]
+
+        # Choose the initial ρ of the two blocks. The first follows the scale of the inputs.
         unit_rho = _INITIAL_COPY_WEIGHT * mean_eigenvalue
         margin_rho = _INITIAL_CONE_WEIGHT
         margins = jnp.where(patterns, 1, -1) * (network.vectors @ X.T)
 
-        # At a minimum, the multipliers of the units cancel the gradient of the loss, so they start at such values. They
-        # are computed in the coordinates before whitening, in which the norms are penalized.
+        # The loss has the gradient ±Σ_i d_ji θ_i x_i in v_j, with the sign of the unit's output weight.
         whitened_gradient = (self.signs[:, None] * patterns * theta) @ X
+
+        # Start the multipliers of the v_j where they cancel this gradient as far as the norm penalty allows. The
+        # columns of X were multiplied by `scales` (whitened), but the penalty applies before that scaling. So convert
+        # there and back.
         gradient = whitened_gradient / self.scales
         multipliers = compute_stationary_multipliers(gradient, norm_penalty)
         whitened_multipliers = self.scales * multipliers
@@ -117,9 +126,9 @@ class _PatternProgram(NamedTuple):
         # Besides its variables, ADMM carries the best network so far. No objective value is known yet.
         memory = _Memory(theta, jnp.asarray(patterns), best=network, value=jnp.asarray(jnp.inf))
         return Split(
-            copies=(network.vectors, jnp.maximum(margins, 0)),
+            copies=(network.vectors, jnp.maximum(margins, 0)),  # the two blocks of variables
             duals=(whitened_multipliers / unit_rho, jnp.zeros_like(margins)),
-            weights=(unit_rho, margin_rho),
+            weights=(unit_rho, margin_rho),  # the penalty parameters
             memory=memory,
         )
 
@@ -140,15 +149,16 @@ class _PatternProgram(NamedTuple):
         signed_patterns = self.signs[:, None] * patterns  # d_j times the sign of the unit's output weight
         sides = jnp.where(patterns, 1.0, -1.0)  # 2 d_j − 1
 
-        # XᵀX is diagonal in these coordinates, so the two quadratic terms have a diagonal Hessian.
+        # X has been rotated to its principal axes, so XᵀX is diagonal, with its eigenvalues in `curvatures`. The two
+        # quadratic terms therefore have the diagonal Hessian D = ρ₁I + ρ₂XᵀX.
         input_eigenvalues = self.curvatures
         diagonal = copy_weight + cone_weight * input_eigenvalues
 
         # Let p be the predictions of the units that minimize the quadratic terms alone. Then the derivatives θ of the
         # loss ℓ at the solution satisfy θ ∈ ∂ℓ(p − kernel θ).
-        input_products = X / diagonal @ X.T
-        shared_active_units = signed_patterns.T @ signed_patterns
-        kernel = input_products * shared_active_units + output_bias_term
+        weighted_input_gram = X / diagonal @ X.T  # X D⁻¹ Xᵀ
+        pattern_gram = signed_patterns.T @ signed_patterns  # counts the units active on both of two examples
+        kernel = weighted_input_gram * pattern_gram + output_bias_term
         solve_for_theta = make_loss_derivative_solver(self.loss, kernel, y)
 
         def solve(anchors: Blocks, memory: _Memory) -> tuple[Blocks, _Memory]:
@@ -156,10 +166,10 @@ class _PatternProgram(NamedTuple):
             anchor_vectors, anchor_margins = anchors
 
             # Minimize the quadratic terms alone, solve for θ, and correct the units by the gradient of the loss.
-            loss_free_vectors = (copy_weight * anchor_vectors + cone_weight * (sides * anchor_margins) @ X) / diagonal
-            p = jnp.sum(signed_patterns * (loss_free_vectors @ X.T), axis=0)
+            quadratic_minimizer = (copy_weight * anchor_vectors + cone_weight * (sides * anchor_margins) @ X) / diagonal
+            p = jnp.sum(signed_patterns * (quadratic_minimizer @ X.T), axis=0)
             theta = solve_for_theta(p, memory.theta)
-            vectors = loss_free_vectors - (signed_patterns * theta) @ X / diagonal
+            vectors = quadratic_minimizer - (signed_patterns * theta) @ X / diagonal
             return (vectors, sides * (vectors @ X.T)), memory._replace(theta=theta)
 
         return solve
@@ -177,8 +187,9 @@ class _PatternProgram(NamedTuple):
     def finish_round(self, split: Split) -> Split:
         """Finish a round of ADMM steps: evaluate the current network, and record it if it is the best so far.
 
-        The state `split` has two blocks of variables: the weight vectors of the hidden units, and their margins at each
-        example. Its `memory` has the loss's derivatives θ, the assumed activation patterns, and the best network.
+        The state `split` has two blocks of variables in `copies`: the weight vectors of the hidden units, and their
+        margins. A margin is a preactivation, negated where the assumed activation pattern says that the unit is off.
+        `split.memory` has the loss's derivatives θ, the assumed patterns, and the best network with its value.
 
         With `has_moving_patterns`, a new best network also replaces the assumed patterns by its actual patterns.
         """
@@ -187,18 +198,20 @@ class _PatternProgram(NamedTuple):
         vector_dual, margin_dual = split.duals
         memory = split.memory
 
-        # Evaluate the true ReLU network with its optimal output bias.
+        # Evaluate the true ReLU network. The optimal output bias c solves Σθ + penalty · c = 0.
         preactivations = vectors @ X.T
         output_bias = -inverse_bias_penalty * jnp.sum(memory.theta)
         predictions = self.signs @ jax.nn.relu(preactivations) + output_bias
         total_loss = jnp.sum(evaluate_losses(self.loss, predictions, y))
-        unwhitened_vectors = self.scales * vectors
-        value = total_loss + GroupL2(penalty).value(unwhitened_vectors) + penalty / 2 * output_bias**2
+
+        # The columns of X were multiplied by `scales`. The penalty applies to the weights for the unscaled inputs.
+        unscaled_vectors = self.scales * vectors
+        objective_value = total_loss + GroupL2(penalty).value(unscaled_vectors) + penalty / 2 * output_bias**2
 
         # Of equal values the last one is kept, which is nearer to being stationary.
-        is_no_worse = value <= (1 + _ROUNDING_LEVEL) * memory.value
+        is_no_worse = objective_value <= (1 + _ROUNDING_LEVEL) * memory.value
         network = Units(vectors, self.signs, output_bias)
-        best = jax.tree.map(lambda new, old: jnp.where(is_no_worse, new, old), network, memory.best)
+        best_network = jax.tree.map(lambda new, old: jnp.where(is_no_worse, new, old), network, memory.best)
 
         patterns = memory.patterns
         if self.has_moving_patterns:
@@ -210,7 +223,8 @@ class _PatternProgram(NamedTuple):
             margins = jnp.where(has_changed, jnp.abs(preactivations), margins)
             margin_dual = jnp.where(has_changed, 0, margin_dual)
 
-        memory = _Memory(memory.theta, patterns, best, jnp.where(is_no_worse, value, memory.value))
+        # Store the best network and its value. ADMM's penalty parameters, `split.weights`, stay the same.
+        memory = _Memory(memory.theta, patterns, best_network, jnp.where(is_no_worse, objective_value, memory.value))
         return Split((vectors, margins), (vector_dual, margin_dual), split.weights, memory)
 
 
@@ -230,6 +244,7 @@ def fit_with_fixed_patterns(
     """Find the best network whose hidden units have the given activation patterns, by ADMM.
 
     **Arguments:**
+    - `program`: the inputs X, the targets and the penalty.
     - `patterns`: row j says on which examples unit j is active.
     - `start`: the initial network.
     - `theta`: the derivatives of the loss at the initial network's predictions.
@@ -249,7 +264,9 @@ def fit_with_fixed_patterns(
     if whitened:
         scales = jax.lax.rsqrt(jnp.maximum(eigenvalues, _ROUNDING_LEVEL * eigenvalues[-1]) / len(X))
     rotated_inputs = X @ principal_axes * scales
-    rotated_program = _PatternProgram(
+
+    # This object provides the steps of ADMM for the data in the new coordinates.
+    admm_steps = _PatternProgram(
         data=program._replace(inputs=rotated_inputs),
         scales=scales,
         curvatures=eigenvalues * scales**2,
@@ -261,17 +278,21 @@ def fit_with_fixed_patterns(
 
     rotated_start = start._replace(vectors=start.vectors @ principal_axes / scales)
     final_state = admm(
-        make_linear_step=rotated_program.make_linear_step,
-        prox=rotated_program.prox,
-        start=rotated_program.make_initial_state(rotated_start, patterns, theta),
+        make_linear_step=admm_steps.make_linear_step,
+        prox=admm_steps.prox,
+        start=admm_steps.make_initial_state(rotated_start, patterns, theta),
         steps=steps,
-        after_round=rotated_program.finish_round,
+        after_round=admm_steps.finish_round,
         resumed_state=resumed,
     )
 
-    # The state has recorded the best network of the run. Convert its weights back to the original coordinates.
+    # ADMM's `memory` has recorded the best network of the run.
     best_network = final_state.memory.best
+
+    # Undo the scaling, and then the rotation.
     original_vectors = best_network.vectors * scales @ principal_axes.T
+
+    # Attach the step count and the last state, from which a later call can resume.
     return best_network._replace(vectors=original_vectors, steps=final_state.taken, split=final_state)
 
 
@@ -305,16 +326,17 @@ def fit_output_weights(
     features = jax.nn.relu(X @ units.T)
     gram = features @ features.T
 
+    # `admm` works on tuples with an entry for each block of variables. Here the only block is a.
     def make_linear_step(split: Split) -> LinearStep:
         """Factorize ADMM's first step, which reduces to an equation for the loss's derivatives θ."""
         (rho,) = split.weights  # ADMM's penalty parameter
         solve_for_theta = make_loss_derivative_solver(loss, gram / rho + inverse_bias_penalty, y)
 
-        def solve(targets: Blocks, theta: Array) -> tuple[Blocks, Array]:
-            """Minimize the loss plus ρ/2 ‖a − target‖². Return the new a, and the new θ for the next step."""
-            (target,) = targets
-            theta = solve_for_theta(features @ target, theta)
-            return (target - theta @ features / rho,), theta
+        def solve(anchors: Blocks, theta: Array) -> tuple[Blocks, Array]:
+            """Minimize the loss plus ρ/2 ‖a − anchor‖². Return the new a, and the new θ for the next step."""
+            (anchor,) = anchors
+            theta = solve_for_theta(features @ anchor, theta)
+            return (anchor - theta @ features / rho,), theta
 
         return solve
 
@@ -326,11 +348,13 @@ def fit_output_weights(
     # ADMM's ρ starts at a small multiple of the mean squared norm of the features.
     initial_rho = _INITIAL_COPY_WEIGHT * jnp.trace(gram) / len(units)
 
-    # At a minimum the multiplier cancels the gradient of the loss, so it starts at −gradient, clipped to ±β.
+    # At a minimum the multiplier cancels the gradient of the loss, so it starts at −gradient, clipped to ±β. The helper
+    # clips the norm of each row, so each entry gets a row of its own.
     gradient_column = (theta @ features)[:, None]
     multiplier_column = compute_stationary_multipliers(gradient_column, penalty)
     initial_dual = multiplier_column[:, 0] / initial_rho
 
+    # ADMM's state holds the variables a, their scaled multipliers, the penalty parameter ρ, and θ.
     start = Split(copies=(outputs,), duals=(initial_dual,), weights=(initial_rho,), memory=theta)
     final_state = admm(make_linear_step, soft_threshold, start, steps, resumed_state=resumed)
     (output_weights,) = final_state.copies

@@ -48,12 +48,15 @@ def fit_robust_network(
     says that the unit is inactive.
 
     **Arguments:**
+    - `program`: the inputs, the targets, and the coefficient `penalty` of the weight norms.
     - `radius`: input i may change by at most `radius[i]`.
     - `patterns`: row j says on which examples unit j is active.
-    - `start`: the initial network.
+    - `start`: the initial network. The signs of its output weights, `start.signs`, stay fixed.
     - `theta`: the derivatives θ of the loss at the initial network's predictions.
     - `steps`: the step number at which ADMM stops.
     - `resumed`: the last state of an earlier run, from which to continue.
+
+    Return the network, with ADMM's step count and last state attached for resuming.
     """
     _, y, penalty, inverse_bias_penalty = program  # The last is 1 / penalty, or 0 if the output has no bias.
     linear_step = _LinearStep.from_patterns(program, patterns, start.signs)
@@ -61,12 +64,16 @@ def fit_robust_network(
     def prox(points: Blocks, rhos: PenaltyWeights) -> Blocks:
         """Take ADMM's second step, given the point and the penalty parameter ρ of each block."""
         vectors, margins, predictions, input_gradients = points
+
+        # The first two blocks carry the norm penalty and the pattern constraints. The last two blocks carry the loss.
         vectors, margins = _prox_penalty_in_cones(vectors, margins, penalty, radius, rhos[:2])
         predictions, input_gradients = _prox_worst_loss(predictions, input_gradients, y, radius, rhos[2:], loss)
         return vectors, margins, predictions, input_gradients
 
     initial_state = _make_initial_state(linear_step, start, theta)
     final_state = admm(linear_step.make_step_function, prox, initial_state, steps, resumed_state=resumed)
+
+    # In ADMM's state, `copies` holds the four blocks and `memory` holds θ.
     final_vectors = final_state.copies[0]
     final_theta = final_state.memory
 
@@ -78,9 +85,10 @@ def fit_robust_network(
 def _make_initial_state(linear_step: _LinearStep, network: Units, loss_derivatives: Array) -> Split:
     """Return ADMM's initial variables, scaled multipliers and penalty parameters ρ for a given network.
 
-    The four blocks are the units' weight vectors, their margins, the predictions f(x), and the gradients ∇f(x).
+    The four blocks are the units' weight vectors, their margins, the predictions f(x), and the gradients ∇f(x). A
+    margin is a preactivation, negated where the unit is inactive.
     """
-    X, y, penalty, _ = linear_step.program
+    X, y, norm_coefficient, _ = linear_step.program
     activity_signs = linear_step.sides  # +1 where a unit is active, and −1 elsewhere
     signed_patterns = linear_step.signed_patterns  # each unit's pattern times the sign of its output weight
 
@@ -89,17 +97,20 @@ def _make_initial_state(linear_step: _LinearStep, network: Units, loss_derivativ
     predictions = jnp.sum(input_gradients * X, axis=1) + network.offset
     variables = (network.vectors, jnp.maximum(margins, 0), predictions, input_gradients)
 
-    # The mean eigenvalue of XᵀX adapts two of the penalty parameters to the scale of the inputs.
-    input_scale = jnp.sum(linear_step.input_eigenvalues) / X.shape[1]
-    vector_rho = _INITIAL_COPY_WEIGHT * input_scale
+    # The mean eigenvalue of XᵀX adapts two of the ρ to the scale of the inputs. `_INITIAL_COPY_WEIGHT` is for the
+    # weight vectors themselves, and `_INITIAL_PRODUCT_WEIGHT` is for their products with the inputs or the patterns.
+    mean_eigenvalue = jnp.sum(linear_step.input_eigenvalues) / X.shape[1]
+    vector_rho = _INITIAL_COPY_WEIGHT * mean_eigenvalue
     margin_rho = _INITIAL_PRODUCT_WEIGHT
     prediction_rho = 1.0
-    gradient_rho = _INITIAL_PRODUCT_WEIGHT * input_scale / len(y)
+    gradient_rho = _INITIAL_PRODUCT_WEIGHT * mean_eigenvalue / len(y)
 
     # At a minimum, the multipliers of the units cancel the gradient of the loss. All other multipliers start at 0.
     loss_gradient = (signed_patterns * loss_derivatives) @ X
-    vector_dual = compute_stationary_multipliers(loss_gradient, penalty) / vector_rho
+    vector_dual = compute_stationary_multipliers(loss_gradient, norm_coefficient) / vector_rho
     zero_duals = [jnp.zeros_like(block) for block in variables[1:]]
+
+    # `Split` is ADMM's state. Its `weights` are the ρ, and its `memory` passes the loss's derivatives between steps.
     return Split(
         copies=variables,
         duals=(vector_dual, *zero_duals),
@@ -162,17 +173,23 @@ class _LinearStep(NamedTuple):
         - The predictions, which are the column sums of S ∘ (V Xᵀ) plus the output bias.
         - The gradients SᵀV of the predictions by the inputs.
 
-        Without the predictions, the Hessian H is diagonal in the eigenvectors of SSᵀ and XᵀX. Woodbury's identity adds
-        the predictions, through one multiplier θ for each example.
+        Let H be the Hessian of this least-squares problem without the term for the predictions. H is diagonal in the
+        eigenvectors of SSᵀ and XᵀX. Woodbury's identity adds the predictions, through one multiplier θ for each
+        example.
         """
-        X, y, _, freedom = self.program  # `freedom` is 1 / penalty, or 0 if the output has no bias.
+        # `freedom` is the inverse of the output bias's penalty coefficient, or 0 if the output has no bias.
+        X, y, _, freedom = self.program
         S = self.signed_patterns
+
+        # These are ADMM's penalty parameters ρ, one for each of the four functions.
         vector_weight, margin_weight, prediction_weight, gradient_weight = split.weights
 
-        # Compute the eigenvalues of H, and factorize the small system for θ.
+        # Compute the eigenvalues of H.
         diagonal = (
             vector_weight + margin_weight * self.input_eigenvalues + gradient_weight * self.pattern_eigenvalues[:, None]
         )
+
+        # θ solves (A H⁻¹ Aᵀ + I / ρ) θ = prediction errors, where A maps V and the output bias to the predictions.
         factor = cho_factor(self._prediction_kernel(diagonal) + jnp.eye(len(y)) / prediction_weight)
 
         def apply_inverse_hessian(matrix: Array) -> Array:
@@ -199,8 +216,10 @@ class _LinearStep(NamedTuple):
             V = first_fit - apply_inverse_hessian((S * theta) @ X)
 
             preactivations = V @ X.T
-            negative_output_bias = freedom * jnp.sum(theta)
-            predictions = jnp.sum(S * preactivations, axis=0) - negative_output_bias
+
+            # The output bias c is optimal where c / freedom + Σθ = 0.
+            minus_output_bias = freedom * jnp.sum(theta)
+            predictions = jnp.sum(S * preactivations, axis=0) - minus_output_bias
             return (V, activity_signs * preactivations, predictions, S.T @ V), theta
 
         return solve
@@ -277,7 +296,7 @@ def _prox_worst_loss(
     worst prediction. For a given θ, the proximal map has a closed form: p moves toward its target, and c is
     soft-thresholded. Bisection finds the θ that is consistent with these new values.
 
-    `weights` has the ADMM penalty weights of p and of c. Return the new predictions and input gradients.
+    `weights` has ADMM's penalty parameters ρ for p and for c. Return the new predictions and input gradients.
     """
     if loss == "squares":
         return _prox_worst_squared_error(predictions, input_gradients, y, radius, weights)
@@ -287,12 +306,16 @@ def _prox_worst_loss(
         return _soft_threshold(input_gradients, theta[:, None] * radius / gradient_weight)
 
     def is_below_derivative(theta: Array) -> Array:
+        """Whether θ is too small: the magnitude of the loss's derivative at the new p and c exceeds θ."""
+        # With the new p = p + θy/ρ and y² = 1, this is y p − radiusᵀ|c|.
         worst_margin = y * predictions + theta / prediction_weight - jnp.abs(shrink_gradients(theta)) @ radius
+
+        # That magnitude is 1 below the margin 1 for the hinge loss, and sigmoid(−margin) for the logistic loss.
         if loss == "hinge":
             return worst_margin < 1
         return jax.nn.sigmoid(-worst_margin) >= theta
 
-    # For the hinge and the logistic loss, the labels y are ±1 and θ lies in [0, 1].
+    # For the hinge and the logistic loss, the labels y are ±1. Bisect on [0, 1], given by its upper end.
     theta = _bisect(is_below_derivative, jnp.ones_like(y))
     return predictions + theta * y / prediction_weight, shrink_gradients(theta)
 

@@ -168,20 +168,24 @@ def write_weights_to_model(model: PyTree | None, example: npt.ArrayLike, network
     if isinstance(model, DenseNetwork):
         return network.to_dense_network(model.weights[0].dtype)
 
-    # Bring the model's hidden layer to the new width, by filling it with copies of unit 0.
+    # First give the model the right shapes. `network.units` has a row for each hidden unit. Selecting the model's units
+    # 0, 0, …, 0 yields that many placeholder units.
     example = jnp.asarray(example)
     params, rebuild = inputs.split_parameters(model, name="model")
     axes = unit_axes(model, example)
-    source_unit_indices = jnp.zeros(len(network.units), int)
-    resized_model = rebuild(take_units(params, axes, source_unit_indices))
+    indices_all_zero = jnp.zeros(len(network.units), int)
+    resized_model = rebuild(take_units(params, axes, indices_all_zero))
 
-    placeholder_layers = dense_layers(resized_model, example)
-    trained_layers = network.to_dense_network(placeholder_layers.weights[0].dtype)
+    # Then overwrite the placeholders with the trained weights.
+    placeholder_network = dense_layers(resized_model, example)
+    trained_network = network.to_dense_network(placeholder_network.weights[0].dtype)
 
-    # `with_layers` needs a bias array for every layer. A layer without a trained bias keeps its placeholder.
-    bias_pairs = zip(placeholder_layers.biases, trained_layers.biases, strict=True)
+    # `with_layers` needs a bias array for every layer. Where the trained network has None, use the placeholder's array.
+    bias_pairs = zip(placeholder_network.biases, trained_network.biases, strict=True)
     biases = tuple(placeholder if trained is None else trained for placeholder, trained in bias_pairs)
-    return with_layers(resized_model, example, DenseNetwork(trained_layers.weights, biases, trained_layers.activations))
+    return with_layers(
+        resized_model, example, DenseNetwork(trained_network.weights, biases, trained_network.activations)
+    )
 
 
 @size_aware_jit()

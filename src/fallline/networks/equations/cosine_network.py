@@ -116,24 +116,34 @@ def distill_cosine_network(
     training_points, test_points = np.split(points, 2)
 
     with jax.enable_x64(True):
-        # Column 0 of the targets has the values, and the other columns have the gradient.
+        # `_pack_parameters(network, s)` gives a row (output weight / s, bias, input weights…) for each unit.
+        # `_evaluate_in_batches` gives a row (value, gradient…) for each point.
         targets = _evaluate_in_batches(_pack_parameters(target_network, 1.0), points)
         training_targets, test_targets = np.split(targets, 2)
 
         # The training sees both networks divided by the root mean square of the target values.
         scale = np.sqrt(np.mean(targets[:, 0] ** 2))
-        start = _pack_parameters(initial_network, scale)
+        initial_parameters = _pack_parameters(initial_network, scale)
         scaled_targets = training_targets / scale
 
+        # Only Adam uses these indices.
         minibatches = rng.integers(_NUM_TRAINING_POINTS, size=(_ADAM_STEPS, _BATCH_SIZE))
         if use_natural_gradients:
-            trained = np.asarray(_train_by_natural_gradients(start, training_points, scaled_targets))
+            trained_parameters = np.asarray(
+                _train_by_natural_gradients(initial_parameters, training_points, scaled_targets)
+            )
         else:
-            trained = np.asarray(_train_by_adam(start, training_points, scaled_targets, minibatches))
-        errors = scale * _evaluate_in_batches(trained, test_points)[:, 0] - test_targets[:, 0]
+            trained_parameters = np.asarray(
+                _train_by_adam(initial_parameters, training_points, scaled_targets, minibatches)
+            )
+        errors = scale * _evaluate_in_batches(trained_parameters, test_points)[:, 0] - test_targets[:, 0]
 
-    # Each row of the parameters describes one unit: its output weight, its bias, and its input weights.
-    network = numpy_cosine_network(weights=trained[:, 2:], biases=trained[:, 1], output_weights=trained[:, 0] * scale)
+    # Unpack the rows, and undo the scaling.
+    network = numpy_cosine_network(
+        weights=trained_parameters[:, 2:],
+        biases=trained_parameters[:, 1],
+        output_weights=trained_parameters[:, 0] * scale,
+    )
     return network, float(np.sqrt(np.mean(errors**2)))
 
 

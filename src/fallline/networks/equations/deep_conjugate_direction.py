@@ -156,15 +156,14 @@ class ConjugateDirections(Solver):
     def step(self, problem: Problem, state: ConjugateState, *, key: Array | None) -> ConjugateState:
         """Let the network propose a direction, make it A-conjugate to the last ones, and minimize exactly along it.
 
-        The problem is ½⟨x, Ax⟩ − ⟨b, x⟩, so `problem.hvp` multiplies by A. The state has the last `directions` d_j,
-        their `images` Ad_j and their `sizes` ⟨d_j, Ad_j⟩, the newest first. `state.first` is the norm of the initial
-        residual.
+        The problem is ½⟨x, Ax⟩ − ⟨b, x⟩, so `problem.hvp` multiplies by A.
         """
         residual = -state.gradient
         unit_residual = residual / jnp.where(state.gradient_norm > 0, state.gradient_norm, 1)
         proposal = self.network(unit_residual).astype(residual.dtype)
 
-        # Gram–Schmidt in the inner product of A: subtract Σ_j ⟨proposal, Ad_j⟩ / ⟨d_j, Ad_j⟩ d_j.
+        # Gram–Schmidt in the inner product of A: subtract Σ_j ⟨proposal, Ad_j⟩ / ⟨d_j, Ad_j⟩ d_j. `state.images` holds
+        # the Ad_j, and `state.sizes` the curvatures ⟨d_j, Ad_j⟩. Each inner product sums over all axes of the grid.
         conjugation_coefficients = jnp.tensordot(state.images, proposal, residual.ndim) / state.sizes
         direction = proposal - jnp.tensordot(conjugation_coefficients, state.directions, 1)
 
@@ -175,7 +174,7 @@ class ConjugateDirections(Solver):
         evaluation = evaluate(problem, state.x + step_size * direction)
 
         def push(newest: Array, history: Array) -> Array:
-            """Put the newest entry first, and drop the oldest."""
+            """Put the newest entry first, and keep only `self.memory` entries."""
             return jnp.concatenate([newest[None], history])[: self.memory]
 
         return ConjugateState(
@@ -184,7 +183,7 @@ class ConjugateDirections(Solver):
             directions=push(direction, state.directions),
             images=push(A_direction, state.images),
             sizes=push(curvature, state.sizes),
-            first=state.first,
+            first=state.first,  # the norm of the initial residual
             done=evaluation["gradient_norm"] <= self.tolerance * state.first,
         )
 
@@ -450,18 +449,19 @@ def _draw_right_sides(product: _Product, template: Grid, num_ritz_vectors: int, 
     # Lanczos gives an orthonormal basis, with one vector in each row, in which A is tridiagonal.
     run_lanczos = jax.jit(lambda start: lanczos_basis(flat_product, start, num_ritz_vectors))
     start = jax.random.normal(start_key, (template.size,), template.dtype)
-    basis, tridiagonal = run_lanczos(start / jnp.linalg.norm(start))
+    basis, lanczos_result = run_lanczos(start / jnp.linalg.norm(start))
 
-    # The columns ascend by eigenvalue. There are fewer than `num_ritz_vectors` if the Krylov space is exhausted.
-    _, eigenvectors, _ = tridiagonal_eigh(tridiagonal)
-    mode_count = eigenvectors.shape[1]
+    # Diagonalize the tridiagonal matrix. The eigenvectors are columns, sorted by increasing eigenvalue. There are fewer
+    # than `num_ritz_vectors` of them if Lanczos has stopped early.
+    _, eigenvectors, _ = tridiagonal_eigh(lanczos_result)
+    ritz_count = eigenvectors.shape[1]
 
-    # The paper's threshold for the low modes lies a little above the middle of the spectrum.
-    last_low_mode = mode_count / 2 + num_ritz_vectors / 20
-    mode_weights = np.where(np.arange(mode_count) <= last_low_mode, _LOW_MODE_WEIGHT, 1.0)
-    coefficients = jax.random.normal(coefficient_key, (num_examples, mode_count), template.dtype) * mode_weights
+    # Boost the Ritz vectors with small eigenvalues. As in the paper, this covers the lower half plus 5% (1/20).
+    last_boosted_index = ritz_count / 2 + num_ritz_vectors / 20
+    ritz_weights = np.where(np.arange(ritz_count) <= last_boosted_index, _LOW_MODE_WEIGHT, 1.0)
+    coefficients = jax.random.normal(coefficient_key, (num_examples, ritz_count), template.dtype) * ritz_weights
 
-    # The Ritz vectors are the rows of eigenvectorsᵀ @ basis.
+    # The Ritz vectors are the rows of eigenvectorsᵀ @ basis, with only the rows of the basis that Lanczos has filled.
     right_sides = coefficients @ jnp.asarray(eigenvectors.T, template.dtype) @ basis[: len(eigenvectors)]
     normalized = right_sides / jnp.linalg.norm(right_sides, axis=1, keepdims=True)
     return normalized.reshape(num_examples, *template.shape)

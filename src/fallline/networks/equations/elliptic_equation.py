@@ -46,20 +46,20 @@ class EllipticEquation:
     ):
         """Tabulate the sines and the source f at the Gauss–Legendre nodes of the unit cube.
 
-        Each axis has `nodes` quadrature nodes, and `modes` basis functions sin(πx), sin(2πx), and so on. The table
-        `sines_at_nodes` has a row for each node and a column for each mode.
+        The equation is −Δu + r(u) = f, where `reaction` is r and `source` is f. `nodes` is the number of quadrature
+        nodes per axis. `modes` is the number of basis functions sin(πx), sin(2πx), … per axis.
         """
         # Map the quadrature rule from [−1, 1] to [0, 1].
         positions, weights = np.polynomial.legendre.leggauss(nodes)
         positions = (positions + 1) / 2
         self.quadrature_weights = weights / 2
-        self.sines_at_nodes = np.sin(np.pi * np.outer(positions, np.arange(1, modes + 1)))
+        self.sines_at_nodes = np.sin(np.pi * np.outer(positions, np.arange(1, modes + 1)))  # (nodes, modes)
 
         # Each product of sines is an eigenfunction of −Δ, with the eigenvalue π² ‖frequencies‖².
         self.laplacian_eigenvalues = np.pi**2 * compute_frequency_norms(modes, dimension) ** 2
 
-        # The source gets each coordinate as a column. A function that wrongly expects one vector x and reads x[0] then
-        # fails, instead of being taken for a function of one variable.
+        # Call f(x₁, …, x_d) with columns of shape (points, 1). The extra axis exposes the mistake `lambda x: x[0] *
+        # x[1]`: that function then fails, instead of passing for a function of one variable.
         coordinates = [axis.reshape(-1, 1) for axis in np.meshgrid(*[positions] * dimension, indexing="ij")]
         self.source_at_nodes = _evaluate_user_function("source", source, *coordinates).reshape([nodes] * dimension)
         inputs.check_finite("source", self.source_at_nodes)

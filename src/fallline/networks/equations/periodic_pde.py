@@ -155,11 +155,13 @@ def periodic_neural_pde(
 ) -> NeuralSolution:
     """Solve −Δu + r(u) = Σ_j a_j cos(2π k_jᵀx) with periodic boundaries on the unit cube, in any dimension.
 
+    The solution is represented by a network with one hidden layer of cosine units.
+
     **Arguments:**
     - `frequencies`: the k_j, whole numbers of shape (terms, d); `amplitudes`: the a_j, of shape (terms,).
     - `reaction`: the coefficients of the polynomial r, the constant first: `[0, 1, 0, 1]` is u + u³. Its slope must be
       positive everywhere.
-    - `width`: the most cosine units, up to 1,000. Time and memory grow with its square.
+    - `width`: the maximum number of cosine units, up to 1,000. Time and memory grow with its square.
     - `progress`: as for `minimize`.
 
     **Returns:** a `NeuralSolution`. Its `coefficients` are the outer weights of its network.
@@ -174,15 +176,16 @@ def periodic_neural_pde(
     if width > _MAX_WIDTH:
         raise InputError("width", got=width, expected=f"at most {_MAX_WIDTH}")
 
-    # Each cosine unit is a pair of terms ±k, except for the constant.
+    # u is a Fourier sum Σ c exp(2πi kᵀx), with the frequencies in `u.k` and the coefficients in `u.c`. A cosine unit
+    # takes two terms ±k, and the constant takes one.
     u, absolute_error, steps = _solve_by_truncated_iteration(
         source, r, min_slope, max_terms=2 * int(width) - 1, progress=progress
     )
 
     network = _to_cosine_network(u)
 
-    # u is a sum of exponentials with the frequencies `u.k` and the coefficients `u.c`, so its L² norm is ‖c‖. There is
-    # no fixed set of modes, so all of the error is due to the width.
+    # The L² norm of u is ‖c‖, and its Barron norm is Σ (1 + ‖k‖) |c|. `modes_error` is the error due to a fixed set of
+    # frequencies. It is 0, since this solver may use any frequency.
     return NeuralSolution(
         network=network,
         error=relative_error(absolute_error, norm=float(np.linalg.norm(u.c))),
@@ -228,41 +231,45 @@ def _solve_by_truncated_iteration(
 
         u ← u − (shift − Δ)⁻¹ (−Δu + r(u) − f),
 
-    and then keeps the `max_terms` largest terms of u. A Fourier sum stores its coefficients as `c`. A residual v is
-    measured in the dual norm ‖(shift − Δ)^(−½) v‖. The polynomial r must satisfy r′ ≥ `min_derivative` > 0.
+    and then keeps the `max_terms` largest terms of u. Here f is the source, and r is the reaction polynomial, with r′ ≥
+    `min_derivative` > 0. The attribute `c` of a Fourier sum holds its coefficients.
 
     Return u, a bound on its L² error, and the number of steps.
     """
-    # Start at u = 0 with the shift r′(0). `dropped_norm` bounds the terms that truncation drops from the residual.
+    # Start at u = 0 with the shift r′(0). `truncation_error` bounds the terms that truncation drops from the residual.
     u = f.with_coefficients(0 * f.c)
-    residual, dropped_norm = _compute_residual(u, f, r, max_terms)
+    residual, truncation_error = _compute_residual(u, f, r, max_terms)
     shift = float(r.deriv()(0))
     steps = 0
     for _ in iterate_with_progress("periodic_neural_pde", range(_MAX_STEPS), None, progress):
         correction = residual.with_coefficients(-residual.c / (shift + residual.laplacian_eigenvalues))
         trial, _ = _add_fourier_sums(u, correction).truncate(max_terms)
+
+        # The dual norm is ‖(shift − Δ)^(−½) residual‖.
         residual_norm = _dual_norm(residual, shift)
         if _is_negligible_step(u, trial, residual_norm, shift):
             break
 
         # Accept the step only if it lowers the residual.
         steps += 1
-        trial_residual, trial_dropped_norm = _compute_residual(trial, f, r, max_terms)
+        trial_residual, trial_truncation_error = _compute_residual(trial, f, r, max_terms)
         relative_reduction = 1 - _dual_norm(trial_residual, shift) / residual_norm
         if relative_reduction > 0:
-            u, residual, dropped_norm = trial, trial_residual, trial_dropped_norm
+            u, residual, truncation_error = trial, trial_residual, trial_truncation_error
 
-        # After a poor step, double the shift, but only up to the middle of the range of r′, where every step
-        # contracts. If the iteration stalls although the shift is that large, stop.
+        # After a poor step, raise the shift. Any shift of at least max r′ / 2 already gives a contraction. So a stall
+        # at such a shift is final.
         if relative_reduction < _SLOW_REDUCTION:
             max_derivative = _bound_max_derivative(r, trial)
             if relative_reduction < _STALLED_REDUCTION and 2 * shift >= max_derivative:
                 break
-            contracting_shift = (min_derivative + max_derivative) / 2
-            shift = max(shift, min(2 * shift, contracting_shift))
+
+            # Double the shift, but not beyond the middle of the range of r′. Never lower it.
+            safe_shift = (min_derivative + max_derivative) / 2
+            shift = max(shift, min(2 * shift, safe_shift))
 
     # Since r′ ≥ min_derivative, the operator is strongly monotone, and so the residual bounds the error.
-    error = _dual_norm(residual, min_derivative) / math.sqrt(min_derivative) + dropped_norm / min_derivative
+    error = _dual_norm(residual, min_derivative) / math.sqrt(min_derivative) + truncation_error / min_derivative
     return u, error, steps
 
 

@@ -168,9 +168,11 @@ class _UnitSearchResult(NamedTuple):
 def _search_best_new_unit(network: DenseNetwork, rows: Array, targets: Array, key: Array) -> _UnitSearchResult:
     """Search for the ReLU unit whose addition to the last hidden layer lowers the squared error most.
 
-    The result has the new unit's weights, and its `gain`, which is the fraction of the error that it removes. The
-    result also has the present error relative to the variance of the targets, and the potentials of the existing units.
-    A unit's potential is the derivative of the error as the unit's contribution grows.
+    `rows` are the inputs, one example per row. The result holds, in this order:
+    - the fraction of the squared error that the new unit removes;
+    - the current mean squared error, divided by the variance of the targets;
+    - the new unit's incoming weights, bias and outgoing weights;
+    - the potential of each existing unit, which is positive if shrinking that unit would lower the error.
     """
     n = len(rows)
 
@@ -184,7 +186,9 @@ def _search_best_new_unit(network: DenseNetwork, rows: Array, targets: Array, ke
 
     output_weights = network.weights[-1]
     output_weight_gradient = residuals.T @ hidden / n  # the gradient of half the mean squared error
-    unit_axis = Outgoing(1)  # Column j of the output weights holds the outgoing weights of unit j.
+
+    # This marks axis 1 of the output weights as the axis of the units: column j holds the outgoing weights of unit j.
+    unit_axis = Outgoing(1)
     potentials = unit_potentials(output_weights, output_weight_gradient, unit_axis)
 
     # The new unit is fitted to residuals of norm 1, so its outgoing weights must be scaled back.
@@ -268,15 +272,16 @@ def mean_field_sgd(
 
     Let the model's output be the mean of N hidden units. The parameters θ of each unit then take the step
 
-        θ ← θ − s (N ∇loss + 2λθ) + √(4s/β) g,    g ~ N(0, I).
+        θ ← θ − s (N ∇loss + 2λθ) + √(4s/β) g,    with noise g ~ N(0, I).
 
     Arrays that belong to no unit get plain SGD.
 
     **Arguments:**
     - `learning_rate`: the step size s, as a number or a schedule. The sum of the step sizes is the time of the
       corresponding gradient flow.
-    - `units`: for each array, the axis along which the units lie, or -1, as `unit_axes` finds them. If the output is a
-      sum over the units instead of a mean, the axis of the output weights must be marked as `Outgoing`.
+    - `units`: the result of `unit_axes`. For each array, it holds the axis that runs over the units, or -1 if none
+      does. If the output is a sum over the units instead of a mean, the axis of the output weights must be marked as
+      `Outgoing`.
     - `decay`: the weight decay λ.
     - `temperature`: the strength 1/β of the noise.
     - `key`: an integer seed or a JAX PRNG key for the noise.
@@ -308,17 +313,18 @@ def mean_field_sgd(
             next_key, noise_key = jax.random.split(state.key)
             noise = trees.normal_like(noise_key, updates)
 
-        def step(gradient: Array, weights: Array, normal: Array, axis: int) -> Array:
-            """Return the step of an array with its units along `axis`. `normal` is standard noise, or zeros."""
+        def step(gradient: Array, weights: Array, standard_noise: Array, axis: int) -> Array:
+            """Return the step of an array with its units along `axis`. `standard_noise` is standard noise, or zeros."""
             if axis < 0:  # this array has no units
                 return (-rate * gradient).astype(gradient.dtype)
 
-            # A sum Σ w φ(x) over the units is a mean with θ = N w. For such a weight w, the formula is converted
-            # with the factor 1/N: twice for the gradient, by the chain rule, and once for the noise.
+            # An `Outgoing` axis marks the output weights w of a sum Σ w φ(x). That sum is a mean with θ = N w.
+            # Substituting θ = N w and ∇_θ = ∇_w / N into the update, and dividing by N, gives
+            # w ← w − s (∇_w loss / N + 2λw) + √(4s/β) g / N.
             is_weight_of_sum = isinstance(axis, Outgoing)
-            scale = 1 / width if is_weight_of_sum else 1.0
-            drift = width * scale**2 * gradient + 2 * decay * weights
-            diffusion = jnp.sqrt(4 * rate * temperature) * scale * normal
+            weight_per_theta = 1 / width if is_weight_of_sum else 1.0
+            drift = width * weight_per_theta**2 * gradient + 2 * decay * weights
+            diffusion = jnp.sqrt(4 * rate * temperature) * weight_per_theta * standard_noise
             return (-rate * drift + diffusion).astype(gradient.dtype)
 
         return jax.tree.map(step, updates, params, noise, axes), NoisyState(state.count + 1, next_key)

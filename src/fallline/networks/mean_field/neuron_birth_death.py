@@ -236,22 +236,26 @@ def _assign_slots(
     n = len(births)
     shuffle_key, fill_key = jax.random.split(key)
 
-    # Candidate i is unit i, and candidate n + i is its copy. Choose up to n of the existing candidates at random.
+    # Candidate i is unit i, and candidate n + i is its copy. Shuffle the candidates, with the existing ones first.
     exists = jnp.concatenate([~deaths, births])
-    candidate_order = _shuffle_with_true_first(shuffle_key, exists)
-    is_chosen = jnp.zeros(2 * n, bool).at[candidate_order[:n]].set(True) & exists
+    shuffled_candidates = _shuffle_with_true_first(shuffle_key, exists)
+
+    # Choose the first n in this order. If fewer than n exist, `& exists` drops the rest.
+    is_chosen = jnp.zeros(2 * n, bool).at[shuffled_candidates[:n]].set(True) & exists
     keeps_slot = is_chosen[:n]
     is_copied = is_chosen[n:]
     copied_unit_by_slot, gets_copy = _assign_copies_to_free_slots(is_copied, is_free=~keeps_slot)
 
     # For the slots that are left over, draw among the existing candidates, which come first in the order.
-    random_ranks = jax.random.randint(fill_key, (n,), minval=0, maxval=jnp.sum(exists))
-    random_candidates = candidate_order[random_ranks]
+    random_positions = jax.random.randint(fill_key, (n,), minval=0, maxval=jnp.sum(exists))
+    random_candidates = shuffled_candidates[random_positions]
     random_units = random_candidates % n  # A copy stands for its original.
 
-    is_filled = keeps_slot | gets_copy
-    replacements = jnp.where(is_filled, copied_unit_by_slot, random_units)
-    return jnp.where(keeps_slot, jnp.arange(n), replacements), ~is_filled
+    has_survivor_or_copy = keeps_slot | gets_copy
+
+    # A free slot gets its assigned copy, or else a random unit. The last line then restores the survivors' slots.
+    unit_if_slot_is_free = jnp.where(has_survivor_or_copy, copied_unit_by_slot, random_units)
+    return jnp.where(keeps_slot, jnp.arange(n), unit_if_slot_is_free), ~has_survivor_or_copy
 
 
 def _shuffle_with_true_first(key: Array, mask: Bool[Array, " n"]) -> Int[Array, " n"]:

@@ -154,23 +154,27 @@ def _bound_network(network: _Network, x: Array) -> Array:
     Only the shape and dtype of the input `x` matter. Each array that depends on the input gets a `_LipschitzInfo`,
     which holds either its Lipschitz constant or the reason why it has none.
     """
-    # The operations are numbered, so that an error can later be traced to its operation.
+    # Number the operations, so that a failure can record at which operation it arose.
     operation_numbers = itertools.count()
 
     def bound_result(
         operation: Operation, operands: list[Array], operand_infos: list[_LipschitzInfo | None]
     ) -> tuple[None, _LipschitzInfo]:
         result_info = _propagate_lipschitz_bound(next(operation_numbers), operation, operands, operand_infos)
-        return None, result_info  # None lets the operation run as usual.
 
-    # `follow` interprets the network's program, and calls `bound_result` for each operation that depends on the input.
-    # Fixed numbers, such as the coefficients in GELU, are evaluated at once, so that activations can be recognized.
+        # The first item could replace the operation's result. None keeps that result.
+        return None, result_info
+
+    # Compute constants at once, even inside `jit`. Recognizing an activation such as GELU needs their numeric values.
     with jax.ensure_compile_time_eval():
+        # `follow` runs the network one operation at a time. It attaches `input_info` to the input, and the info from
+        # `bound_result` to each result that depends on the input.
         input_info = _make_lipschitz_info(jnp.ones(()))
         _, output_info = follow(network, x, mark=input_info, rule=bound_result)
     if output_info is None:  # the output does not depend on the input
         return jnp.zeros(())
     if output_info.failure is not None:
+        # Run the network again up to the failing operation, so that the error can name its layer.
         _raise_at_operation(network, x, output_info.failure)
     return jnp.asarray(output_info.lipschitz_constant)
 
@@ -251,11 +255,10 @@ def _find_elementwise_sources(
     Such an array s is called a source. For example, the product s · sigmoid(s) has the source s. Tracking sources lets
     the caller recognize activations that consist of several operations.
 
-    Each array that depends on the network's input is represented by its `_LipschitzInfo`, which lists its sources.
-    `operand_infos` has this object for each operand, or None for a fixed operand.
+    An array that depends on the network's input is identified by its `_LipschitzInfo`. `operand_infos` has this object
+    for each operand, or None for a fixed operand.
 
-    Return a map from each source to a function without arguments, which computes g at `ACTIVATION_TEST_POINTS`. These
-    values are computed only on demand, and at most once.
+    Return {source: function}, where `function()` computes g at `ACTIVATION_TEST_POINTS` and caches the values.
     """
     if operation.name not in _ELEMENTWISE_OPS:
         return {}
@@ -275,14 +278,21 @@ def _find_elementwise_sources(
             if info is None:
                 entries = np.full(ACTIVATION_TEST_POINTS.shape, np.ravel(operand)[0])
             else:
-                evaluate_operand = info.elementwise_sources[source]
-                entries = evaluate_operand()
+                # `elementwise_sources` is the map that this function returned earlier, when the operand was computed.
+                compute_operand_values = info.elementwise_sources[source]
+                entries = compute_operand_values()
             arguments.append(np.asarray(entries, jnp.result_type(operand)))
         return np.asarray(operation.apply(arguments)[0])
 
     # A source of the result must be a source of every operand that depends on the input.
-    first_sources, *other_sources = [info.elementwise_sources for info in operand_infos if info is not None]
-    common_sources = [source for source in first_sources if all(source in sources for sources in other_sources)]
+    sources_of_first_operand, *sources_of_other_operands = [
+        info.elementwise_sources for info in operand_infos if info is not None
+    ]
+    common_sources = [
+        source
+        for source in sources_of_first_operand
+        if all(source in operand_sources for operand_sources in sources_of_other_operands)
+    ]
     return {source: functools.cache(functools.partial(evaluate_at_test_points, source)) for source in common_sources}
 
 

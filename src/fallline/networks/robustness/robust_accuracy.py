@@ -342,24 +342,25 @@ def _attack_in_batches(
     **Arguments:**
     - `search`: projected gradient ascent, which takes `steps` steps from each of `num_starts` starting points.
     - `loss`: the name of the loss that the ascent maximizes.
-    - `scores`: the attacked classifier.
-    - `source_scores`: another classifier whose loss is maximized instead, or None.
+    - `scores`: the attacked classifier, as a function from inputs to class scores.
+    - `source_scores`: a second such function, whose loss guides the ascent in a transfer attack, or None.
 
-    Return two masks over all rows of `x`: where the attack caused a misclassification, and where it did not move.
+    Return two masks over all rows of `x`: where the attack caused a misclassification, and where it did not move. An
+    attack that did not move, as with a zero gradient, says nothing about robustness.
     """
     is_misclassified = np.zeros(len(x), bool)
     is_unmoved = np.zeros(len(x), bool)
     batch_size = min(len(x), _ATTACK_BATCH_SIZE)
     for offset in range(0, len(indices), batch_size):
         # The last batch repeats its rows, so that all batches share one compiled program.
-        batch = np.resize(indices[offset : offset + batch_size], batch_size)
-        objective = Partial(_attack_objective, loss, scores, source_scores, labels[batch])
-        worst_points, worst_losses = search(objective, x[batch], radius, steps=steps, starts=num_starts)
+        batch_indices = np.resize(indices[offset : offset + batch_size], batch_size)
+        objective = Partial(_attack_objective, loss, scores, source_scores, labels[batch_indices])
+        worst_points, max_objectives = search(objective, x[batch_indices], radius, steps=steps, starts=num_starts)
 
-        # The objective is infinite exactly where the model is wrong.
-        is_misclassified[batch] = np.asarray(worst_losses) == np.inf
-        is_entry_unchanged = np.asarray(worst_points) == x[batch]
-        is_unmoved[batch] = np.all(is_entry_unchanged.reshape(batch_size, -1), axis=1)
+        # `_attack_objective` signals success: it returns +∞ instead of the loss wherever the model is wrong.
+        is_misclassified[batch_indices] = np.asarray(max_objectives) == np.inf
+        is_entry_unchanged = np.asarray(worst_points) == x[batch_indices]
+        is_unmoved[batch_indices] = np.all(is_entry_unchanged.reshape(batch_size, -1), axis=1)
     return _AttackOutcome(is_misclassified, is_unmoved)
 
 
@@ -416,7 +417,8 @@ def _certify_at_radius(
             difference_matrix = is_label[None, :] - jnp.eye(point_scores.size, dtype=point_scores.dtype)
             return difference_matrix @ point_scores
 
-        # Bounding a layer of width w takes a w × w matrix, so very wide layers are refused.
+        # `cut` splits the network at its activations, and `before` lists their inputs. Bounding a layer of width w
+        # takes a w × w matrix, so very wide layers are refused.
         preactivations_by_layer = cut(label_margins, example).before
         max_width = max((layer.size for layer in preactivations_by_layer), default=0)
         if max_width > _MAX_LAYER_WIDTH:
@@ -424,16 +426,17 @@ def _certify_at_radius(
                 "model", got=f"a layer with {max_width:,} units", expected=f"at most {_MAX_LAYER_WIDTH:,} for bounds"
             )
 
+        # The region to certify is a ball. For p = ∞ it is cut to the box, and then has a radius for each coordinate.
         center = example
-        half_width = radius[0]
-        if p == math.inf:  # the intersection of the ball and the box is a box again
-            low = jnp.clip(example - half_width, *box)
-            high = jnp.clip(example + half_width, *box)
+        region_radius = radius[0]
+        if p == math.inf:
+            low = jnp.clip(example - region_radius, *box)
+            high = jnp.clip(example + region_radius, *box)
             center = (low + high) / 2
-            half_width = (high - low) / 2
+            region_radius = (high - low) / 2
 
         # The label's margin over itself is 0, and does not count.
-        min_margins, _ = linear_bounds(label_margins, center, half_width, p)
+        min_margins, _ = linear_bounds(label_margins, center, region_radius, p)
         return jnp.all((min_margins > 0) | (jnp.arange(min_margins.size) == label))
 
     def certify_if_candidate(row: tuple[Array, Array, Array]) -> Bool[Array, ""]:

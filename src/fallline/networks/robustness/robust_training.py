@@ -90,15 +90,16 @@ def adversarial(
     - `loss`: `loss(model, x, y)` or `loss(model, (x, y))`, possibly with more arguments. The inputs x come first. For
       a PyTorch module they are the first floating tensor. The loss returns one number for each row or their mean,
       optionally followed by other results. The loss of a row must not depend on other rows. If a PyTorch loss returns
-      a mean, the attack picks its best iterate for the whole batch instead of for each row.
+      a mean, the attack cannot compare rows, and keeps the one step at which that mean is highest.
     - `radius`: the distance ε by which an input may change.
     - `p`: the norm of that distance, 2 or infinity.
     - `steps`: the number of attack steps, each of which costs a gradient. One step is the fast gradient sign method.
     - `lower`, `upper`: bounds on the inputs. Inputs outside are rejected, or have the loss NaN inside `jit`.
-    - `key`: a JAX PRNG key, with which the attack starts at random points instead of at the inputs. Each training step
+    - `key`: a JAX PRNG key for the attack's random start. Each training step
       needs a new key, so call `adversarial` inside the training step. That also lets `radius` grow during the training.
-    - `random_start`: if False, the attack always starts at the inputs. A PyTorch module starts at random even without a
-      `key`, and then takes steps of the length 2.5 ε/`steps`, as in Madry et al. (2018).
+    - `random_start`: whether the attack starts at random points instead of at the inputs. For a JAX model this needs a
+      `key`. For a PyTorch module the `key` is optional, and a random start uses steps of the length 2.5 ε/`steps`, as
+      in Madry et al. (2018).
 
     **Returns:** a function with the arguments and results of `loss`.
 
@@ -121,11 +122,12 @@ def adversarial(
     check_nonnegative("radius", radius)
     check_flag("random_start", random_start)
     key = key if random_start else None
-    numpy_bounds = without_tensors((lower, upper))  # The bounds may be PyTorch tensors.
+    numpy_bounds = without_tensors((lower, upper))  # Convert any PyTorch tensors to NumPy.
     low, high = box_of(*numpy_bounds)  # A missing bound becomes infinite.
     _check_attack_settings(radius, p, steps, key)
 
-    # JAX models and PyTorch modules have separate attacks. `draw_start` gives the random start of the latter.
+    # `attack_array` is the projected gradient ascent for JAX models, and `attack_tensor` is that for PyTorch modules.
+    # The PyTorch attack gets its random start from `draw_start`.
     attack_array = functools.partial(worst_inputs, radius=radius, p=p, steps=steps, lower=low, upper=high, key=key)
     attack_tensor = functools.partial(_attack_tensor, radius=radius, p=p, steps=steps, lower=low, upper=high)
     draw_start = functools.partial(draw_in_ball, p=p, key=key) if random_start else None

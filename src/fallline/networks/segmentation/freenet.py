@@ -230,10 +230,10 @@ class FreeNetTraining(Solver):
         )
 
     def step(self, problem: Problem, state: TrainingState, *, key: Array | None) -> TrainingState:
-        """Train the network on the labeled pixels in the next mask, and add its scores to the running average `x`.
+        """Take one training step on a batch of labeled pixels, and update the running average of the class scores.
 
-        The scores are those of the classes for all pixels, before the step. `state.taken` counts the steps so far, and
-        `state.inner` is the optimizer's state.
+        `state.x` is that average, for all pixels. `state.taken` counts the steps so far, and `state.inner` is the
+        optimizer's state. `self.masks[t]` selects the pixels of step t.
         """
         scene = cast(Scene, problem)
 
@@ -242,10 +242,13 @@ class FreeNetTraining(Solver):
             scores = network(scene.image)
             return masked_loss(scores, scene.labels, self.masks[state.taken]), scores
 
-        (value, scores), gradient = jax.value_and_grad(loss, has_aux=True)(state.network)
-        network, optimizer_state, _ = self.update.apply_update(loss, state.network, value, gradient, state.inner)
+        (batch_loss, scores), gradient = jax.value_and_grad(loss, has_aux=True)(state.network)
 
-        # Polynomial-decay averaging: with the weight 4 / (t + 3), the scores of step t count about as t³.
+        # `self.update` is the optimizer.
+        network, optimizer_state, _ = self.update.apply_update(loss, state.network, batch_loss, gradient, state.inner)
+
+        # Give the new scores the weight 4 / (t + 3). The average then favors late steps: step t counts in proportion to
+        # t (t + 1) (t + 2).
         t = state.taken + 1
         mean_scores = state.x + (scores - state.x) * (4 / (t + 3))
         return TrainingState(
@@ -254,7 +257,7 @@ class FreeNetTraining(Solver):
             network=network,
             inner=optimizer_state,
             taken=t,
-            value=scene.value(mean_scores),
+            value=scene.value(mean_scores),  # the loss of the averaged scores
             done=t >= len(self.masks),
         )
 
@@ -331,23 +334,23 @@ class FreeNetSetup:
     def make_land_cover(self, scores: npt.ArrayLike) -> LandCover:
         """Turn `scores` of shape (height, width, classes) into a map of classes, tested on the held-out labels.
 
-        The accuracy is compared with that of always guessing the most common class. Both are NaN if nothing was held
-        out.
+        The result holds the accuracy, the number of test pixels (`tested`), and the accuracy of always guessing the
+        most common class (`guessed`). Both accuracies are NaN if nothing was held out.
         """
         # Classes are numbered from 1, since the label 0 means unknown.
         probabilities = softmax(np.asarray(scores), axis=-1)
         predicted = np.argmax(probabilities, axis=-1) + 1
 
-        # `self.labels` has all known labels, and `self.scene.labels` only those of the training.
+        # A test pixel has a label in the full map, `self.labels`, but none in the training map, `self.scene.labels`.
         is_held_out = (self.labels > 0) & (np.asarray(self.scene.labels) == 0)
         test_labels = self.labels[is_held_out]
         accuracy = np.nan
-        majority_fraction = np.nan
+        guessing_accuracy = np.nan
         if len(test_labels):
             accuracy = float(np.mean(predicted[is_held_out] == test_labels))
-            majority_fraction = float(np.max(np.bincount(test_labels))) / len(test_labels)
+            guessing_accuracy = float(np.max(np.bincount(test_labels))) / len(test_labels)
         return LandCover(
-            predicted, probabilities, self.class_names, accuracy, tested=len(test_labels), guessed=majority_fraction
+            predicted, probabilities, self.class_names, accuracy, tested=len(test_labels), guessed=guessing_accuracy
         )
 
 

@@ -72,30 +72,31 @@ class _MeasurementFailed(Exception):
 def measured_bowl(oracle: Oracle, x: np.ndarray, eps: float, *, is_global: bool = False) -> Bowl | None:
     """Measure the shape of the convex basin ("bowl") that `x` lies in, and the distance to its minimum.
 
-    Quadratic models are fitted at `x` and at a few Newton iterates. The result has a matrix M such that the curvature
-    of z ↦ f(x + M z) is about 1, and the distance in z. It is None if f is flat, not finite or not convex.
+    Quadratic models are fitted at `x` and at a few Newton iterates. They give a matrix M for which z ↦ f(x + M z) has a
+    curvature of about 1. The result holds M, and the norm of the z that leads to the minimum. It is None if f is flat,
+    not finite or not convex.
 
     **Arguments:**
     - `oracle`: returns the function's value, and its gradient or None.
     - `eps`: the machine epsilon of the function.
-    - `is_global`: whether to also test convexity far away, along lines through each point at which a model is fitted.
+    - `is_global`: whether f must be convex far away too. This is tested along lines through each model's point.
     """
     prober = _CurvatureProber(oracle, len(x), eps, is_global)
     models, minimizer = _follow_newton_steps(prober, x)
     if not models or not models[-1].is_convex or prober.has_found_nonconvexity:
         return None
 
-    # Each model has its own matrix Mᵢ. In the variables of the last matrix M, model i has the largest curvature
-    # ‖Mᵢ⁻¹ M‖². Dividing M by the largest of these norms makes the curvature of every model at most 1.
-    last = models[-1]
-    shrinkage = max(np.linalg.norm(np.linalg.solve(model.matrix, last.matrix), 2) for model in models)
+    # Each model i has its own matrix Mᵢ. Use the last model's matrix M, but shrink it until no model has a curvature
+    # above 1. Before shrinking, the largest curvature of model i is ‖Mᵢ⁻¹ M‖².
+    last_model = models[-1]
+    max_stretch = max(np.linalg.norm(np.linalg.solve(model.matrix, last_model.matrix), 2) for model in models)
 
-    # The distance is taken to be at least the step h of the finite differences. At curvature 1, that step has the
-    # second difference h².
-    second_difference = last.level
+    # Report no distance shorter than the step h of the finite differences. The model stores the second difference of
+    # that step as `level`. At curvature 1, the second difference is h².
+    second_difference = last_model.level
     difference_step = second_difference**0.5
-    distance = max(np.linalg.norm(np.linalg.solve(last.matrix, minimizer - x)), difference_step)
-    return Bowl(matrix=last.matrix / shrinkage, distance=float(distance * shrinkage))
+    distance_in_z = max(np.linalg.norm(np.linalg.solve(last_model.matrix, minimizer - x)), difference_step)
+    return Bowl(matrix=last_model.matrix / max_stretch, distance=float(distance_in_z * max_stretch))
 
 
 def _follow_newton_steps(prober: _CurvatureProber, x: np.ndarray) -> tuple[list[_LocalModel], np.ndarray]:
@@ -165,10 +166,12 @@ class _CurvatureProber:
 
             f(x + s) − 2 f(x) + f(x − s) ≈ `self._target_difference`.
 
-        Each round estimates the Hessian in the basis of the axes, divided by this target. The fit is done if the result
-        is near the identity. Otherwise its eigenvectors give the next axes, for at most `max_bases` rounds.
+        Each round estimates the Hessian in the basis of the axes, divided by this target. The fit is done if that
+        Hessian is near the identity. Otherwise its eigenvectors give new axes for the next round. Each round has one
+        basis, so there are at most `max_bases` rounds.
         """
-        # `units` has a length scale for each coordinate. Directions without curvature get no axis.
+        # Start with an axis along each coordinate. `units` has a length scale for each coordinate. Directions without
+        # curvature get no axis, and become the rows of `flat_directions`.
         axes, units, flat_directions = self._find_coordinate_axes()
         for _ in range(max_bases):
             if not axes:
@@ -180,20 +183,25 @@ class _CurvatureProber:
             eigenvalues, eigenvectors = np.linalg.eigh(hessian)
             curvatures = np.maximum(np.abs(eigenvalues), _MIN_CURVATURE)
 
-            # Combine the steps along the eigenvectors, and rescale each combination to the curvature 1.
-            steps_in_units = np.array([axis.step / units for axis in axes])
-            basis = (eigenvectors.T @ steps_in_units) / np.sqrt(curvatures)[:, None]
+            # Form a new basis in which the Hessian is the identity. Its rows are the eigenvectors divided by the square
+            # roots of their curvatures, with each coordinate measured in its unit.
+            scaled_steps = np.array([axis.step / units for axis in axes])
+            new_basis = (eigenvectors.T @ scaled_steps) / np.sqrt(curvatures)[:, None]
 
             is_near_identity = curvatures.min() > 1 / _MAX_ANISOTROPY and curvatures.max() < _MAX_ANISOTROPY
             if is_near_identity:
-                if self._is_global:  # The caller wants a basin that is convex far from this point too.
+                # If the function must be convex far away too, test that. A failed test ends the whole measurement.
+                if self._is_global:
                     self._require_convexity(axes)
 
-                # Transform the central first differences along the axes to the gradient in the new basis.
+                # The central differences are the gradient in the basis of the axes. Apply the same change of basis to
+                # them, and divide by the target as for the Hessian.
                 central_differences = [(axis.forward_rise - axis.backward_rise) / 2 for axis in axes]
                 gradient = eigenvectors.T @ central_differences / np.sqrt(curvatures) / self._target_difference
-                return self._build_model(basis, flat_directions, gradient, units, is_convex=bool(eigenvalues[0] > 0))
-            axes, flat_directions = self._find_axes_along(basis, flat_directions, units)
+                return self._build_model(
+                    new_basis, flat_directions, gradient, units, is_convex=bool(eigenvalues[0] > 0)
+                )
+            axes, flat_directions = self._find_axes_along(new_basis, flat_directions, units)
         return None
 
     def _find_coordinate_axes(self) -> tuple[list[_Axis], np.ndarray, np.ndarray]:
@@ -209,27 +217,36 @@ class _CurvatureProber:
     def _find_axes_along(
         self, basis: np.ndarray, flat_directions: np.ndarray, units: np.ndarray
     ) -> tuple[list[_Axis], np.ndarray]:
-        """Resize each row of `basis` to an axis: a step whose second difference is about `self._target_difference`.
+        """Find a finite-difference step (an "axis") along each row of `basis`.
+
+        Each step s is sized so that f(x + s) − 2 f(x) + f(x − s) is about `self._target_difference`.
 
         **Arguments:**
         - `flat_directions`: orthonormal rows that span the directions already known to have no curvature.
         - `units`: a length scale for each coordinate. A row r of either matrix stands for the step r · units.
 
-        **Returns:** the axes, and the flat directions extended by the rows that have no curvature. On failure, the list
-        of axes is empty.
+        **Returns:** the axes, and the flat directions extended by the rows that have no curvature. The list of axes is
+        empty if all rows are flat, or if a further row turns out flat once the flat directions are removed from it.
         """
+        # The exponent is negative, so this limit is large. Along a longer step, rounding would look like curvature.
         max_norm = self._eps**_MAX_LENGTH_EXPONENT
         shrink_factors = np.maximum(np.linalg.norm(basis, axis=1, keepdims=True) / max_norm, 1)
-        rows = basis / shrink_factors
-        axes = [self._find_axis(row * units, max_multiple=max_norm / np.linalg.norm(row)) for row in rows]
+        capped_rows = basis / shrink_factors
+
+        # Each row may be lengthened up to that limit. If it still shows no curvature, its axis is None.
+        axes = [self._find_axis(row * units, max_multiple=max_norm / np.linalg.norm(row)) for row in capped_rows]
 
         is_flat = np.array([axis is None for axis in axes])
         if not is_flat.any():
             return [axis for axis in axes if axis is not None], flat_directions
 
-        orthonormal_columns, _ = np.linalg.qr(np.vstack([flat_directions, rows[is_flat]]).T)
+        # Add the flat rows to the flat directions. Then find the other axes again without their components in these
+        # directions, along which a step would only lose digits.
+        orthonormal_columns, _ = np.linalg.qr(np.vstack([flat_directions, capped_rows[is_flat]]).T)
         all_flat_directions = orthonormal_columns.T
-        return self._find_orthogonal_axes(rows[~is_flat], all_flat_directions, units, max_norm), all_flat_directions
+        return self._find_orthogonal_axes(
+            capped_rows[~is_flat], all_flat_directions, units, max_norm
+        ), all_flat_directions
 
     def _find_orthogonal_axes(
         self, rows: np.ndarray, flat_directions: np.ndarray, units: np.ndarray, max_multiple: float
@@ -251,12 +268,13 @@ class _CurvatureProber:
     ) -> _LocalModel:
         """Search along Newton's step from the current point, and return the local quadratic model.
 
-        With t = `self._target_difference`, the function near the current point x is modeled as
+        Let t = `self._target_difference` be the second difference of f along each row of `basis`. In terms of the
+        coefficients c of these rows, the function near the current point x is modeled as
 
             f(x + (c @ basis) · units) ≈ f(x) + t · (gradient @ c + ‖c‖² / 2).
 
-        `units` has a length scale for each coordinate. The rows of `flat_directions` have no curvature, and complete
-        the rows of `basis` to a square matrix.
+        So `gradient` is the gradient with respect to c, divided by t. `units` has a length scale for each coordinate.
+        The rows of `flat_directions` have no curvature, and complete the rows of `basis` to a square matrix.
         """
         # The model has its minimum at c = −gradient.
         newton_step = (-gradient @ basis) * units
@@ -267,8 +285,9 @@ class _CurvatureProber:
         is_near_minimum = decrease < self._target_difference / 2
         is_as_predicted = length == 1 and abs(decrease - predicted_decrease) < _QUADRATIC_TOLERANCE * predicted_decrease
 
-        # Find a matrix M for which z ↦ f(x + M z) has the identity as its Hessian. M is unique only up to a rotation.
-        # The symmetric factor V Σ Vᵀ of the basis U Σ Vᵀ is chosen, because it mixes the coordinates the least.
+        # Find a matrix M for which z ↦ f(x + M z) has the identity as its Hessian. With the square basis B = U Σ Vᵀ,
+        # one choice is diag(units) Bᵀ / √t. Any rotation of z works too, so replace Bᵀ by the symmetric matrix V Σ Vᵀ,
+        # which mixes the coordinates the least.
         _, singular_values, v_transposed = np.linalg.svd(np.vstack([basis, flat_directions]))
         symmetric_factor = (v_transposed.T * singular_values) @ v_transposed
         whitening_matrix = units[:, None] * symmetric_factor / np.sqrt(self._target_difference)
@@ -362,26 +381,28 @@ class _CurvatureProber:
     def _search_line(self, step: np.ndarray) -> tuple[float, float]:
         """Search the multiples 2^k · `step` from the current point for the largest decrease of the value.
 
-        Return the factor 2^k and the decrease, or two zeros if no multiple lowers the value.
+        Return the best multiple 2^k and its decrease, or two zeros if no multiple lowers the value.
         """
-        min_gain = 1.1  # A change of the length must improve the decrease by this factor.
-        length = 1.0
+        # A new multiple is accepted only if its decrease is at least 10% larger.
+        min_decrease_ratio = 1.1
+        multiple = 1.0
         decrease = -self._value_change_along(step)
 
-        # First double the length for as long as that helps, and then halve it.
-        for factor in (2.0, 0.5):
-            is_halving = factor < 1
+        # First double the multiple for as long as that helps, and then halve it. Both phases have the same limit.
+        for multiplier in (2.0, 0.5):
+            is_halving = multiplier < 1
             for _ in range(_MAX_DOUBLINGS):
-                new_decrease = -self._value_change_along(factor * length * step)
+                new_decrease = -self._value_change_along(multiplier * multiple * step)
 
-                # Until the value has fallen at all, only halving makes sense.
-                should_continue = new_decrease > min_gain * decrease if decrease > 0 else is_halving
+                # If the current multiple lowers the value, go on only if the new multiple is clearly better. If it does
+                # not lower the value, go on halving, but do not double.
+                should_continue = new_decrease > min_decrease_ratio * decrease if decrease > 0 else is_halving
                 if not should_continue:
                     break
-                length = factor * length
+                multiple = multiplier * multiple
                 decrease = new_decrease
         if decrease > 0:
-            return length, decrease
+            return multiple, decrease
         return 0.0, 0.0
 
     def _require_convexity(self, axes: list[_Axis]) -> None:

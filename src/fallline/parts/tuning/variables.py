@@ -176,14 +176,14 @@ def in_suitable_variables(
 
         scale · f(origin + matrix · z).
 
-    The change comes from the convex basin ("bowl") around `x`, which is measured by finite differences. For a large or
+    The change comes from the convex basin around `x`, which is measured by finite differences. For a large or
     constrained problem, or without such a basin, the solver runs in the user's variables.
 
     **Arguments:**
-    - `suits`: describes the ideal problem for the solver's defaults, by its curvature and its distance to the minimum.
-      `suits.is_global` marks a solver that looks beyond the nearest minimum. `suits.is_local` marks a solver that takes
-      its step size from the Hessian at the start.
-    - `kind`: the class that represents the change of variables.
+    - `suits`: the curvature and the distance to the minimum that suit the solver's defaults. It also has two
+      independent flags. `is_global`: the solver looks beyond the nearest minimum. `is_local`: the solver takes its step
+      size from the Hessian at the start.
+    - `kind`: the class to instantiate for the change of variables, `Variables` or a subclass.
     """
     has_gradient = "gradient" in solver.needs or "per_example" in solver.needs
     size = trees.flat_size(x)
@@ -196,21 +196,24 @@ def in_suitable_variables(
     eps = float(np.finfo(dtype).eps)
     origin = np.concatenate([np.ravel(leaf) for leaf in jax.tree.leaves(x)])
     oracle = _CountingOracle(problem, x, has_gradient)
-    bowl = measured_bowl(oracle, origin.astype(np.float64), eps, is_global=suits.is_global)
+    basin = measured_bowl(oracle, origin.astype(np.float64), eps, is_global=suits.is_global)
     calls = oracle.calls
-    if bowl is None:
-        return Tuned(solver, Tuning(calls))  # The variables stay, and the wrapper only reports the calls spent here.
 
-    # The basin was measured over long steps, so the exact Hessian at x may be larger. A local solver depends on it.
+    # `Tuned` is the wrapper around the solver. A plain `Tuning` changes no variables, and only reports the calls.
+    if basin is None:
+        return Tuned(solver, Tuning(calls))
+
+    # The basin was measured over long steps, so the exact Hessian at x may be larger. Correct for that if the solver
+    # takes its step size from the exact Hessian.
     if suits.is_local:
-        bowl = _limit_local_curvature(bowl, problem, x)
+        basin = _limit_local_curvature(basin, problem, x)
         calls += Calls(hvp=size)
 
-    scaling = _choose_scaling(bowl, suits, size, oracle.batch_size, np.dtype(dtype))
+    scaling = _choose_scaling(basin, suits, size, oracle.batch_size, np.dtype(dtype))
     if scaling is None:
         return Tuned(solver, Tuning(calls))
     matrix, inverse, scale = scaling
-    gradient_tolerance = np.asarray(_choose_tolerance(bowl, suits, eps), dtype)
+    gradient_tolerance = np.asarray(_choose_tolerance(basin, suits, eps), dtype)
     change_of_variables = kind(calls, origin, matrix, inverse, scale, tolerance=gradient_tolerance)
     return Tuned(solver, change_of_variables)
 
@@ -243,21 +246,26 @@ class _CountingOracle:
     def __init__(self, problem: Problem, x: PyTree, has_gradient: bool):
         """Prepare to evaluate `problem` at flat vectors with the structure of `x`, with its gradient if `has_gradient`.
 
-        For a large sum with minibatches, the mean over a fixed sample of `_num_batches` minibatches stands in for the
-        exact objective.
+        The gradient of a sum over many rows is costly. If the problem has minibatches, the mean over a fixed sample of
+        `_num_batches` minibatches then stands in for the exact objective.
         """
         self.batch_size: int | None = None
         self._num_batches = 0  # 0 stands for the exact objective
+
+        # A problem is `random` if it has minibatches.
         if isinstance(problem, EmpiricalRisk) and problem.random:
             self.batch_size = problem.batch_size
             if has_gradient and problem.batch_size is not None and problem.size > _SAMPLE_ROWS:
                 self._num_batches = math.ceil(_SAMPLE_ROWS / problem.batch_size)
 
-        # Compiled code takes the arrays as arguments, which are put on the device once, and all else as static.
+        # Split the problem and x into their arrays and their static rest, as compiled code needs them. The arrays are
+        # put on the device only once.
         leaves, self._static = StaticPart.split((problem, x))
         self._leaves = jax.device_put(leaves)
         self._dtype = trees.real_dtype(x)
         self._has_gradient = has_gradient
+
+        # The number of evaluations so far.
         self._count = 0
 
     def __call__(self, point: np.ndarray) -> tuple[float, np.ndarray | None]:

@@ -166,9 +166,9 @@ class Convolutions(eqx.Module):
     ):
         """Check the arguments of the operator y = Σᵢ hᵢ ∗ (Cᵢ xᵢ), and choose the grid for its FFTs.
 
-        The code Cᵢ is a known linear map that is applied to the signal xᵢ before the filter hᵢ. With `masked`, a code
-        is a stack of masks that multiply the signal, one for each recording (exposure). Otherwise a code is a matrix.
-        `taps` is the shape of a filter.
+        Each term i is called a source. It has a signal xᵢ, a filter hᵢ of the shape `taps`, and a known linear map Cᵢ,
+        its code. With `masked`, a code is a stack of masks that multiply the signal, one mask for each recording
+        (exposure). Otherwise a code is a matrix.
         """
         check_choice("mode", mode, ("circular", "same"))
         check_flag("masked", masked)
@@ -189,7 +189,7 @@ class Convolutions(eqx.Module):
         self.taps = filter_shape
         self.is_real = bool(is_real)
 
-        # For "same" the grid has margins before and after the data along each axis, so that nothing wraps around.
+        # For "same", each axis is padded so that nothing wraps around. A filter of length 4 needs the margins (1, 2).
         margins = tuple(((length - 1) // 2, length // 2) if mode == "same" else (0, 0) for length in filter_shape)
         self.window = margins
         self.grid = tuple(side + sum(axis_margins) for side, axis_margins in zip(data_shape, margins, strict=True))
@@ -201,7 +201,7 @@ class Convolutions(eqx.Module):
             _Masks(jnp.moveaxis(jnp.asarray(code_array), 1, 0)) if masked else _Matrices(_stack_matrices(code_array))
         )
 
-        # The gain of a source is the mean eigenvalue of CᵢᴴCᵢ.
+        # The gain of a source is the mean eigenvalue of CᵢᴴCᵢ. It scales the initial point and the gradient steps.
         self.gain = _squared_norms(code_array) / math.prod(signal_shape)
 
     def spectrum(self, v: Array) -> Array:
@@ -241,7 +241,10 @@ class Convolutions(eqx.Module):
         return jnp.sum(multiplicities * squared_modulus(v)) / math.prod(self.grid)
 
     def sweep(self, x: Pair, spectra: Array, compare: Compare) -> tuple[Array, Pair]:
-        """Compute a loss and its gradient with respect to the filters and signals `x`, in one pass over the exposures.
+        """Compute a loss and its gradient with respect to the filters and signals `x`.
+
+        An exposure is one recording. Its prediction is Σᵢ hᵢ ∗ (Cᵢ xᵢ), where Cᵢ xᵢ is signal i after a known linear
+        code.
 
         `spectra` has the Fourier transform of each exposure's data. `compare` takes the spectra of a prediction and of
         its data. It returns the loss, and the spectrum of the loss's derivative with respect to the prediction.
@@ -258,17 +261,17 @@ class Convolutions(eqx.Module):
 
         def evaluate_exposure(exposure: tuple[_Masks | _Matrices, Array]) -> tuple[Array, Array, Array]:
             """Return the loss, the spectrum of its gradient by the filters, and its gradient by the signals."""
-            codes, data = exposure
+            codes, data_spectrum = exposure
             coded_spectra = fft(codes.mv(x.signal))
 
-            # Nothing is observed in the margins, so the spectrum is changed to that of a prediction with 0 there.
-            prediction = self._zero_margins(jnp.sum(filter_spectra * coded_spectra, axis=0))
-            loss, derivative = compare(prediction, data)
+            # Nothing is observed in the margins of the grid, so the prediction is set to 0 there.
+            prediction_spectrum = self._zero_margins(jnp.sum(filter_spectra * coded_spectra, axis=0))
+            loss, derivative_spectrum = compare(prediction_spectrum, data_spectrum)
 
             # The adjoint of a convolution multiplies by the conjugate spectrum of the other factor.
-            coded_gradient = inverse_fft(jnp.conj(filter_spectra) * derivative)
+            coded_gradient = inverse_fft(jnp.conj(filter_spectra) * derivative_spectrum)
             signal_gradient = codes.adjoint(coded_gradient[(..., *coded_extent)])
-            return loss, jnp.conj(coded_spectra) * derivative, signal_gradient
+            return loss, jnp.conj(coded_spectra) * derivative_spectrum, signal_gradient
 
         loss, filter_gradient_spectra, signal_gradient = _sum_exposures(
             evaluate_exposure, (self.codes, spectra), len(spectra)
@@ -298,7 +301,8 @@ class Convolutions(eqx.Module):
     def spectral(self, y: Array, tolerance: float = 0.0) -> Pair:
         """Compute the spectral initial point from the data `y`, by power iteration.
 
-        The adjoint of the operator maps `y` to one matrix Mᵢ for each source. For random codes Cᵢ, on average
+        The data are y = Σᵢ hᵢ ∗ (Cᵢ xᵢ). Each term i, a source, has a filter hᵢ, a signal xᵢ and a known linear code
+        Cᵢ. The adjoint of the operator maps `y` to one matrix Mᵢ for each source. For random codes, on average
 
             Mᵢ = gainᵢ hᵢ xᵢᵀ,    where gainᵢ is the mean eigenvalue of CᵢᴴCᵢ.
 
@@ -318,7 +322,8 @@ class Convolutions(eqx.Module):
             """Update the signals and then the filters. The carry is (pair, change of the filters, iteration count)."""
             pair, _, count = carry
 
-            # For a pair (h, x), the adjoint returns Mᵢᵀ conj(hᵢ) as its signals, and Mᵢ conj(xᵢ) as its filters.
+            # The matrices Mᵢ are never formed. First compute the signals Mᵢᵀ conj(hᵢ), and then the filters Mᵢ
+            # conj(xᵢ).
             signals = self._apply_adjoint_to_spectra(pair, data_spectra).signal
             filters = normalize(self._apply_adjoint_to_spectra(Pair(pair.filter, signals), data_spectra).filter)
             return Pair(filters, signals), jnp.max(source_norms(filters - pair.filter)), count + 1

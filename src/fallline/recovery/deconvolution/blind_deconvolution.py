@@ -83,8 +83,8 @@ def blind_deconvolution(
     """Find a photograph, or any signal, together with the blur that all its exposures share.
 
     **Arguments:**
-    - `codes`: masks of shape (L, *signal) for L exposures; or a matrix of shape (m, n) that spreads a signal of n
-      entries over m samples.
+    - `codes`: the known masks of shape (L, *signal), one for each of L exposures. Alternatively, a known matrix of
+      shape (m, n) that maps a signal of n entries to m samples before they are blurred.
     - `data`: the measurements. With masks, they are `blur ∗ (mask · signal)` for each mask, and have the shape (L,
       *signal). With a matrix, they have the shape (m,).
     - `blur`: the shape of the unknown blur kernel, such as (15, 15). A single number is the size along each axis.
@@ -99,8 +99,8 @@ def blind_deconvolution(
     **Returns:** a `Deconvolved` with the `signal`, and with the blur kernel as `filter`. `print` it to read how well
     they explain the data.
 
-    **Raises:** `InputError` where an argument cannot be used. Warns where there are fewer data than unknowns, and of
-    pixels that no mask lets through, which `undetermined` lists.
+    **Raises:** `InputError` where an argument cannot be used. A warning is issued if there are fewer data than
+    unknowns. Another warning is issued if all masks block some pixels. The result's `undetermined` lists those pixels.
 
     **Example:** Recover a blur of three taps from eight masked exposures of an unknown signal.
 

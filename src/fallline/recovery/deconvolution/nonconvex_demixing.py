@@ -142,22 +142,24 @@ class Deconvolved(eqx.Module, Result):
         if isinstance(self.misfit, jax.core.Tracer) or np.ndim(self.misfit):  # inside `jit`, or after `vmap`
             return repr(self)
         filters = self.run.x.filter  # one for each source, all of the same size
-        tap_count = filters[0].size
+        filter_size = filters[0].size
         data_count = self.data
         unknown_count = self.unknowns
 
         counts_line = f"{data_count} data for {unknown_count} unknowns"
-        if _is_undetermined(data_count, unknown_count, tap_count):
+
+        # With too few data, other signals and filters would fit the data equally well.
+        if _is_undetermined(data_count, unknown_count, filter_size):
             counts_line += ": many other answers explain them as well"
 
-        # A filter's incoherence is the energy of its strongest frequency divided by the average energy. It is 1 for a
-        # flat spectrum, and `tap_count` if one frequency has all the energy.
+        # The incoherence says how concentrated a filter's spectrum is: the energy of the strongest frequency divided by
+        # the average energy. It is 1 for a flat spectrum, and `filter_size` if one frequency has all the energy.
         incoherences = np.atleast_1d(self.incoherence)
         listing = ", ".join(f"{value:.3g}" for value in incoherences)
-        incoherence_line = f"incoherence {listing} (1: all frequencies alike, {tap_count}: a single one)"
+        incoherence_line = f"incoherence {listing} (1: all frequencies alike, {filter_size}: a single one)"
 
         # A filter that passes almost only one frequency removes the signal's other frequencies from the data.
-        has_dominant_frequency = tap_count > _FEW_TAPS and np.max(incoherences) > _HIGH_INCOHERENCE * tap_count
+        has_dominant_frequency = filter_size > _FEW_TAPS and np.max(incoherences) > _HIGH_INCOHERENCE * filter_size
         if has_dominant_frequency:
             incoherence_line += ": the data say little about the others"
         return self.summary(
@@ -391,19 +393,21 @@ def _report_unmeasured_entries(solution: Recovered, system: _System) -> Recovere
 
 
 def _check_start(op: Convolutions, x0: str | Pair) -> str | Pair:
-    """Check the name of an initialization, or convert an initial pair, which must not be zero for any source.
+    """Check the initial point `x0`, which is the name of a method or a pair of filters and signals.
 
-    `op.taps` and `op.signal` are the shapes of one filter and one signal, and `op.gain` has one entry per source.
+    Return a name unchanged, and a pair as arrays. No filter or signal may be all zeros.
     """
     if isinstance(x0, str):
         check_choice("x0", x0, _STARTS)
         return x0
 
     source_count = len(op.gain)
+
+    # `op.taps` is the shape of one filter, and `op.signal` is the shape of one signal.
     start = as_pair("x0", x0, ((source_count, *op.taps), (source_count, *op.signal)))
     if not is_traced(start):
-        for factor in start:
-            is_nonzero_per_source = np.asarray(factor).reshape(source_count, -1).any(axis=1)
+        for filters_or_signals in start:
+            is_nonzero_per_source = np.asarray(filters_or_signals).reshape(source_count, -1).any(axis=1)
             if not is_nonzero_per_source.all():
                 expected = "an initial point that can move: filters and signals other than 0"
                 raise InputError("x0", got="zeros for a source", expected=expected)
@@ -423,26 +427,30 @@ def _set_up_problem(
     """Set up the fit to the data `y` divided by their norm. Return the problem, its initial point, and that norm.
 
     **Arguments:**
-    - `incoherence`: the regularizer's bound, or None for no regularizer.
+    - `incoherence`: the limit above which a filter with a concentrated spectrum is penalized, or None for no penalty.
     - `x0`: a pair in the units of `y`, "spectral" or "random".
     - `is_robust`: whether outliers are clipped before the norm and the spectral start are computed.
-    - `has_default_step_size`: whether the user gave no step size. The spectral start may then be less exact.
+    - `has_default_step_size`: if true, the power iteration of the spectral start may end early, at a tolerance.
     """
-    peak = jnp.max(modulus(y))  # dividing by it first prevents overflow in float32
+    # Normalize in two stages, by the peak and then by the remaining norm. That prevents overflow in float32.
+    peak = jnp.max(modulus(y))
     y = y / peak
     clipped = _clip_outliers(y) if is_robust else y
-    scaled_norm = jnp.linalg.norm(clipped.reshape(-1))
-    data_spectra = op.measured(y / scaled_norm)  # the Fourier transform of the padded data
+    norm_over_peak = jnp.linalg.norm(clipped.reshape(-1))
+    data_spectra = op.measured(y / norm_over_peak)  # the Fourier transform of the padded data
     problem = PairFit(op, data_spectra, incoherence, is_robust)
 
     if isinstance(x0, Pair):
-        start = Pair(x0.filter, x0.signal / (scaled_norm * peak))
+        start = Pair(x0.filter, x0.signal / (norm_over_peak * peak))
     elif x0 == "spectral":
-        start = op.spectral(clipped / scaled_norm, tolerance=_DEFAULT_START_TOLERANCE if has_default_step_size else 0.0)
+        # `op.spectral` estimates the pair by leading singular vectors.
+        start = op.spectral(
+            clipped / norm_over_peak, tolerance=_DEFAULT_START_TOLERANCE if has_default_step_size else 0.0
+        )
     else:
         pair_shapes = jax.eval_shape(op.spectral, clipped)  # only the shapes and dtypes of a pair are computed
         start = _scale_to_unit_output(op, trees.normal_like(key, pair_shapes))
-    return problem, start, scaled_norm * peak
+    return problem, start, norm_over_peak * peak
 
 
 def _scale_to_unit_output(op: Convolutions, pair: Pair) -> Pair:

@@ -80,14 +80,13 @@ class PairFit(Problem):
         return (jnp.zeros(()) + norm_terms + repetitions * excess(powers)) / 2
 
     def misfit(self, x: Pair) -> Float[Array, ""]:
-        """Compute the relative residual ‖Σᵢ hᵢ ∗ (Cᵢ xᵢ) − y‖ / ‖y‖ of the filters hᵢ and signals xᵢ.
+        """Compute the relative residual ‖prediction − y‖ / ‖y‖ for the filters and signals `x`.
 
-        With `robust`, two kinds of entries are left out. Outliers have a residual far above the median. Entries with a
-        prediction near 0 are left out because any small prediction would fit them. The result is infinite if no data
-        are left.
+        With `robust`, two kinds of entries are left out: outliers, whose residual is far above the median, and entries
+        whose prediction is near 0. The result is infinite if no data are left.
         """
         if not self.robust:
-            # The data have norm 1, and the loss is half the squared norm of the residual.
+            # `sweep` returns the loss ‖residual‖² / 2 and its gradient. The data have norm 1.
             loss, _gradient = self.op.sweep(x, self.spectra, self._loss_and_residual_spectrum)
             return jnp.sqrt(2 * loss)
 
@@ -120,11 +119,10 @@ class PairFit(Problem):
 
 
 def _scale_gradient(problem: Problem, x: Pair, gradient: Pair) -> tuple[Pair, Float[Array, ""]]:
-    """Return the scaled gradient of a `PairFit`, and its length relative to the pairs `x`.
+    """Divide the gradient of a `PairFit` by the curvatures. Return this step, and its length relative to the point.
 
-    The gradient with respect to a filter is divided by the curvature gain · ‖signal‖², and that with respect to a
-    signal by gain · ‖filter‖². The gain is the mean squared column norm of the source's code. The effect of this step
-    on the matrices h xᵀ does not depend on how their norm is split between filter h and signal x.
+    The point `x` has one filter and one signal for each source. The curvature is gain · ‖signal‖² for a filter, and
+    gain · ‖filter‖² for a signal. The gain is the mean squared column norm of the known map that encodes the signal.
     """
     gain = cast(PairFit, problem).op.gain
     filter_norms = source_norms(x.filter)
@@ -138,7 +136,7 @@ def _scale_gradient(problem: Problem, x: Pair, gradient: Pair) -> tuple[Pair, Fl
 
     step = Pair(divide_by_curvature(gradient.filter, signal_norms), divide_by_curvature(gradient.signal, filter_norms))
 
-    # The length is measured by the change of the matrices h xᵀ. `source_norms` gives the norm of each source's array.
+    # Measure the length by the relative change of the outer products filter · signalᵀ.
     filter_change = jnp.linalg.norm(source_norms(step.filter) * signal_norms)
     signal_change = jnp.linalg.norm(source_norms(step.signal) * filter_norms)
     product_norm = jnp.linalg.norm(filter_norms * signal_norms)
@@ -228,11 +226,13 @@ class PairMomentum(_OnPairs):
     def step(self, problem: Problem, state: MomentumState, *, key: Array | None) -> MomentumState:
         """Try a heavy-ball step with the momentum k / (k + 3), where k (`state.streak`) counts the successes in a row.
 
-        A step that raises the value is rejected, and the point stays. The run ends when the scaled gradient, relative
-        to the point, is within rounding or far below the relative misfit.
+        A step that raises the value is rejected, and the point stays. The run ends when the scaled gradient step is
+        negligible: either as small as the rounding errors of the point, or far smaller than the misfit.
         """
         direction, relative_length = _scale_gradient(problem, state.x, state.gradient)
         momentum = state.streak / (state.streak + 3)
+
+        # The new velocity is momentum · velocity − step_size · direction, for both filters and signals.
         velocity = jax.tree.map(
             lambda velocity_part, direction_part: (momentum * velocity_part - state.step_size * direction_part).astype(
                 velocity_part.dtype
@@ -253,12 +253,13 @@ class PairMomentum(_OnPairs):
         )
         keeps_momentum = is_accepted & (slope_along_velocity <= 0)
 
+        # The value is ‖residual‖² / 2, for data of norm 1.
         relative_misfit = jnp.sqrt(2 * state.value)
         is_below_noise = relative_length <= _NOISE_TOLERANCE * relative_misfit
         return MomentumState(
             **evaluation,
             calls=state.calls + ONE_GRADIENT_CALL,
-            step_size=jnp.minimum(step_factor * state.step_size, self.step_size),
+            step_size=jnp.minimum(step_factor * state.step_size, self.step_size),  # capped at the solver's setting
             done=_is_negligible(relative_length, state.x) | is_below_noise,
             velocity=velocity,
             streak=jnp.where(keeps_momentum, state.streak + 1, 0),

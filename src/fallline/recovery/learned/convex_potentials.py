@@ -68,10 +68,10 @@ class ConvexPotential(eqx.Module):
         sharpness: float = 10.0,
         convexity: float = 0.01,
     ):
-        """Draw the weights. Those between the layers and of the output are nonnegative, which makes the network convex.
+        """Draw the random weights of a network that is convex in its input, a signal of the given `shape`.
 
-        `skips` holds the weights from the input to each layer. `mixing` holds the weights between successive layers,
-        followed by those of the output. A `kernel` of 0 selects dense layers.
+        The network has `layers` layers of `hidden` channels. `kernel` is the side of the convolution kernels, or 0 for
+        dense layers.
         """
         self.is_dense = not kernel
 
@@ -79,19 +79,25 @@ class ConvexPotential(eqx.Module):
         window = (kernel,) * len(shape) if kernel else ()
         window_size = math.prod(window)
         input_channels = 1 if kernel else math.prod(shape)
-        skip_shape = (*window, input_channels, hidden)
-        mixing_shape = (*window, hidden, hidden)
+        input_weight_shape = (*window, input_channels, hidden)
+        layer_weight_shape = (*window, hidden, hidden)
 
-        skips = [rng.standard_normal(skip_shape) / math.sqrt(window_size * input_channels) for _ in range(layers)]
+        # Each layer receives the input directly, through weights of any sign.
+        input_weights = [
+            rng.standard_normal(input_weight_shape) / math.sqrt(window_size * input_channels) for _ in range(layers)
+        ]
         biases = [rng.standard_normal(hidden) for _ in range(layers)]
-        mixing = [rng.uniform(0, 2, mixing_shape) / (window_size * hidden) for _ in range(layers - 1)]
-        # With output weights of this size, the gradient of ψ begins near a multiple of the identity.
-        mixing.append(rng.uniform(0, 2, hidden) * input_channels / hidden)
+
+        # The weights from one layer to the next are nonnegative, which keeps the network convex. They average 1 /
+        # fan-in.
+        layer_weights = [rng.uniform(0, 2, layer_weight_shape) / (window_size * hidden) for _ in range(layers - 1)]
+        # The output weights come last. With this size, the gradient of ψ begins near a multiple of the identity.
+        layer_weights.append(rng.uniform(0, 2, hidden) * input_channels / hidden)
 
         dtype = jax.dtypes.canonicalize_dtype(float)
-        self.skips = [weights.astype(dtype) for weights in skips]
+        self.skips = [weights.astype(dtype) for weights in input_weights]
         self.biases = [bias.astype(dtype) for bias in biases]
-        self.mixing = [weights.astype(dtype) for weights in mixing]
+        self.mixing = [weights.astype(dtype) for weights in layer_weights]
         self.sharpness = float(sharpness)
         self.convexity = float(convexity)
 

@@ -49,8 +49,11 @@ class Gram(eqx.Module):
     def __init__(self, op: Operator):
         """Store XᵀX / ‖X‖² for the operator X = `op`, in the form that is cheapest to apply.
 
-        For small signals, the form is an eigendecomposition (`values` and `vectors`). For large signals, it is the
-        operator itself. If XᵀX is a circular convolution of large images, its spectrum is stored too (`gains`).
+        The attributes that a form does not use are None:
+
+        - Small signals: the eigenvalues `values` and the eigenvectors `vectors`.
+        - Large signals: the operator `op` itself.
+        - Large images for which XᵀX is a circular convolution: also its Fourier spectrum, `gains`.
         """
         self.op = self.values = self.vectors = self.gains = None
         dtype = jax.dtypes.canonicalize_dtype(float)
@@ -59,7 +62,8 @@ class Gram(eqx.Module):
         else:
             self.op = op
 
-            # Lanczos' method needs products with XᵀX itself. With ‖X‖² set to 1 for now, `self` computes these.
+            # Estimate ‖X‖² by Lanczos' method. Calling `self` multiplies by XᵀX / squared_norm, so a temporary
+            # `squared_norm` of 1 gives the plain products with XᵀX.
             self.squared_norm = np.ones((), dtype)
             start = np.random.default_rng(0).standard_normal(op.size).astype(dtype)
             squared_norm = float(_estimate_squared_norm(self, start / np.linalg.norm(start)))
@@ -79,8 +83,8 @@ class Gram(eqx.Module):
     ) -> tuple[Gram, tuple[np.ndarray, np.ndarray]] | None:
         """Transfer a circular blur and its noise from whole images to small tiles of them, for faster training.
 
-        `back_projections` holds the back-projections Xᵀy / ‖X‖² of the noisy measurements y of each of the clean
-        `images`.
+        `images` are the clean images. For each image, `back_projections` holds Xᵀy / ‖X‖², where y is its noisy
+        measurement.
 
         **Returns:** the `Gram` of the blur on tiles, and the tiles' counterparts of `back_projections` and `images`.
         None if the operator is no circular blur, or its kernel is wider than a tile.
@@ -96,6 +100,8 @@ class Gram(eqx.Module):
         # The kernel is centered at index 0 and wraps around. For the side 4, the offsets are 0, 1, −2, −1.
         offsets = np.concatenate([np.arange(side // 2), np.arange(-side // 2, 0)])
         tile_kernel = kernel[np.ix_(offsets, offsets)]
+
+        # The squared norms of the kept part and of the cut part add up to that of the kernel.
         if np.sum(tile_kernel**2) < (1 - _MAX_CUT_FRACTION**2) * np.sum(kernel**2):
             return None
 
@@ -104,8 +110,9 @@ class Gram(eqx.Module):
         tile_gram = copy.copy(self)
         object.__setattr__(tile_gram, "gains", tile_spectrum)
 
-        # Whiten the noise before it is cut into tiles, and blur it again afterward. Otherwise the edges of the tiles
-        # would add frequencies that the blur removes.
+        # A back-projection has the signal filtered by XᵀX, and the noise filtered only by Xᵀ, which corresponds to the
+        # square root of the spectrum. Cutting filtered noise into tiles would create sharp edges. So undo the noise's
+        # filter, cut the tiles, and apply the filter to each tile.
         blurred_noise = back_projections - _filter_images(images, spectrum)
         whitening_spectrum = np.maximum(spectrum, _ROUNDING_LEVEL) ** -0.5
         white_noise = _filter_images(blurred_noise, whitening_spectrum)
@@ -136,6 +143,7 @@ class Gram(eqx.Module):
 
         # For small signals, the eigenvalues `values` and their eigenvectors are stored instead of the operator.
         if self.op is None:
+            # With as many eigenvalues as coordinates, the eigenvectors form a full basis.
             if len(self.values) == v.size:
                 return self._scale_eigencomponents(v, 1 / (self.values + shift))
             # The eigenvectors of the null space are not stored, so this uses Woodbury's identity.
@@ -144,7 +152,7 @@ class Gram(eqx.Module):
         def solve_iteratively(product: Callable[[Signal], Signal], right_side: Signal) -> Signal:
             return conjugate_gradient(product, jnp.zeros_like(right_side), right_side, _CG_TOLERANCE, _CG_STEPS)[0]
 
-        # This wrapper differentiates implicitly, by another solve, and not through the iterations.
+        # `self(u)` is XᵀX u / ‖X‖². This wrapper differentiates by another solve, and not through the iterations.
         return jax.lax.custom_linear_solve(lambda u: self(u) + shift * u, v, solve_iteratively, symmetric=True)
 
     def multiply_by_operator(self, v: Signal) -> Signal:

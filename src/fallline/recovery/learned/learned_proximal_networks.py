@@ -186,8 +186,8 @@ class LearnedProximal(eqx.Module, Result):
 
         **Raises:** `InputError` for arrays of another shape.
         """
-        # The potential ψ works on a stack of centered and scaled signals. Its convex conjugate ψ* is found by an
-        # iterative inversion of the denoiser ∇ψ, whose remaining error is returned too.
+        # The denoiser f is the gradient of a convex potential ψ, which works on centered and scaled signals. The convex
+        # conjugate ψ*(x) needs a solution y of f(y) = x. That equation is solved iteratively, and may leave an error.
         signals, is_single = self._standardize("x", x)
         conjugate_values, inversion_errors = compute_convex_conjugates(self.potential, signals)
         if not is_traced(inversion_errors):
@@ -202,7 +202,7 @@ class LearnedProximal(eqx.Module, Result):
         # The denoiser ∇ψ is the proximal map of R(x) = ψ*(x) − ½‖x‖².
         penalties = conjugate_values - jnp.sum(signals.reshape(len(signals), -1) ** 2, axis=1) / 2
 
-        # In the scaled units, σ is noise / spread. Both may be arrays, so their ratio is reduced to one number.
+        # `spread` is the scale by which the signals were divided, so σ is noise / spread in the scaled units.
         inverse_sigma = jnp.max(self.spread / self.noise)
         negative_log_priors = penalties * inverse_sigma**2
         return negative_log_priors[0] if is_single else negative_log_priors
@@ -436,22 +436,22 @@ def _find_entry_units(data: np.ndarray) -> np.ndarray | float:
 def _find_center_and_deviation(data: np.ndarray, per_entry: bool) -> tuple[np.ndarray | float, float, tuple[str, ...]]:
     """Return the center and the standard deviation of the samples in `data`, and a tuple with any warning issued.
 
-    The center is usually the mean of all numbers. With `per_entry`, if the means of the coordinates lie far apart, the
-    center has the mean of each coordinate. The deviation is then measured around these means.
+    The center is usually one number, the mean of all data. With `per_entry`, each coordinate may be centered at its own
+    mean instead. That happens if the differences between these means cause most of the overall deviation.
     """
     center = float(np.mean(data, dtype=np.float64))
     deviation = float(np.std(data, dtype=np.float64))
     deviation_within_coordinates = float(np.sqrt(np.mean(np.var(data, axis=0, dtype=np.float64))))
     has_variation = deviation_within_coordinates > 0
-    are_means_far_apart = deviation > _MAX_SPREAD_OF_MEANS * deviation_within_coordinates
-    if per_entry and has_variation and are_means_far_apart:
+    do_means_dominate_deviation = deviation > _MAX_SPREAD_OF_MEANS * deviation_within_coordinates
+    if per_entry and has_variation and do_means_dominate_deviation:
         center = np.mean(data, axis=0, dtype=np.float64).astype(data.dtype)
         deviation = deviation_within_coordinates
 
     # The training noise is relative to this deviation. Warn if it is far above the scale of a typical coordinate, which
     # happens with outliers or with coordinates in different units.
-    coordinates = column_scales(data.reshape(len(data), -1))
-    varying_scales = coordinates.scale[~coordinates.constant]
+    coordinate_stats = column_scales(data.reshape(len(data), -1))
+    varying_scales = coordinate_stats.scale[~coordinate_stats.constant]
     if len(varying_scales) == 0 or deviation <= _MAX_SCALE_RATIO * np.median(varying_scales):
         return center, deviation, ()
     message = "samples: the units of some entries, or outliers, set the scale of the noise; standardize each entry"

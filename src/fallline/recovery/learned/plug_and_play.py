@@ -187,12 +187,13 @@ class PlugAndPlay(Solver):
         # The loop recognizes divergence by NaN in the point.
         next_x = jnp.where(state.value > divergence_limit, jnp.nan, next_x.astype(x.dtype))
 
-        # If each step is q times as long as the one before, their total length is step_length / (1 − q). So the
-        # tolerance for this step is scaled by 1 − q.
+        # Assume that each step is `step_ratio` times as long as the one before. All steps together then have the length
+        # step_length / (1 − step_ratio), so the tolerance for this step is multiplied by 1 − step_ratio. For ADMM, the
+        # length includes the primal residual, because the two results must also agree at the end.
         step_length = trees.norm(next_x - x) + primal_residual
         float_info = jnp.finfo(step_length.dtype)
-        shrink_factor = step_length / jnp.maximum(previous_step_length, float_info.tiny)
-        relative_tolerance = jnp.maximum(self.tolerance * (1 - shrink_factor), _MIN_STEP_IN_EPSILONS * float_info.eps)
+        step_ratio = step_length / jnp.maximum(previous_step_length, float_info.tiny)
+        relative_tolerance = jnp.maximum(self.tolerance * (1 - step_ratio), _MIN_STEP_IN_EPSILONS * float_info.eps)
         is_done = step_length <= relative_tolerance * trees.norm(next_x)
 
         calls = state.calls + Calls(gradient=1, hvp=hvp_count)
@@ -310,7 +311,7 @@ def _add_scaling_warnings(result: Recovered, op: Operator) -> Recovered:
 def _estimate_strength(
     problem: Measured, start: Array, solver: Any, steps: int, options: WatchOptions
 ) -> tuple[PlugAndPlay, Array]:
-    """Estimate the solver's strength, which is the variance of the measurement noise divided by the denoiser's.
+    """Estimate the solver's strength: (variance of the measurement noise) / (variance of the denoiser's noise).
 
     A trial run gives the fit ŷ = A x to the m measurements y. The variance of the measurement noise is then
 
@@ -321,14 +322,14 @@ def _estimate_strength(
     **Returns:** the solver with the new strength, and the initial point for the final run. That point is `start`, or
     after an interruption the point reached so far.
     """
-    # The operator's gain converts the denoiser's variance from the units of signals to those of measurements.
+    # `problem.gain` is the mean eigenvalue of A*A. It converts a variance from signal units to measurement units.
     denoiser_variance = float(problem.gain) * float(np.mean(np.square(solver.denoiser.noise)))
     measurement_count = problem.y.size
     signs = np.random.default_rng(0).choice([-1.0, 1.0], problem.y.shape)
     perturbation_size = _RELATIVE_PERTURBATION * denoiser_variance**0.5
     perturbed = dataclasses.replace(problem, y=(problem.y + perturbation_size * signs).astype(problem.y.dtype))
 
-    # The fit depends on the strength, so the estimate is repeated with its own result.
+    # The fit depends on the strength, so each round refits with the strength from the previous round.
     for _ in range(_NOISE_ESTIMATES):
         run = loop.run(problem, start, solver, steps=steps, **options)
         perturbed_run = loop.run(perturbed, start, solver, steps=steps, **options)
@@ -342,7 +343,7 @@ def _estimate_strength(
         noise_variance = np.sum(np.abs(fit - np.asarray(problem.y)) ** 2) / max(degrees_of_freedom, 1)
         strength = float(noise_variance / denoiser_variance)
 
-        # Keep the current strength unless the estimate is finite and above the default.
+        # The default is the lowest strength allowed. Keep the current strength if the estimate is lower or not finite.
         if not _DEFAULT_STRENGTH < strength < np.inf:
             break
         solver = dataclasses.replace(solver, strength=strength)

@@ -44,8 +44,9 @@ class Wiener:
     def __init__(self, signals: Any, clean: Any, variance: float):
         """Fit a ridge regression that predicts signals from their measurements.
 
-        `clean` has the noiseless measurements of the example `signals`, and `variance` is that of the noise. With the
-        SVD U diag(s) Vᵀ of the centered measurements and the centered signals B, the prediction from y is
+        `clean` has the noiseless measurements of the example `signals`, and `variance` is the variance of the noise.
+        Let B be the centered signals. Let U diag(s) Vᵀ be the SVD of the centered measurements. The prediction from y
+        is
 
             signal_mean + (y − measurement_mean) · V · diag(s / (s² + ridge)) Uᵀ B.
         """
@@ -63,7 +64,8 @@ class Wiener:
         ridge = max(noise_ridge, rounding_ridge, np.finfo(np.float64).tiny)
         gains = singular_values / (singular_values**2 + ridge)
 
-        # Store the two means, and the linear map as the product `right.T @ left`.
+        # The prediction is mean + (y − center) @ right.T @ left. The names refer to the right and left singular
+        # vectors.
         self.mean = signal_mean
         self.center = measurement_mean
         self.right = vt

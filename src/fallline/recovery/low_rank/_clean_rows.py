@@ -45,11 +45,13 @@ def row_distances(y: Matrix, is_observed: Mask, right: Basis) -> Float[np.ndarra
 
 
 def find_trimmed_subspace(y: Matrix, is_observed: Mask, right: Basis) -> Basis | None:
-    """Look for a subspace that is far nearer to most rows of `y` than the span of `right`, by least trimmed squares.
+    """Look for a subspace that is far nearer to most rows of `y` than the span of the columns of `right`.
 
-    `y` is scaled so that its typical entry is 1, and is 0 where it is not `is_observed`. `right` has one basis vector
-    per column. Each step refits the subspace to the rows that are nearest to it. The result is an orthonormal basis, or
-    None if the table is not narrow or the median distance of the rows does not halve.
+    The method is least trimmed squares: each step refits the subspace to the rows that are nearest to it. `y` is scaled
+    so that its typical entry is 1, and is 0 where it is not `is_observed`.
+
+    Return an orthonormal basis, or None if the median distance of the rows does not halve. The result is None too
+    unless the table is narrow, with few columns and many rows for each column.
     """
     rank = right.shape[1]
 
@@ -67,8 +69,8 @@ def find_trimmed_subspace(y: Matrix, is_observed: Mask, right: Basis) -> Basis |
     if distance_to_beat <= 1e-9:
         return None
 
-    # Start from the leading right singular vectors of the normalized rows, among which a row with a huge error counts
-    # no more than a clean one.
+    # Replace `right` by a new start, the leading right singular vectors of the normalized rows. Normalizing keeps rows
+    # with huge errors from dominating.
     directions = y / np.linalg.norm(y, axis=1, keepdims=True)
     right = np.linalg.svd(directions, full_matrices=False)[2][:rank].T
 
@@ -99,28 +101,34 @@ def refit_rows_on_subsets(
 ) -> np.ndarray:
     """Improve the coefficients `left` in y ≈ left rightᵀ, by fitting each row exactly to each subset of r columns.
 
-    r is the rank, and `is_observed` marks the observed entries. A row gets the fit with the least capped loss. The
-    coefficients are returned as a new array, or unchanged if there are too many subsets to try.
+    r is the rank, `is_observed` marks the observed entries, and `noise` has the largest acceptable residual of each
+    column. Each row keeps the fit with the least capped loss
+
+        Σ min((residual / noise)², 1).
+
+    Return the coefficients as a new array, or `left` itself if there are too many subsets to try.
     """
     width, rank = right.shape
     if math.comb(width, rank) > _MAX_SUBSETS:
         return left
 
     def capped_loss(row_indices: np.ndarray, coefficients: np.ndarray) -> np.ndarray:
-        """Sum the squared residuals of each row in units of their column's `noise`, each counting at most 1."""
+        """Return the capped loss of each of these rows."""
         residuals = is_observed[row_indices] * (y[row_indices] - coefficients @ right.T) / noise
         return np.sum(np.minimum(residuals**2, 1), axis=1)
 
-    # An unexplained entry adds 1 to the loss. Only rows with at least two such entries are worth refitting.
+    # A residual above `noise` adds 1 to the loss. Refit only the rows whose loss amounts to two such residuals.
     losses = capped_loss(np.arange(len(y)), left)
     row_indices = np.flatnonzero(losses >= 2)
 
-    # A new fit must gain half of an entry's capped loss.
+    # A new fit must lower the loss by at least 0.5.
     losses_to_beat = losses[row_indices] - 0.5
     left = left.copy()
     for subset in map(list, itertools.combinations(range(width), rank)):
         coefficients = y[row_indices][:, subset] @ np.linalg.pinv(right[subset]).T
         loss = capped_loss(row_indices, coefficients)
+
+        # A subset is usable for a row only if all its entries are observed.
         is_better = is_observed[row_indices][:, subset].all(axis=1) & (loss < losses_to_beat)
         left[row_indices[is_better]] = coefficients[is_better]
         losses_to_beat = np.where(is_better, loss, losses_to_beat)

@@ -335,7 +335,7 @@ def _fit_factors_to_filled_table(
 
     **Returns:** the pair of factors, and their root mean square distance from the predictions.
     """
-    last_accepted = None
+    best_factors_and_distance = None
     least_known_misfit = np.inf
 
     # The weight falls from 1 to about 0.06.
@@ -348,15 +348,16 @@ def _fit_factors_to_filled_table(
         residuals = left @ right.T - filled
         known_misfit = rms(residuals[~missing])
         least_known_misfit = min(least_known_misfit, known_misfit)
-        if last_accepted and known_misfit > _MAX_MISFIT_GROWTH * least_known_misfit:
+        if best_factors_and_distance and known_misfit > _MAX_MISFIT_GROWTH * least_known_misfit:
             break
         distance_to_predictions = rms(residuals[missing] if missing.any() else residuals)
-        last_accepted = (left, right), distance_to_predictions
+        best_factors_and_distance = (left, right), distance_to_predictions
 
-        # Against the truth, the two errors add in squares. Stop once the predictions have no clear advantage.
+        # Estimate the factors' error against the truth as √(prediction_error² + distance²). Stop once the predictions
+        # are at most a few percent better than the factors.
         factor_error = np.hypot(prediction_error, distance_to_predictions)
-        clearly_lower_error = _CLEAR_ERROR_RATIO * factor_error  # a few percent below the factors' error
-        if prediction_error >= clearly_lower_error:
+        error_threshold = _CLEAR_ERROR_RATIO * factor_error
+        if prediction_error >= error_threshold:
             break
-    assert last_accepted is not None
-    return last_accepted
+    assert best_factors_and_distance is not None
+    return best_factors_and_distance

@@ -296,7 +296,7 @@ def compute_row_posteriors(
 
 
 def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, factor: Side) -> Side:
-    """Return a copy of `factor` with a new normal posterior for each of its rows.
+    """Return a copy of `factor`, one factor of the model, with a new normal posterior for each of its rows.
 
     `grams` and `targets` are the matrices and right-hand sides of each row's normal equations, divided by the noise
     variance. All rows share the factor's prior, with the mean m and the precision P. A row's posterior has
@@ -306,7 +306,9 @@ def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, factor: Side) -> S
     The Gram matrices and covariances are stored as flattened lower triangles.
     """
     rank = targets.shape[1]
-    i, j = np.tril_indices(rank)
+    lower_rows, lower_columns = np.tril_indices(rank)
+
+    # Add the prior's term P m.
     targets = targets + factor.prior_precision @ factor.prior_mean
     means = np.empty_like(targets)
     covariances = np.empty_like(grams)
@@ -317,7 +319,8 @@ def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, factor: Side) -> S
         block = slice(block_start, block_start + block_length)
         precisions = unpack_triangles(grams[block], rank) + factor.prior_precision
 
-        # Raise the diagonal slightly: for exact data, a row with fewer entries than the rank is singular to rounding.
+        # Raise the diagonal slightly. With exact data and fewer observations than the rank, a precision matrix would be
+        # numerically singular.
         precisions[:, range(rank), range(rank)] *= 1 + 1e-14
         inverses = np.linalg.inv(precisions)
         means[block] = np.einsum("nrs,ns->nr", inverses, targets[block])
@@ -325,7 +328,7 @@ def _solve_posteriors(grams: np.ndarray, targets: np.ndarray, factor: Side) -> S
         # One step of iterative refinement: an explicit inverse loses digits with the condition number.
         residuals = targets[block] - np.einsum("nrs,ns->nr", precisions, means[block])
         means[block] += np.einsum("nrs,ns->nr", inverses, residuals)
-        covariances[block] = inverses[:, i, j]
+        covariances[block] = inverses[:, lower_rows, lower_columns]
     return factor._replace(means=means, covariances=covariances)
 
 
@@ -389,7 +392,9 @@ def residual_structure_ratio(known: KnownEntries, residuals: np.ndarray, rng: np
     but keep the sizes of the entries.
     """
     random_signs = rng.choice([-1.0, 1.0], len(residuals))
-    unit = np.max(np.abs(residuals)) or 1.0  # so that float32 suffices
+
+    # Dividing by the largest residual keeps all values within the range of float32.
+    unit = np.max(np.abs(residuals)) or 1.0
 
     def compute_spectral_norm(values_and_start: tuple[np.ndarray, np.ndarray]) -> float:
         """Estimate the spectral norm of the matrix with these values, by subspace iteration from a start block."""
@@ -400,10 +405,11 @@ def residual_structure_ratio(known: KnownEntries, residuals: np.ndarray, rng: np
         image = matrix @ basis
         return np.sqrt(np.linalg.eigvalsh(image.T @ image)[-1])
 
-    starts = rng.standard_normal((2, known.shape[1], min(*known.shape, _NORM_BLOCK_WIDTH))).astype(np.float32)
-    inputs = zip((residuals, random_signs * residuals), starts, strict=True)
+    # Estimate both norms in parallel, each from its own random block of vectors with one row for each matrix column.
+    start_blocks = rng.standard_normal((2, known.shape[1], min(*known.shape, _NORM_BLOCK_WIDTH))).astype(np.float32)
+    both_tasks = zip((residuals, random_signs * residuals), start_blocks, strict=True)
     with one_blas_thread():
-        norm, norm_of_noise = map_in_threads(compute_spectral_norm, inputs)
+        norm, norm_of_noise = map_in_threads(compute_spectral_norm, both_tasks)
     return float(norm / norm_of_noise)
 
 
@@ -546,7 +552,7 @@ def _initial_model(known: KnownEntries, rank: int, rng: np.random.Generator) -> 
 def _make_model_from_factors(known: KnownEntries, left: np.ndarray, right: np.ndarray, variance: float) -> FactorModel:
     """Return a model that starts at the factors `left` and `right`.
 
-    `variance` is the scale of the squared data. The initial noise variance is a fixed fraction of it.
+    `variance` is the typical squared size of the data. The initial noise variance is a fixed fraction of it.
     """
     rank = left.shape[1]
 
@@ -557,13 +563,16 @@ def _make_model_from_factors(known: KnownEntries, left: np.ndarray, right: np.nd
     # be singular if the data have a lower rank than the factors.
     covariance = 1e-6 * factor_variance * np.eye(rank)[np.tril_indices(rank)]
 
-    def add_distributions(factor: np.ndarray, row_of_each_entry: np.ndarray) -> Side:
+    def add_distributions(factor: np.ndarray, factor_row_of_entry: np.ndarray) -> Side:
         """Bundle a factor with the covariances of its rows, and with a prior fitted to the rows that have data."""
-        has_entries = np.bincount(row_of_each_entry, minlength=len(factor)) > 0
+        has_entries = np.bincount(factor_row_of_entry, minlength=len(factor)) > 0
         covariances = np.tile(covariance, (len(factor), 1))
+
+        # A `Side` holds a factor's means, covariances and prior. `_refit_prior` replaces the placeholder prior.
         with_placeholder_prior = Side(factor, covariances, prior_mean=factor[0], prior_precision=np.eye(rank))
         return _refit_prior(with_placeholder_prior, has_entries)
 
+    # Each matrix column has its own noise variance, and its own row in `right`.
     noise = np.full(len(right), _INITIAL_NOISE_FRACTION * variance)
     return FactorModel(
         add_distributions(left, known.rows), add_distributions(right, known.columns), noise, has_settled=False

@@ -86,20 +86,19 @@ class LowRankImputer(TableTransformer):
         """Learn how the columns of `X`, of shape (n, d) with NaN for missing entries, predict each other."""
         table = self._convert_table(X, reset=True)
 
-        # The check also returns the seeded generator, and the warning also returns the mask of the empty columns.
         rng = check_settings_and_seed(self.rank, self.max_iter, self.random_state, table.shape)
         is_empty_column = self._warn_of_empty_columns(X, table)
 
         # Fill the columns without any known entry with 0, so that their statistics are defined.
-        table_without_empty_columns = np.where(is_empty_column, 0, table)
-        _warn_of_outliers(X, table_without_empty_columns)
+        zero_filled_table = np.where(is_empty_column, 0, table)
+        _warn_of_outliers(X, zero_filled_table)
 
-        minima = np.nanmin(table_without_empty_columns, axis=0)
-        maxima = np.nanmax(table_without_empty_columns, axis=0)
+        minima = np.nanmin(zero_filled_table, axis=0)
+        maxima = np.nanmax(zero_filled_table, axis=0)
         self._is_constant = minima == maxima
 
-        # A column whose many known entries all have one sign is taken to be an amount, such as a price or a count.
-        # Store its entry nearest to 0, which replaces predictions of the wrong sign. The other columns store NaN.
+        # Some columns, such as prices or counts, have many known entries that all have the same sign. Later predictions
+        # must keep that sign, so store each such column's entry nearest to 0 as a fallback. Other columns store NaN.
         has_many_entries = np.sum(~np.isnan(table), axis=0) >= _MIN_SIGNED_ENTRIES
         is_nonnegative = has_many_entries & (minima >= 0)
         is_nonpositive = has_many_entries & (maxima <= 0)
@@ -107,24 +106,23 @@ class LowRankImputer(TableTransformer):
 
         # The model is fitted to centered columns, each divided by its standard deviation.
         self._scales, _ = choose_column_scales(KnownEntries.from_table(table), standardize=True)
-        self._means = np.nanmean(table_without_empty_columns, axis=0)
+        self._means = np.nanmean(zero_filled_table, axis=0)
         self._fit_best_model((table - self._means) / self._scales, rng)
         return self
 
     def _fit_best_model(self, standardized: Table, random: np.random.Generator) -> None:
-        """Choose between a normal model and factor models by held-out entries, and fit the winner.
+        """Choose between a multivariate normal model and a low-rank factor model, and store the winner in `_model`.
 
-        A normal model has a full covariance of the rows, and a factor model has a low rank. The models are compared on
-        a sample of the rows. The winner is stored in `_model`. `_trust` is the factor from 0 to 1 by which its
-        predicted deviations from the column means are shrunk.
+        The models are compared by their errors on held-out entries of a sample of the rows. These entries also
+        determine `_trust`, a factor from 0 to 1 that shrinks the predictions toward the column means.
         """
         width = standardized.shape[1]
         sample = sample_rows(standardized, max(_SAMPLE_ENTRIES // width, _SAMPLE_ROWS_PER_COLUMN * width), random)
-        is_long = len(sample) >= _LONG_ROWS_PER_COLUMN * width and standardized.size >= _MIN_LONG_ENTRIES
+        has_many_rows = len(sample) >= _LONG_ROWS_PER_COLUMN * width and standardized.size >= _MIN_LONG_ENTRIES
         known = KnownEntries.from_table(sample)
         is_held_out = draw_held_out_mask(known, random)
         training = known.subset(~is_held_out)
-        tested = known.subset(is_held_out)
+        held_out = known.subset(is_held_out)
 
         self._model: NormalModel | FactorModel
         self.held_out_error_ = np.nan
@@ -138,29 +136,33 @@ class LowRankImputer(TableTransformer):
             return fit_factors(entries, rank_or_model, int(self.max_iter), random, noise_by_column=True)
 
         # The trial is None if the user has fixed the rank, or if normal models would take too long.
-        normal_trial = select_normal_model(training, tested) if self.rank is None else None
+        normal_trial = select_normal_model(training, held_out) if self.rank is None else None
 
-        # On a long table, a factor model can beat the normal model only if the data have almost exactly a low rank.
-        normal_model_suffices = normal_trial and is_long and normal_trial.error > _NEARLY_EXACT
+        # With many rows, a factor model can win only if the data have almost exactly a low rank. A sizable error of the
+        # normal model rules that out.
+        can_skip_factor_model = normal_trial and has_many_rows and normal_trial.error > _NEARLY_EXACT
         factor_model = None
-        if not normal_model_suffices:
-            factor_model, self.held_out_error_ = best_factor_model(functools.partial(fit, training), tested, self.rank)
+        if not can_skip_factor_model:
+            # Until the winner is known, `held_out_error_` is the error of the factor model.
+            factor_model, self.held_out_error_ = best_factor_model(
+                functools.partial(fit, training), held_out, self.rank
+            )
 
         if normal_trial and (factor_model is None or normal_trial.error <= self.held_out_error_):
             # Refit the normal model to as many rows as is cheap.
             rows = sample_rows(standardized, max(count_affordable_rows(sample), len(sample)), random)
             self._store_model(fit_normal_model(rows, normal_trial.shrinkage, normal_trial.model), rank=width)
             filled_table = fill_conditional_means(training.to_dense_table(), normal_trial.model)
-            predictions = filled_table[tested.rows, tested.columns]
+            predictions = filled_table[held_out.rows, held_out.columns]
         else:
             assert factor_model is not None
             final_model = fit(known, factor_model)
             self._store_model(final_model, rank=factor_model.left.means.shape[1])
             warn_if_unsettled(final_model.has_settled, self.max_iter)
-            predictions = tested.product_at_entries(factor_model.left.means, factor_model.right.means)
+            predictions = held_out.product_at_entries(factor_model.left.means, factor_model.right.means)
 
         if is_held_out.any():
-            validation = HeldOut(tested.values, predictions, means=column_means(training)[tested.columns])
+            validation = HeldOut(held_out.values, predictions, means=column_means(training)[held_out.columns])
             self._trust, self.held_out_error_ = trust_and_error(validation)
 
     def _fit_default_model(self, standardized: Table, known: KnownEntries, random: np.random.Generator) -> None:
@@ -189,13 +191,15 @@ class LowRankImputer(TableTransformer):
         if isinstance(model, NormalModel):
             predictions = fill_conditional_means(standardized, model)
         else:
-            # Infer each row's left factor from its known entries, and multiply by the fitted right factor.
-            pattern = (~np.isnan(standardized)).astype(float)
-            data = np.nan_to_num(standardized)
-            new_left = compute_row_posteriors(pattern, data, model.right, model.noise, prior=model.left)
+            # The model is left @ right.T plus noise. Infer the left factor of the new rows, with the fitted right
+            # factor.
+            known_mask = (~np.isnan(standardized)).astype(float)
+            zero_filled = np.nan_to_num(standardized)
+            new_left = compute_row_posteriors(known_mask, zero_filled, model.right, model.noise, prior=model.left)
             predictions = new_left.means @ model.right.means.T
 
-        # Shrink toward the means by the factor `_trust` that the held-out entries supported, and restore the units.
+        # Shrink the standardized predictions toward 0 by `_trust`, a factor from 0 to 1 that `fit` has chosen by
+        # validation. Then undo the standardization.
         predictions = np.where(self._is_constant, 0, self._trust * predictions) * self._scales + self._means
 
         # Some columns, such as prices, had only one sign in training. There a prediction of the wrong sign is replaced
@@ -209,25 +213,27 @@ class LowRankImputer(TableTransformer):
 def _cross_validate(known: KnownEntries, shrinkage: float, random: np.random.Generator) -> HeldOut:
     """Predict each entry of a small table by a normal model that was fitted without its fold.
 
-    Return the predicted entries' values, their predictions, and the training means of their columns.
+    Return three arrays over all held-out entries: the true values, the predictions, and the column means in training.
     """
     # Sort the entries by column, and randomly within each. Dealing them out in turn gives each fold an equal share of
     # every column.
     order = np.lexsort((random.random(len(known.values)), known.columns))
-    folds = np.argsort(order) % _FOLDS
+    fold_of_entry = np.argsort(order) % _FOLDS  # argsort of `order` gives each entry's position in the sorted order
 
-    # A column with at most two entries needs them for its variance.
+    # Hold out only entries whose column has more than two entries, because a variance needs two.
     may_be_held_out = np.bincount(known.columns)[known.columns] > 2
     fold_results = []
     for fold in range(_FOLDS):
-        is_held = may_be_held_out & (folds == fold)
-        training = known.subset(~is_held)
-        tested = known.subset(is_held)
+        is_held_out = may_be_held_out & (fold_of_entry == fold)
+        training = known.subset(~is_held_out)
+        held_out = known.subset(is_held_out)
         table = training.to_dense_table()
         filled = fill_conditional_means(table, fit_normal_model(table, shrinkage))
         fold_results.append(
-            (tested.values, filled[tested.rows, tested.columns], column_means(training)[tested.columns])
+            (held_out.values, filled[held_out.rows, held_out.columns], column_means(training)[held_out.columns])
         )
+
+    # Concatenate each of the three arrays over the folds.
     return HeldOut(*map(np.concatenate, zip(*fold_results, strict=True)))
 
 

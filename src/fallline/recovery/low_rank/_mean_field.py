@@ -113,9 +113,14 @@ def fit_mean_field(
 ) -> MeanFieldModel:
     """Fit the known entries by L Rᵀ plus noise, by variational EM with independent entries of L and R.
 
-    The entries must be sorted by rows and then by columns. `start` is a rank, or a model of the same matrix to continue
-    from. Each of at most `steps` iterations, called a sweep, updates L, R and the noise variance. `sweeps` runs and
-    records the iterations. The fit ends early once it hardly changes, or is nearly exact.
+    An iteration, called a sweep, updates L, R and the noise variance. The fit ends early once it hardly changes, or is
+    nearly exact.
+
+    **Arguments:**
+    - `known`: the entries, sorted by rows and then by columns.
+    - `start`: a rank, or a model of the same matrix to continue from.
+    - `steps`: the maximum number of sweeps.
+    - `sweeps`: the driver that runs and records the sweeps.
     """
     if isinstance(start, int):
         start = _initial_model(known, start, random)
@@ -123,10 +128,12 @@ def fit_mean_field(
     columns = known.columns.astype(np.intp)
     row_counts, column_counts = known.count_entries()
     pattern = known.to_sparse_matrix(np.ones(len(rows), np.float32))
+
+    # A layout says where the known entries are, as seen from L (by row) or from R (by column).
     by_row = _Layout(pattern, rows, columns, row_counts > 0)
     by_column = _Layout(pattern.T, columns, rows, column_counts > 0)
     known_fraction = len(rows) / known.shape[0] / known.shape[1]
-    least_residual = _find_least_residual(known)
+    least_residual = _find_least_residual(known)  # a residual norm below this counts as an exact fit
 
     def sweep(state: _Fitting, step: int) -> _Fitting:
         model = state.model
@@ -151,7 +158,7 @@ def fit_mean_field(
         left, right = (factor.astype(np.float32, order="C") for factor in get_factors(state))
         residual_matrix = by_row.matrix(state.residuals)
 
-        # Up to their sign, the gradients with respect to L and R are E R and Eᵀ L.
+        # Up to their sign, the gradients with respect to L and R are E R and Eᵀ L. Compute both in parallel.
         operands = [(residual_matrix, right), (residual_matrix.T, left)]
         gradients = map_in_threads(lambda matrices: operator.matmul(*matrices), operands)
         gradient_norm = math.hypot(*map(np.linalg.norm, gradients))
@@ -167,9 +174,9 @@ def fit_mean_field(
 
 
 def _update_side(
-    side: _Side, other: _Side, noise: float, layout: _Layout, residuals: np.ndarray
+    factor: _Side, other_factor: _Side, noise: float, layout: _Layout, residuals: np.ndarray
 ) -> tuple[_Side, float]:
-    """Update the posterior and the prior of one factor L of the model L Rᵀ + noise, while R (`other`) stays fixed.
+    """Update the posterior and the prior of one factor L of the model L Rᵀ + noise, with the other factor R fixed.
 
     Each entry of L has an independent normal posterior, and each column of L (a component) has a normal prior. `noise`
     is the noise variance, and `layout` says where the known entries are. `residuals` has the known entries minus the
@@ -177,26 +184,28 @@ def _update_side(
 
     Return the new factor, and the posterior variance of the fit, summed over the known entries.
     """
-    # From here on, arrays have the shape (components, rows), so that each component is contiguous.
-    means = side.means.T.copy()
-    other_means = other.means.T.astype(np.float32, order="C")
-    square_sums, variance_sums = _sum_moments_by_row(other, layout)
+    # From here on, arrays are transposed: the index [k, i] means component k of row i of L.
+    means = factor.means.T.copy()
+    other_means = other_factor.means.T.astype(np.float32, order="C")
+
+    # For each [k, i], sum E[R[j, k]]² and Var(R[j, k]) over the known entries (i, j).
+    other_square_sums, other_variance_sums = _sum_moments_by_row(other_factor, layout)
 
     # Each entry L[i, k] minimizes a quadratic: half the expected squared residuals, plus a ridge from the prior.
-    ridges = noise / side.prior_variance
-    curvatures = square_sums + variance_sums + ridges[:, None]
+    ridges = noise / factor.prior_variance
+    curvatures = other_square_sums + other_variance_sums + ridges[:, None]
 
     residual_matrix = layout.matrix(residuals)  # shares its memory with `residuals`, and so stays up to date
     for k in range(len(means)):
         # One Newton step minimizes the quadratics of component k exactly.
-        penalty_gradient = variance_sums[k] * means[k] + ridges[k] * (means[k] - side.prior_mean[k])
+        penalty_gradient = other_variance_sums[k] * means[k] + ridges[k] * (means[k] - factor.prior_mean[k])
         step = (residual_matrix @ other_means[k] - penalty_gradient) / curvatures[k]
         means[k] += step
         residuals -= _outer_product_at_entries(step.astype(np.float32), other_means[k], layout)
 
     # For independent l and r, Var(l r) = Var(l) E[r²] + E[l]² Var(r).
     variances = noise / curvatures
-    fit_variance = np.vdot(variances, square_sums + variance_sums) + np.vdot(means**2, variance_sums)
+    fit_variance = np.vdot(variances, other_square_sums + other_variance_sums) + np.vdot(means**2, other_variance_sums)
 
     # The prior gets the mean and the variance of the rows that have entries.
     weights = layout.has_entries / np.count_nonzero(layout.has_entries)
@@ -228,10 +237,12 @@ def _outer_product_at_entries(u: np.ndarray, v: np.ndarray, layout: _Layout) -> 
 
 def _initial_model(known: KnownEntries, rank: int, random: np.random.Generator) -> MeanFieldModel:
     """Build an initial model L Rᵀ from the offsets of the columns and rows, and from singular vectors of the rest."""
-    n1, n2 = known.shape
+    row_count, column_count = known.shape
     column_offsets = column_means(known)
     centered = known._replace(values=known.values - column_offsets[known.columns])
-    transposed = KnownEntries(rows=known.columns, columns=known.rows, values=centered.values, shape=(n2, n1))
+    transposed = KnownEntries(
+        rows=known.columns, columns=known.rows, values=centered.values, shape=(column_count, row_count)
+    )
     row_offsets = column_means(transposed)
     residuals = centered.values - row_offsets[known.rows]
 
@@ -239,18 +250,20 @@ def _initial_model(known: KnownEntries, rank: int, random: np.random.Generator) 
     variance = float(np.mean(residuals**2) or np.mean(known.values**2))
 
     # A vector of offsets times a vector of ones is a component u vᵀ. Keep it if its mean square is large enough.
-    candidates = [(np.ones(n1), column_offsets), (row_offsets, np.ones(n2))]
+    candidates = [(np.ones(row_count), column_offsets), (row_offsets, np.ones(column_count))]
     min_mean_square = _MIN_OFFSET_SIGNAL * variance
     strong_pairs = [(u, v) for u, v in candidates if np.mean(u**2) * np.mean(v**2) > min_mean_square]
     offset_pairs = strong_pairs[:rank]
 
-    # The left factor of the other components starts at 0, and the first half of a sweep fits it.
+    # The other components start with a left vector of 0, which the first update of L replaces. Their right vectors are
+    # singular vectors, scaled so that their entries have the mean square 1.
     other_count = rank - len(offset_pairs)
-    directions = np.sqrt(n2) * _find_leading_directions(known, residuals, other_count, random)
-    left = np.column_stack([*(u for u, _ in offset_pairs), np.zeros((n1, other_count))])
+    directions = np.sqrt(column_count) * _find_leading_directions(known, residuals, other_count, random)
+    left = np.column_stack([*(u for u, _ in offset_pairs), np.zeros((row_count, other_count))])
     right = np.column_stack([*(v for _, v in offset_pairs), directions])
 
-    # Each component's prior gets the variance of its entries. A floor lets the vectors of ones change too.
+    # Each component's prior gets the variance of its entries. A vector of ones has the variance 0, which would freeze
+    # it, so the variances have a lower limit. For L, that limit is converted from the units of the data.
     left_variance = np.maximum(left.var(axis=0), _CONSTANT_VARIANCE * variance / np.mean(right**2, axis=0))
     right_variance = np.maximum(right.var(axis=0), _CONSTANT_VARIANCE)
 

@@ -70,24 +70,29 @@ def _candidate_ranks(shape: tuple[int, int], max_rank: int) -> Iterator[int]:
 def best_factor_model(
     fit: Callable[[int], _Model], held: KnownEntries, rank: int | None, max_rank: int = MAX_RANK
 ) -> tuple[_Model, float]:
-    """Return the model `fit(rank)` with its error on `held`, or NaN if nothing is held out.
+    """Return the model `fit(rank)` and its root mean square error on the held-out entries `held`.
 
-    Without a `rank`, the rank doubles as long as that lowers the error.
+    The error is NaN if `held` is empty. Without a `rank`, the rank doubles as long as that clearly lowers the error.
     """
     best_model = None
     best_error = np.inf
     candidates = _candidate_ranks(held.shape, max_rank) if rank is None else [int(rank)]
-    for candidate in candidates:
-        model = fit(candidate)
+    for candidate_rank in candidates:
+        model = fit(candidate_rank)
         if not len(held.values):
             return model, np.nan
+
+        # The model predicts the entries of left.means @ right.means.T.
         error = rms(held.product_at_entries(model.left.means, model.right.means) - held.values)
-        is_clear_gain = best_model is None or error < _MIN_RANK_GAIN * best_error
+
+        # Any lower error makes this the best model. But the search continues only if the error has fallen to the
+        # fraction `_MIN_RANK_GAIN` of the best error.
+        is_clearly_better = best_model is None or error < _MIN_RANK_GAIN * best_error
         if best_model is None or error < best_error:
             best_model = model
             best_error = error
         is_exact = error < 1e-6 * rms(held.values)
-        if not is_clear_gain or is_exact:
+        if not is_clearly_better or is_exact:
             break
     assert best_model is not None
     return best_model, best_error

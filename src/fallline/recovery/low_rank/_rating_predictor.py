@@ -88,15 +88,16 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         self._names = list(pairs.columns)
         self._range = (ratings.min(), ratings.max())
 
-        # Average the ratings of repeated pairs, in units of the largest rating.
+        # Average the ratings of repeated pairs, in units of the largest rating. Equal pairs have equal flat indices.
         flat_indices, entry_of_pair = np.unique(rows.astype(np.int64) * shape[1] + columns, return_inverse=True)
-        unit = np.abs(ratings).max() or 1.0
-        mean_ratings = np.bincount(entry_of_pair, ratings / unit) / np.bincount(entry_of_pair)
+        largest_rating = np.abs(ratings).max() or 1.0
+        mean_ratings = np.bincount(entry_of_pair, ratings / largest_rating) / np.bincount(entry_of_pair)
         if not mean_ratings.any():
             raise InputError("y", got="all zeros", expected="ratings other than 0")
         known = KnownEntries(flat_indices // shape[1], flat_indices % shape[1], mean_ratings, shape)
 
-        # Held-out ratings decide the rank, and whether heavy tails call for a compression, a logarithmic transform.
+        # Held-out ratings decide the rank, and whether to fit on a logarithmic scale. `compression` is that logarithmic
+        # transform, or None.
         is_held_out = draw_held_out_mask(known, rng)
         training = known.subset(~is_held_out)
         held_out = known.subset(is_held_out)
@@ -108,11 +109,11 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         if is_held_out.any():
             validation = HeldOut(held_out.values, predictions, means=column_means(training)[held_out.columns])
             self._trust, error = trust_and_error(validation, compression)
-            self.held_out_error_ = unit * error
+            self.held_out_error_ = largest_rating * error
 
         # The overall mean is appended as the mean of an unknown item.
-        self._item_means = unit * np.append(column_means(known), mean_ratings.mean())
-        self._fit_all_ratings(known, model, compression, unit, rng)
+        self._item_means = largest_rating * np.append(column_means(known), mean_ratings.mean())
+        self._fit_all_ratings(known, model, compression, largest_rating, rng)
         return self
 
     def _fit_all_ratings(
@@ -155,34 +156,35 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         self._averages = average_user, average_item
 
     def _best_scale(
-        self, training: KnownEntries, held: KnownEntries, random: np.random.Generator
+        self, training: KnownEntries, held_out: KnownEntries, random: np.random.Generator
     ) -> tuple[FactorModel | MeanFieldModel, np.ndarray, Compression | None]:
-        """Fit a factor model to the `training` ratings, after a logarithmic compression if they have heavy tails.
+        """Fit a factor model to the `training` ratings, on a plain or a logarithmic scale.
 
-        The compression is dropped if a plain fit predicts the held-out ratings, `held`, clearly better.
+        Ratings with heavy tails are compressed by a logarithmic transform, unless a plain fit predicts the `held_out`
+        ratings clearly better.
 
-        **Returns:** the model, its uncompressed predictions of `held`, and the compression or None.
+        **Returns:** the model, its predictions of `held_out` on the plain scale, and the transform or None.
         """
-        compression = choose_compression(training.values) if len(held.values) else None
+        compression = choose_compression(training.values) if len(held_out.values) else None
         if compression is None:
-            model = self._best_rank(training, held, random, MAX_RANK)
-            return model, held.product_at_entries(model.left.means, model.right.means), None
+            model = self._best_rank(training, held_out, random, MAX_RANK)  # the model with the best rank
+            return model, held_out.product_at_entries(model.left.means, model.right.means), None
 
         compressed_training = training._replace(values=compression.compress(training.values))
-        compressed_held = held._replace(values=compression.compress(held.values))
+        compressed_held = held_out._replace(values=compression.compress(held_out.values))
         model = self._best_rank(compressed_training, compressed_held, random, _MAX_LOG_RANK)
-        predictions = compression.expand(held.product_at_entries(model.left.means, model.right.means))
+        predictions = compression.expand(held_out.product_at_entries(model.left.means, model.right.means))
         predictions = np.clip(predictions, training.values.min(), training.values.max())
 
         # Compare with a short fit without compression.
         steps = min(self.max_iter, _TRIAL_SWEEPS)
         plain_model = fit_factors(training, model.left.means.shape[1], steps, random)
-        plain_predictions = held.product_at_entries(plain_model.left.means, plain_model.right.means)
+        plain_predictions = held_out.product_at_entries(plain_model.left.means, plain_model.right.means)
 
         # `HeldOut` compares predictions with a baseline that it calls `means`. Here the baseline is the compressed fit.
-        comparison = HeldOut(held.values, plain_predictions, means=predictions)
+        comparison = HeldOut(held_out.values, plain_predictions, means=predictions)
 
-        # The plain fit must win clearly, because a small held-out sample tends to miss its rare large errors.
+        # The plain fit must win clearly. It makes rare large errors, which a small held-out sample may not show.
         is_significantly_better = comparison.is_better_than_means_by(standard_errors=2)
         if is_significantly_better or comparison.relative_error < _DECISIVE_ERROR_RATIO:
             return plain_model, plain_predictions, None
@@ -223,9 +225,13 @@ class RatingPredictor(RegressorMixin, BaseEstimator):
         user_rows = np.where(users[:, None] < 0, average_user, self.user_factors_[users])
         item_rows = np.where(items[:, None] < 0, average_item, self.item_factors_[items])
         ratings = np.einsum("nr,nr->n", user_rows, item_rows)
+
+        # If the model was fitted on a logarithmic scale, convert back to ratings.
         if self._compression is not None:
             ratings = self._compression.expand(ratings)
-        if self._trust < 1:  # the held-out ratings support only a part of the deviations from the items' means
+
+        # Shrink the predictions toward the items' means. `fit` has chosen the factor `_trust` by validation.
+        if self._trust < 1:
             # The index −1 of an unknown item selects the last mean, which is that of all ratings.
             means = self._item_means[items]
             ratings = means + self._trust * (ratings - means)

@@ -114,12 +114,12 @@ def recover_in_blocks(
     if y.size < _MIN_ENTRIES or min(y.shape) < _MIN_WIDTH:
         return None
 
-    # Only checkpoints of this method have the field "next_left". A run with another checkpoint must keep its method.
+    # Do not resume the checkpoint of another method. Only this method's checkpoints have the field "next_left".
     if resumes_state_without(field="next_left"):
         return None
     check_count("steps", steps, 0)
 
-    # A wide matrix is treated as its transpose. The data's unit, here 1, is set from the sample below.
+    # A wide matrix is transposed. The third field, the data's unit, is a placeholder until the sample is drawn.
     is_wide = y.shape[1] > len(y)
     data = _Data(y.T, None if is_observed is None else is_observed.T, 1.0) if is_wide else _Data(y, is_observed, 1.0)
 
@@ -139,7 +139,7 @@ def recover_in_blocks(
         return None
 
     def restore_units(x: PyTree) -> Factors:
-        """Return the factors of `y` itself, by undoing the transposition and the scaling."""
+        """Take the factors `x.left` and `x.right` of any object, and undo the transposition and the scaling."""
         left, right = (x.right, x.left) if is_wide else (x.left, x.right)
         return Factors(left * math.sqrt(data.unit), right * math.sqrt(data.unit))
 
@@ -169,35 +169,39 @@ def _start_from_sample(
     Residuals below `floor` count as rounding errors. The result is None if the sampled rows or their columns differ
     much in size, if a column has too few observed entries among them, or if their fit does not settle at the full rank.
     """
-    sample, seen = data.read_rows(rows)
+    sample, is_observed = data.read_rows(rows)  # the mask is None if all entries are observed
     sample = sample.astype(np.float64)
-    is_uneven = has_uneven_rows(sample, seen) or has_uneven_rows(sample.T, None if seen is None else seen.T)
-    if is_uneven or (seen is not None and seen.sum(axis=0).min() < 2 * rank):
+    is_uneven = has_uneven_rows(sample, is_observed) or has_uneven_rows(
+        sample.T, None if is_observed is None else is_observed.T
+    )
+    if is_uneven or (is_observed is not None and is_observed.sum(axis=0).min() < 2 * rank):
         return None
-    fit = fit_robust_factors(sample, seen, rank, None, _SAMPLE_SWEEPS, rng, UnrecordedSweeps(), floor)
+
+    # Fit the sample. The argument None sets no limit on the fraction of gross errors.
+    fit = fit_robust_factors(sample, is_observed, rank, None, _SAMPLE_SWEEPS, rng, UnrecordedSweeps(), floor)
 
     # A last column of zeros means that the fit has a lower rank.
     if not fit.has_settled or not fit.right[:, -1].any():
         return None
 
-    # Project each row on the sample's subspace. Clipping it to each column's range of ordinary entries first limits the
-    # effect of gross errors.
+    # Project each row on the sample's subspace. To limit the effect of gross errors, first clip each entry to the usual
+    # range of its column.
     right_basis = np.linalg.qr(fit.right)[0]
-    rounded_basis = right_basis.astype(data.y.dtype)
-    ordinary_range = compute_column_spreads(
-        sample, np.ones(sample.shape, bool) if seen is None else seen, fit.left @ fit.right.T
+    basis_in_data_dtype = right_basis.astype(data.y.dtype)
+    column_ranges = compute_column_spreads(
+        sample, np.ones(sample.shape, bool) if is_observed is None else is_observed, fit.left @ fit.right.T
     )
-    low = ordinary_range.low.astype(data.y.dtype)
-    high = ordinary_range.high.astype(data.y.dtype)
+    low = column_ranges.low.astype(data.y.dtype)
+    high = column_ranges.high.astype(data.y.dtype)
     left = np.empty((len(data.y), rank))
     for block in data.list_blocks():
-        values, seen = data.read_rows(block)
+        values, is_observed = data.read_rows(block)
         clipped = np.clip(values, low, high, out=values)
-        if seen is None:
-            left[block] = clipped @ rounded_basis
+        if is_observed is None:
+            left[block] = clipped @ basis_in_data_dtype
         else:
-            weights = seen.astype(values.dtype)
-            left[block] = solve_rows(*form_normal_equations(weights, weights * clipped, rounded_basis))
+            weights = is_observed.astype(values.dtype)
+            left[block] = solve_rows(*form_normal_equations(weights, weights * clipped, basis_in_data_dtype))
     return balance_factors(left, right_basis)
 
 

@@ -345,11 +345,12 @@ def fit_robust_factors(
 def _refit_from_clean_rows(
     y: Matrix, is_observed: Mask | None, left: Matrix, right: Matrix
 ) -> tuple[Matrix, Matrix] | None:
-    """Refit a table `y` with few columns from its rows without gross errors, and return the new two factors.
+    """Refit y ≈ left rightᵀ from those rows of `y` that have no outliers, and return the new factors.
 
-    A table with more columns than rows is treated as its transpose. `is_observed` marks the observed entries (None for
-    all). Return None if there are too many columns, or if no subspace is found that is clearly better than that of
-    `right`.
+    A table with more columns than rows is treated as its transpose, and only then is `left` needed. `is_observed` marks
+    the observed entries (None for all).
+
+    Return None if there are too many columns, or if no subspace is clearly better than the span of `right`.
     """
     if len(y) < y.shape[1]:
         transposed_factors = _refit_from_clean_rows(y.T, None if is_observed is None else is_observed.T, right, left)
@@ -366,8 +367,8 @@ def _refit_from_clean_rows(
     if better_right is None:
         return None
 
-    # Fit each row robustly in the new subspace. That needs each column's typical residual and range of values, which
-    # come from the previous fit. The first fit is distorted by gross errors, so a second pass follows.
+    # A robust fit of the rows needs each column's typical residual and range of values. The first pass takes these from
+    # a plain least-squares fit, which outliers distort. The second pass takes them from the first robust fit.
     fitted = solve_weighted_rows(is_observed.astype(float), y, better_right) @ better_right.T
     for _ in range(2):
         spreads = compute_column_spreads(y, is_observed, fitted)
@@ -379,7 +380,7 @@ def _refit_from_clean_rows(
 def _repair_short_lines(
     y: Matrix, is_observed: Mask | None, left: Matrix, right: Matrix, residuals: Matrix
 ) -> tuple[Matrix, Matrix] | None:
-    """Refit the rows that were fitted to their own gross errors. Return the new factors, or None if no row improves.
+    """Refit the short rows that gross errors have misled. Return the new factors, or None if no row improves.
 
     In a row with few entries, gross errors can pull the fit away from the other entries. All residuals of the row are
     then large, so the errors do not stand out, and further sweeps do not help. A table with more columns than rows is
@@ -393,6 +394,8 @@ def _repair_short_lines(
             return None
         new_right, new_left = transposed_factors
         return new_left, new_right
+
+    # Only short rows, with few columns, are repaired.
     if y.shape[1] > _MAX_SHORT_LINE:
         return None
 
@@ -402,6 +405,8 @@ def _repair_short_lines(
     if not len(suspect_rows):
         return None
     is_observed = np.ones(y.shape, bool) if is_observed is None else is_observed
+
+    # Estimate each column's typical residual and range from evenly spaced rows, and refit the suspect rows robustly.
     stride = max(len(y) // _SPREAD_SAMPLE_ROWS, 1)
     spreads = compute_column_spreads(y[::stride], is_observed[::stride], left[::stride] @ right.T)
     new_rows = fit_rows_robustly(y[suspect_rows], is_observed[suspect_rows], right, spreads)
@@ -480,7 +485,7 @@ def run_robust_recovery(
     dtype: DTypeLike,
     options: Mapping[str, object],
 ) -> Recovered:
-    """Run `fit_robust_factors` on data in any units, and return a result whose status says whether it explains them.
+    """Scale the data, run `fit_robust_factors`, and return a result whose status says whether the fit is good.
 
     `is_observed` marks the observed entries of `y` (None for all). At most a `fraction` of each row and column counts
     as gross errors; None lets the size of the residuals decide. The other arguments are those of `robust_pca`.
@@ -495,17 +500,18 @@ def run_robust_recovery(
 
     floor = 4 * float(jnp.finfo(dtype).eps)  # smaller residuals are the rounding errors of the data
     check_count("steps", steps, 0)
-    sweeps = Sweeps("robust_pca", options)
+    sweeps = Sweeps("robust_pca", options)  # runs and records the iterations, and builds the `Solution`
 
     def restore_units(x: PyTree) -> Factors:
+        # `x` is any object with the factors `left` and `right`.
         return Factors(x.left * math.sqrt(unit), x.right * math.sqrt(unit))
 
     # Callbacks see the factors in the user's units.
     with using_point_transform(restore_units):
         fit = fit_robust_factors(y, is_observed, rank, fraction, steps=int(steps), rng=rng, sweeps=sweeps, floor=floor)
     solution = sweeps.solution(restore_units(fit), fit.has_settled, dtype)
-    misfit, comparison_with_means = compute_robust_residuals(y, is_observed, fit)
-    return make_recovered_result(solution, misfit, comparison_with_means, noise)
+    misfit, comparison_with_column_means = compute_robust_residuals(y, is_observed, fit)
+    return make_recovered_result(solution, misfit, comparison_with_column_means, noise)
 
 
 def product_distance(a: tuple[Matrix, Matrix], b: tuple[Matrix, Matrix]) -> float:
@@ -553,12 +559,14 @@ def fit_rows_robustly(y: Matrix, is_observed: Mask, right: Matrix, spreads: Colu
     `is_observed` marks the observed entries. `spreads` has each column's median absolute residual (`residual`), and the
     range of its ordinary entries (`low`, `high`).
     """
-    # If one component fits little else than a single column, it absorbs an error there, and no residual shows it. So
-    # entries outside their column's range are clipped and get a small weight, unless they make up half of their row.
-    is_far = is_observed & ((y < spreads.low) | (y > spreads.high))
-    is_far &= 2 * is_far.sum(axis=1, keepdims=True) < is_observed.sum(axis=1, keepdims=True)
-    clipped = np.where(is_far, np.clip(y, spreads.low, spreads.high), y)
-    base_weights = np.where(is_far, OUTLIER_WEIGHT, is_observed)
+    # An error in a column that has a component to itself would be fitted, and leave no residual. So first clip the
+    # entries outside their column's range, and give them a small weight.
+    is_out_of_range = is_observed & ((y < spreads.low) | (y > spreads.high))
+
+    # Skip this in rows where half or more of the observed entries are out of range.
+    is_out_of_range &= 2 * is_out_of_range.sum(axis=1, keepdims=True) < is_observed.sum(axis=1, keepdims=True)
+    clipped = np.where(is_out_of_range, np.clip(y, spreads.low, spreads.high), y)
+    base_weights = np.where(is_out_of_range, OUTLIER_WEIGHT, is_observed)
     left = solve_weighted_rows(base_weights, base_weights * clipped, right)
 
     # Reweighted least squares approaches the least absolute residuals: a convex problem, which needs no good start.
@@ -567,8 +575,8 @@ def fit_rows_robustly(y: Matrix, is_observed: Mask, right: Matrix, spreads: Colu
         left = solve_weighted_rows(weights, weights * clipped, right)
 
     # Try exact fits to subsets of the columns for rows that still have several large residuals.
-    large_residuals = 2 * OUTLIER_CUTOFF * spreads.residual  # twice the limit for a gross error in each column
-    left = refit_rows_on_subsets(y, is_observed, right, left, noise=large_residuals)
+    residual_limits = 2 * OUTLIER_CUTOFF * spreads.residual  # twice the limit for a gross error in each column
+    left = refit_rows_on_subsets(y, is_observed, right, left, noise=residual_limits)
 
     # Then least squares without the gross errors makes the fit precise.
     for _ in range(_SWEEPS_PER_STAGE):

@@ -86,6 +86,7 @@ class RobustLowRank(TableTransformer):
         if not table.any():
             raise InputError("X", got="all zeros", expected="data of a signal other than 0")
 
+        # Bring the columns to comparable scales, if needed.
         self._scales = self._choose_scales(table, is_observed)
         table = table / self._scales
 
@@ -93,15 +94,15 @@ class RobustLowRank(TableTransformer):
             table,
             None if is_observed.all() else is_observed,
             int(self.rank),
-            fraction=None,
+            fraction=None,  # no fixed fraction of gross errors: the size of the residuals decides
             steps=self.max_iter,
             rng=rng,
         )
         warn_if_unsettled(fit.has_settled, self.max_iter)
 
         # Warn if the entries without gross errors are fitted poorly, or hardly better than by the columns' means.
-        misfit, comparison_with_means = compute_robust_residuals(table, is_observed, fit)
-        ratio_to_misfit_of_means = float(comparison_with_means.share)
+        misfit, comparison_with_column_means = compute_robust_residuals(table, is_observed, fit)
+        ratio_to_misfit_of_means = float(comparison_with_column_means.share)
         cause = explain_poor_fit(misfit, ratio_to_misfit_of_means, self.noise)
         if cause:
             warn_user(f"X: a matrix of rank {self.rank} does not explain the table ({cause}); raise `rank`, or `noise`")

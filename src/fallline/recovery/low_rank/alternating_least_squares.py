@@ -92,21 +92,24 @@ class AlternatingLeastSquares(Solver):
         op = problem.op
 
         def measure(factor: Array) -> Array:
-            """Apply the operator to the matrix L Rᵀ that this factor forms with `basis`."""
+            """Apply the operator A to the matrix L Rᵀ that this factor forms with `basis`."""
             return op.mv_product(factor, basis) if for_left else op.mv_product(basis, factor)
 
         def back_project(measurements: Array) -> Array:
-            """Apply the adjoint of `measure`, divided by the operator's gain."""
+            """Apply the adjoint of `measure`, divided by `problem.gain`, the mean eigenvalue of A*A."""
+            # These two functions multiply by the matrix A*(measurements / gain) and by its transpose.
             multiply, multiply_transposed = op.backproject(measurements / problem.gain)
             return multiply(basis) if for_left else multiply_transposed(basis)
 
         residual = back_project(problem.y - measure(guess))
-        factor, steps = conjugate_gradient(
+
+        # `self.products` is the maximum number of iterations.
+        factor, iterations = conjugate_gradient(
             lambda factor: back_project(measure(factor)), guess, residual, self.tolerance, self.products
         )
 
         # The initial residual took one more pair of products.
-        return factor, steps + 1
+        return factor, iterations + 1
 
 
 def alternating_least_squares(tolerance: float = 1e-2, *, products: int = 50) -> AlternatingLeastSquares:

@@ -55,10 +55,11 @@ def restore_column_units(
     left, right = result.x
     result = dataclasses.replace(result, x=Factors(left, right * units[:, None].astype(right.dtype)))
 
-    # The fit resolves a relative variation of a few times its misfit. A large variation always counts as resolved.
+    # The fit misses a column's variation if deviation / unit is below a few times the misfit. This threshold is capped
+    # at `_MIN_RELATIVE_VARIATION`, so that a column with a larger variation is never reported.
     misfit = max(float(result.misfit), float(np.finfo(right.dtype).eps))
-    resolution = min(_MIN_RELATIVE_VARIATION, _MIN_VARIATION_OVER_MISFIT * misfit)
-    unresolved_columns = np.flatnonzero((deviations > 0) & (deviations < resolution * units))
+    smallest_resolved_variation = min(_MIN_RELATIVE_VARIATION, _MIN_VARIATION_OVER_MISFIT * misfit)
+    unresolved_columns = np.flatnonzero((deviations > 0) & (deviations < smallest_resolved_variation * units))
     if not len(unresolved_columns) or not result.success:
         return result
     return _add_warning(
@@ -98,9 +99,13 @@ def solve_or_retry_standardized(
 ) -> Recovered:
     """Call `solve(standardize, options)`, and by default retry a failed fit with standardized columns.
 
-    `sizes` has the typical magnitude of each column. The retry happens only if `standardize` is None, and some columns
-    are so large that they hide the others. A fit that still fails gets a warning about these columns. In the warning,
-    `argument` is the name of the matrix, and `names` are the names of its columns. `options` are those of `minimize`.
+    - `standardize=True`: solve once, with standardized columns.
+    - `standardize=False`: solve once, with the columns as they are.
+    - `standardize=None`: as for False, but retry if the fit fails and some columns are so large that they hide the
+      others.
+
+    `sizes` has the typical magnitude of each column, and `options` are those of `minimize`. A failed fit gets a warning
+    about the large columns, which calls the matrix `argument` and its columns `names`.
     """
 
     def solve_standardized(options: Mapping[str, object]) -> Recovered:
@@ -119,7 +124,7 @@ def solve_or_retry_standardized(
         cause = f"in these units the other columns are outweighed by {_name_columns(large_column_indices, names)}"
         return f"{argument}: {cause}; {advice}"
 
-    # There is no retry if the user refuses to standardize, or if the run resumes a checkpoint of an earlier release.
+    # There is no retry with `standardize=False`, or if the run resumes a checkpoint of an earlier release.
     if standardize is not None or is_legacy_checkpoint(options.get("checkpoint")):
         result = solve(False, options)
         return _add_warning(result, explain_failure("pass standardize=True")) if _has_failed(result) else result
@@ -127,17 +132,18 @@ def solve_or_retry_standardized(
     # A failure of one attempt must neither raise nor warn, since the other attempt may succeed.
     trial_options = {**options, "throw": False}
     with suppress_divergence_warnings():
-        first = solve(False, trial_options)
-        if not _has_failed(first):
-            return first
-        second = solve_standardized(trial_options)
-    better = second if second.success else first
-    result = mark_if_stopped(dataclasses.replace(better, calls=first.calls + second.calls))
+        plain_result = solve(False, trial_options)
+        if not _has_failed(plain_result):
+            return plain_result
+        standardized_result = solve_standardized(trial_options)
+    chosen_result = standardized_result if standardized_result.success else plain_result
+    result = mark_if_stopped(dataclasses.replace(chosen_result, calls=plain_result.calls + standardized_result.calls))
 
+    # Now raise or warn as the attempts would have done.
     if options.get("throw"):
         result.raise_for_status()
     warn_if_diverged(result.status)
-    if second.success or current_stop_reason():
+    if standardized_result.success or current_stop_reason():
         return result
 
     # Both attempts have failed. Store the explanation in the result, without issuing a Python warning.

@@ -415,8 +415,8 @@ def _complete_on_host(
 def _report_few_entries(result: Recovered, entry_count: int, shape: tuple[int, int], rank: int) -> Recovered:
     """Tell the user if the known entries are few for the degrees of freedom of a matrix of this shape and rank.
 
-    A warning is issued unless held-out entries have confirmed the fit. A confirmed fit only gets a stored note, and a
-    confirmed exact fit gets nothing.
+    If held-out entries have not confirmed the fit, a Python warning is issued. A confirmed fit only gets a message in
+    `result.warnings`, and a confirmed exact fit gets no message.
     """
     is_confirmed = result.held_out_error is not None and result.success
     if not is_confirmed:
@@ -425,8 +425,10 @@ def _report_few_entries(result: Recovered, entry_count: int, shape: tuple[int, i
 
     free_parameters, matrix_size = degrees_of_freedom(shape, rank, psd=False)
     needed_count = _MIN_OVERSAMPLING * free_parameters
-    could_know_enough = needed_count < matrix_size
-    if result.misfit > _EXACT_FIT_MISFIT and entry_count < needed_count and could_know_enough:
+
+    # There is no message if even the complete matrix would have too few entries.
+    is_needed_count_attainable = needed_count < matrix_size
+    if result.misfit > _EXACT_FIT_MISFIT and entry_count < needed_count and is_needed_count_attainable:
         message = "the entries are too few to tell weak components from noise: `held_out_error` says what was reached"
         return dataclasses.replace(result, warnings=(*result.warnings, message))
     return result
@@ -498,6 +500,8 @@ def _make_solver(
 
     if method == "singular_value_projection":
         assert isinstance(problem.structure, TwoFactors)
+
+        # `problem.y` has the known entries, and `problem.op.shape` is the matrix's shape. False means not symmetric.
         _warn_of_few_entries(
             len(problem.y), problem.op.shape, problem.structure.rank, False, _MIN_OVERSAMPLING_TO_PROJECT
         )
@@ -513,6 +517,7 @@ def _make_solver(
             raise InputError("ridge", got, expected=f"above 0, or at least {problem.structure.rank} entries in each")
         return completion_least_squares(ridge)
 
+    # The two remaining methods take plain gradient steps. Their default step size is smaller for a symmetric matrix.
     if step_size is None:
         step_size = 0.2 if isinstance(problem.structure, PSD) else 0.5
     check_positive("step_size", step_size)

@@ -105,7 +105,8 @@ class OverparamMatrixSensing(StepSolver):
         unpenalized = _without_balance(problem)  # without the penalty that keeps the two factors equally large
         value, gradient = unpenalized.value_and_gradient(x)
 
-        # The value is ‖residual‖² / (2 · gain · σ₁), where the gain is the mean eigenvalue of A*A.
+        # The value is ‖A(L Rᵀ) − y‖² / (2 · gain · σ₁), for the measurement operator A. The gain is the mean eigenvalue
+        # of A*A. Solve that formula for the norm of the residual.
         sigma_1 = problem.unit
         relative_residual = jnp.sqrt(2 * value * problem.gain * sigma_1) / jnp.linalg.norm(problem.y)
         should_rescale = (rescaled_at < 0) & (relative_residual <= self.threshold)
@@ -117,7 +118,7 @@ class OverparamMatrixSensing(StepSolver):
             _, gradient = unpenalized.value_and_gradient(rescaled)
             return rescaled, gradient, calls + ONE_GRADIENT_CALL
 
-        # `in_place` is a conditional that copies no arrays. Both of its outcomes must have counts of the same dtype.
+        # Apply `rescale` only if `should_rescale`. With or without it, the call counts must have the same dtype.
         x, gradient, calls = in_place(should_rescale, rescale, (x, gradient, counts_as_int32(calls)))
         return OverparamMatrixSensingState(
             x,

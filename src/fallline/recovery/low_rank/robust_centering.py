@@ -53,9 +53,11 @@ def solve_with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recove
     """Call `solve` with centered measurement matrices, and then test that the answer also explains their mean.
 
     The problem has a `Dense` operator, a `PSD` structure and the loss `Absolute`. Centering shifts all measurements by
-    an unknown constant, so the centered problem fits a free offset too. This discards what the mean of the measurements
-    says about the matrix. If the answer would have to change by more than the fraction `noise` to explain that mean,
-    its status becomes "poor fit".
+    an unknown constant, so the centered problem fits a free offset too. Its answer may therefore predict the wrong
+    mean.
+
+    `noise` is a tolerance. If the answer needs a larger relative change to predict the right mean, its status becomes
+    "poor fit".
     """
     assert isinstance(problem.op, Dense)
     rows = np.asarray(problem.op.rows)
@@ -85,7 +87,7 @@ def solve_with_free_offset(problem: Recovery, solve: Callable[[Recovery], Recove
     cause = f"the answer explains how the measurements vary, but not their mean, to noise={noise:g}"
     status = dataclasses.replace(result.status, code=np.int32(Ending.POOR_FIT), cause=cause)
 
-    # With `is_final`, the result would count as a success in spite of its status.
+    # A result with `is_final=True` counts as a success whatever its status, so clear that flag.
     return dataclasses.replace(result, status=status, is_final=False)
 
 

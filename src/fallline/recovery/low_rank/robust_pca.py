@@ -280,16 +280,17 @@ class _ReleasedRobustPCA(RobustPCA):
 
 
 def _convert_matrix(y: Any, observed: Any) -> tuple[Any, Any]:
-    """Return the matrix in the precision of the run, and the mask of its known entries, or None if all are known.
+    """Convert `y` to the precision of the run, and return it with the mask of its known entries.
 
-    An entry is known if the boolean array `observed` says so (None means everywhere), and `y`, which may be a NumPy
-    masked array, is not masked there.
+    There are two optional sources for the mask: the boolean array `observed`, and the mask of `y` if that is a NumPy
+    masked array. An entry is known if neither source excludes it. Without either source, the returned mask is None.
     """
     is_masked = np.ma.getmaskarray(y) if np.ma.is_masked(y) else None
     y = as_floats("y", y, "a matrix of real numbers", ndim=2, requires_finite=False)
     if is_masked is not None and observed is None:
         observed = ~is_masked
 
+    # Check the mask, and combine the two sources if both are given.
     if observed is not None:
         observed = observed if isinstance(observed, jax.Array) else as_plain("observed", observed)
         if np.shape(observed) != np.shape(y) or observed.dtype != np.bool_:
@@ -535,13 +536,14 @@ def _solve_on_host(
 ) -> Recovered:
     """Check the arguments of `robust_pca`, and run its default method in NumPy, if need be on standardized columns.
 
-    The arguments are those of `robust_pca`.
+    The arguments are those of `robust_pca`. `alpha` bounds the fraction of gross errors in each row and column, and the
+    fit may discard `gamma` times that fraction.
     """
     # The matrix rounded to the run's precision gives only the shape and the result's dtype.
     rounded, observed_mask = _convert_matrix(y, observed)
     is_observed = None if observed_mask is None else np.asarray(observed_mask)
 
-    # The loss and the structure are created only to check `alpha`, `gamma` and `rank`.
+    # The objects `Trimmed` and `TwoFactors` are discarded. They only check `alpha`, `gamma` and `rank`.
     Trimmed(_VALID_ALPHA if alpha is None else alpha, gamma)
     is_gamma_ignored = alpha is None and gamma != _DEFAULT_GAMMA
     warn_of_ignored_options("without `alpha`", gamma=is_gamma_ignored)

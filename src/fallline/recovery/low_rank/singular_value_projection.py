@@ -89,9 +89,12 @@ class SingularValueProjection(Solver):
     def _state_at(self, problem: Recovery, x: Factors, previous_v: Array, calls: Calls) -> SingularValueProjectionState:
         """Evaluate the problem at `x`, and compute the next point: the truncated SVD of a gradient step on the matrix.
 
-        With x = (L, R) and the gradient E = A*(A(L Rᵀ) − y) / gain, the step leads to L Rᵀ − step_size · E. The gain is
-        the mean eigenvalue of A*A. The SVD comes from subspace iteration, which starts at the previous step's right
-        singular vectors, `previous_v`. All this takes one product with A and one with its adjoint.
+        A is the measurement operator, and x = (L, R). The gradient with respect to the matrix L Rᵀ is
+
+            E = A*(A(L Rᵀ) − y) / gain,    where gain is the mean eigenvalue of A*A.
+
+        The step leads to L Rᵀ − step_size · E. Its SVD comes from subspace iteration, which starts at the previous
+        right singular vectors, `previous_v`. All this takes one product with A and one with its adjoint.
         """
         op = problem.op
         structure = problem.structure
@@ -101,11 +104,11 @@ class SingularValueProjection(Solver):
         # These functions multiply by E and by Eᵀ.
         multiply_gradient, multiply_gradient_transposed = op.backproject(residual / problem.gain)
 
-        # The value and the gradient's norm are reported as the problem defines them: with the structure's penalty, and
-        # divided by the constant `problem.unit`. The step uses neither.
+        # The value and the gradient with respect to the factors are only reported, and do not affect the step. They
+        # include the problem's penalty on the factors, and are divided by its scale `problem.unit`.
         penalty, penalty_gradient = structure.penalty(x)
         assert penalty_gradient is not None
-        gradient = Factors(
+        factor_gradient = Factors(
             multiply_gradient(x.right) + penalty_gradient.left,
             multiply_gradient_transposed(x.left) + penalty_gradient.right,
         )
@@ -133,7 +136,7 @@ class SingularValueProjection(Solver):
             following=trees.cast_like(next_point, x),
             block=v,
             value=jnp.where(has_diverged, jnp.inf, value),
-            gradient_norm=trees.norm(gradient) / problem.unit,
+            gradient_norm=trees.norm(factor_gradient) / problem.unit,
         )
 
 

@@ -134,17 +134,17 @@ class SubGM(Solver):
         return SubGMState(**self._fields_at(problem, x, length, size), size=size, calls=ONE_GRADIENT_CALL)
 
     def step(self, problem: Any, state: SubGMState, *, key: Array | None) -> SubGMState:
-        """Take the step U ← U − η Q U, where Q is the subgradient of the loss with respect to UUᵀ.
+        """Take the step U ← U − η Q U for U = `state.x`, where Q is the subgradient of the loss with respect to UUᵀ.
 
         The step size η is a base rate c, adjusted according to the schedule:
 
             "geometric":  c / ‖Q‖_F        "loss":     c · loss
             "spectral":   c / ‖Q‖₂         otherwise:  c
 
-        In the two schedules on the left, c shrinks by the factor `decay` in each step.
+        With "geometric" and "spectral", c shrinks by the factor `decay` in each step.
         """
         base_rate = state.length
-        true_norm_estimate = state.size
+        true_norm_estimate = state.size  # the estimated Frobenius norm of the matrix to recover
         subgradient_matrix = state.signal_gradient
         if self.schedule == "geometric":
             step_size = base_rate / jnp.linalg.norm(subgradient_matrix)
@@ -157,17 +157,21 @@ class SubGM(Solver):
 
         x = (state.x - step_size * (subgradient_matrix @ state.x)).astype(state.x.dtype)
         next_rate = base_rate * self.decay if self.schedule in _DECAYING_SCHEDULES else base_rate
+
+        # Evaluate the problem at the new point.
         state_fields = self._fields_at(problem, x, next_rate, true_norm_estimate)
         return SubGMState(**state_fields, size=true_norm_estimate, calls=state.calls + ONE_GRADIENT_CALL)
 
     def _fields_at(
         self, problem: Any, x: Float[Array, "n r"], base_rate: Array, true_norm_estimate: Array
     ) -> dict[str, Any]:
-        """Evaluate the problem at the factor `x` = U, and return the fields of the solver's state.
+        """Evaluate the problem at U = `x`, and return the fields of the solver's state.
 
-        `base_rate` is the factor of the next step size that the schedule controls. `true_norm_estimate` estimates the
-        Frobenius norm of the true matrix. The run is done when a decaying rate has fallen below the tolerance, and the
-        relative misfit is at most `noise`.
+        `base_rate` is the next step size before normalization, and is stored as "length". `true_norm_estimate`
+        estimates the Frobenius norm of the true matrix. "growth" is ‖UUᵀ‖_F relative to that estimate.
+
+        The run is done when a decaying rate has fallen below the tolerance, and the relative misfit is at most the
+        threshold `self.noise`.
         """
         dtype = base_rate.dtype
 
@@ -202,18 +206,21 @@ def small_signs(alpha: float = 1e-4) -> Start:
 
 
 def check_schedule(problem: Recovery, x0: Float[Array, "n r"], solver: SubGM, *, rank: int = 1) -> None:
-    """Reject a geometric schedule that is too short for the signal to grow from `x0` to its size.
+    """Reject a geometric schedule whose steps shrink before the small initial point has grown to the signal's norm.
 
-    While U is small, Q is nearly the same as at U = 0, and the i-th direction of the signal grows by at most
+    The iterate U starts at U₀ = `x0`. Q is the subgradient of the loss with respect to UUᵀ. Step t has the length η₀
+    ρᵗ, for the step size η₀ and the decay ρ. While U is small, Q is nearly the same as at U = 0, and the i-th direction
+    of the signal grows by at most
 
         Π_t (1 + η₀ ρᵗ λᵢ / ‖Q‖_F) ≤ exp(η₀ / (1 − ρ) · λᵢ / ‖Q‖_F),    λᵢ the i-th eigenvalue of −Q at 0
 
-    This must be at least √(size / ‖U₀U₀ᵀ‖_F).
+    This growth factor must be at least √(size / ‖U₀U₀ᵀ‖_F), where size is the norm of the true matrix.
 
-    **Arguments:** `problem`, `x0`, `solver` — of the run; `rank` — how many directions must be able to grow: the rank
-    of the signal, if it is known.
+    **Arguments:**
+    - `problem`, `x0`, `solver`: the problem, the initial point and the solver of the planned run.
+    - `rank`: how many directions must be able to grow. Pass the rank of the signal, if it is known.
 
-    **Raises:** `InputError` with a decay that is slow enough.
+    **Raises:** `InputError` if the schedule is too short. The message suggests a decay that is slow enough.
     """
     check_problem(problem)
     check_count("rank", rank, 1)
@@ -370,7 +377,8 @@ def subgm_robust_recovery(
     - `noise`, `steps`, `stop`, `key`, `options`: as for `recover`, with two differences. A run ends when its step
       length has decayed to a tolerance, and the misfit leaves out the outliers.
 
-    If neither `step_size` nor `decay` is given, the problem is preprocessed. Variables in different units are rescaled.
+    If `step_size`, `decay` and `stop` all have their defaults, the problem is preprocessed. Variables in different
+    units are rescaled.
     Measurement matrices with a large mean are centered, and the offset that this leaves in `y` is fitted too.
 
     **Returns:** the `Solution`, with its `misfit`; the matrix is `x @ x.T`.
@@ -392,26 +400,28 @@ def subgm_robust_recovery(
     ```
     """
     problem = Recovery(op, y, PSD(rank), Absolute())
-    start = small_signs(alpha)
+    start = small_signs(alpha)  # the rule that computes a small initial point
     checked_key = as_random_key(key, "the initial point")
     has_default_stop = isinstance(stop, str)  # the only valid string is "auto"
-    has_defaults = step_size is None and decay is None and has_default_stop
+    should_preprocess = step_size is None and decay is None and has_default_stop
     step_size = _DEFAULT_STEP_SIZE if step_size is None else step_size
     throw = options.pop("throw", False)
 
-    # The solver's `noise` is the largest misfit at which it may end. Without that limit, it ends as soon as its step
-    # length has decayed. `run_recovery` tests the misfit afterward.
-    limited_solver = subgradient(step_size, _DEFAULT_DECAY if decay is None else decay)
-    solver = eqx.tree_at(lambda solver: solver.noise, limited_solver, math.inf)
+    # By default, the solver ends only at a misfit below its own field `noise`. Remove that limit, so that it ends as
+    # soon as its steps have decayed. `run_recovery` compares the misfit with the user's `noise` afterward.
+    solver_with_misfit_limit = subgradient(step_size, _DEFAULT_DECAY if decay is None else decay)
+    solver = eqx.tree_at(lambda solver: solver.noise, solver_with_misfit_limit, math.inf)
     settings: dict[str, Any] = {"noise": noise, "steps": steps, "stop": stop, "key": checked_key, **options}
 
     # There is a single run if the user chose the decay, for a checkpoint of an earlier release, and under JAX's
-    # transformations. Otherwise the decay is slowed down until the signal has time to grow.
+    # transformations.
     if decay is not None or is_legacy_checkpoint(options.get("checkpoint")) or is_inside_jax_transform():
         return run_recovery(problem, make_initial_point(problem, start, checked_key), solver, throw=throw, **settings)
+
+    # Otherwise there may be several runs with ever slower decays. Only the final result may raise an error.
     solve = functools.partial(_run_with_slow_enough_decay, start=start, solver=solver, settings=settings)
 
-    result = _solve_preprocessed(problem, solve, noise) if has_defaults else solve(problem)
+    result = _solve_preprocessed(problem, solve, noise) if should_preprocess else solve(problem)
     if throw:
         result.raise_for_status()
     return result
@@ -433,22 +443,27 @@ def _solve_preprocessed(problem: Recovery, solve: Callable[[Recovery], Recovered
 
 
 def _run_with_slow_enough_decay(problem: Recovery, start: Start, solver: SubGM, settings: dict[str, Any]) -> Recovered:
-    """Run the solver with a decay that is slow enough for the signal to grow, and retry with slower decays if needed.
+    """Run the solver with a step schedule that is long enough, and retry with longer schedules if the fit is poor.
 
-    The decay is the factor by which the step length shrinks in each step. A retry replaces the result only if it halves
-    the misfit. `start` computes the initial point, and `settings` are the keywords of `run_recovery`.
+    The decay is the factor by which the step length shrinks in each step, so a decay nearer to 1 gives a longer
+    schedule. The small initial point must grow to the size of the signal before the steps vanish.
+
+    `start` computes the initial point, and `settings` are the keywords of `run_recovery`. A retry replaces the result
+    only if it halves the misfit.
     """
     x0 = make_initial_point(problem, start, settings["key"])
 
     def attempt(decay: float) -> Recovered:
         return run_recovery(problem, x0, eqx.tree_at(lambda s: s.decay, solver, decay), **settings)
 
+    # Use the default decay, unless the growth needs a decay that is nearer to 1.
     first_decay = max(_DEFAULT_DECAY, _sufficient_decay(_needed_total_length(problem, x0), solver.step_size))
     result = attempt(first_decay)
 
     # A part of the signal may have had no time to grow. Dividing 1 − decay by the slowdown stretches the schedule.
     for slowdown in (2, 4):
-        # Stop if the fit is good, or if the last run did not reach the end of its schedule.
+        # Stop if the misfit is small. Also stop if the run ended early, since a complete schedule ends with one of
+        # these two statuses.
         if result.misfit <= _SUFFICIENT_MISFIT or result.status.ending not in (Ending.CONVERGED, Ending.POOR_FIT):
             break
         longer_result = attempt(1 - (1 - first_decay) / slowdown)
@@ -456,6 +471,6 @@ def _run_with_slow_enough_decay(problem: Recovery, start: Start, solver: SubGM, 
         if longer_result.misfit <= result.misfit / 2:
             result = longer_result
         elif result.status.converged or current_stop_reason():
-            # The longer run has not helped, and the fit is acceptable or the call was stopped.
+            # The longer run has not helped, and the earlier run has converged or the call was stopped.
             break
     return mark_if_stopped(result)

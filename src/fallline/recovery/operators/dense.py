@@ -82,37 +82,41 @@ class Dense(Operator):
         return self.parts if is_complex_product and jax.default_backend() == "cpu" else None
 
     def mv(self, x: Array) -> Array:
-        """Compute A x for the stored matrix A. A complex product is made of two real ones.
+        """Compute A x for the stored matrix A, using only real matrix products.
 
-        A complex matrix is stored in `rows` as real numbers, with real and imaginary parts in alternating columns.
+        `self.rows` is the matrix. For a complex A, its columns alternate between real and imaginary parts.
         """
         x = x.reshape(-1)
 
-        # For a complex product, a large matrix is taken in blocks of rows that stay in the cache for both real
-        # products.
-        parts = self._parts_for(x)
-        if parts is not None:
-            stacked_operators, _ = parts
-            return jax.lax.map(lambda part: part.mv(x), stacked_operators).reshape(-1)
+        # A complex product reads the matrix twice. A large matrix is therefore split into blocks of rows that fit the
+        # cache. `_parts_for` returns None, or the blocks' operators and a function that splits measurements likewise.
+        row_blocks = self._parts_for(x)
+        if row_blocks is not None:
+            stacked_operators, _ = row_blocks
+            return jax.lax.map(lambda block_operator: block_operator.mv(x), stacked_operators).reshape(-1)
 
         if self.is_complex:
-            # `_interleave` gives a vector the same alternating layout. The real dot products with conj(x) and i conj(x)
-            # are then the real and the imaginary part of A x.
+            # `_interleave` lays out a vector in the same way. For a = b + ic and x = p + iq, conj(x) becomes (p, −q)
+            # and i conj(x) becomes (q, p). The dot products with (b, c) are bp − cq = Re(ax) and bq + cp = Im(ax).
             return jax.lax.complex(self.rows @ _interleave(jnp.conj(x)), self.rows @ _interleave(1j * jnp.conj(x)))
         if jnp.iscomplexobj(x):
             return jax.lax.complex(self.rows @ jnp.real(x), self.rows @ jnp.imag(x))
         return self.rows @ x
 
     def adjoint(self, v: Array) -> Array:
-        """Compute A* v, where A* is the stored matrix's conjugate transpose. A complex product takes two real ones."""
+        """Compute A* v, where A* is the conjugate transpose of the stored matrix A, using only real matrix products.
+
+        `self.rows` is the matrix. For a complex A = B + iC, its even columns hold B and its odd columns hold C. The
+        result has the signal's shape, `self.shape`.
+        """
         if not (self.is_complex or jnp.iscomplexobj(v)):
             return (v @ self.rows).reshape(self.shape)
 
-        # A large matrix is split into blocks of rows, so that a block is still in the cache for its second real
-        # product.
-        parts = self._parts_for(v)
-        if parts is not None:
-            stacked_operators, split_into_blocks = parts
+        # A complex product reads the matrix twice. A large matrix is therefore split into blocks of rows that fit the
+        # cache. `_parts_for` returns None, or the blocks' operators and a function that splits v likewise.
+        row_blocks = self._parts_for(v)
+        if row_blocks is not None:
+            stacked_operators, split_into_blocks = row_blocks
 
             def add_block(total: Array, block: tuple[Operator, Array]) -> tuple[Array, None]:
                 operator, measurements = block
@@ -128,8 +132,6 @@ class Dense(Operator):
         if not self.is_complex:
             return jax.lax.complex(from_p, from_q).reshape(self.shape)
 
-        # A complex matrix B + iC is stored as a real one, with B in the even columns of `rows` and C in the odd
-        # columns.
         real_part = from_p[::2] + from_q[1::2]  # Bᵀp + Cᵀq
         imaginary_part = from_q[::2] - from_p[1::2]  # Bᵀq − Cᵀp
         return jax.lax.complex(real_part, imaginary_part).reshape(self.shape)

@@ -36,12 +36,12 @@ class _Pieces(eqx.Module):
     count: int = eqx.field(static=True)
 
     def __init__(self, rows: Int[np.ndarray, " m"], columns: Int[np.ndarray, " m"], row_count: int):
-        """Sort the m entries at (`rows`, `columns`) into pieces of `_PIECE_SIZE` slots, each from a single row.
+        """Sort the matrix entries at (`rows`, `columns`) into pieces of `_PIECE_SIZE` slots, each from a single row.
 
         With pieces of 8 slots, a row of 11 entries fills one piece and 3 slots of a second. The other 5 slots are
         padding.
         """
-        m = len(rows)
+        entry_count = len(rows)
         order = np.argsort(rows, kind="stable").astype(np.int32)
         row_lengths = np.bincount(rows, minlength=row_count)
 
@@ -51,20 +51,21 @@ class _Pieces(eqx.Module):
         # Each row begins a new piece, so its entries are shifted by the padding of the rows before it.
         row_padding = pieces_per_row * _PIECE_SIZE - row_lengths
         padding_before = np.cumsum(row_padding) - row_padding
-        slots = np.arange(m) + np.repeat(padding_before, row_lengths)
+        slot_of_sorted_entry = np.arange(entry_count) + np.repeat(padding_before, row_lengths)
 
-        # The arrays have the size of the worst case, so that their shapes depend only on m and the number of rows.
-        piece_count = (m + row_count * (_PIECE_SIZE - 1)) // _PIECE_SIZE
+        # Allow for the worst case, in which every row has `_PIECE_SIZE` − 1 slots of padding. The shapes then depend
+        # only on the numbers of entries and rows.
+        piece_count = (entry_count + row_count * (_PIECE_SIZE - 1)) // _PIECE_SIZE
 
-        # For each slot, store the position of its value among the m values. Padding gets m, which stands for the value
-        # 0.
-        value_indices = np.full(piece_count * _PIECE_SIZE, m, np.int32)
-        value_indices[slots] = order
+        # For each slot, store the index of its entry in the original order. Padding gets the index one past the end,
+        # which products treat as a value of 0.
+        value_indices = np.full(piece_count * _PIECE_SIZE, entry_count, np.int32)
+        value_indices[slot_of_sorted_entry] = order
         self.entries = jnp.asarray(value_indices.reshape(piece_count, _PIECE_SIZE))
 
         # For each slot, store its column.
         column_indices = np.zeros(piece_count * _PIECE_SIZE, np.int32)
-        column_indices[slots] = columns[order]
+        column_indices[slot_of_sorted_entry] = columns[order]
         self.others = jnp.asarray(column_indices.reshape(piece_count, _PIECE_SIZE))
 
         # For each piece, store its row. Unused pieces at the end get the last row, so that the rows stay sorted.
@@ -105,9 +106,9 @@ class Entries(Operator):
         sparse products fast.
         """
         self.matrix = check_shape("matrix", matrix)
-        n1, n2 = self.matrix
-        self.rows = as_indices("rows", rows, below=n1)
-        self.columns = as_indices("columns", columns, below=n2)
+        row_count, column_count = self.matrix
+        self.rows = as_indices("rows", rows, below=row_count)
+        self.columns = as_indices("columns", columns, below=column_count)
         if self.rows.shape != self.columns.shape:
             raise InputError(
                 "columns", got=trees.describe_array(self.columns), expected=f"as many as rows, {len(self.rows)}"
@@ -120,9 +121,15 @@ class Entries(Operator):
 
         row_indices = np.asarray(self.rows)
         column_indices = np.asarray(self.columns)
-        check_once(row_indices, column_indices, width=n2)
-        self.by_row = _Pieces(row_indices, column_indices, n1)
-        self.by_column = _Pieces(column_indices, row_indices, n2)
+
+        # Reject an entry that is listed twice.
+        check_once(row_indices, column_indices, width=column_count)
+
+        # `_Pieces` cuts the entries of each row (or column) into groups of equal size.
+        self.by_row = _Pieces(row_indices, column_indices, row_count)
+        self.by_column = _Pieces(column_indices, row_indices, column_count)
+
+        # Store the checked indices as JAX arrays.
         self.rows = jnp.asarray(row_indices)
         self.columns = jnp.asarray(column_indices)
 

@@ -67,7 +67,7 @@ class FromFunctions(Operator):
             got = f"a function that returns {trees.describe_array(backprojection)}"
             raise InputError("backward", got, expected=f"shape {input_shape}")
 
-        # For the true adjoint, ⟨Ax, Ax⟩ = ⟨x, A*Ax⟩.
+        # For the true adjoint, ⟨Ax, Ax⟩ = ⟨x, A*Ax⟩. So their ratio is the factor that `backward` lacks.
         squared_norm = float(np.vdot(measurements, measurements).real)
         inner_product = float(np.vdot(x, backprojection).real)
         if not (0 < squared_norm < math.inf and inner_product > 0):
@@ -86,7 +86,8 @@ class FromFunctions(Operator):
         wrapped_backward = _Linear(backward, measurements, backprojection)
         self.functions = wrapped_forward, wrapped_backward
 
-        # The functions may compute in float32, so a factor within such rounding errors of 1 is taken to be exactly 1.
+        # `_HOST_ROUNDING` allows for functions that compute in float32. A factor that close to 1 is taken to be exactly
+        # 1.
         self.factor = 1.0 if abs(factor - 1) < _HOST_ROUNDING else factor
         check_adjoint(self, "backward", tolerance)
 

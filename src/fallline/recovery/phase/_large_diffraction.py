@@ -186,15 +186,18 @@ def _normalize(masks: np.ndarray, intensities: np.ndarray, real: bool) -> tuple[
     magnitudes = np.sqrt(intensities)
     magnitudes /= math.sqrt(mean_intensity)
 
-    # The operator's transform is √n times the unitary one.
-    unit = math.sqrt(mean_intensity / masks[0].size)
+    # A rescaled signal times `signal_units` is the user's signal. For n pixels, the scale includes 1 / √n, because the
+    # operator's Fourier transform is √n times the unitary one.
+    signal_scale = math.sqrt(mean_intensity / masks[0].size)
     scaled_masks = np.multiply(masks, inverse_pixel_norms, dtype=np.result_type(intensities.dtype, np.complex64))
-    patterns = _Patterns(masks=scaled_masks, magnitudes=magnitudes, signal_units=unit * inverse_pixel_norms, real=real)
+    patterns = _Patterns(
+        masks=scaled_masks, magnitudes=magnitudes, signal_units=signal_scale * inverse_pixel_norms, real=real
+    )
 
-    # The reported loss is in the units of the data, and is divided by the mean eigenvalue of A*A. For n pixels these
-    # are the factors n · unit² and n · mean(squared_pixel_norms), in which n cancels.
-    loss_unit = unit**2 / float(squared_pixel_norms.mean() or 1)
-    return patterns, loss_unit
+    # To return to the units of the data, multiply the loss by n · signal_scale². The reported loss is also divided by
+    # the mean eigenvalue of A*A, which is n · mean(squared_pixel_norms). The two factors n cancel.
+    loss_scale = signal_scale**2 / float(squared_pixel_norms.mean() or 1)
+    return patterns, loss_scale
 
 
 @one_blas_thread()

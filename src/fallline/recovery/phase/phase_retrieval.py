@@ -127,21 +127,22 @@ class Alternating(Solver):
         max_iterations = self.most
 
         def apply_normal_matrix(vector: Array) -> Array:
-            """Multiply a flattened signal by A*A, and divide by the constant by which the problem divides its loss."""
+            """Multiply a flattened signal by A*A / loss_scale, the Hessian of the least-squares problem."""
             signal = trees.unflatten(vector, state.x)
 
             # `pull` applies A*. Its second argument only says whether the result is real, and gives its dtype.
             product = problem.structure.pull(problem.op, signal, problem.op.mv(signal))
-            loss_scale = problem.gain * problem.unit
+            loss_scale = problem.gain * problem.unit  # the problem divides its loss by this constant
             return trees.flatten(product) / loss_scale
 
-        # With the phases of A x, the residual of the normal equations at x is minus the gradient of the loss.
+        # The normal equations are those of the loss with fixed phases. So their residual at x is minus the loss's
+        # gradient.
         start = trees.flatten(state.x)
         residual = -trees.flatten(state.gradient)
         solution, iterations = conjugate_gradient(apply_normal_matrix, start, residual, self.tolerance, max_iterations)
         evaluated = evaluate(problem, trees.unflatten(solution, state.x))
 
-        # An iteration costs as much as a gradient. `products` reports the number of iterations on its own.
+        # An iteration costs as much as a gradient. The field `products` counts the iterations of all steps.
         calls = state.calls + ONE_GRADIENT_CALL + Calls(gradient=iterations)
         return AlternatingState(**evaluated, calls=calls, products=state.products + iterations)
 

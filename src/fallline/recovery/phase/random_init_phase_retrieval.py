@@ -193,10 +193,10 @@ def leave_one_out(
 def _trace_distances(
     problem: Recovery, x0: Array, step_size: Scalar, rows: Int[Array, " l"], steps: int
 ) -> Float[Array, "t l"]:
-    """Run gradient descent with all measurements, and once without each of the measurements numbered in `rows`.
+    """Compare gradient descent on all measurements with runs that each leave out one measurement.
 
-    Return ‖other − x‖ / ‖x‖ for the iterate x of the full run and that of each other run, with one row for the start
-    and one for each step.
+    `rows` has the index of the measurement that each run leaves out. Entry [t, k] of the result is the distance between
+    run k and the full run after t steps, relative to the norm of the full run's iterate.
     """
     op = problem.op
     y = jnp.asarray(problem.y)
@@ -205,10 +205,10 @@ def _trace_distances(
 
     def step(x: Array, left_out: Int[Array, ""]) -> Array:
         """Take a gradient step without the measurement `left_out`."""
-        measurements = op.mv(x)
+        u = op.mv(x)
 
         # The gradient of the intensity loss is A*((|u|² − y) u) with u = A x. `pull` applies the adjoint A*.
-        weighted_residuals = ((squared_modulus(measurements) - y) * measurements).reshape(-1)
+        weighted_residuals = ((squared_modulus(u) - y) * u).reshape(-1)
         weighted_residuals = weighted_residuals.at[left_out].set(0, mode="drop").reshape(y.shape)
         gradient = problem.structure.pull(op, x, weighted_residuals)
         next_x = x - step_size * gradient / loss_scale

@@ -76,13 +76,15 @@ def synchronize(
     """Maximize tr(XᴴCX) over n elements X of a group, for a Hermitian `matrix` C of d × d blocks with a zero diagonal.
 
     This minimizes the misfit tr(XᴴLX) of the connection Laplacian L = D − C, where D holds the degrees. The start comes
-    from the lowest eigenvectors of L. All descents together take at most `steps` steps. The result includes a lower
-    bound on the dual matrix's least eigenvalue, and whether that bound proves X optimal.
+    from the lowest eigenvectors of L. All descents together take at most `steps` steps.
+
+    The result includes a lower bound on the least eigenvalue of the dual matrix L − Λ, where Λ holds the Lagrange
+    multipliers. A bound near 0 proves X optimal.
     """
     if group == "phases":
         matrix = scipy.sparse.csr_array(matrix, dtype=complex)
     laplacian = _Laplacian(matrix, d)
-    eigenvectors = laplacian.lowest_vectors(rng)
+    eigenvectors = laplacian.lowest_vectors(rng)  # more than d columns, of which the start uses the first d
     steps_taken = 0
 
     def descend(x: Blocks) -> _Point:
@@ -101,12 +103,12 @@ def synchronize(
     best = round_and_refine(eigenvectors[..., :d])
     dual_bound, is_proved = laplacian.bound_dual(best)
 
-    # At a local minimum, the elements may wind around a cycle of the graph. Blocks with more columns have room to
-    # unwind. Afterward, their d principal directions are rounded to the group again.
+    # The descent may have ended at a local minimum. Relax the problem to blocks with more than d columns, which can
+    # escape from it. Then round their d principal directions to the group again.
     if not is_proved and steps_taken < steps and not current_stop_reason():
-        wide_blocks = descend(_orthonormalize(eigenvectors)).x
-        _, _, principal_axes = np.linalg.svd(wide_blocks.reshape(-1, wide_blocks.shape[2]), full_matrices=False)
-        candidate = round_and_refine(wide_blocks @ _adjoint(principal_axes[:d]))
+        relaxed_blocks = descend(_orthonormalize(eigenvectors)).x
+        _, _, principal_axes = np.linalg.svd(relaxed_blocks.reshape(-1, relaxed_blocks.shape[2]), full_matrices=False)
+        candidate = round_and_refine(relaxed_blocks @ _adjoint(principal_axes[:d]))
         if candidate.misfit < best.misfit:
             best = candidate
         dual_bound, is_proved = laplacian.bound_dual(best)
@@ -180,20 +182,23 @@ class _Laplacian:
     def bound_dual(self, point: _Point) -> tuple[float, bool]:
         """Bound the least eigenvalue of the dual matrix S = L − Λ from below, and say whether that proves optimality.
 
-        L is the connection Laplacian, of order N, and Λ is the block diagonal of the Lagrange multipliers at the point.
-        If S + δI is positive definite, then −δ is such a bound. No other point can then lower the misfit by more than
-        δN.
+        L = `self.matrix` is the N × N connection Laplacian. Λ is block diagonal with the Lagrange multipliers at the
+        point X. If S + δI is positive definite, then −δ is such a bound. No other point can then lower the misfit by
+        more than δN.
         """
-        # In the block sparse format, block row i has exactly one block, which is in block column i.
+        # Block i of Λ is the Hermitian part of (LX)ᵢ Xᵢᴴ.
         multipliers = _hermitian_part(self.multiply(point.x) @ _adjoint(point.x))
+
+        # Build Λ in the block sparse format. Block row i has exactly one block, which is in block column i.
         row_starts = np.arange(len(point.x) + 1)
         block_columns = row_starts[:-1]
         dual_matrix = self.matrix - scipy.sparse.bsr_array((multipliers, block_columns, row_starts))
 
-        # A shift is negligible if δN is tiny beside both the misfit and the value, or if δ is only a rounding error.
-        value = self.total_degree - point.misfit
-        order = len(self.degrees)
-        negligible_shift = max(_OPTIMALITY_TOLERANCE * min(point.misfit, value) / order, self.rounding)
+        # The objective that is maximized is the total degree minus the misfit. A shift δ is negligible if δN is tiny
+        # beside both the misfit and the objective, or if δ is only a rounding error.
+        objective = self.total_degree - point.misfit
+        matrix_order = len(self.degrees)
+        negligible_shift = max(_OPTIMALITY_TOLERANCE * min(point.misfit, objective) / matrix_order, self.rounding)
         if _is_definite(dual_matrix, negligible_shift):
             return -negligible_shift, True
 

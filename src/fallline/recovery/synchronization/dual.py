@@ -51,8 +51,9 @@ def compute_dual_bound(matrix: _Product, x: _Blocks, rng: np.random.Generator) -
 def _bound_on_complement(matrix: _Product, x: _Blocks, rng: np.random.Generator) -> tuple[float, float, float]:
     """Bound the dual matrix S = Λ − C from below on the orthogonal complement of X, by Lanczos' method.
 
-    C is `matrix`, and Λ is the block diagonal of the Lagrange multipliers at X. The bound holds with high probability
-    over the random start. The number of steps doubles until the bound is positive or tight.
+    The function `matrix` multiplies by C. `x` holds X as n blocks, in an array of shape (n, d, d). Λ is block diagonal
+    with the Lagrange multipliers at X. The bound holds with high probability over the random start. The number of steps
+    doubles until the bound is positive or tight.
 
     Return the bound, the value tr(XᴴCX), and the residual ‖SX‖/√n for n blocks.
     """
@@ -63,6 +64,7 @@ def _bound_on_complement(matrix: _Product, x: _Blocks, rng: np.random.Generator)
 
     steps = _FIRST_LANCZOS_STEPS
     while True:
+        # The value and the residual are by-products of computing Λ, and are the same in each round.
         lanczos, value, residual = _compiled_extend_lanczos(matrix, x, lanczos, np.int32(min(steps, max_steps)))
         ritz_values, _, _ = tridiagonal_eigh(lanczos)
         least_ritz_value = float(ritz_values[0])
@@ -76,10 +78,10 @@ def _bound_on_complement(matrix: _Product, x: _Blocks, rng: np.random.Generator)
         # With that error at both ends, the width is at most ritz_range / (1 − 2 · error_fraction).
         ritz_range = float(ritz_values[-1] - ritz_values[0])
         covered_fraction = max(1 - 2 * error_fraction, _MIN_COVERED_FRACTION)
-        slack = error_fraction * ritz_range / covered_fraction
-        bound = least_ritz_value - slack
+        max_ritz_error = error_fraction * ritz_range / covered_fraction
+        bound = least_ritz_value - max_ritz_error
 
-        is_good_enough = bound > 0 or slack <= _MAX_RELATIVE_SLACK * abs(least_ritz_value)
+        is_good_enough = bound > 0 or max_ritz_error <= _MAX_RELATIVE_SLACK * abs(least_ritz_value)
         if is_exact or is_good_enough or steps >= max_steps:
             return bound, float(value), float(residual)
         steps *= 2
@@ -98,16 +100,19 @@ def _extend_lanczos(matrix: _Product, x: _Blocks, run: Lanczos, steps: Array) ->
     run, the value tr(XᴴCX), and the residual ‖SX‖/√n for n blocks.
     """
     n, d, _ = x.shape
+
+    # Compute Λ, which also gives the value and the residual. Each einsum here multiplies the matrices block by block.
     matrix_times_x = matrix(x)
     raw_multipliers = jnp.einsum("nab,ncb->nac", matrix_times_x, jnp.conj(x))
     multipliers = (raw_multipliers + jnp.conj(jnp.swapaxes(raw_multipliers, 1, 2))) / 2
     value = jnp.sum(jnp.real(jnp.trace(raw_multipliers, axis1=1, axis2=2)))
     residual = trees.norm(jnp.einsum("nab,nbc->nac", multipliers, x) - matrix_times_x) / math.sqrt(n)
 
-    # Before the first step, move the start vector into the complement and normalize it. The run stores flat real
-    # vectors, for which one column of X serves as the template.
+    # Lanczos' method stores flat real vectors. `unflatten` gives them the shape and dtype of one column of X.
     one_column = x[:, :, :1]
     lanczos_vector = run.current
+
+    # Only a run without any steps gets a new start vector: its current vector, projected and normalized.
     start = trees.flatten(_project_out(x, trees.unflatten(lanczos_vector, one_column)))
     run = run._replace(current=jnp.where(run.steps > 0, lanczos_vector, start / jnp.linalg.norm(start)))
 

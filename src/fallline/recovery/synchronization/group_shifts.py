@@ -69,38 +69,44 @@ class _Links(NamedTuple):
 
 
 def _sweep(
-    i: Indices, j: Indices, scores: Table, x: Indices, rng: np.random.Generator, tolerance: float
+    first_items: Indices,
+    second_items: Indices,
+    scores: Table,
+    labels: Indices,
+    rng: np.random.Generator,
+    tolerance: float,
 ) -> tuple[Indices, list[Level]]:
     """Shift groups of items while that raises the score, then merge the groups, and repeat until only one is left.
 
-    To shift a group is to add the same number to all its labels `x`. The first groups are the single items. `scores[k,
-    d]` is the score of the pair (i[k], j[k]) if its labels differ by d. Gains up to `tolerance` count as none.
+    To shift a group is to add the same number to all its `labels`. The first groups are the single items. Pair k
+    consists of `first_items[k]` and `second_items[k]`. `scores[k, d]` is its score if the labels differ by d. Gains up
+    to `tolerance` count as none.
 
     Return the new labels, and one pair (group_of_item, gains) for each grouping that was tried. `gains[g, s]` is the
     change of the total score if group g is shifted by s.
     """
     label_count = scores.shape[1]
-    group_of_item = np.arange(len(x))
+    group_of_item = np.arange(len(labels))
 
-    # A link joins two groups. `table[k, s]` is the score of link k if its first group is shifted by s. So each row of
-    # scores is rotated until the current difference of the labels is in column 0.
-    current_differences = x[i] - x[j]
-    links = _Links(i, j, table=_roll_rows(scores, current_differences), group_count=len(x))
+    # A link joins two groups. `table[k, s]` is the score of link k if its first group is shifted by s. At first the
+    # links are the pairs, so table[k, s] = scores[k, current_differences[k] + s], modulo the number of labels.
+    current_differences = labels[first_items] - labels[second_items]
+    links = _Links(first_items, second_items, table=_roll_rows(scores, current_differences), group_count=len(labels))
     groupings = []
     while links.group_count > 1:
         gains = _compute_gains(links)
         if gains.max() > tolerance:
             # Shift the groups that gain, and realign the tables with the new labels.
             shifts = _choose_shifts(links, gains, tolerance)
-            x = (x + shifts[group_of_item]) % label_count
+            labels = (labels + shifts[group_of_item]) % label_count
             links = links._replace(table=_roll_rows(links.table, shifts[links.i] - shifts[links.j]))
         else:
             # No shift gains any more. Merge each group with the neighbor that best supports the current labels.
             groupings.append((group_of_item, gains))
-            new_count, new_groups = _merge_groups(links, rng, tolerance)
-            group_of_item = new_groups[group_of_item]
-            links = _contract_links(links, new_groups, new_count)
-    return x, groupings
+            new_count, merged_group_of_group = _merge_groups(links, rng, tolerance)
+            group_of_item = merged_group_of_group[group_of_item]
+            links = _contract_links(links, merged_group_of_group, new_count)
+    return labels, groupings
 
 
 def _compute_gains(links: _Links) -> Table:

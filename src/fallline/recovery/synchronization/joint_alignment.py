@@ -213,21 +213,27 @@ def _run_from_several_starts(
     starts from a random column of that approximation.
     """
     label_count = matrix.labels
+
+    # Draw one random complex vector for each of the label_count
+    # 2 nonzero frequencies.
     real, imaginary = rng.standard_normal((2, label_count // 2, n))
     random_vectors = (real + 1j * imaginary).astype(jax.dtypes.canonicalize_dtype(complex))
     start_items = rng.permutation(n)[:starts].astype(np.int32)
     eigenvalues, eigenvectors = _compiled_leading_eigenpairs(matrix, random_vectors)
 
-    # The paper scales the matrix by the step size over the smallest of the frequencies' leading eigenvalues.
+    # Each frequency has one leading eigenvalue. As in the paper, L is multiplied by μ = step_size / (the least of
+    # them).
     min_eigenvalue = max(float(np.min(eigenvalues)), _MIN_EIGENVALUE_RATIO * float(np.max(eigenvalues)))
-    mu = np.asarray(step_size / min_eigenvalue, np.result_type(matrix.mu))
-    scaled_matrix = eqx.tree_at(lambda matrix: matrix.mu, matrix, mu)
+    matrix_scale = np.asarray(step_size / min_eigenvalue, np.result_type(matrix.mu))
+    scaled_matrix = eqx.tree_at(lambda matrix: matrix.mu, matrix, matrix_scale)
 
     best = None
     best_score = -math.inf
     for item in start_items:
-        # As in the paper, the column is multiplied by n, since a product with L sums over n such columns.
+        # As in the paper, the start is n times the item's column of the approximation.
         start = n * _low_rank_column(scaled_matrix, eigenvalues, eigenvectors, item)
+
+        # The projection makes each item's row a probability distribution over the labels.
         run = run_power_iteration(scaled_matrix, RowSimplex().project, start, shift=0.0, tolerance=0.0, steps=steps)
 
         # Round the iterate to labels. `label_scores[i, a]` is the score of label a for item i, given the other labels.
@@ -296,7 +302,7 @@ _compiled_vote = QuickCompileJit(_vote, ())
 
 
 def _estimate_inverse_temperature(
-    scores: Float[np.ndarray, "pairs m"], answer_scores: Float[np.ndarray, " pairs"], item_count: int
+    scores: Float[np.ndarray, "pairs m"], found_scores: Float[np.ndarray, " pairs"], item_count: int
 ) -> float:
     """Estimate the factor β that turns scores into log-likelihoods, so that probabilities are ∝ exp(β · score).
 
@@ -306,20 +312,20 @@ def _estimate_inverse_temperature(
     """
     mean_scores = scores.mean(axis=1)
 
-    # Even for random data, the labels can give the best score to all pairs of a spanning tree. These pairs are no
-    # evidence, so the average leaves them out.
+    # Even for random data, labels can be chosen so that item_count − 1 pairs (a spanning tree) get their best score.
+    # Those scores are no evidence, so subtract them before averaging.
     tree_pair_count = item_count - 1
     other_pair_count = len(scores) - tree_pair_count
-    tree_total = tree_pair_count * np.mean(scores.max(axis=1) - mean_scores)
+    total_score_by_chance = tree_pair_count * np.mean(scores.max(axis=1) - mean_scores)
 
-    # One extra pair with the score 0 shrinks the average toward chance, and avoids a division by 0.
-    target_score = (np.sum(answer_scores - mean_scores) - tree_total) / (other_pair_count + 1)
+    # The + 1 shrinks the average slightly toward 0, and avoids a division by 0.
+    target_score = (np.sum(found_scores - mean_scores) - total_score_by_chance) / (other_pair_count + 1)
 
     stride = max(len(scores) // _SAMPLED_PAIRS, 1)
     sampled_scores = (scores - mean_scores[:, None])[::stride]
     scale = float(np.max(np.abs(sampled_scores))) or 1.0
 
-    # The expected score grows with β. The bisection runs on β times `scale`.
+    # The expected score grows with β. Bisect on β · scale, which does not depend on the units of the scores.
     low = 0.0
     high = _MAX_INVERSE_TEMPERATURE
     for _ in range(_BISECTIONS):

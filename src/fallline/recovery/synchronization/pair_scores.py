@@ -64,15 +64,17 @@ def make_score_operator(i: np.ndarray, j: np.ndarray, scores: np.ndarray, n: int
     """
     label_count = scores.shape[1]
 
-    # The spectra have the shape (frequencies, pairs). Frequency 0, a pair's mean score, favors no label.
+    # Transform each pair's scores, and drop frequency 0, the mean score, which favors no label. After the
+    # transposition, the spectra have the shape (frequencies, pairs).
     spectra = np.fft.rfft(scores - scores.mean(axis=1, keepdims=True), axis=1)[:, 1:].T
     scale = float(np.max(np.abs(spectra)))
     if scale == 0:
         raise InputError("differences", got="the same score for all differences", expected="scores that differ")
     spectra = (spectra / scale).astype(jax.dtypes.canonicalize_dtype(complex))
-    mu = np.ones((), trees.real_dtype(spectra))  # the operator multiplies by μ, which the solver sets later
+    mu = np.ones((), trees.real_dtype(spectra))  # a scalar factor of the operator, which the solver replaces later
 
-    # With many pairs, store the matrices densely. Each pair fills two entries, (i, j) and its conjugate (j, i).
+    # With many pairs, store dense matrices, which need no positions `op`. Each pair fills the entries (i, j) and (j,
+    # i).
     if 2 * len(i) >= _MIN_DENSE_FRACTION * n**2:
         matrices = np.zeros((len(spectra), n, n), spectra.dtype)
         matrices[:, i, j] = spectra
@@ -95,14 +97,16 @@ def read_pair_scores(
     labels: int | None,
     noise: npt.ArrayLike | None,
 ) -> tuple[_Indices, _Indices, _Scores]:
-    """Check the arguments of `joint_alignment`. Return each pair once, as i < j, with the score of each difference.
+    """Check the arguments of `joint_alignment`, and return the pairs of items with their scores.
 
     **Arguments:**
+    - `first`, `second`: the two items of each pair.
     - `differences`: a vector with the observed difference of each pair, or a matrix with a row of scores for each pair.
     - `labels`: the number m of possible labels.
     - `noise`: the probability of each error 0, …, m − 1 in an observed difference.
 
-    In the result, `scores[k, d]` is the score of pair k for label[i] − label[j] = d, modulo m.
+    The result is `(i, j, scores)`, in which each pair occurs once, with i < j. `scores[k, d]` says how well the
+    difference label[i] − label[j] = d, modulo m, agrees with the data of pair k.
     """
     i = np.asarray(as_indices("first", first, _MAX_ITEMS))
     j = np.asarray(as_indices("second", second, _MAX_ITEMS))
@@ -121,7 +125,7 @@ def read_pair_scores(
     else:
         scores = _score_differences(differences, labels, noise)
 
-    # Swapping the items of a pair negates its difference, so the score of d moves to −d modulo m.
+    # Swapping the items of a pair negates its difference modulo m. For m = 4, the columns become 0, 3, 2, 1.
     is_reversed = i > j
     label_count = scores.shape[1]
     negated_differences = -np.arange(label_count) % label_count

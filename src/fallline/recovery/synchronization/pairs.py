@@ -94,14 +94,16 @@ class Pairs:
 
 
 def read_pair_matrix(name: str, value: PyTree) -> Pairs:
-    """Check a matrix of relative phases, signs or rotations, remove its diagonal, and scale it.
+    """Check a matrix C of relative phases, signs or rotations, remove its diagonal, and scale it.
+
+    Synchronization maximizes tr(XᴴCX), where X stacks one unknown d × d block for each of n items.
 
     **Raises:** `InputError` for another shape, NaN, a matrix that is not Hermitian, and unconnected items.
     """
     if hasattr(value, "tocoo"):
         return _read_sparse_pairs(name, value)
 
-    # There are n items, and each pair has a d × d block, which is a number for d = 1.
+    # `blocks` has the shape (n, n, d, d), or (n, n) for d = 1.
     blocks, n, d = _read_blocks(name, value)
 
     # The matrix is divided by the norm of its largest block off the diagonal.
@@ -163,7 +165,10 @@ def _read_blocks(name: str, value: npt.ArrayLike) -> tuple[np.ndarray, int, int]
 
 
 def _read_sparse_pairs(name: str, matrix: PyTree) -> Pairs:
-    """Check a sparse matrix C of relative phases or signs, remove its diagonal, and scale its largest entry to 1."""
+    """Check a sparse matrix C of relative phases or signs, remove its diagonal, and scale its largest entry to 1.
+
+    Synchronization maximizes xᴴCx over a vector x with one unknown phase or sign for each item.
+    """
     is_square = len(matrix.shape) == 2 and matrix.shape[0] == matrix.shape[1]
     if not is_square or matrix.shape[0] < 2:
         raise InputError(name, got=f"a sparse matrix of shape {matrix.shape}", expected=_EXPECTED_PAIRS)
@@ -187,11 +192,11 @@ def _read_sparse_pairs(name: str, matrix: PyTree) -> Pairs:
     if is_mostly_missing:
         sparse = _to_hermitian_float64(scipy.sparse.csr_array((pair_values / scale, (i, j)), (n, n)))
 
-    # The objective xᴴCx is largest if all pairs agree with the unknown vector x. It is then Σ |Cᵢⱼ|.
+    # The objective is at most Σ |Cᵢⱼ|, which it reaches if all pairs agree with x.
     max_objective = float(np.sum(np.abs(pair_values), dtype=np.float64)) / scale
-    shape_and_dtype_of_x = jax.ShapeDtypeStruct((n, 1, 1), pair_values.dtype)
+    shape_and_dtype_of_x = jax.ShapeDtypeStruct((n, 1, 1), pair_values.dtype)  # n blocks of 1 × 1
     return Pairs(
-        matrix=PairMatrix(Entries(i, j, (n, n)), jnp.asarray(pair_values / scale)),
+        matrix=PairMatrix(Entries(i, j, (n, n)), jnp.asarray(pair_values / scale)),  # the positions and the values
         vector_template=shape_and_dtype_of_x,
         scale=scale,
         num_pairs=len(i) // 2,

@@ -206,20 +206,22 @@ def phase_synchronization(
 def _make_result(pairs: Pairs, group: str, estimate: Estimate) -> Synchronized:
     """Express an estimate relative to the first item and in the user's units, with its gap, noise level and status.
 
-    The estimate has n blocks of d × d, and is for the matrix divided by `pairs.scale`.
+    The estimate X has n blocks of d × d, one group element for each item. Its value is tr(XᴴCX), where C is the matrix
+    of the pairs divided by `pairs.scale`.
     """
-    column_of_x = pairs.vector_template  # the shape and dtype of one column of the unknowns
+    column_of_x = pairs.vector_template  # has the shape (n, d, 1), and the dtype of X
     n, d, _ = column_of_x.shape
     dtype = np.result_type(column_of_x.dtype, np.complex64) if group == "phases" else column_of_x.dtype
 
     # The elements are determined up to a common factor, which is chosen to make the first one the identity.
     relative_elements = (estimate.x @ estimate.x[0].conj().T).astype(dtype)
 
-    # `pairs.max_value` is the value that an answer has if all pairs agree with it.
+    # `pairs.max_value` is the value if all pairs agree with X.
     agreement = estimate.value / pairs.max_value
     noise = _estimate_noise(agreement, pairs.num_pairs, n)
 
-    # A lower bound on the least eigenvalue of the dual matrix limits how much any other answer can raise the value.
+    # `estimate.dual` is a lower bound on the least eigenvalue of Λ − C, where Λ holds the Lagrange multipliers at X. If
+    # it is −δ, no other X can raise the value by more than n d δ.
     eigenvalue_bound = estimate.dual
     max_improvement = n * d * max(0.0, -eigenvalue_bound)
     relative_gap = max_improvement / estimate.value if estimate.value > 0 else math.inf
@@ -266,9 +268,11 @@ def _run_power_method(
 ) -> Estimate:
     """Iterate x ← P((C + αI) x), where P projects on the group, and try to prove the result optimal.
 
-    C is the matrix of the `pairs`, with n × n blocks of d × d, divided by `pairs.scale`. `x0` is "random", or else
-    selects the spectral start. Without a `shift` α, the first half of the steps has α = 0, which is fastest but may end
-    in a cycle.
+    C is the matrix of the `pairs`, with n × n blocks of d × d, divided by `pairs.scale`. `x0` names the start:
+    "random", or else the spectral start.
+
+    Without a `shift` α, the first half of the steps has α = 0, which is fastest but may end in a cycle. If they do not
+    converge, the second half uses an α that is large enough to rule out cycles.
     """
     matrix = pairs.matrix
     n, d, _ = pairs.vector_template.shape
@@ -289,7 +293,8 @@ def _run_power_method(
         run = run_power_iteration(matrix, GROUPS[group], run.x, alpha, tolerance, steps - first_steps)
         steps_taken += int(run.steps)
 
-    # No other answer exceeds the value by more than −n d times the dual matrix's least eigenvalue.
+    # The value is tr(xᴴCx). The bound −δ is on the least eigenvalue of Λ − C, where Λ holds the Lagrange multipliers.
+    # No other x can raise the value by more than n d δ.
     value, dual_eigenvalue_bound = compute_dual_bound(matrix, run.x, rng)
     is_proved = value > 0 and -n * d * dual_eigenvalue_bound <= _OPTIMALITY_TOLERANCE * value
     return Estimate(np.asarray(run.x), value, dual_eigenvalue_bound, steps_taken, bool(run.settled), is_proved)

@@ -124,15 +124,18 @@ def projected_power(
     **Arguments:**
     - `matrix`: A, of shape (n, n), or a function x ↦ Ax.
     - `project`: P, a function from an array of the shape of `x0` to the nearest point of the set.
-    - `x0`: the initial point, which is projected first, real or complex; of any shape for a function, else (n,) or (n,
-      k).
+    - `x0`: the initial point, real or complex. It is projected before the first step. Its shape must be (n,) or (n, k),
+      unless `matrix` is a function, which allows any shape.
     - `shift`: α, at least 0, in the units of A.
-    - `tolerance`: the run ends when a step is at most this times the length of x (at least 8 machine epsilons).
+    - `tolerance`: the run ends when the length of a step is at most `tolerance` times the length of x. A tolerance
+      below 8 machine epsilons is raised to that.
     - `steps`: the maximum number of steps.
     - `options`: `progress`, `callback`, `checkpoint` and `seconds`, as for `minimize`.
 
-    **Returns:** a `PowerRun`: `x`, `steps`, `change`, `settled`. It can be used inside `jit`. Functions are compiled
-    once for each object: bind data that changes by `jax.tree_util.Partial(function, data)`.
+    **Returns:** a `PowerRun`: `x`, `steps`, `change`, `settled`.
+
+    `projected_power` can be used inside `jit`. Each new function object causes a new compilation. To avoid that when
+    only data change, pass `jax.tree_util.Partial(function, data)`.
 
     **Raises:** `InputError` where an argument cannot be used.
     """
