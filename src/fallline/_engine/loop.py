@@ -209,7 +209,6 @@ class IterationMonitor:
             label="the problem",
         )
         self.rule_states = [rule.init() for rule in self.stopping_rules]
-
         self.stops_on_stall = True  # whether a run with finite differences ends when its value stagnates
 
         # A caller may replace this function. If it returns True, the run ends so that another method can continue.

@@ -9,6 +9,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from .._global.explorers import latin_hypercube
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_count
@@ -245,3 +246,6 @@ def _explore_in_one_sweep(solver: DefaultSolver, starts: np.ndarray) -> _Endpoin
         values=np.asarray(runs.value, np.float64),
         is_infeasible=~np.asarray(runs.state.is_feasible) if problem.constraints else np.zeros(len(starts), bool),
     )
+
+
+serve_old_names(__name__)

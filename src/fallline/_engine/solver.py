@@ -11,6 +11,7 @@ from typing import NamedTuple
 import jax
 import numpy as np
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.checkpoints._identity import checkpoint_mismatch_error
@@ -114,26 +115,29 @@ class DefaultSolver:
         return min(self.steps, _FIRST_METHOD_STEPS) if has_second else self.steps
 
     def finish_and_certify(self, run: Run) -> Solved:
-        """Continue a run that was cut short, certify its final point, and escape from saddles.
+        """Finish a run, certify its final point, and escape from saddles.
 
         The problem's plan lists one or two algorithms. If there are two, the first gets only part of the step limit
         `self.steps`. The second gets the remaining steps if the first has neither converged nor been stopped.
         """
+        # The caller may have stopped the run at a lower step limit. If so, let the first algorithm use its full share.
         first_limit = self._first_algorithm_step_limit(run.x)
         if run.status.ending is Ending.STEP_LIMIT and run.steps < first_limit:
             run = self.run_algorithm(run.x, first_limit - run.steps, previous_run=run)
         solved = self._certify_and_escape(run)
 
+        # `solved.run` includes any steps that escaped from a saddle. `solved.termination` is the final outcome.
         algorithms = choose_plan(self.problem, run.x).algorithms
         remaining_steps = self.steps - solved.run.steps
         stopping_test_index = int(solved.run.status.test)
-        has_met_user_rule = stopping_test_index != SOLVER_TEST_INDEX  # Other indices belong to the user's rules.
+        has_met_user_rule = stopping_test_index != SOLVER_TEST_INDEX  # A rule of the user has ended the run.
         is_converged_or_stopped = solved.termination in _FINAL_TERMINATIONS
         if is_converged_or_stopped or remaining_steps <= 0 or has_met_user_rule:
             return solved
 
         if len(algorithms) > 1 and run.start is not None:
-            # A trust region may succeed from the initial point where a line search has failed.
+            # Try the second algorithm from the initial point `run.start`. Keep its result only if it converges or is
+            # stopped.
             retry = self.run_algorithm(run.start, remaining_steps, previous_run=solved.run, algorithm=algorithms[1])
             solved_again = self._certify_and_escape(retry)
             return solved_again if solved_again.termination in _FINAL_TERMINATIONS else solved
@@ -190,23 +194,25 @@ class DefaultSolver:
         return solved
 
     def _resume_compiled(self, start: np.ndarray, checkpoint: Checkpoint, saved: SavedRun) -> Run:
-        """Finish a run of release 0.2.0 or earlier, whose checkpoint `saved` is a state of the compiled solver.
+        """Finish a run of release 0.2.0 or earlier, by resuming the compiled solver that those releases used.
+
+        `checkpoint` is the user's option, which names the folder. `saved` is the file that was found there.
 
         Return the finished run, with a flat NumPy point. Raise an `InputError` if JAX cannot trace the problem, since
         the compiled solver cannot have written a checkpoint for such a problem.
         """
-        solver = self.to_compiled_solver(self.steps)
-        if solver is None:
+        compiled_solver = self.to_compiled_solver(self.steps)
+        if compiled_solver is None:
             raise checkpoint_mismatch_error(checkpoint.folder, "problem")
         start_as_pytree = self.problem.tree(start)
-        solution = solver.resume(start_as_pytree, checkpoint, saved)
+        solution = compiled_solver.resume(start_as_pytree, checkpoint, saved)
         self.problem.objective.calls.update(solution.calls.as_dict())
 
         state, measures = jax.tree.map(np.asarray, (solution.state, solution.measures))
         status = solution.status
 
-        # The caller certifies converged runs. So a run that the compiled solver has doubted is passed on as converged,
-        # and the certificate has the last word. A status stores its ending as the integer `code`.
+        # UNCERTIFIED means that the compiled solver has stopped, but could not confirm a minimum. Relabel this ending
+        # as CONVERGED, since the caller certifies only converged runs. `code` is the status's field for the ending.
         if status.ending is Ending.UNCERTIFIED:
             status = dataclasses.replace(status, code=np.int32(Ending.CONVERGED))
 
@@ -295,39 +301,48 @@ class DefaultSolver:
         """
         problem = self.problem
         remaining_steps = self.steps - run.steps
-        search_steps = min(remaining_steps, _SEARCH_STEPS_PER_VARIABLE * (len(run.x) + _SEARCH_EXTRA_VARIABLES))
-        search = self.run_algorithm(run.x, search_steps, previous_run=run, algorithm=Algorithm.NONSMOOTH_SEARCH)
-        if search.status.ending is Ending.STEP_LIMIT and search.steps < self.steps:
-            # The search's own limit is its normal end; the user's limit was not reached.
-            search = search._replace(status=dataclasses.replace(search.status, code=np.int32(Ending.CONVERGED)))
+        max_search_steps = min(remaining_steps, _SEARCH_STEPS_PER_VARIABLE * (len(run.x) + _SEARCH_EXTRA_VARIABLES))
+        continued_run = self.run_algorithm(
+            run.x, max_search_steps, previous_run=run, algorithm=Algorithm.NONSMOOTH_SEARCH
+        )
+
+        # The search normally ends by using up `max_search_steps`, so relabel that ending as converged. Keep the ending
+        # only if the total number of steps, including those of `run`, has reached the user's limit.
+        if continued_run.status.ending is Ending.STEP_LIMIT and continued_run.steps < self.steps:
+            continued_run = continued_run._replace(
+                status=dataclasses.replace(continued_run.status, code=np.int32(Ending.CONVERGED))
+            )
 
         machine_epsilon = problem.rounding
         tolerance = default_tolerance(machine_epsilon)
-        if problem.constraints is not None and problem.infeasibility(search.x) > tolerance:
+        if problem.constraints is not None and problem.infeasibility(continued_run.x) > tolerance:
             return None
         began_infeasible = problem.constraints is not None and problem.infeasibility(run.x) > tolerance
-        is_lower = search.value < run.value - _SEARCH_MIN_DECREASE * tolerance * abs(run.value)
-        was_stopped = search.status.ending is not Ending.CONVERGED
-        return search if is_lower or began_infeasible or was_stopped else None
+        is_lower = continued_run.value < run.value - _SEARCH_MIN_DECREASE * tolerance * abs(run.value)
+        was_stopped = continued_run.status.ending is not Ending.CONVERGED
+        return continued_run if is_lower or began_infeasible or was_stopped else None
 
     def _choose_escape_point(self, run: Run, certificate: Certificate) -> np.ndarray:
         """Return the lower point that a certificate has found near a run's end, moved a little at random.
 
-        The certificate has a unit `direction`, a `step` along it, and the `decrease` there. The random move opens the
-        other descent directions of a saddle. It is shortened until it costs less than half of the decrease.
+        The certificate has a unit `direction`, a `step` along it, and the `decrease` there. A saddle may have further
+        directions of descent, and the random move gives the point a component along them.
         """
         problem = self.problem
+
+        # These fields are optional in a certificate, but are set if it has found a lower point.
         step = certificate.step or 0.0
         decrease = certificate.decrease or 0.0
-        x = run.x + step * np.asarray(trees.flatten(certificate.direction), np.float64)
-        sidestep = _ESCAPE_NOISE * abs(step) * variable_sizes_of(x) * _random_direction(x.size)
+        lower_point = run.x + step * np.asarray(trees.flatten(certificate.direction), np.float64)
+        random_move = _ESCAPE_NOISE * abs(step) * variable_sizes_of(lower_point) * _random_direction(lower_point.size)
 
+        # Try ever shorter random moves, until one keeps more than half of the decrease. `inside` clips to the bounds.
         with np.errstate(all="ignore"):
             for fraction in _ESCAPE_NOISE_FRACTIONS:
-                candidate = problem.inside(x + fraction * sidestep)
+                candidate = problem.inside(lower_point + fraction * random_move)
                 if problem.objective.value(candidate) < run.value - decrease / 2:
                     return candidate
-        return problem.inside(x)
+        return problem.inside(lower_point)
 
     def _restart_nearby(self, run: Run, verdict: Verdict) -> Run | None:
         """Restart the solver at or near the end of a run that has this `verdict`. Return the first run that ends lower.
@@ -439,3 +454,6 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
 def _has_converged_by_own_test(run: Run) -> bool:
     """Return whether a run has converged by the algorithm's own test, and not by a stopping rule of the user's."""
     return run.status.ending is Ending.CONVERGED and int(run.status.test) == SOLVER_TEST_INDEX
+
+
+serve_old_names(__name__)

@@ -248,8 +248,8 @@ def _read_complete_rows(
 ) -> FitColumns:
     """Read the columns `names`, from the rows that have a value in all of them and in the `group_columns`.
 
-    The columns `date_names` are read as dates, and the others as numbers. `group_of_each_row` has the group of each row of the
-    table, or is None.
+    The columns `date_names` are read as dates, and the others as numbers. `group_of_each_row` has the group of each row
+    of the table, or is None.
 
     The result is incomplete. Its `targets` and `dates` are empty placeholders, which the caller fills in later.
     """

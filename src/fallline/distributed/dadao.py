@@ -244,8 +244,8 @@ def _apply_event(
     **Arguments:**
     - `template`: a model that gives the shapes.
     - `data`: the examples of this device's nodes.
-    - `node_vectors`: the vectors (x, x̃, y, ỹ, z, z̃) of each of these nodes, with the shape (nodes, 6, d). x is the node's
-      model, and the other five are auxiliary.
+    - `node_vectors`: the vectors (x, x̃, y, ỹ, z, z̃) of each of these nodes, with the shape (nodes, 6, d). x is the
+      node's model, and the other five are auxiliary.
     - `event`: the numbers of the two nodes, which are equal for a gradient step, and for each node a 6 × 6 matrix that
       advances its vectors to the time of the event.
 

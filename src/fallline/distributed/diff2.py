@@ -284,7 +284,8 @@ class Diff2(Federation):
             sample_key, noise_key = jax.random.split(jax.random.fold_in(key, k))
             batch = self._sample_rows(client, sample_size, sample_key, dtype)
 
-            # The differences are clipped to `difference_radius`. So their mean has the sensitivity 2 · radius / sample size.
+            # The differences are clipped to `difference_radius`. So their mean has the sensitivity 2 · radius / sample
+            # size.
             difference_radius = self._difference_radius(local_model, previous_model)
             noise_std = (noise_multiplier * 2 * difference_radius / sample_size).astype(dtype)
             gradient_radius = self._gradient_radius(

@@ -173,9 +173,9 @@ def _trial_points(
 ) -> Iterator[np.ndarray]:
     """Yield the nodes' models after trial steps against the `residuals` of their optimality conditions.
 
-    `models` and `residuals` have a row for each node, and `clusters` labels the nodes with equal models. `example_losses`
-    and `example_gradients` belong to a sample of single examples. A step is (M + damping² I)⁻¹ times the residual, where M
-    is the second moment of those gradients. Several dampings and lengths are tried.
+    `models` and `residuals` have a row for each node, and `clusters` labels the nodes with equal models.
+    `example_losses` and `example_gradients` belong to a sample of single examples. A step is (M + damping² I)⁻¹ times
+    the residual, where M is the second moment of those gradients. Several dampings and lengths are tried.
     """
     typical_loss = np.sqrt(np.mean(example_losses**2))
 

@@ -287,8 +287,8 @@ class Round(Solver):
     def account(self, problem: Sharded, x: PyTree, devices: int | None = None) -> Account:
         """Count the bytes of one round. `devices` is by default the problem's number of devices.
 
-        In the result, the fields up and down are what one worker sends and receives on average, `dense` is the size of
-        an uncompressed message, and `transport` is what one device sends to the other devices.
+        In the result, `up` and `down` are what one worker sends and receives on average, `dense` is the size of an
+        uncompressed message, and `transport` is what one device sends to the other devices.
         """
         workers = problem.workers
         if devices is None:
@@ -706,16 +706,22 @@ class Round(Solver):
     def _check_messages(self, problem: Sharded, local: PyTree, broadcast: _Broadcast) -> tuple[None, Array]:
         """Send the messages of a round again, and find out which workers' messages arrive with finite values.
 
-        This method runs on each device through `run_on_devices`. `local` has the data and the memories of the device's
-        workers. A message is examined after the channel, the attack and the decoding.
+        A message is examined as the server sees it: after any simulated transmission faults and attacks, and decoded.
 
-        Return None as the device's own result, and a flag for every worker as the shared result.
+        **Arguments:**
+        - `local`: the data of this device's workers, and the state that these workers keep between rounds.
+        - `broadcast`: what all workers get, such as the model and the random key.
+
+        `run_on_devices` expects a pair (results of this device, results equal on all devices). Return None as the
+        first, and a flag for every worker as the second.
         """
         data, memories = local
         local_payloads, _, _ = self._send_messages(problem, data, _WorkerMemories(*memories), broadcast)
         payloads = problem.workers.gather(local_payloads)  # The leading axes are (workers, blocks).
         model_blocks = self._split_into_blocks(trees.flatten(broadcast.x))
         block_size = model_blocks.shape[1]
+
+        # A payload is an encoded message. This function decodes one block for all workers at once.
         decode = jax.vmap(lambda payload: get_codec(self.uplink).decode(payload, block_size))
 
         def receive_block(block: int) -> Array:

@@ -159,7 +159,8 @@ class Agreement:
         self.is_evaluated = evaluate
         self.statistics = statistics
 
-        # `for_legacy_run` uses these two fields to resume a checkpoint of release 0.3.0 or earlier.
+        # To resume a checkpoint of release 0.3.0 or earlier, `for_legacy_run` makes a copy from the original arguments,
+        # and sets this flag in the copy.
         self.is_legacy_run = False
         self._arguments = method, loss, x0
 

@@ -170,7 +170,7 @@ class Ferret(FedAvg):
         step_size, running_means = self._choose_server_step(network, old_running_means, slope_and_curvature)
         update = Update(sketches, xp.asarray(step_size, sketches.coefficients.dtype))
 
-        # The chosen clients download what they have missed, which brings their copies of the model up to date.
+        # Count the bytes that the chosen clients download to bring their copies of the model up to date.
         client_versions = self.sync_client_versions(network, chosen, x, server)
 
         # The server applies the update in the same way as the clients will.

@@ -283,18 +283,20 @@ def _find_independent_plate(
 ) -> str | None:
     """Find the largest NumPyro plate whose random choices do not influence anything outside that plate.
 
-    The rows of such a plate can be changed all at once. `terms` are the summands of the program's result, and `choices`
-    are its random choices by number, both from a first run. `make_run(overrides)` repeats that run with some choices
-    set to other values.
+    A plate is a batch axis. If it has this property, one rerun of the program can try a new value in all its rows.
+
+    `terms` are the summands of the program's result, and `choices` are its random choices by number, both from a first
+    run. `make_run(overrides)` repeats that run with some choices set to other values.
 
     Return the plate's name, or None if there is no such plate.
     """
 
     def outside_terms(plate: str, value_index: Array) -> list[Term]:
-        """Set all choices in the plate to the value with this index, and list all terms outside the plate."""
+        """Give each choice in the plate its possible value number `value_index`. List the terms outside the plate."""
         overrides = {}
         for draw_number, choice in choices.items():
-            log_probability = choice.log_probability  # This has one entry for each entry of the choice.
+            # This is a `Term`: an array `value` with the choice's shape, and the plates of its axes.
+            log_probability = choice.log_probability
             is_in_plate = log_probability.find_plate_axis(plate) is not None
             if is_in_plate:
                 overrides[draw_number] = jnp.full(log_probability.value.shape, value_index)
@@ -302,7 +304,9 @@ def _find_independent_plate(
         all_terms = run.collect_terms(program) + [choice.log_probability for choice in run.choices.values()]
         return [term for term in all_terms if term.find_plate_axis(plate) is None]
 
+    # The plates are listed with the largest first.
     for plate in list_plates_with_choices(terms, choices):
+        # Accept the plate if no term outside it depends on `value_index`.
         if not _depends_on_index(functools.partial(outside_terms, plate)):
             return plate
     return None

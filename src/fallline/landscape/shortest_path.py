@@ -133,12 +133,12 @@ class TrainingPath:
             distance_ratio = 1.0
 
         # This is the path's length divided by the distance moved. It is 1 for a straight path, and larger otherwise.
-        detour_factor = self.straightness
+        path_ratio = self.straightness
         min_singular_value, max_singular_value = self.least, self.most
         source_of_bounds = "proved" if self.proved else "measured at the checkpoints"
         lines = [
             f"misfit {self.misfits[0]:.4g} → {self.misfits[-1]:.4g} at a distance of {distance_moved:.4g}: "
-            f"{distance_ratio:.3g} times that of the nearest linearized solution; path {detour_factor:.3g} times as long",
+            f"{distance_ratio:.3g} times that of the nearest linearized solution; path {path_ratio:.3g} times as long",
             f"singular values of the Jacobian from {min_singular_value:.3g} to {max_singular_value:.3g}, "
             f"{source_of_bounds}",
         ]

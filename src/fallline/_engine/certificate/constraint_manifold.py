@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.constrained import Constrained, describe_dependent_constraints
@@ -445,3 +446,6 @@ class OnSurface(Problem):
     @property
     def label(self) -> str:
         return self.inner.label
+
+
+serve_old_names(__name__)

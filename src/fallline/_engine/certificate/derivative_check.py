@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ...core.results.calls import Calls
 from .examination import Examination
 from .newton_step import shifted_value_and_gradient
@@ -124,3 +125,6 @@ def _differentiate_gradient(examination: Examination, direction: np.ndarray, h: 
     backward = gradient_at(-h)
     examination.calls += Calls(gradient=2)
     return (forward.astype(np.float64) - backward) / (2 * h)
+
+
+serve_old_names(__name__)

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from jaxtyping import PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.objectives.problem import DerivativeErrors, Problem
 from ...core.results.calls import Calls
@@ -283,3 +284,6 @@ class Examination:
         if self.lower_bound is not None and self.value <= self.lower_bound and lower is None:
             return Finding(Verdict.GLOBAL_MINIMUM, "the value is the declared lower bound")
         return Finding(Verdict.INCONCLUSIVE, reason + self.record_descent(lower))
+
+
+serve_old_names(__name__)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ...core.objectives.constrained import describe_dependent_constraints
 from ...core.results.calls import Calls
 from ...core.results.certificate import Certificate, Verdict
@@ -881,3 +882,6 @@ class _FactorizationEvidence(Evidence):
         typical_changes = abs(model.constraint_jacobian) @ variable_sizes_of(x)
         violations = np.abs(constraints.excess(x))
         return x if np.all(violations <= _MAX_RELATIVE_VIOLATION * typical_changes) else None
+
+
+serve_old_names(__name__)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ...core.errors import join_first_names
 from ...core.results.calls import Calls
 from ...core.results.certificate import Verdict
@@ -670,18 +671,20 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
         random=examination.random,
     )
     examination.calls += calls
-    zero_weight_names = join_first_names(name_unused_slices(examination.point, is_zero), _MAX_NAMES_SHOWN)
+
+    # List the zero weights by name, for the explanation.
+    names = join_first_names(name_unused_slices(examination.point, is_zero), _MAX_NAMES_SHOWN)
 
     if descent is not None:
         curvature = -2 * descent.decrease / descent.step**2  # of the parabola through the lower point
         finding = judge_negative_curvature(examination, descent.direction, curvature)
-        reason = f"units have no weights, {zero_weight_names} are 0, but small ones lower the value: {finding.reason}"
+        reason = f"units have no weights, {names} are 0, but small ones lower the value: {finding.reason}"
         return Finding(finding.verdict, reason)
 
     # `reason_suffix` holds remarks that earlier tests have added to the explanation, such as on symmetries.
     earlier_remarks = examination.reason_suffix
     reason = (
-        f"without the units that have no weights, {zero_weight_names}, this is a local minimum{earlier_remarks}; a search found "
+        f"without the units that have no weights, {names}, this is a local minimum{earlier_remarks}; a search found "
         "no weights for them that lower the value, which proves nothing: remove these units to certify the rest"
     )
     return Finding(Verdict.INCONCLUSIVE, reason)
@@ -690,3 +693,6 @@ def judge_zero_weight_units(examination: Examination) -> Finding | None:
 def _describe_kinks(kinks: Kinks) -> str:
     """Name the kinks at the point, and those that cannot be located, for a message."""
     return ", ".join([*(f"{count} of {name}" for name, count in sorted(kinks.on.items())), *kinks.unknown])
+
+
+serve_old_names(__name__)

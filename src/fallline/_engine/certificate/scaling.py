@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.objectives.problem import DerivativeErrors, Problem
 
@@ -154,3 +155,6 @@ def _convert_curvature_fields(scaled_fields: dict[str, Any], scales: np.ndarray,
         "residual": residual_bound / squared_length**0.5,
         "lower": eigenvalue_bound / shrink_factor,
     }
+
+
+serve_old_names(__name__)

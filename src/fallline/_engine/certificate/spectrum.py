@@ -16,6 +16,7 @@ import numpy as np
 from jaxtyping import Array, PyTree
 from numpy.typing import DTypeLike
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.problem import Problem
@@ -363,3 +364,6 @@ def _add_ritz_vector(
     rayleigh = float(v @ product)
     residual = float(np.linalg.norm(product - rayleigh * v))
     return dataclasses.replace(spectrum, direction=np.asarray(direction), rayleigh=rayleigh, residual=residual)
+
+
+serve_old_names(__name__)

@@ -186,7 +186,7 @@ class _SpectralEvidence(Evidence):
         # Recording the spectrum in the certificate also yields the threshold below which a curvature counts as 0.
         zero_threshold = _record_spectrum(examination, spectrum)
         least_curvature_found = spectrum.rayleigh
-        eigenvalue_lower_bound = spectrum.lower
+        lower_bound = spectrum.lower  # on the least eigenvalue
 
         # Away from kinks, all deflated directions are symmetries, so their curvature must be 0.
         is_on_kinks = examination.kink_conditions is not None
@@ -197,13 +197,13 @@ class _SpectralEvidence(Evidence):
             # On kinks, the negative curvature may belong to a smooth branch that the objective does not follow.
             finding_if_spurious = nonsmooth.check_saddle_on_kinks(examination, spectrum.direction)
             return CurvatureSign.NEGATIVE if finding_if_spurious is None else finding_if_spurious
-        if eigenvalue_lower_bound < -zero_threshold:
-            reason = f"no negative curvature was found, but λ_min may be as low as {eigenvalue_lower_bound:.2e}; raise max_hvp"
+        if lower_bound < -zero_threshold:
+            reason = f"no negative curvature was found, but λ_min may be as low as {lower_bound:.2e}; raise max_hvp"
             return Finding(Verdict.INCONCLUSIVE, reason)
 
         # Store the sentences with which a later verdict will describe the curvature.
         self._prepare_reason_texts(zero_threshold)
-        return CurvatureSign.POSITIVE if eigenvalue_lower_bound > 0 else CurvatureSign.FLAT
+        return CurvatureSign.POSITIVE if lower_bound > 0 else CurvatureSign.FLAT
 
     def _check_declared_symmetry(self, symmetry_curvature: float, max_zero_curvature: float) -> None:
         """Record the largest ‖Ht‖ along the declared symmetry, and raise an `InputError` if it is clearly not 0.

@@ -16,6 +16,7 @@ import enum
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.results.certificate import Verdict
 from .examination import MAX_AXES_SEARCHED, Examination
@@ -347,3 +348,6 @@ def describe_falling_variable(examination: Examination) -> str:
     name = trees.coordinate_names(examination.point)[index]
     coordinate = (examination.flat_point / unit_lengths)[index]
     return f"the value falls steadily along {name} = {coordinate:.3g}: keep minimizing; it may have no minimum"
+
+
+serve_old_names(__name__)

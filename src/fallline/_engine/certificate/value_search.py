@@ -15,6 +15,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.problem import Problem
@@ -254,3 +255,6 @@ def search_zero_weights_for_descent(
     if decrease > rounding_error:
         return DescentStep(best_direction.astype(dtype), distance, decrease), calls
     return None, calls
+
+
+serve_old_names(__name__)

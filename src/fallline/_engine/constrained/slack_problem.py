@@ -58,7 +58,9 @@ def choose_scaling(problem: HostProblem, x: np.ndarray) -> Scaling:
     assert constraints is not None
     start = _move_off_bounds(problem, x)
     sizes = np.minimum(variable_sizes_of(start), problem.upper - problem.lower)
-    objective_slope = _estimate_objective_change(problem, start, sizes)
+
+    # A derivative in the scaled variables is the change of a function when a variable moves by its size.
+    objective_change = _estimate_objective_change(problem, start, sizes)
 
     # Find the largest magnitude in each row of the scaled Jacobian. Replace NaN and infinity by 0.
     scaled_jacobian = scaled(constraints.function.jacobian(start), right=sizes)
@@ -69,7 +71,7 @@ def choose_scaling(problem: HostProblem, x: np.ndarray) -> Scaling:
     constraint_divisors = np.fmax(largest_derivatives, 1e-2 * np.abs(constraints.excess(start)))
     return Scaling(
         sizes=sizes,
-        objective=10 / objective_slope if objective_slope > 0 else 1.0,
+        objective=10 / objective_change if objective_change > 0 else 1.0,
         rows=1 / np.where(constraint_divisors > 0, constraint_divisors, 1),  # a factor for each constraint
     )
 

@@ -108,6 +108,8 @@ def _run_until_near_kink(
 ) -> tuple[np.ndarray | None, bool]:
     """Run a method for smooth problems from `x0`, until it ends or a periodic check finds it near a kink.
 
+    A kink is near if the distance of its argument from the kink is a small fraction of the argument's change since
+    `x0`.
 
     Return the method's Lagrange multipliers, and whether its last iterate `monitor.x` is near a kink.
     """
@@ -158,7 +160,6 @@ def _should_start_relaxed(relaxation: Relaxation, x: np.ndarray) -> bool:
 
     # In a ReLU network, the smooth method's long steps would switch neurons off. Recognize such a problem by its many
     # ReLU or |z| kinks: more than one for each variable, on each side of z = 0.
-
     is_relu_or_abs = relaxation.layout.has_slope_set(SubgradientSet.INTERVAL)
     arguments = location.gaps[is_relu_or_abs]  # the arguments z of these kinks
     num_positive = np.count_nonzero(arguments > 0)
@@ -253,7 +254,6 @@ class _MethodOfMultipliers:
 
         x = inner_run.x
         ended_before_step_limit = inner_run.step < _MAX_STAGE_STEPS
-
         has_moved = not np.array_equal(x, stage.x)
 
         # Update the parameters in `stage`. Each method also returns whether its parameters have converged.

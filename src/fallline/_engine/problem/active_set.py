@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from .factor import Factor
 from .functions import MAX_DENSE_VARIABLES
 from .matrices import (
@@ -259,7 +260,8 @@ class ActiveSetModel:
 
         A variable with the curvature c gets a scale of about 1/√c.
         """
-        scales = equilibrated(self.unscaled_hessian)  # factors s such that diag(s) H diag(s) has entries of about 1
+        # Find factors s for which each row of diag(s) H diag(s) has a largest entry near 1.
+        scales = equilibrated(self.unscaled_hessian)
 
         # Finite differences cannot resolve a curvature below c = _NEGLIGIBLE_CHANGE · |value| / max(|xᵢ|, 1)². Cap each
         # scale at 1/√c, so that their errors are not magnified. This formula does not apply if a whitening basis has
@@ -534,3 +536,6 @@ def _compute_polishing_step(model: ActiveSetModel) -> tuple[np.ndarray, np.ndarr
         return None
     step, multipliers = model.newton_step(factor)
     return model.step_to_user_units(step), multipliers
+
+
+serve_old_names(__name__)

@@ -14,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.memory import check_fits_in_memory
 from ...core.tracing.program import StaticPart
@@ -90,7 +91,7 @@ class Compiled(Function):
         lower: np.ndarray,
         upper: np.ndarray,
         *,
-        num_outputs: int | None = None,
+        kept: int | None = None,
         is_scalar: bool = False,
         magnitude: float = 0.0,
     ):
@@ -108,7 +109,7 @@ class Compiled(Function):
         self.problem = problem
         self.n = len(lower)
         self.size = size
-        self.num_outputs = size if num_outputs is None else num_outputs
+        self.num_outputs = size if kept is None else kept
         self.dtype = np.dtype(trees.real_dtype(like))
         self.is_scalar = is_scalar
         self.magnitude = magnitude
@@ -182,7 +183,7 @@ class Compiled(Function):
             template,
             self.size,
             *self._bounds,
-            num_outputs=self.num_outputs,
+            kept=self.num_outputs,
             is_scalar=self.is_scalar,
             magnitude=self.magnitude,
         )
@@ -431,7 +432,8 @@ class Compiled(Function):
             if result is None:  # JAX lacks this mode.
                 continue
 
-            restriction = f", {mode.__name__} mode only" if is_fallback else ""
+            direction = "forward" if mode is forward_mode else "reverse"
+            restriction = f", {direction} mode only" if is_fallback else ""
             self._note_method(f"automatic differentiation{restriction}")
             values, products = result
             padded_jacobian = products.T if mode is forward_mode else products
@@ -675,7 +677,7 @@ class Compiled(Function):
         # Detection is slow on dense patterns, so cheap probes come first. The probes use a random point nearby, because
         # many derivatives may vanish at `x` by accident.
         nearby_point = self._draw_nearby_point(x)
-        # If the probe finds dense columns, neither pattern is worth detecting.
+        # If a few columns of the Hessian look dense, skip the detection for both matrices.
         if not self._has_sparse_columns(nearby_point):
             return None, None
 
@@ -768,3 +770,6 @@ def _has_spurious_nan(derivatives: Matrix, values: np.ndarray) -> bool:
 @functools.lru_cache(maxsize=4)
 def _identity(n: int) -> np.ndarray:
     return np.eye(n)
+
+
+serve_old_names(__name__)

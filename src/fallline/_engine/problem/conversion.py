@@ -364,7 +364,7 @@ def _compile_fit(
         size=_count_residuals(padded_problem),  # with the padding
         lower=lower,
         upper=upper,
-        num_outputs=_count_residuals(traced_problem),  # without the padding
+        kept=_count_residuals(traced_problem),  # the residuals that are not padding  # without the padding
         magnitude=traced_problem.magnitude,  # the size of the data, which sets the rounding error of the residuals
     )
 
@@ -549,28 +549,30 @@ def _numerical_squares(
 
 
 def of_oracles(problem: Oracles, form: Flattener, lower: np.ndarray, upper: np.ndarray) -> Numerical:
-    """Wrap the user's value, gradient and Hessian product as a function of flat vectors with a single output.
+    """Wrap the user's value, gradient and Hessian–vector product as a NumPy function with a single output.
 
-    `form` flattens the user's points. Finite differences within the bounds supply the derivatives that are not given.
+    `problem` holds these functions, the "oracles". `form` converts between the user's points and flat vectors. The
+    result supplies any missing derivatives by finite differences within the bounds.
     """
-    given = problem.functions
-    objective = HostObjective(given, form)
+    user_functions = problem.functions
+    flat_objective = HostObjective(user_functions, form)
 
     def values(x: np.ndarray) -> np.ndarray:
-        return objective.value(x).reshape(1)
+        return flat_objective.value(x).reshape(1)
 
     def jacobian(x: np.ndarray) -> np.ndarray:
-        return objective.gradient(x).astype(np.float64)[None]
+        return flat_objective.gradient(x).astype(np.float64)[None]
 
-    def weighted_product(x: np.ndarray, weights: np.ndarray, v: np.ndarray) -> np.ndarray:
-        return weights[0] * objective.product(x, v).astype(np.float64)
+    def weighted_hvp(x: np.ndarray, weights: np.ndarray, v: np.ndarray) -> np.ndarray:
+        """Multiply `v` by the Hessian of Σ weightsᵢ · outputᵢ. Here the sum has only one term."""
+        return weights[0] * flat_objective.product(x, v).astype(np.float64)
 
     return Numerical(
         values,
         lower,
         upper,
-        jacobian=jacobian if given.gradient else None,
-        product=weighted_product if given.hvp else None,
+        jacobian=jacobian if user_functions.gradient else None,
+        product=weighted_hvp if user_functions.hvp else None,
         is_scalar=True,
     )
 

@@ -197,24 +197,25 @@ class Numerical(Function):
         )
 
     def rough_jacobian(self, x: np.ndarray, step: np.ndarray | float = FLOAT64_EPS**0.5) -> Matrix:
-        """Return the given Jacobian, or else a cheap one from one-sided differences with this relative `step`.
+        """Return the user's Jacobian if there is one, or else a cheap one from one-sided differences.
 
-        The differences go forward, or backward where that would cross the upper bound. A variable that cannot move gets
-        a column of zeros.
+        `step` is relative to max(|xᵢ|, 1). A variable that cannot move gets a column of zeros.
         """
         if self.given_jacobian is not None:
             return self.jacobian(x)
-        at_x = self.values(x)
+        values_at_x = self.values(x)
         steps = step * np.maximum(np.abs(x), 1)
 
-        # Use the steps that remain after clipping and rounding.
+        # Step backward where a forward step would cross the upper bound. Then clip the end point to the bounds
+        # (`inside`) and subtract x, which gives the step that is really taken.
         steps = self.inside(x + np.where(x + steps <= self.upper, steps, -steps)) - x
 
-        columns = np.zeros((len(x), len(at_x)))
+        # `probe` evaluates the function without replacing the cached values at x.
+        columns = np.zeros((len(x), len(values_at_x)))
         for i in np.flatnonzero(steps):
             point = x.copy()
             point[i] += steps[i]
-            columns[i] = (self.probe(point) - at_x) / steps[i]
+            columns[i] = (self.probe(point) - values_at_x) / steps[i]
         return columns.T
 
     def jacobian_error(self, x: np.ndarray) -> np.ndarray | float:
@@ -280,28 +281,34 @@ class Numerical(Function):
             (Δ(h) − Δ(−h)) / 2h     if both sides are within the bounds,
             (4Δ(h) − Δ(2h)) / 2h    otherwise, with h toward the interior.
         """
+        # ε^(1/3) is the best relative step for second order. A third of the bounds' width leaves room for 2h.
         steps = np.minimum(FLOAT64_EPS ** (1 / 3) * np.maximum(np.abs(x), 1), (self.upper - self.lower) / 3)
         is_central = np.minimum(x - self.lower, self.upper - x) >= steps
         signs = np.where(self.upper - x >= x - self.lower, 1, -1)  # toward the side with more room
         coloring = self._coloring
-        at_x = self.values(x)
+        values_at_x = self.values(x)
 
         def changes_over(offsets: np.ndarray) -> Matrix:
             """Return the sparse matrix of the changes of each output when each variable moves by its offset."""
+            # Each row of `coloring.seeds` is the 0/1 mask of one color. `inside` clips to the bounds, and `probe`
+            # evaluates F. `coloring.matrix` sorts the changes into the columns of their variables.
             return coloring.matrix(
-                np.array([self.probe(self.inside(x + seed * offsets)) - at_x for seed in coloring.seeds])
+                np.array(
+                    [self.probe(self.inside(x + color_mask * offsets)) - values_at_x for color_mask in coloring.seeds]
+                )
             )
 
-        # Both matrices have the same pattern, so their stored entries can be combined directly.
-        jacobian = changes_over(signs * steps)
-        first_changes = jacobian.data
+        # Compute Δ(h), and then Δ(−h) or Δ(2h). Both matrices have the same pattern, so their stored entries (`data`)
+        # can be combined directly. The first matrix is then overwritten with the derivatives.
+        matrix = changes_over(signs * steps)
+        first_changes = matrix.data
         second_changes = changes_over(signs * steps * np.where(is_central, -1, 2)).data
-        columns = jacobian.indices  # the column of each stored entry
+        columns = matrix.indices  # the column of each stored entry
         signed_steps = signs * np.where(steps > 0, steps, np.inf)  # a fixed variable gets the derivative 0
         numerators = np.where(is_central[columns], first_changes - second_changes, 4 * first_changes - second_changes)
-        jacobian.data = numerators / (2 * signed_steps[columns])
+        matrix.data = numerators / (2 * signed_steps[columns])
         self.difference_steps = steps
-        return jacobian
+        return matrix
 
     # ---- second derivatives ------------------------------------------------------------------------
 
@@ -367,15 +374,19 @@ class Numerical(Function):
     def _hessian_from_products(
         self, x: np.ndarray, weights: np.ndarray, basis: np.ndarray | None, jacobian: Matrix, step_factor: float
     ) -> Matrix:
-        """Return the Hessian H, or BᵀHB, from products with H, each of which is a first difference of the Jacobian."""
+        """Return the Hessian H of Σ weightsᵢ · outputᵢ at `x`, from differences of the Jacobian.
+
+        Each product H v is the change of the weighted gradient along v. With a `basis` B of columns, return BᵀHB
+        instead. `jacobian` is the Jacobian at `x`, and `step_factor` multiplies all steps of the differences.
+        """
         steps = self._choose_steps_for_jacobian(x, jacobian, step_factor)
 
         def multiply(vectors: np.ndarray) -> np.ndarray:
             """Return the product of H with each row of `vectors`."""
             return np.array([self._gradient_change(x, weights, v, steps) for v in vectors])
 
-        # For a sparse Jacobian J, the pattern of JᵀJ contains that of H. The optional library asdex colors the pattern,
-        # and then one product for each color suffices.
+        # For a sparse Jacobian J, the pattern of JᵀJ contains that of H. The optional library asdex groups (colors) its
+        # columns. One product for each group, with the 0/1 vectors `seeds`, then determines H.
         if basis is None and not is_dense(jacobian) and import_asdex():
             coloring = Coloring.of_hessian(abs(jacobian).T @ abs(jacobian))
             products = multiply(coloring.seeds)
@@ -387,22 +398,24 @@ class Numerical(Function):
 
     def _choose_steps_for_jacobian(self, x: np.ndarray, jacobian: Matrix, step_factor: float) -> np.ndarray:
         """Return each variable's step for differences of the Jacobian at `x`, multiplied by `step_factor`."""
-        # With a sparsity pattern, the Jacobian itself comes from differences. Otherwise the user has given it.
+        # This method is used in two cases: the user has given the Jacobian, or the user has given only its sparsity
+        # `pattern`. In the second case, the Jacobian itself comes from differences.
         has_exact_jacobian = self.pattern is None
-        sizes = np.maximum(np.abs(x), 1)
+        length_scales = np.maximum(np.abs(x), 1)
 
-        # A sensitive variable changes the function by its whole size over a short distance, which then limits the step.
+        # Shorten the length scale of a sensitive variable to (size of the function) / ‖its column of J‖. This is the
+        # distance over which the variable changes the function by the function's own size.
         if has_exact_jacobian and is_dense(jacobian):
             column_norms = np.linalg.norm(jacobian, axis=0)
             size_of_terms = np.linalg.norm(self.values(x)) + self.magnitude  # including the terms that cancel
-            typical_contribution = np.median(column_norms * np.abs(x))
+            typical_contribution = np.median(column_norms * np.abs(x))  # of one variable xᵢ to the output
             function_size = float(size_of_terms + typical_contribution)
             if function_size:
-                sizes = np.fmin(sizes, function_size / column_norms)
+                length_scales = np.fmin(length_scales, function_size / column_norms)
 
         # A Jacobian that itself comes from differences needs longer steps.
         exponent = 1 / 3 if has_exact_jacobian else 1 / 4
-        return step_factor * FLOAT64_EPS**exponent * sizes
+        return step_factor * FLOAT64_EPS**exponent * length_scales
 
     def _hessian_from_gradients(self, x: np.ndarray, weights: np.ndarray, step_factor: float) -> np.ndarray:
         """Return the Hessian of the weighted objective at `x`, from differences of the given gradient.
@@ -411,11 +424,13 @@ class Numerical(Function):
         multiplied by `step_factor`.
         """
 
-        def gradient(point: np.ndarray) -> np.ndarray:
+        def weighted_gradient(point: np.ndarray) -> np.ndarray:
             return weights @ self.given_jacobian(point)  # type: ignore[misc]
 
         gradient_at_x = weights @ self.jacobian(x)
         rounding_error = FLOAT64_EPS * float(np.linalg.norm(gradient_at_x))
+
+        # `_column_errors` holds the measured noise of the user's derivatives, and is 0 until it has been measured.
         noise = max(rounding_error, float(np.linalg.norm(weights * self._column_errors)), _TINY)
         adapts_steps = step_factor == 1
 
@@ -423,7 +438,7 @@ class Numerical(Function):
         for i in np.flatnonzero(self.lower < self.upper).tolist():
             if adapts_steps:
                 hessian[i], self.difference_steps[i], _ = self._partial_derivative(
-                    gradient, x, gradient_at_x, i, noise, uses_five_points=False
+                    weighted_gradient, x, gradient_at_x, i, noise, uses_five_points=False
                 )
             else:
                 unit_vector = np.eye(1, len(x), i)[0]
@@ -434,11 +449,14 @@ class Numerical(Function):
         is_noise_known = self._column_errors.any()
         if adapts_steps and not is_symmetric and not is_noise_known:
             measured_noise = estimate_noise_over_step(
-                gradient, x, gradient_at_x, self.lower, self.upper, _FLOAT32_PROBE_STEP
+                weighted_gradient, x, gradient_at_x, self.lower, self.upper, _FLOAT32_PROBE_STEP
             )
+
+            # The noise matters if it is not negligible beside the typical change of the gradient over one step. Then
+            # store it and start again. The second call finds the noise known, and so does not recurse.
             if measured_noise > _MAX_ASYMMETRY * np.linalg.norm(hessian * self.difference_steps[:, None]) / len(x):
                 self._adapt_to_noisy_gradient(x, weights, measured_noise)
-                return self._hessian_from_gradients(x, weights, step_factor)  # The noise is known in this call.
+                return self._hessian_from_gradients(x, weights, step_factor)
         return (hessian + hessian.T) / 2
 
     def _is_nearly_symmetric(self, hessian: np.ndarray) -> bool:
@@ -460,26 +478,32 @@ class Numerical(Function):
 
         With a `basis` B of columns, return BᵀHB. All steps are multiplied by `step_factor`.
         """
-        steps = step_factor * self._choose_second_difference_steps(x)
+        variable_steps = step_factor * self._choose_second_difference_steps(x)
 
         # The directions are the rows of this matrix. A fixed variable has the step 0, and does not move.
         all_directions = np.eye(len(x)) if basis is None else basis.T
-        directions = np.where(steps > 0, all_directions, 0)
+        directions = np.where(variable_steps > 0, all_directions, 0)
 
-        # Scale each direction to an offset by which no variable moves further than its step.
-        lengths_in_steps = np.max(np.abs(directions) / np.where(steps > 0, steps, 1), axis=1, initial=0)
-        can_move = lengths_in_steps > 0
-        factors = 1 / np.where(can_move, lengths_in_steps, 1)
-        offsets = directions * factors[:, None]
+        # Rescale each direction d to an offset, in which the variable that moves most moves by exactly its step:
+        #     offset = d / maxᵢ(|dᵢ| / stepᵢ).
+        max_step_ratios = np.max(
+            np.abs(directions) / np.where(variable_steps > 0, variable_steps, 1), axis=1, initial=0
+        )
+        can_move = max_step_ratios > 0
+        rescaling_factors = 1 / np.where(can_move, max_step_ratios, 1)
+        offsets = directions * rescaling_factors[:, None]
 
-        # `spans` says how far each offset moves each variable, so that the differences can keep away from the bounds.
-        # The offsets of a basis all move the same variables, and so they all get the largest span.
-        spans = np.abs(offsets)
+        # The differences must keep away from the bounds, by how far each offset moves each variable. With a basis,
+        # every offset may move every variable, so use the largest move of each variable for all offsets.
+        moves = np.abs(offsets)
         if basis is not None:
-            spans = np.broadcast_to(np.max(spans, axis=0), offsets.shape)
+            moves = np.broadcast_to(np.max(moves, axis=0), offsets.shape)
 
-        differences = self._second_differences(x, weights, offsets, spans, indices=np.flatnonzero(can_move).tolist())
-        return differences / np.outer(factors, factors)
+        # Compute offsetᵢᵀ H offsetⱼ, and undo the rescaling.
+        offset_products = self._second_differences(
+            x, weights, offsets, moves, indices=np.flatnonzero(can_move).tolist()
+        )
+        return offset_products / np.outer(rescaling_factors, rescaling_factors)
 
     def _choose_second_difference_steps(self, x: np.ndarray) -> np.ndarray:
         """Return each variable's step for second differences at `x`, derived from its step for first differences."""
@@ -502,10 +526,12 @@ class Numerical(Function):
         The center c is `x`, moved away from the bounds if necessary.
 
         **Arguments:**
-        - `spans`: for each offset, half of the distance that the center must keep from the bounds.
+        - `spans`: a row for each offset, with a bound on how far it moves each variable. The center keeps twice this
+          distance from the bounds, because a difference may move by the sum of two offsets.
         - `indices`: the rows and columns that are computed. All other entries are 0.
         """
-        center_values = {x.tobytes(): self.values(x)}  # a cache of F at the centers
+        # Cache the outputs at the centers. Below, `probe` evaluates the function, and `inside` clips to the bounds.
+        center_values = {x.tobytes(): self.values(x)}
         is_interior = bool(np.all((self.lower + 2 * spans <= x) & (x <= self.upper - 2 * spans)))
 
         def center_for(i: int, j: int) -> np.ndarray:
@@ -527,11 +553,14 @@ class Numerical(Function):
             matrix[i, i] = second_difference(offsets[i], center_for(i, i))
             for j in indices[:position]:
                 center = center_for(i, j)
-                along_sum = second_difference(offsets[i] + offsets[j], center)
-                # The diagonal entries save a difference, but only if both have the same center.
+                q_of_sum = second_difference(offsets[i] + offsets[j], center)
+
+                # Let q(d) = dᵀHd. If the diagonal entries i and j have the same center, they can be reused:
+                #     entry = (q(dᵢ + dⱼ) − q(dᵢ) − q(dⱼ)) / 2.
+                # Otherwise one more difference is needed: entry = (q(dᵢ + dⱼ) − q(dᵢ − dⱼ)) / 4.
                 if is_interior or np.array_equal(center_for(i, i), center_for(j, j)):
-                    matrix[i, j] = (along_sum - matrix[i, i] - matrix[j, j]) / 2
+                    matrix[i, j] = (q_of_sum - matrix[i, i] - matrix[j, j]) / 2
                 else:
-                    matrix[i, j] = (along_sum - second_difference(offsets[i] - offsets[j], center)) / 4
+                    matrix[i, j] = (q_of_sum - second_difference(offsets[i] - offsets[j], center)) / 4
                 matrix[j, i] = matrix[i, j]
         return matrix

@@ -35,10 +35,11 @@ def trace_matches_plain_calls(
     """Return whether a compiled function gives the same values near `start` as plain calls of the user's function.
 
     **Arguments:**
-    - `evaluate_traced`: evaluates the compiled `function` at a flat point.
-    - `evaluate_plain`: calls `user_function` at a pytree.
+    - `function`: the compiled version of `user_function`, which is the user's own Python function.
+    - `evaluate_traced`: evaluates `function` at a flat point.
+    - `evaluate_plain`: evaluates `user_function` at a pytree.
     - `bounds`: the bounds of the test points.
-    - `retrace`: traces the user's function again.
+    - `retrace`: lets JAX trace `user_function` again.
     """
 
     def agrees_near(point: PyTree) -> bool:
@@ -48,9 +49,10 @@ def trace_matches_plain_calls(
     def agrees_near_flat_point(flat_x: np.ndarray) -> bool:
         return agrees_near(Flattener(start).unflatten(flat_x, keeps_dtypes=True))
 
-    # A function with a `try` may catch a tracer's error, so that the trace shows its handler. Such a function is
-    # watched during a new trace, and the certificate repeats the comparison at the solution.
+    # A function with a `try` may catch an error that occurs only during tracing. The compiled function then computes
+    # the `except` branch instead. So trace it again, and watch for a caught error.
     if callable(user_function) and may_differ_from_trace(user_function):
+        # Store the comparison, so that the certificate can repeat it at the solution.
         function.matches_plain_calls_near = agrees_near_flat_point
         return agrees_near(start) and not swallows_tracing_error(retrace)
 

@@ -167,14 +167,17 @@ class Stacked(Function):
     ) -> Matrix | None:
         """Add up the Hessians of the parts, or the errors of these Hessians.
 
-        `method_name` is "curvature" or "curvature_error". Each part gets its own slice of `weights`.
+        The Hessian is that of Σ weightsᵢ · outputᵢ, so each part gets the slice of `weights` for its own outputs.
+        `method_name` names the method that is called on each part: "curvature" for the Hessian, or "curvature_error".
 
         Return the sum H, or BᵀHB for a `basis` B of columns. None stands for a zero matrix.
         """
-        # `places` holds the indices of each part's variables, or is None if all parts take all of `x`. Only in the
-        # latter case can the parts apply the basis themselves.
+        # `places` lists the indices of the variables of each part. It is None if every part takes all of `x`, and only
+        # then can the parts apply the basis themselves.
         part_basis = basis if self.places is None else None
         blocks = []
+
+        # `_split_point` pairs each part with its variables, and `part_ends` marks where the outputs of each part end.
         for (part, part_x), part_weights in zip(self._split_point(x), np.split(weights, self.part_ends), strict=True):
             compute_block = getattr(part, method_name)
             blocks.append(compute_block(part_x, part_weights, part_basis))
@@ -183,7 +186,7 @@ class Stacked(Function):
         if not nonzero_parts:
             return None
         if self.places is None:
-            return summed(blocks, len(x))
+            return summed(blocks, len(x))  # All blocks have the same shape.
 
         # Add each block into the rows and columns of its variables.
         nonzero_blocks = [blocks[i] for i in nonzero_parts]

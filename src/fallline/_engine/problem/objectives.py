@@ -224,7 +224,8 @@ class Squares(Scalar):
 
             r'' ≈ 2 (r(x + t·change) − r(x) − t J change) / t².
 
-        The result is 0 if the acceleration is not worth this evaluation, or if the difference shows only errors.
+        `change` is the step. The result is 0 if the acceleration is not worth this evaluation of r, or if the
+        difference is lost in rounding errors.
         """
         jacobian = self.function.jacobian(x)
         residuals = self.function.values(x)
@@ -237,14 +238,21 @@ class Squares(Scalar):
 
         short_step = GEODESIC_PROBE_FRACTION * change
         linear_change = jacobian @ short_step
-        loss_curvature = self._loss_curvature(x)
-        triangular_factor = self.triangle(x)[:, :-1]  # R in J = QR
-        noise = _EPS * (self.magnitude + np.sqrt(residuals @ residuals) + np.linalg.norm(triangular_factor * x))
+        loss_curvature = self._loss_curvature(x)  # None without a robust loss
+
+        # The rounding error of r has three sources: the size of the data (`magnitude`), r itself, and the rounding of
+        # x. The third is ε ‖J diag(x)‖, for which the factor R of J = QR can replace J. `triangle` returns [R, Qᵀr].
+        r_factor = self.triangle(x)[:, :-1]
+        rounding_error = _EPS * (self.magnitude + np.sqrt(residuals @ residuals) + np.linalg.norm(r_factor * x))
+
+        # Evaluate r at the short step. The remainder of the linear model is about ½ t² r''.
         self.calls["value"] += 1
         remainder = self.function.probe(x + short_step) - residuals - linear_change
 
-        # The remainder must exceed the residuals' rounding errors and a small fraction of the linear change.
-        is_significant = np.sqrt(remainder @ remainder) > 100 * noise + 1e-7 * np.sqrt(linear_change @ linear_change)
+        # The remainder must be well above the rounding error, and more than a tiny fraction of the linear change.
+        is_significant = np.sqrt(remainder @ remainder) > 100 * rounding_error + 1e-7 * np.sqrt(
+            linear_change @ linear_change
+        )
         if not is_significant:
             return np.zeros(len(x))
 

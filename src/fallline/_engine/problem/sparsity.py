@@ -49,9 +49,11 @@ class Coloring:
     """
 
     def __init__(self, pattern: Matrix, color: Callable[[Any], Any]):
-        """Color a sparsity `pattern` with the function `color` of the library asdex.
+        """Group (color) the columns or the rows of a sparsity `pattern`, so that few products determine the matrix.
 
-        This sets `seeds`, which has a row of zeros and ones for each color. The products of a matrix with these rows
+        `color` is the function of the library asdex that chooses the colors.
+
+        This sets `seeds`, which has the 0/1 vector of each color as a row. The products of a matrix with these vectors
         contain all entries of the matrix.
         """
         from scipy import sparse
@@ -59,17 +61,21 @@ class Coloring:
         self.pattern = sparse.csr_array(pattern)
         self.pattern.sum_duplicates()
         num_rows, num_columns = pattern.shape
+
+        # List the row and the column of each stored entry.
         entry_rows = np.repeat(np.arange(num_rows, dtype=np.int32), np.diff(self.pattern.indptr))
         entry_columns = self.pattern.indices.astype(np.int32)
 
-        # asdex warns unless there are fewer colors than rows or columns. An extra empty row and column ensure that.
+        # asdex warns if it needs as many colors as there are rows or columns. Prevent the warning by adding an empty
+        # row and an empty column, which need no further color.
         padded_shape = (num_rows + 1, num_columns + 1)
         asdex_coloring = color(import_asdex().SparsityPattern(entry_rows, entry_columns, padded_shape))
-        self.by_columns = asdex_coloring.mode != "rev"  # Reverse mode colors the rows.
+        self.by_columns = asdex_coloring.mode != "rev"  # "rev" is reverse mode, which colors the rows.
         num_colors = max(asdex_coloring.num_colors, 1)
         color_indices = np.asarray(asdex_coloring.colors)[:-1]  # without the extra row or column
         self.seeds = (color_indices == np.arange(num_colors)[:, None]).astype(np.float64)
 
+        # For each entry of the matrix, store where it is found in the products.
         product_length = num_rows if self.by_columns else num_columns
         self._sources = self._locate_entries(asdex_coloring, num_colors, product_length)
 
@@ -137,30 +143,37 @@ class VerifiedColoring:
         return self.coloring.by_columns
 
     def recover_matrix(self, products: np.ndarray, transposed_product: Products) -> Matrix:
-        """Recover the sparse matrix from its `products` with the rows of `self.seeds`, and repair wrong rows.
+        """Recover the sparse matrix from its `products` with the vectors in `self.seeds`, and repair wrong entries.
 
-        The last seed is a random vector, whose exact product checks the recovered matrix. Rows that fail the check are
-        computed exactly by `transposed_product`, which multiplies the matrix from the other side.
+        The last of these vectors is random, and its exact product checks the recovered matrix. Rows that fail the check
+        are computed exactly by `transposed_product`, which multiplies the matrix from the other side.
         """
-        random_seed = self.seeds[-1]
+        check_vector = self.seeds[-1]
         exact_product = products[-1]
         matrix = self.coloring.matrix(products[:-1])
-        operator = matrix if self.by_columns else matrix.T  # The seeds multiply the operator from the right.
+
+        # If the rows were colored, the products are those of the transpose. "Rows" below are the rows of `operator`.
+        operator = matrix if self.by_columns else matrix.T
         with np.errstate(invalid="ignore"):  # Infinite derivatives at a bound pass the check.
-            errors = np.abs(operator @ random_seed - exact_product)
-            term_sizes = abs(operator) @ np.abs(random_seed)
+            errors = np.abs(operator @ check_vector - exact_product)
+            term_sizes = abs(operator) @ np.abs(check_vector)
             wrong_rows = np.flatnonzero(errors > self._tolerance * term_sizes)
         if not wrong_rows.size:
             return matrix
 
         repaired_operator = _with_exact_rows(operator.tocsr(), wrong_rows, transposed_product)
         repaired_matrix = repaired_operator if self.by_columns else repaired_operator.T.tocsr()
-        pattern = 1.0 * ((self.coloring.pattern + abs(repaired_matrix)) != 0)
-        if pattern.nnz > self.coloring.pattern.nnz:
+
+        # Form the union of the old pattern and the repaired entries, as a matrix of floats 0 and 1.
+        united_pattern = 1.0 * ((self.coloring.pattern + abs(repaired_matrix)) != 0)
+        if united_pattern.nnz > self.coloring.pattern.nnz:
             # The old pattern has missed entries, so later products need a new coloring.
-            self._set_coloring(Coloring.of_hessian(pattern) if self._is_symmetric else Coloring.of_jacobian(pattern))
+            self._set_coloring(
+                Coloring.of_hessian(united_pattern) if self._is_symmetric else Coloring.of_jacobian(united_pattern)
+            )
         else:
-            # The pattern is right, so the errors come from cancellation. Tolerate such errors from now on.
+            # The pattern is right, so the errors come from cancellation. From now on, tolerate 10 times the largest
+            # relative error, but at most 1e-8.
             relative_errors = errors[wrong_rows] / np.maximum(term_sizes[wrong_rows], np.finfo(float).tiny)
             self._tolerance = max(self._tolerance, min(10 * float(relative_errors.max()), 1e-8))
         return repaired_matrix

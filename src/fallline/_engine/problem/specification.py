@@ -64,47 +64,57 @@ class ProblemSpec:
     def to_host_problem(self) -> HostProblem:
         """Convert the arguments of `minimize` to a `HostProblem`: functions of one flat NumPy vector, with bounds.
 
-        The precision is the one that JAX has now. With constraints, the result's `prepare_for_jax()` gives the whole
-        problem for JAX on demand.
+        The precision follows JAX's current 64-bit setting. The result's `traced()` returns the problem in the form for
+        JAX, including any constraints, or None if JAX cannot trace it.
         """
         objective, constraints = self._objective_and_constraints()
 
         # `x` holds the arrays of the initial point, and `rebuild` gives such a pytree the user's form again.
         x, rebuild = inputs.split_parameters(inputs.integers_to_floats(self.x0))
-        x, lower, upper = self.clipped_point_and_bounds(x)  # moves x into its bounds, and holds the fixed variables
+
+        # Move x into its bounds. The bounds also express which variables are fixed.
+        x, lower, upper = self.clipped_point_and_bounds(x)
         if lower is None:
             upper = np.broadcast_to(np.inf, trees.flat_size(x))  # takes no memory
             lower = np.broadcast_to(-np.inf, len(upper))
         bounds = np.asarray(lower, np.float64), np.asarray(upper, np.float64)
 
+        # The method for constraints always factorizes the Hessian.
         has_constraints = bool(list_named_constraints(constraints))
-        problem = host_problem(objective, x, rebuild, *bounds, needs_factor=has_constraints)
+        unconstrained_problem = host_problem(objective, x, rebuild, *bounds, needs_factor=has_constraints)
         if not has_constraints:
-            return problem
-        flat_constraints = host_constraints(problem, constraints, self.args)
+            return unconstrained_problem
+        flat_constraints = host_constraints(unconstrained_problem, constraints, self.args)
 
         @functools.cache
         def traced() -> PreparedProblem | None:
             """Trace the objective together with the constraints, on demand; None if JAX cannot."""
-            if problem.traced() is None or not _can_be_compiled(flat_constraints):
+            # Both the objective and the constraints must be traceable.
+            if unconstrained_problem.traced() is None or not _can_be_compiled(flat_constraints):
                 return None
             try:
                 return self.prepare_for_jax()
             except InputError:
                 return None
 
-        return dataclasses.replace(problem, constraints=flat_constraints, traced=traced)
+        return dataclasses.replace(unconstrained_problem, constraints=flat_constraints, traced=traced)
 
     def _objective_and_constraints(self) -> tuple[Problem, object]:
-        """Return the objective as a `Problem`, and the constraints, which a `Constrained` problem brings itself."""
+        """Return the objective as a `Problem`, and the constraints.
+
+        The constraints come either from the argument `constraints`, or from the problem itself if it is `Constrained`.
+        """
         check_flag("has_aux", self.has_aux)
         problem = self.problem
         constraints = self.constraints
         if isinstance(problem, Constrained):
+            # The list is empty if the user has passed no constraints.
             if list_named_constraints(constraints):
                 raise InputError(
                     "constraints", got="given twice", expected=f"None with {problem.label}, which has its own"
                 )
+
+            # Split the problem into its constraints, least ≤ function(x) ≤ most, and its objective.
             function = problem.constraints
             function_args = problem.args
             constraints = ConstraintSpec(lambda x: function(x, *function_args), problem.least, problem.most)
@@ -113,11 +123,13 @@ class ProblemSpec:
         if not isinstance(problem, Problem):
             return Objective(problem, self.args, has_aux=self.has_aux), constraints
 
-        # A `Problem` takes no `args`, which may only be meant for the constraints, and has its own `has_aux`.
+        # A `Problem` object brings its own data and its own `has_aux`. So `args` is a mistake unless there are
+        # constraints to receive it, and `has_aux=True` is a mistake if the problem has no auxiliary output.
         has_unused_args = self.args and not list_named_constraints(constraints)
         lacks_aux = self.has_aux and not getattr(problem, "has_aux", False)
         if has_unused_args or lacks_aux:
-            self.prepare_for_jax()  # raises the error that names the argument
+            # This call does not return: it detects the same mistakes, and raises the error that names the argument.
+            self.prepare_for_jax()
         return problem, constraints
 
 

@@ -169,8 +169,9 @@ def _select_unconverged_fits(
 ) -> tuple[np.ndarray, _DiagonalizedModels, np.ndarray]:
     """Build the Gauss–Newton models of the fits with these `indices`, and select the fits that must continue.
 
-    A fit continues if its model is well conditioned and promises more than `tolerance` times the value. With
-    `regularize`, small eigenvalues are raised until the model is well conditioned.
+    A fit continues if its model is well conditioned (`is_usable`), and if the Gauss–Newton step predicts a reduction of
+    more than `tolerance` · value. With `regularize`, small eigenvalues are raised until every nonzero model is well
+    conditioned.
 
     Return the indices of the selected fits, their models, and the masks of their variables without an active bound.
     """
@@ -180,11 +181,13 @@ def _select_unconverged_fits(
     models = _gauss_newton_models(x, equations, is_free, fits.scales[indices])
     if regularize:
         largest_eigenvalues = models.eigenvalues[:, -1]
-        min_eigenvalues = largest_eigenvalues / _MAX_CONDITION
-        raised_eigenvalues = np.maximum(models.eigenvalues, min_eigenvalues[:, None])
-        is_nonzero = min_eigenvalues > 0  # A zero matrix cannot be regularized in this way.
-        models = models._replace(eigenvalues=raised_eigenvalues, is_usable=is_nonzero)
+        eigenvalue_floors = largest_eigenvalues / _MAX_CONDITION
+        raised_eigenvalues = np.maximum(models.eigenvalues, eigenvalue_floors[:, None])
+        is_matrix_nonzero = eigenvalue_floors > 0  # A zero matrix cannot be regularized in this way.
+        models = models._replace(eigenvalues=raised_eigenvalues, is_usable=is_matrix_nonzero)
 
+    # The predicted reduction is ½ Σ gᵢ² / λᵢ, with the gradient g in the eigenbasis. Each eigenvalue λᵢ counts as at
+    # least its rounding error.
     curvatures = np.maximum(models.eigenvalues, models.eigenvalue_error[:, None])
     newton_reductions = 0.5 * np.sum(models.gradient_coordinates**2 / curvatures, axis=1)
     must_continue = models.is_usable & (newton_reductions > tolerance * equations.value)
@@ -205,25 +208,34 @@ def _propose_steps(
     """
     x = fits.x[indices]
     value = fits.equations.value[indices]
+
+    # Before its first step, a fit has the placeholder `_UNSET_RADIUS`, and needs a first radius.
     has_radius = fits.radii[indices] > _UNSET_RADIUS
     radius = np.where(has_radius, fits.radii[indices], _first_radii(x, value, models))
 
-    # Each step is found in the eigenbasis of its model. The shift is the μ in (JᵀJ + μD²) step = −Jᵀr.
-    eigen_step, shift = _solve_subproblems(models, radius)
-    value_error = _VALUE_ROUNDINGS * _EPS * value
-    is_measurable = models.predicted_reduction(eigen_step) > value_error
+    # Each step is found in the eigenbasis of its model. The shift is the μ in (JᵀJ + μD²) step = −Jᵀr, where the
+    # diagonal matrix D scales the variables.
+    eigen_coordinates, shift = _solve_subproblems(models, radius)
 
+    # Values can confirm a predicted reduction only if it exceeds their rounding error.
+    value_error = _VALUE_ROUNDINGS * _EPS * value
+    is_measurable = models.predicted_reduction(eigen_coordinates) > value_error
+
+    # Convert the steps from the eigenbasis to the original variables.
     if geodesic_term is None:
-        step = models.to_steps(eigen_step)
+        step = models.to_steps(eigen_coordinates)
     else:
-        step = _accelerate_steps(geodesic_term, box, indices, x, models=models, eigen_steps=eigen_step, shift=shift)
+        step = _accelerate_steps(
+            geodesic_term, box, indices, x, models=models, eigen_steps=eigen_coordinates, shift=shift
+        )
 
     has_bounds = np.isfinite(box.lower).any() or np.isfinite(box.upper).any()
     if has_bounds:
         free_step = np.where(is_free, step, 0)
         step = _project_steps_into_bounds(box, x, is_free, models, steps=free_step, radius=radius, shift=shift)
-        eigen_step = models.coordinates_of(step)
-    return _Proposal(step=step, coordinates=eigen_step, radius=radius, shift=shift, is_measurable=is_measurable)
+        # The projection has changed the steps, so convert them back to the eigenbasis.
+        eigen_coordinates = models.coordinates_of(step)
+    return _Proposal(step=step, coordinates=eigen_coordinates, radius=radius, shift=shift, is_measurable=is_measurable)
 
 
 def _accept_or_reject_steps(
@@ -261,19 +273,24 @@ def _next_radii(
     ratio: np.ndarray,
     value_change: np.ndarray,
 ) -> np.ndarray:
-    """Return each fit's trust-region radius after its proposed step. `ratio` is actual over predicted reduction."""
+    """Return each fit's trust-region radius after its proposed step.
+
+    `ratio` is the actual reduction over the predicted reduction, and `value_change` is the new value minus the old.
+    """
     step_in_eigenbasis, gradient_in_eigenbasis = proposal.coordinates, models.gradient_coordinates
-    length = np.linalg.norm(step_in_eigenbasis, axis=1)
+    step_length = np.linalg.norm(step_in_eigenbasis, axis=1)
     slope = np.sum(step_in_eigenbasis * gradient_in_eigenbasis, axis=1)
 
     # The trust region's Lagrange multiplier is positive exactly if the radius has limited the step.
     multiplier = proposal.shift
     on_boundary = multiplier > 0
-    radius = next_radius(proposal.radius, length, on_boundary, ratio, slope, value_change)  # pyright: ignore[reportArgumentType]
 
-    # After a step inside the radius, the next step may be only a little longer.
-    max_radius = np.where(is_accepted & (multiplier == 0), INTERIOR_RADIUS_GROWTH * length, np.inf)
-    return np.minimum(radius, max_radius)
+    # Apply the usual rule for a single step, which works on arrays too.
+    usual_radius = next_radius(proposal.radius, step_length, on_boundary, ratio, slope, value_change)  # pyright: ignore[reportArgumentType]
+
+    # After an accepted step that the radius has not limited, cap the radius at a small multiple of the step's length.
+    max_radius = np.where(is_accepted & (multiplier == 0), INTERIOR_RADIUS_GROWTH * step_length, np.inf)
+    return np.minimum(usual_radius, max_radius)
 
 
 def _gauss_newton_models(

@@ -96,10 +96,12 @@ class TrustRegion(Solver):
         value, flat_gradient = _TracedOracle(problem, x).first_order(flat_x)
         gradient_norm = jnp.linalg.norm(self.box.projected_gradient(flat_x, flat_gradient))
 
-        # A sum of squares will also use products with its Jacobian (tangents), so their counter starts here at 0.
+        # The set of counters must not change inside a compiled loop. A sum of squares will later count products with
+        # its Jacobian ("tangent"), so that counter must exist from the start.
         calls = Calls(gradient=1, tangent=0) if isinstance(problem, LeastSquares) else Calls(gradient=1)
 
-        # The shapes in the state must not change, so a small problem starts with a placeholder for its dense model.
+        # The shapes in the state must not change either. So a small problem starts with a placeholder for its dense
+        # model. A large problem never has such a model.
         model = _placeholder_model(flat_x) if flat_x.size <= MAX_DENSE_VARIABLES else None
         needs_new_model = jnp.bool_(True)
         unset_radius = jnp.zeros((), flat_x.dtype)
@@ -108,7 +110,7 @@ class TrustRegion(Solver):
             calls=calls,
             model=model,
             radius=unset_radius,
-            is_new=needs_new_model,
+            is_new=needs_new_model,  # The point is new, so the first step builds a model.
             # The initial value and gradient norm later serve as references for what is small.
             first_value=value,
             first_gradient=gradient_norm,
@@ -131,14 +133,17 @@ class TrustRegion(Solver):
         oracle = _TracedOracle(problem, state.x)
         box = self.box
         old = _iterate_from_state(state)
+
+        # `model` is None if conjugate gradients have found the step.
         model, trial, scale, calls = _propose_step(oracle, box, old)
         new = accept_or_reject_step(oracle, box, old, model, trial)
 
-        # The radius has collapsed if the run ends by rejecting a step that the radius has limited.
+        # The method is stuck if the radius has collapsed at a point that is not stationary. A collapse shows as a run
+        # that ends with a rejected step on the boundary of the trust region.
         has_radius_collapsed = new.done & trial.on_boundary & ~new.was_accepted
         is_stuck = has_radius_collapsed & ~_is_stationary(box, new, scale, eps=oracle.rounding)
 
-        # Conjugate gradients may miss negative curvature, so the solver may have to check its final point for that.
+        # Conjugate gradients may miss negative curvature. If the solver is set to leave saddles, check its final point.
         must_check_for_saddle = model is None and self.leaves_saddles
         if must_check_for_saddle:
             new, escape_calls = self._escape_saddle_if_done(oracle, new)
@@ -146,6 +151,8 @@ class TrustRegion(Solver):
 
         fields = new._asdict()
         fields["x"] = trees.unflatten(new.x, state.x)
+
+        # The state has no status field, so a special value of the radius signals that the method is stuck.
         fields["radius"] = _reported_radius(new, is_stuck)
         gradient_norm = jnp.linalg.norm(box.projected_gradient(new.x, new.gradient))
         return TrustRegionState(calls=state.calls + calls + Calls(gradient=1), gradient_norm=gradient_norm, **fields)
@@ -159,30 +166,33 @@ class TrustRegion(Solver):
         return jax.lax.cond(current.done, lambda: self._escape_saddle(oracle, current), lambda: current), calls
 
     def falls_beyond_newton_step(self, problem: Problem, state: TrustRegionState) -> Bool[Array, ""]:
-        """Return whether the value is lower at two points along Newton's step from a final state, one near and one far.
+        """Return whether the value keeps falling along Newton's step from a final state.
 
-        If so, the run has ended at an inflection point, as of x³, or on an asymptote, as of exp(−x), and not at a
-        minimum. Without a dense model, the step goes along the gradient.
+        The value is tested at two multiples of the step, one near and one far. If both values are lower, the run has
+        not ended at a minimum. It has ended at an inflection point, as in x³, or on an asymptote, as in exp(−x).
+        Without a dense model, the step goes along the gradient.
         """
         oracle = _TracedOracle(problem, state.x)
         flat_x = trees.flatten(state.x)
         gradient = self.box.projected_gradient(flat_x, state.gradient)
         model = state.model
         if model is None:
-            hessian_product = oracle.products(flat_x)
-            curvature = jnp.vdot(gradient, hessian_product(gradient))
+            multiply_by_hessian = oracle.products(flat_x)
+            curvature = jnp.vdot(gradient, multiply_by_hessian(gradient))
             step = -gradient * jnp.vdot(gradient, gradient) / jnp.abs(curvature)  # to the Cauchy point
         else:
             gradient_in_eigenbasis = model.vectors.T @ (gradient / model.scale)
             step = model.newton_step(gradient_in_eigenbasis)
 
-        # The probes are multiples of the step. The far probe has both a minimum multiple and a minimum relative length.
+        # The far point is at least `_MIN_FAR_PROBE_IN_STEPS` steps away. If the step is tiny, it is farther, so that
+        # some variable moves by `_FAR_PROBE_DISTANCE` times its size.
         relative_step_length = jnp.max(jnp.abs(step) / jnp.maximum(jnp.abs(flat_x), 1))
         far_multiple = jnp.maximum(_MIN_FAR_PROBE_IN_STEPS, _FAR_PROBE_DISTANCE / relative_step_length)
         multiples = jnp.stack([_NEAR_PROBE_IN_STEPS, far_multiple])
         points = self._project(flat_x + multiples[:, None] * step)
         values = jax.vmap(lambda point: problem.value(oracle.unflatten(point)))(points)
 
+        # Both decreases must exceed a few rounding errors. `oracle.rounding` is the machine epsilon.
         value_error = _VALUE_ROUNDINGS * oracle.rounding * jnp.abs(state.value)
         return jnp.all(values < state.value - value_error)
 
@@ -197,28 +207,33 @@ class TrustRegion(Solver):
         """
         x = current.x
         is_free = self.box.is_free(x, current.gradient)
-        hessian_product = oracle.products(x)
+        multiply_by_hessian = oracle.products(x)
 
         # Lanczos' method finds the largest eigenvalue of −H in the variables without an active bound.
         random_vector = jax.random.normal(jax.random.key(0), x.shape, x.dtype)
-        start = random_vector / jnp.linalg.norm(random_vector)
-        _, eigenvector = leading_eigenvector(lambda v: -hessian_product(is_free * v) * is_free, start, _LANCZOS_STEPS)
+        random_unit_vector = random_vector / jnp.linalg.norm(random_vector)
+        _, eigenvector = leading_eigenvector(
+            lambda v: -multiply_by_hessian(is_free * v) * is_free, random_unit_vector, _LANCZOS_STEPS
+        )
 
         # A small random part breaks symmetries, so that later steps can also use other directions of descent.
-        direction = eigenvector + _ESCAPE_NOISE * is_free * start
+        direction = eigenvector + _ESCAPE_NOISE * is_free * random_unit_vector
 
         def point_at(length: Array) -> Array:
             return self._project(x + length * direction)
 
-        # Try both signs, with lengths that halve from the size of the point.
+        # Try the step lengths ±s, ±s/2, ±s/4, and so on, where s = max(‖x‖, 1).
         positive_lengths = jnp.maximum(jnp.linalg.norm(x), 1) * 2.0 ** -jnp.arange(_ESCAPE_HALVINGS, dtype=x.dtype)
         lengths = jnp.concatenate([positive_lengths, -positive_lengths])
         values = jax.lax.map(lambda length: oracle.problem.value(oracle.unflatten(point_at(length))), lengths)
         lowest_point = point_at(lengths[jnp.nanargmin(values)])
 
+        # The decrease must exceed several rounding errors. `oracle.rounding` is the machine epsilon.
         value, gradient = oracle.first_order(lowest_point)
         min_decrease = _ESCAPE_ROUNDINGS * oracle.rounding * jnp.abs(current.value)
         has_succeeded = (value < current.value - min_decrease) & jnp.all(jnp.isfinite(gradient))
+
+        # `is_new` makes the next step build a new model.
         lower_iterate = current._replace(
             x=lowest_point, value=value, gradient=gradient, is_new=jnp.bool_(True), done=jnp.bool_(False)
         )
@@ -252,23 +267,24 @@ def _is_stationary(box: Box, current: Iterate, scale: Array, eps: float) -> Arra
     if model is None:
         scaled_gradient = box.projected_gradient(current.x, current.gradient) / scale
         step = -scaled_gradient / scale
-        gain = jnp.vdot(scaled_gradient, scaled_gradient) / 2
+        predicted_decrease = jnp.vdot(scaled_gradient, scaled_gradient) / 2
         is_convex = True
     else:
         step = model.newton_step(model.gradient_coordinates)
-        gain = model.gain(model.gradient_coordinates)
+        predicted_decrease = model.gain(model.gradient_coordinates)
         is_convex = model.eigenvalues[0] >= -_CLEARLY_NEGATIVE_FRACTION * jnp.abs(model.eigenvalues).max()
 
-    # Usually the gain must be negligible beside the value, or beside the change that rounding errors in x cause.
+    # Usually the predicted decrease must be negligible beside the value, or beside the change that a few rounding
+    # errors in x cause.
     tolerance = default_tolerance(eps)
     change_by_rounding = jnp.sum((_POINT_ROUNDINGS * eps * scale * current.x) ** 2) / 2
-    has_negligible_gain = is_gain_negligible(gain, current.value, tolerance, change_by_rounding)
+    has_negligible_decrease = is_gain_negligible(predicted_decrease, current.value, tolerance, change_by_rounding)
 
-    # Near a minimum with the value 0, the gain is never small beside the value. There the step must be short instead.
-    # Measuring the step at the origin makes that test absolute.
-    is_minimum_value_zero = gain >= _ZERO_MINIMUM_GAIN * jnp.abs(current.value)
+    # If the step would remove much of the value, the minimum is near 0, and the relative test above cannot pass. Then
+    # accept a short step instead. Passing x = 0 makes the tolerance for the step absolute, not relative to x.
+    removes_much_of_value = predicted_decrease >= _ZERO_MINIMUM_GAIN * jnp.abs(current.value)
     has_short_step = is_step_short(step, x=jnp.zeros_like(step), tolerance=tolerance)
-    return jnp.asarray(has_negligible_gain | (has_short_step & is_minimum_value_zero)) & is_convex
+    return jnp.asarray(has_negligible_decrease | (has_short_step & removes_much_of_value)) & is_convex
 
 
 def _placeholder_model(flat_x: Array) -> Model:

@@ -56,16 +56,19 @@ class FactorizedModel:
         self.norm_bound = max(float(abs(self.scaled_hessian).sum(axis=1).max()), _MIN_NORM_BOUND)
         self.eigenvalue_error = _EIGENVALUE_ROUNDINGS * np.finfo(float).eps * self.norm_bound
 
-        # Adding the rounding error to the diagonal lets a semidefinite H count as definite.
+        # Factorize H + (rounding error) · I, so that a semidefinite H counts as definite. This shift is unrelated to μ.
         previous_factor = None if previous is None else previous.hessian_factor
         self.hessian_factor = self._factorize(shift=self.eigenvalue_error, previous=previous_factor)
         self.is_convex = self.hessian_factor.has_inertia(negative=0)
 
-        # This will be the latest factor of H + μI. Until then it only supplies the sparse ordering.
+        # The search for μ will store its latest factor of H + μI here. Start with that of the previous model, of which
+        # only the sparse ordering is reused.
         self.shifted_factor: Factor | None = None if previous is None else previous.shifted_factor
 
         # The descent step is Newton's step for a convex model, and otherwise the negative gradient.
         self.descent_step = -self.hessian_factor.solve(self.gradient) if self.is_convex else -self.gradient
+
+        # For a convex model, this is the decrease ½ gᵀH⁻¹g that Newton's step predicts. Otherwise it is ½‖g‖².
         self.newton_gain = np.float64(-self.gradient @ self.descent_step / 2)
 
     @staticmethod
@@ -86,14 +89,17 @@ class FactorizedModel:
     def trial(self, box: Box, current: Iterate, radius: float) -> TrialStep:
         """Return the step from the `current` iterate that minimizes the model within the radius and the bounds."""
         x = current.x
-        scaled_step, on_boundary = self._minimize_within_radius(radius)
+
+        # The model, including `self.gradient`, is in scaled variables. `is_on_radius` says that the radius limits the
+        # step.
+        scaled_step, is_on_radius = self._minimize_within_radius(radius)
         predicted_without_bounds = self._predicted_reduction(scaled_step)
         predicted = predicted_without_bounds
         step = scaled_step / self.scale
 
         leaves_bounds = box.lower is not None and np.any((x + step < box.lower) | (x + step > box.upper))
         if leaves_bounds:
-            step = self._project_into_bounds(box, x, step, radius, on_boundary=on_boundary)
+            step = self._project_into_bounds(box, x, step, radius, on_boundary=is_on_radius)
             scaled_step = step * self.scale
             predicted = self._predicted_reduction(scaled_step)
 
@@ -104,8 +110,9 @@ class FactorizedModel:
             directional_derivative=scaled_step @ self.gradient,
             predicted_reduction=predicted,
             predicted_without_bounds=predicted_without_bounds,
-            on_boundary=np.bool_(on_boundary),
+            on_boundary=np.bool_(is_on_radius),
             is_convex=np.bool_(self.is_convex),
+            # The decrease that a full Newton step predicts, and a function that computes it for another gradient.
             newton_gain=self.newton_gain,
             newton_gain_for=self._newton_gain_for,
         )
@@ -113,17 +120,22 @@ class FactorizedModel:
     def _project_into_bounds(
         self, box: Box, x: np.ndarray, step: np.ndarray, radius: float, *, on_boundary: bool
     ) -> np.ndarray:
-        """Replace a `step` from `x` that leaves the bounds by the best step of three projected searches.
+        """Replace a `step` from `x` that leaves the bounds by the best step that projected searches find.
+
+        The searches follow three directions: the steepest descent, the step corrected for the bounds, and `step`
+        itself.
 
         `step` and the result are in the user's variables. The model and the `radius` refer to scaled steps, which are
         steps times `self.scale`. `on_boundary` says whether the radius has limited the step.
         """
-        # One search follows the negative scaled gradient, up to the radius.
+        # The steepest descent step is −gradient in the scaled variables, with the length of the radius. Dividing by the
+        # scale converts this step to the user's variables.
         scaled_gradient = self.gradient
         step_size = radius / max(float(np.linalg.norm(scaled_gradient)), np.finfo(float).tiny)
         steepest_descent_step = -scaled_gradient / self.scale * step_size
 
-        # Another search fixes the variables that hit a bound there, and minimizes the model over the other variables.
+        # The corrected step fixes the variables that `step` takes beyond a bound, and minimizes the model over the
+        # other variables. If the radius has limited `step`, the correction uses the same shifted Hessian H + μI.
         clipped_step = np.clip(x + step, box.lower, box.upper) - x
         hits_bound = np.abs(clipped_step - step) > _CLIPPING_TOLERANCE * np.abs(step)
         scaled_corrected_step = self._step_along_bounds(clipped_step * self.scale, hits_bound, is_shifted=on_boundary)

@@ -69,10 +69,12 @@ def trust_region_on_host(problem: HostProblem, x: np.ndarray, monitor: Iteration
     checkpoint = monitor.restart_state
     if checkpoint is not None and "radius" in checkpoint:
         iterate = _restore_iterate(monitor.x, checkpoint)
+        # "vanished" counts the latest iterations in a row whose value was practically 0.
         _run_iterations(oracle, box, iterate, steps_at_zero=int(checkpoint["vanished"]), monitor=monitor)
         return
 
-    # A sum of squares needs no L-BFGS, because Gauss–Newton steps use only first derivatives.
+    # If the Hessian is costly, run L-BFGS first and start from its result. A sum of squares needs no L-BFGS, because
+    # Gauss–Newton steps use only first derivatives.
     uses_finite_differences = isinstance(function, Numerical) and function.is_approximate
     has_costly_hessian = uses_finite_differences and len(x) > _MAX_CHEAP_HESSIAN_VARIABLES
     start = run_bounded_lbfgs(problem, box, x, monitor) if has_costly_hessian and not oracle.is_squares else x
@@ -99,18 +101,20 @@ def _run_iterations(
     has_hessian_jumps = oracle.is_piecewise
 
     while not monitor.has_ended:
-        # Tell `propose_step` whether a least-squares model may use the exact Hessian. A large problem gets that
-        # Hessian only after Gauss–Newton steps have proved slow.
+        # `propose_step` reads the flag `oracle.may_use_hessian`, which allows a least-squares model to use the exact
+        # Hessian. A large problem gets that Hessian only after Gauss–Newton steps have proved slow.
         uses_finite_differences = function.is_approximate
         is_hessian_worthwhile = not is_large_least_squares or monitor.step > _SLOW_GAUSS_NEWTON_STEPS
         oracle.may_use_hessian = is_hessian_worthwhile and not uses_finite_differences
         model, trial = propose_step(oracle, box, current)
 
+        # Where the Hessian jumps, the model may be poor, so a line search may shorten the step.
         step_fraction = 1.0
         if has_hessian_jumps:
             trial, step_fraction = shorten_step(oracle, current, trial)
         current = accept_or_reject_step(oracle, box, current, model, trial)
 
+        # The run is also done if the value has long been practically 0, or if the step is too short to be resolved.
         steps_at_zero = steps_at_zero + 1 if _has_value_vanished(current, eps=oracle.rounding) else 0
         done = current.done or steps_at_zero > _MAX_STEPS_AT_ZERO or _is_below_resolution(oracle, current, trial)
         has_ended = _report_iterate(monitor, box, current, step_fraction, done=done)
@@ -152,10 +156,11 @@ def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: Iterat
     The point is reported to the `monitor`, unless an earlier method of the same run has begun the history.
     """
     _calibrate_finite_differences(oracle, x)
-    value, gradient = oracle.first_order(x, above=np.inf)  # The gradient is skipped only for values above this limit.
+    # The oracle skips the gradient if the value exceeds `above`, so an infinite limit always gives the gradient.
+    value, gradient = oracle.first_order(x, above=np.inf)
     gradient_norm = np.linalg.norm(box.projected_gradient(x, gradient))
 
-    is_history_empty = monitor.step < 0
+    is_history_empty = monitor.step < 0  # The step count is −1 until the first report.
     if is_history_empty:
         has_ended = monitor(
             x, value, gradient_norm, radius=0.0, is_new=True, first_value=value, first_gradient=gradient_norm
@@ -163,7 +168,7 @@ def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: Iterat
         if has_ended:
             return None
 
-    # The first step will build a model. Until then, a scale of 0 stands for the scale that a model would pass on.
+    # Each model passes the variables' scales on to the next model. There is none yet, so start with scales of 0.
     placeholder_model = _ScaleAndShift(scale=np.zeros(len(x)))
     needs_new_model = np.True_
     return Iterate(
@@ -173,7 +178,8 @@ def _first_iterate(oracle: _HostOracle, box: Box, x: np.ndarray, monitor: Iterat
         model=placeholder_model,
         radius=_UNSET_RADIUS,
         is_new=needs_new_model,
-        # The initial value and gradient norm later serve as references for what is small.
+        # These later serve as references for what is small: the first value of the whole run, which may have begun with
+        # another method, and the norm of the gradient at `x`.
         first_value=np.float64(monitor.first_value),
         first_gradient=gradient_norm,
         done=np.False_,
@@ -263,15 +269,17 @@ class _HostOracle:
 def _step_by_matrices(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[Model | FactorizedModel, TrialStep]:
     """Return the quadratic model at the iterate and its trust-region step, from a dense or sparse Hessian.
 
-    The step comes from an eigendecomposition where that is cheap or needed, and otherwise from Cholesky factors.
+    The step comes from an eigendecomposition (a `Model`) where that is cheap or needed. Otherwise it comes from
+    Cholesky factors (a `FactorizedModel`).
     """
-    # For least squares the decomposition works on J itself and keeps more digits, so it is used for more variables.
+    # A least-squares problem uses the SVD of its Jacobian, which keeps more digits. So it has a higher size limit.
     n = len(current.x)
     max_diagonalized_size = MAX_DENSE_VARIABLES if oracle.is_squares else MAX_SMALL_MATRIX_ROWS
     if n <= max_diagonalized_size:
         return _step_by_eigenvalues(oracle, box, current)
 
-    # After a rejected step the point is the same, so its model is used again.
+    # If the previous step was rejected, the point has not changed, so reuse its model. `_step_by_eigenvalues` reuses
+    # `current.model` by itself.
     if not current.was_accepted:
         if isinstance(current.model, Model):
             return _step_by_eigenvalues(oracle, box, current)
@@ -289,7 +297,8 @@ def _step_by_factorization(oracle: _HostOracle, box: Box, current: Iterate, mode
     """Return the trust-region step of a factorized model at the iterate."""
     radius = current_or_initial_radius(oracle, current, model.scale, gradient_norm=np.linalg.norm(model.gradient))
 
-    # Widen the first radius so that it admits Newton's step, unless that step is huge.
+    # Before the first step, the radius is unset. Widen the first radius so that it admits Newton's step
+    # (`descent_step`), unless that step is huge. A least-squares problem keeps its first radius.
     has_taken_step = current.radius > _UNSET_RADIUS
     if not has_taken_step and model.is_convex and not oracle.is_squares:
         newton_length = np.linalg.norm(model.descent_step)
@@ -298,9 +307,10 @@ def _step_by_factorization(oracle: _HostOracle, box: Box, current: Iterate, mode
     if model.is_convex:
         return trial
 
-    # With negative curvature no minimum limits the step. Shrink the radius if the step is longer than allowed.
-    length_to_limit = step_length_excess(current.x, trial.step)
-    return model.trial(box, current, radius / length_to_limit) if length_to_limit > 1 else trial
+    # A model with negative curvature has no minimum, so its step may be far too long. Each variable has a limit on its
+    # move that depends on its size. If the step exceeds these limits by some ratio, divide the radius by it.
+    excess_ratio = step_length_excess(current.x, trial.step)
+    return model.trial(box, current, radius / excess_ratio) if excess_ratio > 1 else trial
 
 
 def _step_by_eigenvalues(oracle: _HostOracle, box: Box, current: Iterate) -> tuple[Model, TrialStep]:
@@ -319,10 +329,11 @@ def _factorized_model(oracle: _HostOracle, box: Box, current: Iterate) -> Factor
     is_free = np.broadcast_to(box.is_free(x, current.gradient), len(x))
     gradient = box.projected_gradient(x, current.gradient)
 
-    # The model of the previous point supplies a first guess of the shift μ, and sparse orderings, if it has them.
-    old_model = current.model
-    shift = getattr(old_model, "shift", 0.0)
-    old_factorized_model = old_model if isinstance(old_model, FactorizedModel) else None
+    # The step solves (H + μI) s = −g for some shift μ. A factorized previous model supplies a first guess of μ, and its
+    # sparse orderings.
+    previous_model = current.model
+    shift = getattr(previous_model, "shift", 0.0)
+    previous_if_factorized = previous_model if isinstance(previous_model, FactorizedModel) else None
 
     def factorize(matrix: Matrix, scale: np.ndarray, orderings_from: FactorizedModel | None) -> FactorizedModel:
         return FactorizedModel(matrix, gradient, scale=scale, is_free=is_free, shift=shift, previous=orderings_from)
@@ -331,16 +342,16 @@ def _factorized_model(oracle: _HostOracle, box: Box, current: Iterate) -> Factor
     if not is_least_squares:
         hessian = oracle.dense_or_sparse_hessian(x)
         diagonal = np.where(is_free & np.isfinite(hessian.diagonal()), hessian.diagonal(), 0)
-        return factorize(hessian, newton_scale(diagonal, x, gradient, eps), orderings_from=old_factorized_model)
+        return factorize(hessian, newton_scale(diagonal, x, gradient, eps), orderings_from=previous_if_factorized)
 
     # The scale of a variable is the largest norm that its column of J has had (Moré 1978).
     gram = oracle.squares_objective.gauss_newton(x)
-    largest_norms = np.fmax(old_model.scale, np.sqrt(np.where(is_free, gram.diagonal(), 0)))
+    largest_norms = np.fmax(previous_model.scale, np.sqrt(np.where(is_free, gram.diagonal(), 0)))
     scale = np.where(largest_norms > 0, largest_norms, 1)
-    gauss_newton_model = factorize(gram, scale, orderings_from=old_factorized_model)
+    gauss_newton_model = factorize(gram, scale, orderings_from=previous_if_factorized)
 
-    # Once a step would change only the second half of the value's digits, the exact Hessian must show whether this is
-    # a minimum.
+    # If the Gauss–Newton step predicts a relative decrease below √ε, the run is close to stationary. Only the exact
+    # Hessian can then show whether the point is a minimum.
     if oracle.may_use_hessian and gauss_newton_model.newton_gain <= eps**0.5 * current.value:
         return factorize(oracle.dense_or_sparse_hessian(x), scale, orderings_from=gauss_newton_model)
     return gauss_newton_model

@@ -42,13 +42,14 @@ def shorten_step(oracle: Oracle, current: Iterate, trial: TrialStep) -> tuple[Tr
     def evaluate(fraction: float) -> _LinePoint:
         """Return the value and the derivative along the step at this fraction of it."""
         point_in_working_precision = oracle.rounded(current.x + fraction * trial.step)
-        # The oracle may skip the gradient where the value is `above` a limit, so there must be no limit.
+        # The oracle skips the gradient if the value exceeds `above`, so an infinite limit always gives the gradient.
         value, gradient = oracle.first_order(point_in_working_precision, above=np.inf)
         return _LinePoint(fraction, float(value), float(gradient @ trial.step))
 
+    # The search needs a descent direction, and a predicted reduction of more than a few rounding errors.
     start = _LinePoint(fraction=0.0, value=float(current.value), derivative=float(current.gradient @ trial.step))
-    eps = oracle.rounding
-    is_measurable = trial.predicted_reduction > _MIN_REDUCTION_ROUNDINGS * eps * abs(current.value)
+    machine_epsilon = oracle.rounding
+    is_measurable = trial.predicted_reduction > _MIN_REDUCTION_ROUNDINGS * machine_epsilon * abs(current.value)
     if not (start.derivative < 0 and is_measurable):
         return trial, 1.0
 
@@ -62,7 +63,8 @@ def shorten_step(oracle: Oracle, current: Iterate, trial: TrialStep) -> tuple[Tr
     if best.fraction == 0:
         return trial, 1.0
 
-    # The model has failed in one direction only, so the radius may stay much larger than the shortened step.
+    # Cap the radius at a multiple of the shortened step's length, measured in the scaled variables. The multiple is
+    # large, because the model has failed in one direction only.
     max_radius = _MAX_RADIUS_GROWTH * best.fraction * trial.scaled_length
 
     # The prediction becomes the measured decrease, so that the shorter step is accepted.

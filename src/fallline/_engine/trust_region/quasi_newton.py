@@ -159,24 +159,27 @@ def _line_search(problem: HostProblem, current: _Point, direction: np.ndarray) -
     clip_to_bounds = problem.inside
 
     def evaluate(length: Scalar) -> tuple[_TrialPoint, float, float]:
-        """Return what the search needs at this step length: the trial, its value, and the linear model's change."""
+        """Return the trial point at this step length, its value, and the change that the gradient predicts.
+
+        `wolfe_line_search` reads NaN as a signal: a NaN value rejects this length, and a NaN change ends the search.
+        """
         x = clip_to_bounds(current.x + float(length) * direction)
         if np.array_equal(x, current.x):
-            return _TrialPoint(x, np.nan), np.nan, np.nan  # A predicted change of NaN ends the search.
+            return _TrialPoint(x, np.nan), np.nan, np.nan  # The point no longer moves, so end the search.
 
-        # After its projection, the step may no longer descend. The value NaN then rejects it without an evaluation.
+        # After its projection, the step may no longer descend. Then reject it without an evaluation.
         predicted_change = float(current.gradient @ (x - current.x))
         is_descent = np.isfinite(predicted_change) and predicted_change < 0
         trial = _TrialPoint(x, value=problem.objective.value(x) if is_descent else np.nan)
         return trial, trial.value, predicted_change
 
     def differentiate(trial: _TrialPoint) -> tuple[_Point, float]:
-        """Return a trial of an acceptable value with its gradient, and the derivative there along the whole step."""
+        """Add the gradient to a trial point that meets Armijo's condition. Also return gradient · (whole step)."""
         point = _point_with_gradient(problem, trial.x, trial.value)
         return point, float(point.gradient @ (point.x - current.x))
 
     point, _ = wolfe_line_search(
-        start=None,  # A search that fails returns this.
+        start=None,  # the result if the search fails
         value=float(current.value),
         evaluate=evaluate,
         differentiate=differentiate,

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ...parts.backends import backend_of
 from ...parts.trust_region import boundary_step, decrease_of, next_radius, truncated_step
 
@@ -187,7 +188,7 @@ def accept_or_reject_step(oracle: Oracle, box: Box, current: Iterate, model: obj
     """
     backend = backend_of(current.x)
     xp, select = backend.xp, backend.select
-    eps = oracle.rounding
+    machine_epsilon = oracle.rounding
     value_scale, value_error = _value_scale_and_error(oracle, current)
 
     # Evaluate the end of the step. The oracle may skip the gradient if the value is clearly higher.
@@ -197,24 +198,30 @@ def accept_or_reject_step(oracle: Oracle, box: Box, current: Iterate, model: obj
     new_value, new_gradient = oracle.first_order(new_x, above=max_value)
     projected_gradient = box.projected_gradient(new_x, new_gradient)
 
-    # Values can judge the step only if the model promises more than their error, before the bounds shorten the step.
+    # There are two tests for accepting a step. The usual test compares the actual with the predicted reduction. It
+    # needs a prediction that exceeds the error of the values. The prediction before clipping to the bounds decides
+    # that.
     can_compare_values = (trial.predicted_without_bounds > value_error) & has_moved
     actual_reduction = current.value - new_value
     ratio = select(can_compare_values, actual_reduction / trial.predicted_reduction, xp.ones_like(new_value))
     lowers_value = (ratio > MIN_REDUCTION_RATIO) & (trial.predicted_reduction > 0)
 
-    # Otherwise the step must halve the Newton decrement, and must not clearly raise the value.
-    needs_decrement = ~can_compare_values & (new_value <= max_value)
-    halves_decrement = _halves_newton_decrement(current, trial, projected_gradient, is_needed=needs_decrement)
+    # The second test is for reductions that are too small to measure, and uses gradients. The step must halve the
+    # Newton decrement, and must not clearly raise the value.
+    needs_second_test = ~can_compare_values & (new_value <= max_value)
+    halves_decrement = _halves_newton_decrement(current, trial, projected_gradient, is_needed=needs_second_test)
 
-    is_better = select(can_compare_values, lowers_value, halves_decrement)
-    is_accepted = is_better & has_moved & xp.isfinite(new_value) & xp.isfinite(projected_gradient).all()
+    passes_test = select(can_compare_values, lowers_value, halves_decrement)
+    is_accepted = passes_test & has_moved & xp.isfinite(new_value) & xp.isfinite(projected_gradient).all()
     radius = _choose_next_radius(oracle, current, trial, new_value, ratio, is_accepted)
 
-    # The run is done if a full Newton step would gain only a rounding error, or if no test can show progress any more.
-    is_at_minimum = (trial.newton_gain <= eps * value_scale) & trial.is_convex
+    # The run is done if a full Newton step would lower the value only by a rounding error. It is also done if the
+    # second test has rejected the step.
+    is_at_minimum = (trial.newton_gain <= machine_epsilon * value_scale) & trial.is_convex
     can_still_progress = can_compare_values | is_accepted
     done = is_at_minimum | ~can_still_progress
+
+    # `is_new` marks an accepted step, after which the next step needs a new model.
     x, value, gradient = select(
         is_accepted, (new_x, new_value, new_gradient), (current.x, current.value, current.gradient)
     )
@@ -356,22 +363,29 @@ def spectral_step(oracle: Oracle, box: Box, current: Iterate) -> tuple[Model, Tr
     backend = backend_of(current.x)
     xp = backend.xp
     is_free = box.is_free(current.x, current.gradient)
+
+    # If the previous step was accepted, build a new model. Otherwise keep the old one.
     model, used_hessian = backend.cond(
         current.was_accepted, lambda: _choose_model(oracle, current, is_free), lambda: (current.model, xp.bool_(False))
     )
     radius = _radius_for_model(oracle, current, model)
 
-    # The step is found in the model's eigenbasis. The shift of the Hessian is positive if the radius limits the step.
+    # Solve the subproblem in the eigenbasis of the scaled Hessian. `boundary_step` also covers steps inside the radius,
+    # for which the shift of the Hessian is 0.
     eigen_gradient = model.gradient_coordinates
     eigen_step, shift = boundary_step(model.eigenvalues, eigen_gradient, radius, model.eigenvalue_error)
     reduction_without_bounds = decrease_of(eigen_step, model.eigenvalues, eigen_gradient)
     reduction = reduction_without_bounds
+
+    # The model's variables are `model.scale` · x, so convert the step back to x.
     step = model.vectors @ eigen_step / model.scale
 
-    # A least-squares step gets geodesic acceleration, a second-order correction that follows curved valleys.
+    # A least-squares step gets geodesic acceleration, a second-order correction that follows curved valleys. This
+    # changes neither `eigen_step` nor the predicted reduction.
     if oracle.is_squares:
         step = _accelerate_step(oracle, box, current.x, step, model, shift)
 
+    # After a projection into the bounds, recompute `eigen_step` and the predicted reduction.
     if box.has_bounds:
         step = _project_step_into_bounds(box, current.x, is_free, model, xp.where(is_free, step, 0), radius, shift)
         eigen_step = (model.scale * step) @ model.vectors
@@ -390,6 +404,7 @@ def spectral_step(oracle: Oracle, box: Box, current: Iterate) -> tuple[Model, Tr
         predicted_without_bounds=reduction_without_bounds,
         on_boundary=shift > 0,
         is_convex=model.eigenvalues[0] >= -model.eigenvalue_error,
+        # The "gain" is the reduction that a full Newton step predicts.
         newton_gain=model.gain(eigen_gradient),
         newton_gain_for=newton_reduction_for,
     )
@@ -439,20 +454,21 @@ def _radius_at_negative_curvature(current: Iterate, model: Model) -> Array:
     lowest_eigenvalue = xp.minimum(model.eigenvalues[0], -model.eigenvalue_error)
     flow_step = model.gradient_coordinates / (model.eigenvalues - 2 * lowest_eigenvalue)
     flow_length = xp.linalg.norm(flow_step)
-    flow_gain = flow_step @ model.gradient_coordinates
+    flow_decrease = flow_step @ model.gradient_coordinates
 
-    # The flow is too slow if it hardly moves along the first axis, or hardly gains. That axis is then used instead.
-    moves_along_first_axis = xp.abs(flow_step[0]) > _MIN_UNSTABLE_PART * flow_length
-    follows_flow = moves_along_first_axis & (flow_gain > _MIN_FLOW_GAIN * xp.abs(current.value))
-    first_axis = xp.eye(1, current.x.size, dtype=current.x.dtype)[0]
-    step = backend.select(follows_flow, flow_step, first_axis)
+    # Near a saddle the flow is too slow to leave it: the flow step has hardly any component along the first
+    # eigenvector, or hardly lowers the value. Then use the first eigenvector as the step instead.
+    moves_along_first_eigenvector = xp.abs(flow_step[0]) > _MIN_UNSTABLE_PART * flow_length
+    follows_flow = moves_along_first_eigenvector & (flow_decrease > _MIN_FLOW_GAIN * xp.abs(current.value))
+    first_eigenvector = xp.eye(1, current.x.size, dtype=current.x.dtype)[0]
+    step = backend.select(follows_flow, flow_step, first_eigenvector)
 
-    # No variable may move too far for its size. A flow step is only shortened, while the unit vector along the first
-    # axis is scaled to exactly the limit.
-    length_to_limit = step_length_excess(current.x, model.vectors @ step / model.scale)
-    flow_radius = flow_length / xp.maximum(length_to_limit, 1)
-    first_axis_radius = 1 / length_to_limit
-    return backend.select(follows_flow, flow_radius, first_axis_radius)
+    # Convert the step to the variables x, and find the ratio by which it exceeds the limit on each variable's move. A
+    # flow step is shortened only if it exceeds the limit. The eigenvector is scaled to reach the limit exactly.
+    excess_ratio = step_length_excess(current.x, model.vectors @ step / model.scale)
+    flow_radius = flow_length / xp.maximum(excess_ratio, 1)
+    eigenvector_radius = 1 / excess_ratio
+    return backend.select(follows_flow, flow_radius, eigenvector_radius)
 
 
 def _project_step_into_bounds(
@@ -460,7 +476,9 @@ def _project_step_into_bounds(
 ) -> Array:
     """Return the `step` from `x` if it stays within the bounds and lowers the model, or else the best projected step.
 
-    `is_free` masks the variables that can move, and `shift` is the multiplier μ of the trust region.
+    `is_free` masks the variables that can move, and `shift` is the multiplier μ of the trust region. The `model` works
+    in the scaled variables `model.scale` · x, and stores its gradient in the basis of its eigenvectors,
+    `model.vectors`.
     """
     backend = backend_of(x)
     xp = backend.xp
@@ -474,13 +492,14 @@ def _project_step_into_bounds(
         scaled_gradient = model.vectors @ model.gradient_coordinates
         steepest_descent_step = xp.where(is_free, -scaled_gradient / model.scale * step_size, 0)
 
-        # Remove the overshoot at the least cost in the model. Where that correction overflows, keep the step's entry.
+        # Correct the step so that it no longer overshoots the bounds, while the model rises as little as possible. If
+        # an entry of the corrected step is not finite, use the entry of the original step.
         corrected_step = xp.where(is_free, step - _bound_correction(model, shift, overshoot), 0)
         finite_corrected_step = xp.where(xp.isfinite(corrected_step), corrected_step, step)
         return box.best_projected_step(x, [step, finite_corrected_step, steepest_descent_step], model.reduction)
 
     leaves_bounds = (overshoot != 0).any()
-    lowers_model = model.reduction(step) > 0
+    lowers_model = model.reduction(step) > 0  # the predicted reduction of the value
     return backend.cond(leaves_bounds | ~lowers_model, search_projected_steps, lambda: step)
 
 
@@ -537,15 +556,18 @@ def _newton_model(oracle: Oracle, current: Iterate, is_free: Array, scale: Array
     if has_bounds:  # A variable that cannot move gets the curvature 1.
         scaled_hessian = scaled_hessian + xp.diag(xp.where(is_free, 0, xp.ones_like(scale)))
     eigenvalues, eigenvectors = xp.linalg.eigh((scaled_hessian + scaled_hessian.T) / 2)
-    rounding_error = current.x.size * eps * xp.abs(eigenvalues).max()
-    eigenvalue_error = xp.maximum(rounding_error, _min_eigenvalue_error(current.x, eps))
 
-    # The gradient's error is the eigenvalues' error times the size of the scaled point. A smoothed kink has a huge
-    # curvature, which would inflate that size. So a function with such kinks uses √|value| as the size.
+    # The error of the eigenvalues is the rounding error of the scaled Hessian, raised to a floor.
+    hessian_error = current.x.size * eps * xp.abs(eigenvalues).max()
+    eigenvalue_error = xp.maximum(hessian_error, _min_eigenvalue_error(current.x, eps))
+
+    # The gradient's error is (error of the Hessian) · (norm of the scaled point). A smoothed kink has a huge curvature,
+    # and thus a huge scale, which would inflate that norm. With such kinks, √|value| replaces the norm.
     has_smoothed_kinks = oracle.is_piecewise
-    point_size = xp.sqrt(xp.abs(current.value)) if has_smoothed_kinks else xp.linalg.norm(scale * current.x)
-    gradient_error = rounding_error * point_size
+    scaled_point_norm = xp.sqrt(xp.abs(current.value)) if has_smoothed_kinks else xp.linalg.norm(scale * current.x)
+    gradient_error = hessian_error * scaled_point_norm
 
+    # Express the gradient in the eigenbasis, and drop the components that are only noise.
     raw_coordinates = eigenvectors.T @ (gradient / scale)
     gradient_coordinates = _drop_noisy_gradient(raw_coordinates, eigenvalues, eigenvalue_error, gradient_error)
     return Model(scale, eigenvalues, eigenvectors, gradient_coordinates, eigenvalue_error, gradient_error)
@@ -578,32 +600,37 @@ def _gauss_newton_model(oracle: Oracle, current: Iterate, is_free: Array) -> Mod
     without an active bound.
     """
     xp = backend_of(current.x).xp
-    eps = oracle.rounding
+    machine_epsilon = oracle.rounding
     n = current.x.size
 
-    # For J = QR, the oracle returns R with Qᵀr as a further column. R has the same singular values as J.
-    augmented_r_factor = oracle.triangle(current.x)
-    r_factor, rotated_residuals = augmented_r_factor[:, :n], augmented_r_factor[:, n]
+    # For the residuals r and J = QR, `triangle` returns the matrix [R, Qᵀr]. R has the same singular values as J.
+    augmented_factor = oracle.triangle(current.x)
+    triangular_factor, rotated_residuals = augmented_factor[:, :n], augmented_factor[:, n]
     residual_norm = xp.sqrt(2 * xp.abs(current.value))
-    column_norms = xp.linalg.norm(r_factor, axis=0)
+    column_norms = xp.linalg.norm(triangular_factor, axis=0)
 
     # The scale of a variable is the largest norm that its column of J has had so far (Moré 1978).
     largest_norms = xp.maximum(current.model.scale, column_norms)
     scale = xp.where(largest_norms > 0, largest_norms, 1)
-    can_move = _affects_residuals(current.x, column_norms, residual_norm, eps) & is_free
-    left_vectors, singular_values, right_vectors = xp.linalg.svd(xp.where(can_move, r_factor / scale, 0))
 
-    singular_value_error = n * eps * singular_values[0]
-    eigenvalue_error = xp.maximum(singular_value_error**2, _min_eigenvalue_error(current.x, eps))
+    # Zero the columns of the variables that are at a bound or have no measurable effect on the residuals.
+    can_move = _affects_residuals(current.x, column_norms, residual_norm, machine_epsilon) & is_free
+    left_vectors, singular_values, right_vectors_as_rows = xp.linalg.svd(
+        xp.where(can_move, triangular_factor / scale, 0)
+    )
+
+    # An error δ of the singular values gives the error δ² in the eigenvalues of JᵀJ near 0, and δ ‖r‖ in Jᵀr.
+    singular_value_error = n * machine_epsilon * singular_values[0]
+    eigenvalue_error = xp.maximum(singular_value_error**2, _min_eigenvalue_error(current.x, machine_epsilon))
     gradient_error = singular_value_error * residual_norm
 
-    # The coordinates are those of the gradient Jᵀr in the basis of the right singular vectors.
+    # Express the gradient Jᵀr in the basis of the right singular vectors. Drop the components that are only noise.
     raw_coordinates = singular_values * (left_vectors.T @ rotated_residuals)
     gradient_coordinates = _drop_noisy_gradient(raw_coordinates, singular_values**2, eigenvalue_error, gradient_error)
 
     # The SVD is in descending order, but a model lists its eigenvalues in ascending order.
     ascending = slice(None, None, -1)
-    eigenvectors = xp.where(can_move[:, None], right_vectors[ascending].T, 0)
+    eigenvectors = xp.where(can_move[:, None], right_vectors_as_rows[ascending].T, 0)
     eigenvalues = singular_values[ascending] ** 2
     return Model(scale, eigenvalues, eigenvectors, gradient_coordinates[ascending], eigenvalue_error, gradient_error)
 
@@ -719,3 +746,6 @@ def truncated_cg_step(
         newton_gain_for=newton_reduction_for,
     )
     return trial, num_products
+
+
+serve_old_names(__name__)

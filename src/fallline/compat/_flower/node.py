@@ -73,7 +73,8 @@ class FlowerNode:
         on_training_end = functools.partial(self.on_node, context)
         node_data = self.load(context)
 
-        # The server and all nodes share the method, the model and the settings. The handler changes `stored_entries` in place.
+        # The server and all nodes share the method, the model and the settings. The handler changes `stored_entries` in
+        # place.
         shared_settings = self.agreement
         reply = handle_message(shared_settings, node_data, request, stored_entries, on_training_end)
 

@@ -310,9 +310,11 @@ def _run_trial(stages: MinimizeStages, newton_run: Solved) -> Solved:
 def _extend_trial(stages: MinimizeStages, scipy_result: OptimizeResult, newton_run: Solved, trial: Solved) -> Solved:
     """Give more steps to a short trial run of the default solver, if the trial is promising.
 
-    The `trial` has started at the last point of `newton_run`. If the objective is not differentiable at that point (a
-    kink), a search for nonsmooth functions continues the trial. Otherwise the trial continues only if it has run out of
-    steps at a value far below that of `scipy_result`.
+    The `trial` has started at the last point of `newton_run`. The trial continues in two cases. If the objective has a
+    kink at that point, a method for nonsmooth functions takes over. If the trial has used up its steps at a value far
+    below that of `scipy_result`, the default solver goes on.
+
+    Each `Solved` bundles the raw `run` with its certificate and its `termination`, the reason why it ended.
     """
 
     def has_hit_internal_limit(run: Solved) -> bool:
@@ -320,18 +322,18 @@ def _extend_trial(stages: MinimizeStages, scipy_result: OptimizeResult, newton_r
         return run.termination is Ending.STEP_LIMIT and stages.steps_left > 0
 
     if _is_on_kink(newton_run):
-        extended = stages.search_kinks(trial, stages.steps_left)
+        extended_trial = stages.search_kinks(trial, stages.steps_left)
     elif has_hit_internal_limit(trial) and _is_clearly_below_scipy(
         stages, trial, scipy_result, margin=_LARGE_RELATIVE_DECREASE
     ):
-        extended = stages.run_default_solver(trial.run.x, min(stages.steps_left, _FURTHER_STEPS))
+        extended_trial = stages.run_default_solver(trial.run.x, min(stages.steps_left, _FURTHER_STEPS))
     else:
-        extended = trial
+        extended_trial = trial
 
     # The user cannot raise the internal step limit of a trial, so the status must not name that limit as the cause.
-    if has_hit_internal_limit(extended):
-        return extended._replace(run=with_termination(extended.run, Ending.UNCERTIFIED))
-    return extended
+    if has_hit_internal_limit(extended_trial):
+        return extended_trial._replace(run=with_termination(extended_trial.run, Ending.UNCERTIFIED))
+    return extended_trial
 
 
 def _judge_continued_run(

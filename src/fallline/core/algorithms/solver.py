@@ -13,7 +13,7 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import adapt_old_state
+from ..._deprecated import adapt_old_state, serve_old_names
 from ..arrays import trees
 from ..objectives.problem import Problem
 from ..results.calls import Calls, counts_as_int32
@@ -214,3 +214,6 @@ def label_solvers(solvers: Sequence[Solver]) -> tuple[str, ...]:
             text = f"{float(value):g}" if np.ndim(value) == 0 else "…"
             phrases.append(f"{field_name} {text}")
     return tuple(", ".join(phrases) for phrases in phrases_by_solver)
+
+
+serve_old_names(__name__)

@@ -7,6 +7,7 @@ import os
 
 import jax
 
+from ..._deprecated import serve_old_names
 from ..errors import InputError
 
 __all__ = ["check_fits_in_memory", "device_memory_bytes", "format_bytes"]
@@ -40,3 +41,6 @@ def check_fits_in_memory(argument: str, value: object, nbytes: float, alternativ
     if nbytes > available:
         got = f"{value}, which takes {format_bytes(nbytes)}"
         raise InputError(argument, got, expected=f"less than the {format_bytes(available)} of memory: {alternative}")
+
+
+serve_old_names(__name__)

@@ -24,6 +24,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import PyTree
 
+from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..errors import FalllineError, summarize_error
 
@@ -219,3 +220,6 @@ def _decode_array(entry: Mapping[str, Any], data: memoryview) -> tuple[np.ndarra
         require_content(isinstance(entry["key"], str) and dtype == np.uint32 and nbytes > 0, "the data of a random key")
         return jax.random.wrap_key_data(jnp.asarray(array), impl=entry["key"]), nbytes
     return array, nbytes
+
+
+serve_old_names(__name__)

@@ -21,6 +21,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from ..._deprecated import serve_old_names
 from .._closures import closure_variables
 from ..algorithms.solver import Solver
 from ..arrays import trees
@@ -469,3 +470,6 @@ def _parameter_defaults(module: str) -> dict[str, set[str]]:
             if text is not None:
                 defaults.setdefault(name, set()).add(text)
     return defaults
+
+
+serve_old_names(__name__)

@@ -11,6 +11,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ..errors import InputError, summarize_error
 from .array_file import CheckpointError
 
@@ -68,3 +69,6 @@ def load_sharded_arrays(
         raise CheckpointError(f"{folder}: cannot be read ({summarize_error(error)})") from error
     restored_by_name = dict(zip(names, restored, strict=True))
     return {**arrays, **restored_by_name}
+
+
+serve_old_names(__name__)

@@ -11,7 +11,7 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, ArrayLike, Int
 
-from ..._deprecated import accepts_counts_by_position, accepts_weights
+from ..._deprecated import accepts_counts_by_position, accepts_weights, serve_old_names
 from ..errors import InputError, check_choice, check_nonnegative, is_traced
 
 __all__ = [
@@ -157,3 +157,6 @@ def complete_oracle_costs(
 def counts_as_int32(calls: Calls) -> Calls:
     """The same counts as int32 arrays, as the compiled loop needs them."""
     return Calls(**{name: jnp.asarray(n, jnp.int32) for name, n in calls.counts.items()})
+
+
+serve_old_names(__name__)

@@ -16,6 +16,8 @@ from typing import Any
 import jax
 import numpy as np
 
+from ..._deprecated import serve_old_names
+
 __all__ = ["environment", "format_metrics", "format_table", "matches_schema", "to_json_values", "write_json"]
 
 _PACKAGES = ("fallline", "jax", "jaxlib", "equinox", "optax", "numpy")
@@ -104,3 +106,6 @@ def write_json(path: Path, content: Mapping[str, Any]) -> None:
         with contextlib.suppress(OSError):
             temporary.unlink()
         raise
+
+
+serve_old_names(__name__)

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from ..._deprecated import serve_old_names
 from ..errors import is_traced, warn_user
 from .status import Ending, Status
 
@@ -107,3 +108,6 @@ def suppress_divergence_warnings() -> Generator[None]:
         yield
     finally:
         _is_trial.reset(token)
+
+
+serve_old_names(__name__)

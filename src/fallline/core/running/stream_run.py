@@ -12,6 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver, State
 from ..arrays import inputs, trees
 from ..checkpoints.resume import VerifiedCheckpoint
@@ -250,3 +251,6 @@ class StreamRun(RunExecutor):
 @jax.jit
 def _is_finite(x: PyTree) -> Array:
     return jnp.all(jnp.stack([jnp.isfinite(a).all() for a in jax.tree.leaves(x)]))
+
+
+serve_old_names(__name__)

@@ -85,9 +85,9 @@ _Mark = _Parameter | _Activation
 
 
 def layer_inputs(
-    loss: Callable[[PyTree, PyTree], Array], x: PyTree, batch: PyTree
+    loss: Callable[[PyTree, PyTree], Array], x: PyTree, rows: PyTree
 ) -> tuple[list[Layer], list[Float[Array, "vectors inputs"]]]:
-    """Find the dense and convolutional layers of `loss(x, batch)` for the model `x`, and the inputs of each layer.
+    """Find the dense and convolutional layers of `loss(x, rows)` for the model `x`, and the inputs of each layer.
 
     **Returns:** the layers in the order of their use, and for each layer the matrix of inputs that is multiplied with
     its weights. That matrix has a row for each input vector, or for each patch of a convolution. If the layer has a
@@ -102,9 +102,9 @@ def layer_inputs(
     # Mark each array of the model as a parameter, with its index and the order of its axes, and each array of the data
     # as an activation. The finder then records a layer wherever the two kinds meet in a product.
     marks: list[_Mark] = [_Parameter(index, tuple(range(np.ndim(leaf)))) for index, leaf in enumerate(leaves)]
-    marks += [_Activation() for _ in jax.tree.leaves(batch)]
-    program = jax.make_jaxpr(loss)(x, batch)
-    follow_marks(program, jax.tree.leaves((x, batch)), marks, finder.visit)
+    marks += [_Activation() for _ in jax.tree.leaves(rows)]
+    program = jax.make_jaxpr(loss)(x, rows)
+    follow_marks(program, jax.tree.leaves((x, rows)), marks, finder.visit)
 
     expected = "dense or convolutional layers, each with its own array of weights"
     if not finder.layers:

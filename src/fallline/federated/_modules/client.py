@@ -143,7 +143,7 @@ class ModuleClient:
 
         Return the final weights and the mean loss of the batches that have labels. Without such a batch, that is NaN.
         """
-        # Parameters that the loss does not use get fixed zero tensors as gradients. These are recognized by identity.
+        # Parameters that the loss does not use get fixed zero tensors as gradients, which their ids identify.
         unused_gradient_ids = {id(zeros) for zeros in self.loss.unused_gradients.values()}
         descent = LocalDescent(start, optimizer, step_size, unused_gradient_ids)
         self.loss.seed_all(numpy_seed_from_key(key) % 2**32)

@@ -148,9 +148,7 @@ class _MomentSums:
         # mean.
         self._origin: Tensor = xp.zeros((group_count, 1, feature_count), **dtype_and_device)
         self._input_sum: Tensor = xp.zeros_like(self._origin)  # Σ x
-        self._error_sum: Tensor = xp.zeros(
-            (group_count, 1, output_count), **dtype_and_device
-        )  # Σ e, for the output errors e
+        self._error_sum: Tensor = xp.zeros((group_count, 1, output_count), **dtype_and_device)  # Σ e
         self._gram: Tensor = xp.zeros((group_count, feature_count, feature_count), **dtype_and_device)  # Σ xxᵀ
         self._error_products: Tensor = xp.zeros_like(weights)  # Σ exᵀ
 

@@ -425,9 +425,7 @@ def _plan_pattern_fit(
     # List the pattern of each unit: first the initial units, then the new positive units, then the new negative units.
     # The new units start at 0.
     is_initially_active = task.design_matrix @ task.initial_network.units.T >= 0
-    patterns_as_columns = np.concatenate(
-        [is_initially_active, new_patterns.T, new_patterns.T], axis=1
-    )  # (examples, units)
+    patterns_as_columns = np.concatenate([is_initially_active, new_patterns.T, new_patterns.T], axis=1)
     patterns = patterns_as_columns.T
     initial_units = _add_zero_units(task.initial_network, len(new_patterns))
 

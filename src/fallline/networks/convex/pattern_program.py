@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Bool, Float
 
+from ..._deprecated import serve_old_names
 from ...parts._number_types import Count, Scalar
 from ...parts.ellipsoids import shrink_weighted
 from ...parts.prox import L1, GroupL2
@@ -367,3 +368,6 @@ def fit_output_weights(
         steps=final_state.taken,
         split=final_state,
     )
+
+
+serve_old_names(__name__)

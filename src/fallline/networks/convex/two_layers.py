@@ -11,6 +11,7 @@ import numpy.typing as npt
 from jax.typing import DTypeLike
 from jaxtyping import Array, Float, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.arrays import inputs, trees
 from ...core.errors import InputError, check_choice, check_count
 from ...parts._number_types import Scalar
@@ -236,3 +237,6 @@ def _explained_variance(squared_error: float, y: np.ndarray) -> float:
     if reference == 0:
         return 1.0 if squared_error == 0 else 0.0
     return float(1 - squared_error / reference)
+
+
+serve_old_names(__name__)
