@@ -70,7 +70,7 @@ def land_cover_job(seed, side=145):
     """
     survey = np.load(package_folder("tensorly") / "datasets/data/Indian_pines_gt.npy").astype(int)
     image = np.float32(indian_pines()).reshape(*survey.shape, -1)[:side, :side]
-    survey = survey[:side, :side]
+    _, survey = np.unique(survey[:side, :side], return_inverse=True)  # numbers the classes that occur; 0 stays 0
 
     generator = np.random.default_rng(seed)
     is_known = np.zeros(survey.shape, bool)
