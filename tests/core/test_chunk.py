@@ -11,7 +11,7 @@ import pytest
 
 import fallline as fl
 from conformance import checks
-from fallline.core.results.status import SOLVER_TEST_INDEX, Ending
+from fallline.core.results.status import NO_STOPPING_RULE, Ending
 from fallline.core.running import chunk, execution, pacing
 
 pytestmark = pytest.mark.optimized
@@ -34,7 +34,7 @@ def losses(x, rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", [e for e in Ending if e is not Ending.RUNNING])
-@pytest.mark.parametrize("test", [SOLVER_TEST_INDEX, 0, 1, 5])
+@pytest.mark.parametrize("test", [NO_STOPPING_RULE, 0, 1, 5])
 def test_an_end_is_read_as_it_was_written(ending, test):
     code = chunk.encode_status(ending, test)
     assert code > Ending.RUNNING

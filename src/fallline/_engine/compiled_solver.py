@@ -16,7 +16,7 @@ from ..core.objectives.constrained import Constrained
 from ..core.objectives.prepared import PreparedProblem
 from ..core.objectives.problem import Problem
 from ..core.results.solution import Solution
-from ..core.results.status import SOLVER_TEST_INDEX, Ending
+from ..core.results.status import NO_STOPPING_RULE, Ending
 from ..core.running import loop
 from .constrained.interior_point import InteriorPoint
 from .implicit_derivatives import attach_implicit_derivatives
@@ -97,7 +97,7 @@ class CompiledSolver:
             return _mark_infeasible(solution)
 
         has_converged = solution.status.code == Ending.CONVERGED
-        ended_by_own_test = solution.status.test == SOLVER_TEST_INDEX  # and not by a stopping rule of the user's
+        ended_by_own_test = solution.status.test == NO_STOPPING_RULE  # and not by a stopping rule of the user's
 
         # If the value keeps falling beyond Newton's step, the point is no minimum. It may be an inflection point.
         keeps_falling = method.falls_beyond_newton_step(problem, solution.state)

@@ -15,7 +15,7 @@ from .._deprecated import serve_old_names
 from ..core.algorithms.solver import State
 from ..core.errors import InputError, check_count
 from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import HostLoop, ProgressView
 from ..core.running.progress import Progress, check_progress_option
 from ..core.running.setup import parse_stopping_rules
@@ -216,7 +216,7 @@ class IterationMonitor:
 
         self.step = -1  # the initial point will be step 0
         self.termination = Ending.RUNNING
-        self.stopping_test_index = SOLVER_TEST_INDEX  # what ended the run: the solver's test, or one of the rules
+        self.stopping_test_index = NO_STOPPING_RULE  # what ended the run: the solver's test, or one of the rules
         self.x = np.zeros(0)
         self.method_scalars = dict[str, Scalar]()  # the extras that the method has reported last
         self.start_time = time.perf_counter()
@@ -296,7 +296,7 @@ class IterationMonitor:
 
     def reopen(self) -> bool:
         """Let another method continue a run that has ended by its own test. Return whether it may."""
-        if self.termination is Ending.CONVERGED and self.stopping_test_index == SOLVER_TEST_INDEX:
+        if self.termination is Ending.CONVERGED and self.stopping_test_index == NO_STOPPING_RULE:
             self.termination = Ending.RUNNING if self.step < self.max_steps else Ending.STEP_LIMIT
         return not self.has_ended
 

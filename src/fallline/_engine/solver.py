@@ -19,7 +19,7 @@ from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.checkpoints.saved_run import SavedRun
 from ..core.errors import check_count
 from ..core.results.certificate import Certificate, Verdict
-from ..core.results.status import SOLVER_TEST_INDEX, Ending
+from ..core.results.status import NO_STOPPING_RULE, Ending
 from .certificate.examine import certify_point
 from .certificate.limits import CertificateLimits
 from .certificate.plateau import check_plateau
@@ -130,7 +130,7 @@ class DefaultSolver:
         algorithms = choose_plan(self.problem, run.x).algorithms
         remaining_steps = self.steps - solved.run.steps
         stopping_test_index = int(solved.run.status.test)
-        has_met_user_rule = stopping_test_index != SOLVER_TEST_INDEX  # A rule of the user has ended the run.
+        has_met_user_rule = stopping_test_index != NO_STOPPING_RULE  # A rule of the user has ended the run.
         is_converged_or_stopped = solved.termination in _FINAL_TERMINATIONS
         if is_converged_or_stopped or remaining_steps <= 0 or has_met_user_rule:
             return solved
@@ -453,7 +453,7 @@ def _match_status_to_certificate(solved: Solved, problem: HostProblem) -> Solved
 
 def _has_converged_by_own_test(run: Run) -> bool:
     """Return whether a run has converged by the algorithm's own test, and not by a stopping rule of the user's."""
-    return run.status.ending is Ending.CONVERGED and int(run.status.test) == SOLVER_TEST_INDEX
+    return run.status.ending is Ending.CONVERGED and int(run.status.test) == NO_STOPPING_RULE
 
 
 serve_old_names(__name__)

@@ -30,7 +30,7 @@ from ..core.arrays._columns import ColumnNames, column_names, reorder_columns
 from ..core.arrays.inputs import as_floats
 from ..core.errors import InputError, check_choice
 from ..core.results.result import Quality, Result
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
@@ -206,7 +206,7 @@ def example_weights(
 
     majority_class_accuracy = float(np.bincount(data.trusted_labels).max() / len(data.trusted_rows))
     ending = current_stop_reason() or Ending.STEP_LIMIT
-    no_stopping_rule = SOLVER_TEST_INDEX  # The status would otherwise name the rule that ended the run.
+    no_stopping_rule = NO_STOPPING_RULE  # The status would otherwise name the rule that ended the run.
     return ExampleWeights(
         weights=np.asarray(weights),
         classes=classes,

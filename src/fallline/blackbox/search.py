@@ -25,7 +25,7 @@ from ..core.checkpoints._identity import checkpoint_mismatch_error, reproduces_v
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.errors import InputError, check_count
 from ..core.results.result import Quality, Result
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import StateLoop
 from ..core.running._job import accepts_run_options
 from ..core.running.progress import Progress
@@ -229,11 +229,11 @@ def _compare_runs(
     ending = Ending.CONVERGED if planned_runs > 1 and 2 * agreeing > planned_runs else Ending.BUDGET
 
     # `tests` names the stopping rules, here only one, and `test` is the index of the rule that was met. A stop from
-    # outside is not in that list, so it gets the special index `SOLVER_TEST_INDEX`.
+    # outside is not in that list, so it gets the special index `NO_STOPPING_RULE`.
     status = Status(
         code=early_ending or ending,
         step=function.calls,
-        test=SOLVER_TEST_INDEX if early_ending else 0,
+        test=NO_STOPPING_RULE if early_ending else 0,
         tests=(_STOPPING_RULE_NAMES[ending],),
         solver="search",
     )

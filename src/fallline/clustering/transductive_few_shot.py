@@ -61,7 +61,7 @@ from ..core.errors import (
     is_traced,
 )
 from ..core.results.result import Quality, Result
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, current_stop_reason, stop_flags, termination_from_flags
 from ..core.running.options import WatchOptions, check_options
@@ -114,7 +114,7 @@ class FewShot(Result, eqx.Module):
         """How the run ended. It has converged if the energy has settled."""
         unsettled_ending = termination_from_flags(self.interrupted, self.out_of_time) or Ending.STEP_LIMIT
         code = jnp.where(self.is_settled, Ending.CONVERGED.value, unsettled_ending.value)
-        return Status(code, self.steps, SOLVER_TEST_INDEX, solver="transductive_few_shot")
+        return Status(code, self.steps, NO_STOPPING_RULE, solver="transductive_few_shot")
 
     @property
     def quality(self) -> Quality | None:

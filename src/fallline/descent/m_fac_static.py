@@ -64,7 +64,7 @@ from ..core.errors import (
 )
 from ..core.models import is_torch_module, split
 from ..core.models.torch_model import TorchModel, copy_with_parameters, trainable_parameters
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import accepts_run_options, current_stop_reason
 from ..core.running.options import WatchOptions, check_options
@@ -223,7 +223,7 @@ class Pruned(_PrunedFields):
     `status`, which is no part of the tuple, says whether the run was stopped before it reached its sparsity.
     """
 
-    status = Status(Ending.CONVERGED, 0, SOLVER_TEST_INDEX, solver="m_fac_prune")
+    status = Status(Ending.CONVERGED, 0, NO_STOPPING_RULE, solver="m_fac_prune")
 
     @property
     def x(self) -> PyTree:
@@ -237,7 +237,7 @@ class Pruned(_PrunedFields):
 
 
 def _attach_status(pruned: Pruned, steps: int) -> Pruned:
-    pruned.status = Status(current_stop_reason() or Ending.CONVERGED, steps, SOLVER_TEST_INDEX, solver="m_fac_prune")
+    pruned.status = Status(current_stop_reason() or Ending.CONVERGED, steps, NO_STOPPING_RULE, solver="m_fac_prune")
     return pruned
 
 

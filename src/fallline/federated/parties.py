@@ -42,7 +42,7 @@ from ..core.errors import InputError
 from ..core.objectives.model_state import Statistics, mean_statistics
 from ..core.results.calls import Calls
 from ..core.results.result import warn_if_diverged
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._metric_log import MetricLog
 from ..core.tracing.fingerprint import fingerprint
 from ..distributed.federation import FederationState, Request, UpdateLog
@@ -579,7 +579,7 @@ class Server:
         return Status(
             code=np.int32(ending),
             step=np.int32(rounds),
-            test=np.int32(SOLVER_TEST_INDEX),  # This index says that no stopping rule has ended the run.
+            test=np.int32(NO_STOPPING_RULE),  # This index says that no stopping rule has ended the run.
             tests=(),  # The server has no stopping rules.
             solver=self.party.method.name,
             cause=cause,

@@ -29,7 +29,7 @@ from ..core.objectives.problem import Problem
 from ..core.results.calls import Calls
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running import loop
 from ..core.running.options import WatchOptions, check_options
 
@@ -338,7 +338,7 @@ class CriticDistance(Result):
     error: float
     training: float
     status: Status = dataclasses.field(
-        default_factory=lambda: Status(Ending.CONVERGED, 0, SOLVER_TEST_INDEX, solver="the closed form"),
+        default_factory=lambda: Status(Ending.CONVERGED, 0, NO_STOPPING_RULE, solver="the closed form"),
         repr=False,
         compare=False,
     )

@@ -63,7 +63,7 @@ from ..core.errors import (
 )
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._job import accepts_run_options
 from ..core.running.options import LoopOptions, check_options
 from ..core.running.setup import as_random_key
@@ -162,7 +162,7 @@ class _Belief(Result):
     @property
     def status(self) -> Status:
         """How the training ended."""
-        return Status(Ending.CONVERGED, 0, SOLVER_TEST_INDEX, solver="Newton") if self.run is None else self.run.status
+        return Status(Ending.CONVERGED, 0, NO_STOPPING_RULE, solver="Newton") if self.run is None else self.run.status
 
     @property
     def warnings(self) -> tuple[str, ...]:

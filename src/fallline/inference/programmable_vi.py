@@ -56,7 +56,7 @@ from ..core.compilation.debugging import allows_nonfinite
 from ..core.errors import FalllineError, InputError, RunError, check_count, summarize_error
 from ..core.results.result import Quality, Result
 from ..core.results.solution import Solution
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._job import (
     accepts_run_options,
     mark_if_stopped,
@@ -240,7 +240,7 @@ class VariationalFit(Result):
         """Reasons why the parameters may not be at an optimum, or an empty tuple."""
         # `status.test` says who ended the run: the solver itself, or a stopping rule. `Ending.BUDGET` from a stopping
         # rule is the normal limit on steps. From the solver, it means that time has run out.
-        was_ended_by_solver = self.status.test == SOLVER_TEST_INDEX
+        was_ended_by_solver = self.status.test == NO_STOPPING_RULE
         is_out_of_time = self.status.ending is Ending.BUDGET and was_ended_by_solver
         if is_out_of_time or self.status.ending in (Ending.DIVERGED, Ending.INTERRUPTED):
             return (f"the training ended early: {self.status}",)

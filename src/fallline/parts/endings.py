@@ -10,7 +10,7 @@ from jaxtyping import Array, ArrayLike
 
 from .._deprecated import serve_old_names
 from ..core.errors import is_traced
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 
 __all__ = ["converged_if", "ended", "flag"]
 
@@ -20,7 +20,7 @@ def ended(solver: str, ending: Ending, steps: ArrayLike, cause: str = "") -> Sta
     return Status(
         code=np.int32(ending),
         step=np.int32(cast(int, steps)),
-        test=np.int32(SOLVER_TEST_INDEX),
+        test=np.int32(NO_STOPPING_RULE),
         solver=solver,
         cause=cause,
     )
@@ -37,7 +37,7 @@ def converged_if(solver: str, is_met: ArrayLike, steps: ArrayLike, otherwise: En
 
     code = jnp.where(is_met, int(Ending.CONVERGED), int(otherwise)).astype(jnp.int32)
     return Status(
-        code=code, step=jnp.asarray(steps, jnp.int32), test=jnp.full_like(code, SOLVER_TEST_INDEX), solver=solver
+        code=code, step=jnp.asarray(steps, jnp.int32), test=jnp.full_like(code, NO_STOPPING_RULE), solver=solver
     )
 
 

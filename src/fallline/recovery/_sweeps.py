@@ -15,7 +15,7 @@ from ..core.algorithms.solver import State
 from ..core.errors import InputError, check_choice, check_count, check_flag
 from ..core.results.calls import DEFAULT_ORACLE_COSTS, Calls
 from ..core.results.solution import Solution
-from ..core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..core.results.status import NO_STOPPING_RULE, Ending, Status
 from ..core.running._host_loop import run_host_loop
 from ..core.running._job import current_job, current_stop_reason
 from ..core.running.options import RecordOptions, check_options
@@ -28,7 +28,7 @@ __all__ = ["Sweeps", "UnrecordedSweeps", "resumes_state_without"]
 _S = TypeVar("_S")
 _Point = np.ndarray | tuple[np.ndarray, np.ndarray]  # a signal, or two factors
 _MEASURES = ("value", "gradient_norm")
-_NO_RULE_MET = SOLVER_TEST_INDEX  # stands for the index of a stopping rule while none is met
+_NO_RULE_MET = NO_STOPPING_RULE  # stands for the index of a stopping rule while none is met
 _LOWER_BOUND = 0.0  # no fit has a negative loss
 
 

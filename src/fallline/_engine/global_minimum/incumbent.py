@@ -7,7 +7,7 @@ import time
 import numpy as np
 
 from ...core.results.certificate import Certificate
-from ...core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ...core.results.status import NO_STOPPING_RULE, Ending, Status
 from ...core.running.progress import compile_clock
 from ..certificate.rule import default_tolerance
 from ..loop import Run, metric_names_of
@@ -122,7 +122,7 @@ class Incumbent:
         history = {name: np.array([measure]) for name, measure in measures.items()} | {"step": np.zeros(1, int)}
 
         cause = "the default solver has not finished at the lowest point of the search"
-        status = Status(np.int32(Ending.UNCERTIFIED), np.int32(0), np.int32(SOLVER_TEST_INDEX), (), "search", cause)
+        status = Status(np.int32(Ending.UNCERTIFIED), np.int32(0), np.int32(NO_STOPPING_RULE), (), "search", cause)
         return Run(x, measures, status, history)
 
     def distinct_minima(self, best: Solved) -> tuple[Certificate, ...]:

@@ -40,7 +40,8 @@ _ADVICE = {
     Ending.INFEASIBLE: "no point that meets the constraints was found; another initial point may find one",
 }
 
-SOLVER_TEST_INDEX = -1  # stands in the place of a stopping rule's index where the solver itself has ended the run
+# Stands in the place of a stopping rule's index while no rule is met, and where the solver itself has ended the run.
+NO_STOPPING_RULE = -1
 
 
 def _ending_name(ending: Ending) -> str:
@@ -83,9 +84,9 @@ class Status(eqx.Module):
         if self.ending not in (Ending.CONVERGED, Ending.BUDGET):
             return None
         index = int(self.test)
-        if index == SOLVER_TEST_INDEX and self.ending is Ending.BUDGET:
+        if index == NO_STOPPING_RULE and self.ending is Ending.BUDGET:
             return "the time limit"
-        return f"{self.solver}'s own test" if index == SOLVER_TEST_INDEX else self.tests[index]
+        return f"{self.solver}'s own test" if index == NO_STOPPING_RULE else self.tests[index]
 
     @property
     def advice(self) -> str:
@@ -116,7 +117,7 @@ class Status(eqx.Module):
 
     def _has_converged_by_solver_test(self) -> bool:
         """Tell whether the run has converged by the solver's own test, as opposed to a stopping rule."""
-        return self.ending is Ending.CONVERGED and int(self.test) == SOLVER_TEST_INDEX
+        return self.ending is Ending.CONVERGED and int(self.test) == NO_STOPPING_RULE
 
     def __repr__(self) -> str:
         return f"<Status: {self}>"

@@ -24,7 +24,7 @@ from jaxtyping import PyTree
 from ..checkpoints.checkpoint import Checkpoint, checkpoint_for_stage
 from ..errors import InputError, check_positive, is_inside_jax_transform
 from ..results.solution import Solution
-from ..results.status import SOLVER_TEST_INDEX, Ending
+from ..results.status import NO_STOPPING_RULE, Ending
 from ._interrupts import deferring_interrupts
 from ._metric_log import MetricLog
 from .options import WatchOptions
@@ -245,7 +245,7 @@ def mark_if_stopped(solution: _Solution) -> _Solution:
     stopped = current_stop_reason()
     if stopped is None:
         return solution
-    status = dataclasses.replace(solution.status, code=np.int32(stopped), test=np.int32(SOLVER_TEST_INDEX))
+    status = dataclasses.replace(solution.status, code=np.int32(stopped), test=np.int32(NO_STOPPING_RULE))
     return dataclasses.replace(solution, status=status)
 
 

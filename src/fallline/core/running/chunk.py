@@ -26,7 +26,7 @@ from ..compilation._bounded_jit import BoundedCacheJit
 from ..compilation.compiling import AdaptiveEffortJit, MatmulHeavyJit, QuickCompileJit
 from ..objectives.problem import Problem
 from ..results.calls import Calls, count_overflows, counts_as_int32, true_counts_as_floats
-from ..results.status import SOLVER_TEST_INDEX, Ending
+from ..results.status import NO_STOPPING_RULE, Ending
 from ..tracing._convolutions import with_fast_convolutions
 from ..tracing.program import StaticPart
 from .placement import Shardings, constrain_shardings
@@ -141,15 +141,15 @@ class Settings(eqx.Module):
     rules: tuple[StoppingRule, ...]
 
 
-def encode_status(ending: Ending, rule_index: int = SOLVER_TEST_INDEX) -> int:
+def encode_status(ending: Ending, rule_index: int = NO_STOPPING_RULE) -> int:
     """Pack an ending and the index of the stopping rule that caused it into one integer."""
-    return int(ending) + _CODE_BASE * (rule_index - SOLVER_TEST_INDEX)
+    return int(ending) + _CODE_BASE * (rule_index - NO_STOPPING_RULE)
 
 
 def decode_status(code: Any) -> tuple[Any, Any]:
     """Unpack a code into the ending and the index of the stopping rule. A run that has not ended gives `RUNNING`."""
     code = np.maximum(code, 0) if isinstance(code, int) else jnp.maximum(code, 0)
-    return code % _CODE_BASE, code // _CODE_BASE + SOLVER_TEST_INDEX
+    return code % _CODE_BASE, code // _CODE_BASE + NO_STOPPING_RULE
 
 
 def has_aux(problem: Problem) -> bool:

@@ -32,7 +32,7 @@ from ..objectives import model_state
 from ..results.calls import DEFAULT_ORACLE_COSTS, Calls, saturate_overflowed_counts, true_counts_as_integers
 from ..results.history import History
 from ..results.solution import Solution
-from ..results.status import SOLVER_TEST_INDEX, Ending, Status
+from ..results.status import NO_STOPPING_RULE, Ending, Status
 from ..tracing.program import StaticPart
 from . import pacing
 from ._host_loop import HostLoop, ProgressView
@@ -565,7 +565,7 @@ class RunExecutor:
         if not self.plan.estimates:
             return carry
         ending, rule_index = decode_status(int(carry.monitor.code))
-        if ending != Ending.CONVERGED or rule_index == SOLVER_TEST_INDEX:
+        if ending != Ending.CONVERGED or rule_index == NO_STOPPING_RULE:
             return carry
 
         leaves, static = self.leaves_and_static

@@ -19,7 +19,7 @@ from ...core.checkpoints.checkpoint import Checkpoint
 from ...core.errors import InputError, check_choice, check_count
 from ...core.models.tensors import arrays_by_path, as_array, import_torch, is_tensor
 from ...core.results.calls import DEFAULT_ORACLE_COSTS, Calls
-from ...core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ...core.results.status import NO_STOPPING_RULE, Ending, Status
 from ...core.running._host_loop import run_host_loop
 from ...core.running._job import using_point_transform
 from ...core.running._metric_log import MetricLog
@@ -40,7 +40,7 @@ _LOSS_ROUNDING = 1e-2  # relative difference of a loss that rounding may cause, 
 
 _METHOD_LABEL = "method, which knows the number of rounds,"  # as it stands within the sentence of an error message
 
-_NO_RULE_MET = SOLVER_TEST_INDEX  # stands in the place of the index of a stopping rule while none is met
+_NO_RULE_MET = NO_STOPPING_RULE  # stands in the place of the index of a stopping rule while none is met
 
 _MODE_WITHOUT_DROPOUT = "records"  # the mode of `ModuleLoss` that has no dropout, but uses the batch's statistics
 
@@ -56,7 +56,7 @@ class Carry(NamedTuple):
     first_batch: np.uint32  # its checksum, since a loader may shuffle in its own way; 0 without numbers
     memories: PyTree  # of the stopping rules
     buffers: list[np.ndarray]  # see `Buffers.as_list`
-    met: int = SOLVER_TEST_INDEX  # the index of the stopping rule that is met; this default stands for none
+    met: int = NO_STOPPING_RULE  # the index of the stopping rule that is met; this default stands for none
     has_diverged: bool = False
 
 
@@ -105,7 +105,7 @@ class RoundLoop:
 
         def has_met_stopping_rule(carry: Carry) -> bool:
             # `met` is the index of the stopping rule that was met. Until a rule is met, it holds this placeholder, −1.
-            return carry.met != SOLVER_TEST_INDEX
+            return carry.met != NO_STOPPING_RULE
 
         # Within this block, `export` turns the weights into a complete module for callbacks and metrics. The first
         # argument is a change of variables, and a module has none.

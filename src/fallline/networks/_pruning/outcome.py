@@ -13,7 +13,7 @@ import equinox as eqx
 from ...core.errors import join_first_names, warn_user
 from ...core.models._torch_copy import copy_module
 from ...core.models.tensors import arrays_by_path
-from ...core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ...core.results.status import NO_STOPPING_RULE, Ending, Status
 from ...core.running._host_loop import StateLoop, run_host_loop
 from ...core.running._job import current_stop_reason
 from ...parts._heap import trim_heap
@@ -122,7 +122,7 @@ def finish_pruning(
     if is_ruined:
         notes.append(f"the pruned model may be ruined: {verdict.failing_metric}. Prune less, or give more data")
     ending = current_stop_reason() or (Ending.POOR_FIT if is_ruined else Ending.CONVERGED)
-    status = Status(ending, steps, SOLVER_TEST_INDEX, solver="prune")  # The index says that no stopping rule applied.
+    status = Status(ending, steps, NO_STOPPING_RULE, solver="prune")  # The index says that no stopping rule applied.
     trim_heap()  # Return freed memory to the operating system.
 
     for note in notes:

@@ -9,7 +9,7 @@ from jaxtyping import PyTree
 
 from ...core.arrays.memory import format_bytes
 from ...core.results.result import Quality, Result
-from ...core.results.status import SOLVER_TEST_INDEX, Ending, Status
+from ...core.results.status import NO_STOPPING_RULE, Ending, Status
 from .fidelity import describe_output_change
 from .network import Model
 
@@ -58,7 +58,7 @@ class PrunedModel(Result):
     before: Size | None = None
     after: Size | None = None
     change: float | None = None
-    status: Status = Status(Ending.CONVERGED, 1, SOLVER_TEST_INDEX, solver="prune")
+    status: Status = Status(Ending.CONVERGED, 1, NO_STOPPING_RULE, solver="prune")
     warnings: tuple[str, ...] = ()
     fidelity: Quality | None = None
     speedup: float | None = None
