@@ -109,7 +109,7 @@ def test_the_patches_times_the_matrix_are_the_convolution(layer):
     x = torch.randn(2, 4, *[5] * len(layer.kernel_size))
     network = TorchNetwork(layer, [x])
     (found,) = network.graph.nodes_by_layer
-    product = next(network.read_layer_inputs(None, 0, found, 0)) @ found.matrix(torch, layer.weight.data).mT
+    product = next(network.read_layer_inputs(None, 0, found, 0)) @ found.weight_matrices(torch, layer.weight.data).mT
     torch.testing.assert_close(product.transpose(0, 1).flatten(), layer(x).movedim(1, -1).flatten())
 
 

@@ -75,7 +75,7 @@ def relu():
         (newton, "transport.sinkhorn_newton_sparse._CHUNK_ENTRIES", 0, "cost"),
         (sparse, "transport.sparse_dual._CHUNK_ENTRIES", 1, "bound"),
         (sampled, "transport.sparse_dual._CHUNK_ENTRIES", 1, "bound"),
-        (few_shot, "clustering.transductive_few_shot._CHUNK", 1, "energy"),
+        (few_shot, "clustering.transductive_few_shot._WORK_PER_CHUNK", 1, "energy"),
         (relu, "networks.convex.admm._MULTIPLICATIONS_PER_CHUNK", 50, "value"),
     ],
 )

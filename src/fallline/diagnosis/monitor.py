@@ -107,7 +107,7 @@ class Monitor:
 
         # These times decide when the next measurement is due.
         self._share = float(share)
-        self._creation_time = time.perf_counter()
+        self._start_time = time.perf_counter()
         self._measuring_seconds = 0.0
         self._last_measurement_seconds = 0.0
         self.compiling = 0.0  # the seconds that the first measurement took, which are mostly compilation
@@ -185,7 +185,7 @@ class Monitor:
         return None if has_short_batch else batches
 
     def _measure_elapsed_seconds(self) -> float:
-        return time.perf_counter() - self._creation_time - self.compiling
+        return time.perf_counter() - self._start_time - self.compiling
 
     def _is_measurement_due(self) -> bool:
         """Return whether another measurement as long as the last one stays within the share."""
@@ -218,7 +218,7 @@ class Monitor:
 
         # The row is empty if the measurement has failed before its first result. The user was warned above.
         if row:
-            self.rows.append({"step": step, "seconds": measurement_start - self._creation_time, **row})
+            self.rows.append({"step": step, "seconds": measurement_start - self._start_time, **row})
             if self._log is not None:
                 with self._warning_on_failure("`log`"):
                     self._log(self.rows[-1])
