@@ -20,10 +20,14 @@ from benchmarks.timing import report
 from fallline.fitting.formula import parse_formula
 
 TIGHT = {"ftol": 1e-15, "xtol": 1e-15, "maxfev": 20_000}
+
+# The step is about ε^(1/3), relative to each parameter. SciPy's default is absolute for parameters below 1.
+CENTRAL = {"gtol": 1e-15, "method": "trf", "jac": "3-point", "diff_step": 6e-6}
+
 SCIPY_OPTIONS = {
     "curve_fit": {},
     "curve_fit, tight tolerances": TIGHT,
-    "curve_fit, tight tolerances and central differences": TIGHT | {"gtol": 1e-15, "method": "trf", "jac": "3-point"},
+    "curve_fit, tight tolerances and central differences": TIGHT | CENTRAL,
 }
 
 EXPONENTIALS = "b1*exp(-b2*x) + b3*exp(-b4*x) + b5*exp(-b6*x)"
