@@ -5,6 +5,7 @@ import pytest
 
 import fallline as fl
 from fallline.recovery.low_rank import _imputer, _robust_blocks, _robust_factors
+from fallline.recovery.low_rank._regressions import form_normal_equations, solve_small_rows
 from fallline.recovery.low_rank._row_samples import sample_rows
 
 
@@ -39,6 +40,28 @@ def test_blocks_recover_a_matrix_to_rounding(shape, error_size, seen_fraction, m
     result = fl.recovery.robust_pca(np.float32(y), 3, observed=observed)
     assert result.success, result.status
     assert relative_error(result, clean) < 1e-5
+
+
+@pytest.mark.usefixtures("small_thresholds")
+@pytest.mark.parametrize("shape", [(6000, 20), (20, 6000)])
+@pytest.mark.parametrize("error_size", [5, 1e5])
+def test_blocks_recover_short_rows_to_rounding(shape, error_size, monkeypatch):
+    monkeypatch.delattr("fallline.recovery.low_rank._robust_factors.Sweeps")  # no sweeps on the whole matrix
+    monkeypatch.setattr(_robust_blocks, "_SHORT_SAMPLE_ROWS", 1000)
+    clean, y = corrupted(shape, 2, error_size)
+    result = fl.recovery.robust_pca(np.float32(y), 2)
+    assert result.success, result.status
+    assert relative_error(result, clean) < 1e-5
+
+
+@pytest.mark.parametrize("rank", [1, 2, 6])
+def test_small_systems_have_their_known_solutions(rank):
+    random = np.random.default_rng(0)
+    left = random.normal(size=(50, rank))
+    right = random.normal(size=(20, rank))
+    weights = random.random((50, 20))
+    equations = form_normal_equations(weights, weights * (left @ right.T), right)
+    np.testing.assert_allclose(solve_small_rows(*equations), left, atol=1e-10)
 
 
 def test_blocks_are_as_accurate_on_noisy_data_as_whole_sweeps(monkeypatch):

@@ -9,7 +9,14 @@ import numpy as np
 from jaxtyping import Float
 from scipy import sparse
 
-__all__ = ["Matrix", "form_normal_equations", "solve_rows", "solve_weighted_rows", "unpack_triangles"]
+__all__ = [
+    "Matrix",
+    "form_normal_equations",
+    "solve_rows",
+    "solve_small_rows",
+    "solve_weighted_rows",
+    "unpack_triangles",
+]
 
 Matrix = np.ndarray | sparse.csr_array | sparse.csc_array
 Factor = Float[np.ndarray, "n r"]
@@ -41,14 +48,35 @@ def form_normal_equations(weights: Matrix, targets: Matrix, other: Factor) -> tu
 
 def solve_rows(grams: Triangles, targets: Factor, ridges: Ridges = 0.0) -> Factor:
     """Solve the normal equations of each row in float64, with `ridges` added to the diagonal."""
+    matrices = _add_ridges(grams, targets.shape[1], ridges)
+    return np.linalg.solve(matrices, targets[..., None])[..., 0]
+
+
+def solve_small_rows(grams: Triangles, targets: Factor, ridges: Ridges = 0.0) -> Factor:
+    """Do the same as `solve_rows`, faster for thousands of rows with a few unknowns each.
+
+    Gauss–Jordan elimination runs on all rows at once. The matrices are positive definite, and so need no pivoting.
+    """
     rank = targets.shape[1]
+    systems = np.empty((rank, rank + 1, len(targets)))  # each matrix, with its right side as a last column
+    systems[:, :rank] = _add_ridges(grams, rank, ridges).transpose(1, 2, 0)
+    systems[:, rank] = targets.T
+    for k in range(rank):
+        pivot_equation = systems[k, k:] / systems[k, k]
+        systems[:, k:] -= systems[:, k, None] * pivot_equation
+        systems[k, k:] = pivot_equation
+    return systems[:, rank].T
+
+
+def _add_ridges(grams: Triangles, rank: int, ridges: Ridges) -> Float[np.ndarray, "n r r"]:
+    """Return the full matrices of the normal equations in float64, with `ridges` added to the diagonal."""
     matrices = unpack_triangles(grams.astype(np.float64, copy=False), rank)
 
     # A further ridge at the level of the rounding errors keeps rows with few entries solvable.
     rounding = max(10 * float(np.finfo(grams.dtype).eps), _NEGLIGIBLE)
     least_ridges = rounding * np.trace(matrices, axis1=1, axis2=2) + 1e-300
     matrices[:, range(rank), range(rank)] += least_ridges[:, None] + ridges
-    return np.linalg.solve(matrices, targets[..., None])[..., 0]
+    return matrices
 
 
 def unpack_triangles(triangles: np.ndarray, rank: int) -> np.ndarray:

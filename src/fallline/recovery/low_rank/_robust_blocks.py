@@ -24,15 +24,17 @@ from ..result import Recovered, make_recovered_result
 from ..structures import Factors
 from ..trivial import BesideMean, compare_with_data_mean
 from ._factor_model import balance_factors
-from ._regressions import form_normal_equations, solve_rows
+from ._regressions import form_normal_equations, solve_rows, solve_small_rows
 from ._robust_factors import (
     OUTLIER_CUTOFF,
     OUTLIER_WEIGHT,
     SETTLED_CHANGE,
+    ColumnSpreads,
     compute_column_spreads,
     find_gross_errors,
     find_ridges,
     fit_robust_factors,
+    fit_rows_robustly,
     has_uneven_rows,
     line_quantiles,
     product_distance,
@@ -44,8 +46,19 @@ Matrix = Float[np.ndarray, "n1 n2"]
 Mask = Bool[np.ndarray, "n1 n2"]
 
 _MIN_ENTRIES = 2_000_000  # with fewer, the sweeps on the whole matrix take under a second
-_MIN_WIDTH = 32  # in shorter rows an error does not stand out, and `_clean_rows` is needed
+_MIN_LONG_ROW = 32  # entries; in shorter rows an error may not stand out, so that they need a robust start
+# Short rows must be complete and have so many entries. With fewer, errors can be fitted without a large residual.
+_MIN_SHORT_ROW = 16
+_MIN_ENTRIES_PER_RANK = 5
 _SAMPLE_ENTRIES = 400_000
+_SHORT_SAMPLE_ROWS = 4000  # short rows; they determine a right factor of so few entries well enough
+_SHORT_SAMPLE_SWEEPS = 20  # a sample that needs more has rows that change sides, which only whole sweeps can end
+_SUSPECT_RATIO = 2.5  # of a row's median residual to the typical one; normal noise hardly ever reaches it
+_MIN_TYPICAL_RESIDUAL = 1e-3  # of the typical entry; the steps below reach about this accuracy
+_FIRST_HUBER_LIMIT = 1 / 16  # of a column's range, which is about the error of a fit to clipped entries
+_HUBER_STEPS = 8  # each halves the limit of the residuals, until it is that of the noise
+_TRIMMED_STEPS = 3  # each cuts the bias to about the fraction of errors in the row
+_STALLED_CHANGE = 0.2  # relative to the residual, as for a cycle of the sweeps on a whole matrix
 _MIN_SAMPLE_ROWS = 200  # a component that lives on 2% of the rows is then hardly ever missed
 _SAMPLE_ROWS_PER_RANK = 30
 _SAMPLE_SWEEPS = 100  # a sample that has not settled by then is no good start
@@ -109,9 +122,13 @@ def recover_in_blocks(
 
     `y` is in float32 or float64, and `is_observed` marks its observed entries (None for all). The other arguments are
     those of `robust_pca`. The fit starts from that of a sample of the rows. Return None if the matrix is small or
-    narrow, if the run resumes a checkpoint of sweeps over the whole matrix, or if the sample gives no good start.
+    too narrow, if the run resumes a checkpoint of sweeps over the whole matrix, or if the sample gives no good start.
     """
-    if y.size < _MIN_ENTRIES or min(y.shape) < _MIN_WIDTH:
+    if y.size < _MIN_ENTRIES:
+        return None
+    width = min(y.shape)
+    has_short_rows = width < _MIN_LONG_ROW
+    if has_short_rows and (is_observed is not None or width < max(_MIN_SHORT_ROW, _MIN_ENTRIES_PER_RANK * rank)):
         return None
 
     # Do not resume the checkpoint of another method. Only this method's checkpoints have the field "next_left".
@@ -123,7 +140,9 @@ def recover_in_blocks(
     is_wide = y.shape[1] > len(y)
     data = _Data(y.T, None if is_observed is None else is_observed.T, 1.0) if is_wide else _Data(y, is_observed, 1.0)
 
-    sample_length = max(_SAMPLE_ENTRIES // data.y.shape[1], _MIN_SAMPLE_ROWS, _SAMPLE_ROWS_PER_RANK * rank)
+    sample_length = max(_SAMPLE_ENTRIES // width, _MIN_SAMPLE_ROWS, _SAMPLE_ROWS_PER_RANK * rank)
+    if has_short_rows:
+        sample_length = _SHORT_SAMPLE_ROWS
     sample_rows = np.sort(rng.permutation(len(data.y))[:sample_length])
     sample = data.y[sample_rows]
     if not sample.any():
@@ -143,12 +162,18 @@ def recover_in_blocks(
         left, right = (x.right, x.left) if is_wide else (x.left, x.right)
         return Factors(left * math.sqrt(data.unit), right * math.sqrt(data.unit))
 
+    def advance(state: _Sweep, _: int) -> _Sweep:
+        new_state = _sweep(data, state.next_left, state.next_right, floor)
+        if has_short_rows and _has_stalled(state, new_state):
+            return new_state._replace(has_settled=True)
+        return new_state
+
     # A sweep evaluates the factors `left` and `right`, and computes improved ones, `next_left` and `next_right`.
     # Callbacks see the factors in the units of `y`.
     with using_point_transform(restore_units):
         last_sweep = sweeps.run(
             _sweep(data, *start, floor),
-            lambda state, _: _sweep(data, state.next_left, state.next_right, floor),
+            advance,
             int(steps),
             is_done=lambda state: state.has_settled,
             measure=lambda state: state.measures,
@@ -178,7 +203,9 @@ def _start_from_sample(
         return None
 
     # Fit the sample. The argument None sets no limit on the fraction of gross errors.
-    fit = fit_robust_factors(sample, is_observed, rank, None, _SAMPLE_SWEEPS, rng, UnrecordedSweeps(), floor)
+    has_short_rows = sample.shape[1] < _MIN_LONG_ROW
+    max_sweeps = _SHORT_SAMPLE_SWEEPS if has_short_rows else _SAMPLE_SWEEPS
+    fit = fit_robust_factors(sample, is_observed, rank, None, max_sweeps, rng, UnrecordedSweeps(), floor)
 
     # A last column of zeros means that the fit has a lower rank.
     if not fit.has_settled or not fit.right[:, -1].any():
@@ -191,6 +218,9 @@ def _start_from_sample(
     column_ranges = compute_column_spreads(
         sample, np.ones(sample.shape, bool) if is_observed is None else is_observed, fit.left @ fit.right.T
     )
+    if has_short_rows:
+        return balance_factors(_fit_short_rows(data, right_basis, column_ranges), right_basis)
+
     low = column_ranges.low.astype(data.y.dtype)
     high = column_ranges.high.astype(data.y.dtype)
     left = np.empty((len(data.y), rank))
@@ -203,6 +233,50 @@ def _start_from_sample(
             weights = is_observed.astype(values.dtype)
             left[block] = solve_rows(*form_normal_equations(weights, weights * clipped, basis_in_data_dtype))
     return balance_factors(left, right_basis)
+
+
+def _fit_short_rows(data: _Data, basis: Matrix, spreads: ColumnSpreads) -> Matrix:
+    """Return the coefficients of short, complete rows in an orthonormal `basis`, in spite of gross errors.
+
+    Gradient steps on Huber's loss, whose limit falls to the level of the noise, fit most rows at little cost. The rows
+    that they leave with a large median residual go to `fit_rows_robustly`, which is thorough but far slower.
+    """
+    dtype = data.y.dtype
+    rounded_basis = basis.astype(dtype)
+    low = spreads.low.astype(dtype)[:, None]
+    high = spreads.high.astype(dtype)[:, None]
+    noise_limits = (OUTLIER_CUTOFF * spreads.residual).astype(dtype)[:, None]
+    first_limits = _FIRST_HUBER_LIMIT * (high - low)
+    error_limits = 2 * np.maximum(first_limits / 2 ** (_HUBER_STEPS - 1), noise_limits)  # twice the last Huber limits
+
+    def fit_block(block: slice) -> tuple[Matrix, np.ndarray]:
+        """Return the coefficients of these rows, and their median absolute residuals."""
+        values = data.read_rows(block)[0].T.copy()  # NumPy is several times as fast along the long axis
+        coefficients = rounded_basis.T @ np.clip(values, low, high)
+        for step in range(_HUBER_STEPS):
+            limits = np.maximum(first_limits / 2**step, noise_limits)
+            residuals = values - rounded_basis @ coefficients
+            coefficients += rounded_basis.T @ np.clip(residuals, -limits, limits, out=residuals)
+
+        # Huber's loss lets each error pull a little. Steps without the errors remove that bias.
+        for _ in range(_TRIMMED_STEPS):
+            residuals = values - rounded_basis @ coefficients
+            residuals *= np.abs(residuals) <= error_limits
+            coefficients += rounded_basis.T @ residuals
+        magnitudes = np.abs(values - rounded_basis @ coefficients)
+        return coefficients.T, line_quantiles(magnitudes.T, None, axis=1)[:, 0]
+
+    coefficients_by_block, medians_by_block = zip(*map_in_threads(fit_block, data.list_blocks()), strict=True)
+    left = np.concatenate(coefficients_by_block, dtype=np.float64)
+    medians = np.concatenate(medians_by_block)
+
+    # On exact data the typical residual is a rounding error, and the sweeps remove what is somewhat above that.
+    typical_residual = max(float(np.median(spreads.residual)), _MIN_TYPICAL_RESIDUAL)
+    suspect_rows = np.flatnonzero(medians > _SUSPECT_RATIO * typical_residual)
+    if len(suspect_rows):
+        values = data.read_rows(suspect_rows)[0].astype(np.float64)
+        left[suspect_rows] = fit_rows_robustly(values, np.ones(values.shape, bool), basis, spreads)
+    return left
 
 
 def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
@@ -231,6 +305,7 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
     # The regression for R uses coefficients with normalized columns. Its unknowns are then basis · column_norms.
     column_norms = np.maximum(np.linalg.norm(coefficients, axis=0), np.finfo(dtype).tiny)
     next_coefficients = np.empty_like(coefficients)
+    solve_block = solve_small_rows if len(right) < _MIN_LONG_ROW else solve_rows  # short rows have a small rank
 
     def sweep_block(block: slice) -> _BlockSums:
         """Fill these rows of `next_coefficients`, and return their part of the regression for R and of the metrics."""
@@ -243,7 +318,7 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
 
         # Correct each row's coefficients by a ridge regression.
         row_grams, row_targets = form_normal_equations(weights, residuals, rounded_basis)
-        correction = solve_rows(row_grams, row_targets - ridges * coefficients[block], ridges)
+        correction = solve_block(row_grams, row_targets - ridges * coefficients[block], ridges)
         next_coefficients[block] = coefficients[block] + correction
 
         # The regression for R fits the residuals that this correction leaves.
@@ -281,6 +356,19 @@ def _sweep(data: _Data, left: Matrix, right: Matrix, floor: float) -> _Sweep:
         next_right=next_right,
         has_settled=bool(change <= max(SETTLED_CHANGE * residual_norm, rounding)),
     )
+
+
+def _has_stalled(previous: _Sweep, current: _Sweep) -> bool:
+    """Return whether the change of the fit has stopped falling, while it is small beside the residual.
+
+    In a short row, an entry at the cutoff can count as an error in every other sweep, and move the row's fit each time.
+    """
+    previous_change, change = (
+        product_distance((sweep.left, sweep.right), (sweep.next_left, sweep.next_right))
+        for sweep in (previous, current)
+    )
+    residual_norm = math.sqrt(2 * current.measures["value"])
+    return previous_change <= change <= _STALLED_CHANGE * residual_norm
 
 
 def _read_residuals(

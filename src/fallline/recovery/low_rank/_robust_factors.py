@@ -33,6 +33,7 @@ __all__ = [
     "OUTLIER_CUTOFF",
     "OUTLIER_WEIGHT",
     "SETTLED_CHANGE",
+    "ColumnSpreads",
     "compute_column_spreads",
     "compute_robust_residuals",
     "find_gross_errors",
