@@ -22,6 +22,7 @@ def small_thresholds(monkeypatch):
     monkeypatch.setattr(_cell_neighbors, "_MIN_POINTS", 2000)
     monkeypatch.setattr(_cell_neighbors, "_POINTS_PER_CELL", 50)
     monkeypatch.setattr(_propagation, "_MIN_FLOAT32_POINTS", 2000)
+    monkeypatch.setattr(_propagation, "_MIN_TREE_POINTS", 2000)
 
 
 def blobs(sizes, columns, distance):
@@ -68,8 +69,32 @@ def test_cells_hold_nearly_all_nearest_neighbors():
     assert np.mean(np.isclose(distances, np.sort(all_distances, axis=1)[:, :10], rtol=1e-3)) > 0.99
 
 
-def test_labels_spread_over_the_approximate_graph():
-    points, labels = blobs([700] * 3, 20, 2)
+def test_the_tree_finds_nearly_all_nearest_neighbors_and_never_the_point_itself():
+    points = np.random.default_rng(0).normal(size=(1500, 5))
+    points[:30] = points[0]  # more copies than neighbors
+    distances, neighbors = _propagation._find_neighbors_in_tree(points, 10)
+    all_distances = cdist(points, points)
+    np.fill_diagonal(all_distances, np.inf)
+    np.testing.assert_allclose(distances, np.take_along_axis(all_distances, neighbors, axis=1))
+    assert np.mean(distances <= np.sort(all_distances, axis=1)[:, 9:10] + 1e-12) > 0.98
+
+
+def test_seeds_that_are_drawn_in_rounds_find_all_separated_clusters(monkeypatch):
+    monkeypatch.setattr(_large_k_means, "_MANY_CLUSTERS", 100)
+    points, labels = blobs([6] * 300, 8, 50)
+    assert adjusted_rand_score(labels, PowerKMeans(300).fit(points).labels_) == 1
+
+
+def test_rounds_end_although_there_are_fewer_distinct_points_than_seeds():
+    points = np.repeat(np.eye(3, dtype=np.float32), 20, axis=0)
+    seeds = _relaxed_lloyd.draw_seeds_in_rounds(points, np.ones(60), 40, np.random.RandomState(0))
+    assert len(seeds) == 40
+    assert len(np.unique(seeds, axis=0)) == 3
+
+
+@pytest.mark.parametrize(("columns", "distance"), [(20, 2), (5, 10)], ids=["cells", "tree"])
+def test_labels_spread_over_the_approximate_graph(columns, distance):
+    points, labels = blobs([700] * 3, columns, distance)
     given = np.where(np.arange(len(labels)) % 700 < 5, labels, -1)
     model = TransductiveFewShot(propagate=True).fit(points, given)
     np.testing.assert_array_equal(model.transduction_, labels)

@@ -20,7 +20,7 @@ from sklearn.utils.extmath import randomized_svd
 
 from ..parts._threads import one_blas_thread
 from ._annealing import Centers, Masses, Points, power_k_means_step
-from ._relaxed_lloyd import Clustering, average_clusters, draw_seeds, run_lloyd
+from ._relaxed_lloyd import Clustering, average_clusters, draw_seeds, draw_seeds_in_rounds, run_lloyd
 
 __all__ = ["is_large", "run_large_k_means"]
 
@@ -39,6 +39,7 @@ _SAMPLE_ROWS_PER_CLUSTER = 64  # these locate a center to an eighth of its clust
 _REFINING_ROWS_PER_CLUSTER = 1024  # and these leave the inertia about 0.1% above that of all points
 _MIN_SAMPLE_ROWS = 4096
 _MAX_SAMPLE_FRACTION = 0.125  # of the points; a dozen steps on a larger sample cost more than they save
+_MANY_CLUSTERS = 2048  # from here on, drawing one seed at a time takes longer than all of Lloyd's steps
 _FIRST_POWER = -3.0  # the middle one of the paper's choices
 _LAST_POWER = -30.0  # from here on the steps are nearly Lloyd's
 
@@ -173,7 +174,8 @@ def _start_on_sample(
 
     # Seed on a small sample, and do the rest on a larger one.
     seeding_sample, seeding_weights = draw(_SEEDING_ROWS_PER_CLUSTER)
-    seeds = draw_seeds(seeding_sample, seeding_weights, cluster_count, generator)
+    draw_initial_centers = draw_seeds_in_rounds if cluster_count >= _MANY_CLUSTERS else draw_seeds
+    seeds = draw_initial_centers(seeding_sample, seeding_weights, cluster_count, generator)
     sample, weights = draw(_SAMPLE_ROWS_PER_CLUSTER)
     sample_norms = np.einsum("nd,nd->n", sample, sample)
     starts: list[Centers] = [seeds]
@@ -186,6 +188,8 @@ def _start_on_sample(
         for exponent in exponents.tolist():
             centers = power_k_means_step(sample, sample_norms, centers, exponent, weights_float32)
         starts.append(centers)
+    elif sample is points:
+        return seeds  # There is nothing to compare, and the caller runs Lloyd's algorithm on the same points.
 
     runs = [run_lloyd(sample, weights, centers, _SAMPLE_STEPS) for centers in starts]
     centers = min(runs, key=lambda run: run.inertia).centers

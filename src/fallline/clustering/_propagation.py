@@ -11,6 +11,7 @@ import numpy as np
 from jaxtyping import Float, Int
 from scipy import sparse
 from scipy.sparse.csgraph import connected_components, reverse_cuthill_mckee
+from scipy.spatial import KDTree
 from scipy.special import softmax
 
 from ._nearest_points import nearest_points
@@ -38,6 +39,10 @@ _MIN_POINTS_PER_CLASS = 20  # with fewer, the neighbors of a point reach across 
 _TINY = 1e-300  # replaces a denominator of zero
 
 _MIN_FLOAT32_POINTS = 7500  # from here on the solves take about a second, and half as long in float32
+
+_MIN_TREE_POINTS = 7500  # with fewer, scikit-learn's exact search takes a fraction of a second
+_LEAF_SIZE = 32  # points; the fastest for about 8 columns
+_TREE_SLACK = 0.35  # a neighbor may be farther than the true one by this fraction, but about 99% are the true ones
 
 # By the size of a float in bytes. Conjugate gradients reduce the squared residual so far in about 55 and 80 steps: the
 # condition number is below 2 / (1 − α).
@@ -89,7 +94,8 @@ class Propagation:
         from ._cell_neighbors import find_neighbors_in_cells, is_exact_search_slow  # it imports scikit-learn too
 
         if not is_exact_search_slow(points.shape):
-            return self._near.kneighbors()
+            is_large = len(points) >= _MIN_TREE_POINTS
+            return _find_neighbors_in_tree(points, count) if is_large else self._near.kneighbors()
         distances, neighbors = find_neighbors_in_cells(points, count)
         is_incomplete = np.isinf(distances[:, -1])
         if is_incomplete.any():
@@ -223,6 +229,22 @@ class Propagation:
         distances, neighbors = self._near.kneighbors(new_points.astype(np.float32))
         weights = _kernel_weights(distances)
         return np.einsum("nk,nkc->nc", weights / weights.sum(axis=1, keepdims=True), distributions[neighbors])
+
+
+def _find_neighbors_in_tree(points: Points, count: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the ascending distances and the indices of each point's approximate neighbors, in few columns."""
+    tree = KDTree(points, leafsize=_LEAF_SIZE, balanced_tree=False)
+
+    # In the tree's own order, successive queries visit the same leaves, which stay in the processor's cache.
+    order = tree.indices
+    distances = np.empty((len(points), count + 1))
+    neighbors = np.empty((len(points), count + 1), np.intp)
+    distances[order], neighbors[order] = tree.query(points[order], count + 1, eps=_TREE_SLACK)
+
+    # A point is not its own neighbor. Where its copies have crowded it out, the last of them is dropped instead.
+    is_kept = neighbors != np.arange(len(points))[:, None]
+    is_kept[is_kept.all(axis=1), -1] = False
+    return distances[is_kept].reshape(-1, count), neighbors[is_kept].reshape(-1, count)
 
 
 def _dot_columns(first: Scores, second: Scores) -> Float[np.ndarray, " classes"]:

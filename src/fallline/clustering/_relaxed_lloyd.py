@@ -17,13 +17,17 @@ from scipy import sparse
 from ..parts._threads import map_in_threads
 from ._annealing import Centers, Masses, Points
 
-__all__ = ["Clustering", "average_clusters", "draw_seeds", "run_lloyd"]
+__all__ = ["Clustering", "average_clusters", "draw_seeds", "draw_seeds_in_rounds", "run_lloyd"]
 
 Labels = Int[np.ndarray, " n"]
 
 _RELAXATION = 1.6  # nearer to 2, the centers of clusters that no longer change swing for many steps
 _MIN_RELATIVE_GAIN = 5e-4  # of the inertia in one step; all later steps together gain a few tenths of a percent
 _BLOCK_SIZE = 2**18  # numbers in a temporary array, which stays in the processor's cache
+
+_CANDIDATES_PER_SEED = 6  # compared across a whole round, these are about as good as ten for each seed in turn
+_MAX_ROUND_FRACTION = 0.125  # of the seeds so far; with more, many seeds of a round would compete for the same points
+_MAX_ROUND_SIZE = 64  # seeds; enough for fast matrix products
 
 
 class Clustering(NamedTuple):
@@ -39,12 +43,7 @@ def draw_seeds(points: Points, masses: Masses, count: int, generator: np.random.
     """Choose `count` of the points as initial centers, by greedy k-means++. `masses` are the points' weights."""
     candidate_count = 2 + int(math.log(count))  # as in scikit-learn
     masses_in_point_dtype = masses.astype(points.dtype)
-
-    # With two more columns, the product of these factors gives the squared distances −2 x·y + ‖x‖² + ‖y‖².
-    squared_norms = np.einsum("nd,nd->n", points, points)
-    ones = np.ones_like(squared_norms)
-    left_factor = np.column_stack([-2 * points, squared_norms, ones])
-    right_factor = np.vstack([points.T, ones, squared_norms]).copy()
+    left_factor, right_factor = _factor_squared_distances(points)
 
     seeds = [int(generator.choice(len(points), p=masses / masses.sum()))]
     nearest_squared_distances = left_factor[seeds[0]] @ right_factor
@@ -59,6 +58,52 @@ def draw_seeds(points: Points, masses: Masses, count: int, generator: np.random.
         seeds.append(int(candidates[best]))
         nearest_squared_distances = squared_distances_by_candidate[best]
     return points[seeds].astype(np.float64)
+
+
+def draw_seeds_in_rounds(points: Points, masses: Masses, count: int, generator: np.random.RandomState) -> Centers:
+    """Choose thousands of seeds as `draw_seeds` does, but dozens at a time, which is several times as fast.
+
+    Each round draws candidates as k-means++ does, and keeps those that alone would lower the inertia most.
+    """
+    masses_in_point_dtype = masses.astype(points.dtype)
+    left_factor, right_factor = _factor_squared_distances(points)
+    block_length = _BLOCK_SIZE // (_CANDIDATES_PER_SEED * _MAX_ROUND_SIZE)
+    blocks = [slice(start, start + block_length) for start in range(0, len(points), block_length)]
+
+    seeds = [int(generator.choice(len(points), p=masses / masses.sum()))]
+    nearest_squared_distances = left_factor[seeds[0]] @ right_factor
+    while len(seeds) < count:
+        round_size = min(math.ceil(_MAX_ROUND_FRACTION * len(seeds)), _MAX_ROUND_SIZE, count - len(seeds))
+        cumulative = np.cumsum(masses * np.maximum(nearest_squared_distances, 0))
+        draws = cumulative[-1] * generator.random_sample(_CANDIDATES_PER_SEED * round_size)
+        candidates = np.searchsorted(cumulative, draws)
+
+        # Rank the candidates by the weighted sum of squared distances that each would leave.
+        candidate_factor = left_factor[candidates]
+        inertias = np.zeros(len(candidates))
+        for block in blocks:
+            squared_distances = candidate_factor @ right_factor[:, block]
+            np.minimum(squared_distances, nearest_squared_distances[block], out=squared_distances)
+            inertias += squared_distances @ masses_in_point_dtype[block]
+        best = candidates[np.argsort(inertias)[:round_size]]
+
+        # Drop a candidate that is nearer to a better one than to any seed, since both would serve the same points.
+        is_nearer = left_factor[best] @ right_factor[:, best] < nearest_squared_distances[best]
+        accepted = best[~np.triu(is_nearer, 1).any(axis=0)]
+        seeds += accepted.tolist()
+
+        accepted_factor = left_factor[accepted]
+        for block in blocks:
+            least = np.min(accepted_factor @ right_factor[:, block], axis=0)
+            nearest_squared_distances[block] = np.minimum(nearest_squared_distances[block], least)
+    return points[seeds].astype(np.float64)
+
+
+def _factor_squared_distances(points: Points) -> tuple[np.ndarray, np.ndarray]:
+    """Return two matrices whose product has the squared distances −2 x·y + ‖x‖² + ‖y‖² of all pairs of points."""
+    squared_norms = np.einsum("nd,nd->n", points, points)
+    ones = np.ones_like(squared_norms)
+    return np.column_stack([-2 * points, squared_norms, ones]), np.vstack([points.T, ones, squared_norms]).copy()
 
 
 def run_lloyd(points: Points, masses: Masses, centers: Centers, max_steps: int) -> Clustering:
