@@ -103,7 +103,9 @@ def test_the_patches_times_the_matrix_are_the_convolution():
     x = normal(2, 4, 5, 5)
     network = JaxNetwork(model, [x])
     (layer,) = network.graph.nodes_by_layer
-    product = next(network.read_layer_inputs(None, 0, layer, 0)) @ layer.weight_matrices(np, network.arrays["weight"]).mT
+    product = (
+        next(network.read_layer_inputs(None, 0, layer, 0)) @ layer.weight_matrices(np, network.arrays["weight"]).mT
+    )
     np.testing.assert_allclose(
         product.swapaxes(0, 1).ravel(), np.moveaxis(jax.vmap(model)(x), 1, -1).ravel(), atol=1e-5
     )
