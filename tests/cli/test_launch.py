@@ -58,10 +58,10 @@ def test_a_process_that_waits_for_a_stopped_one_is_not_blamed(tmp_path):
     """It may have been idle a little longer than the other has been stopped."""
     for rank in (0, 1):
         (tmp_path / f"{rank}.joined").touch()
-    times = SimpleNamespace(update=lambda _: None, idle_seconds=[3.0, 2.5], stopped_seconds=[0.0, 2.5])
+    times = SimpleNamespace(update=lambda max_seconds: None, idle_seconds=[3.0, 2.5], stopped_seconds=[0.0, 2.5])
     state = {"idle_times": times, "folder": tmp_path, "script_exits": {}, "answering_ranks": {0}}
     processes = SimpleNamespace(
-        living_ranks=lambda: {0, 1}, request_locations=lambda: None, script_location=lambda *_, **__: "", **state
+        living_ranks=lambda: {0, 1}, request_locations=lambda: None, script_location=lambda *_: "", **state
     )
     watch = _LaunchSupervisor(processes, 2, tmp_path / "script.py", True, 3.0, None)
     assert watch._find_blocking_process() is None
