@@ -205,7 +205,9 @@ def gradients(x, rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "wrap", [lambda p, x: p, lambda p, x: bound(p, x, needs=frozenset({"per_example"}))], ids=["user", "bound"]
+    "wrap",
+    [lambda p, x: p, lambda p, x: bound(p, x, required_oracles=frozenset({"per_example"}))],
+    ids=["user", "bound"],
 )
 def test_per_example_gradients_average_to_the_gradient(x64, wrap):
     x = np.array([0.4, -1.2])
