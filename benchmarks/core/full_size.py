@@ -27,7 +27,7 @@ import numpy as np
 from benchmarks.jobs.clustering import few_labels_job, k_means_job
 from benchmarks.jobs.constrained import houses_job
 from benchmarks.jobs.data import fashion, gray_square, r_table
-from benchmarks.jobs.low_rank import missing_values_job, ratings_job, robust_pca_job
+from benchmarks.jobs.low_rank import alternating_projections, missing_values_job, ratings_job, robust_pca_job
 from benchmarks.jobs.registry import Sides
 from benchmarks.jobs.signals import phase_retrieval_job
 from benchmarks.jobs.transport import transport_job
@@ -140,21 +140,7 @@ def race_on_video(size: float, frame_count: int = 400) -> Sides:
             video[t][int(top * side) : int((top + 0.2) * side), columns] = shade
     matrix = video.reshape(frame_count, -1).T.copy()
     ours, _, error = robust_pca_job(matrix, clean.reshape(frame_count, -1).T, 2)
-
-    def peer():
-        """Alternating projections with a falling threshold (Netrapalli and others 2014), one subspace step each."""
-        right = np.linalg.eigh(matrix.T @ matrix)[1][:, -2:]
-        low_rank = matrix @ right @ right.T
-        threshold = np.abs(matrix).max()
-        for _ in range(30):
-            residuals = matrix - low_rank
-            threshold = max(0.7 * threshold, 3 * 1.48 * float(np.median(np.abs(residuals[::37]))))
-            filled = np.where(np.abs(residuals) > threshold, low_rank, matrix)
-            right = np.linalg.qr(filled.T @ (filled @ right))[0]
-            low_rank = filled @ right @ right.T
-        return low_rank
-
-    return ours, peer, error
+    return ours, lambda: alternating_projections(matrix, 2), error
 
 
 def race_on_labels(size: float) -> Sides:

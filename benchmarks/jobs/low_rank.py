@@ -96,6 +96,21 @@ def inexact_alm(Y):
     return low
 
 
+def alternating_projections(Y, rank):
+    """AltProj (Netrapalli and others 2014) with a falling threshold, and one step of subspace iteration for each."""
+    right = np.linalg.eigh(Y.T @ Y)[1][:, -rank:]
+    low_rank = Y @ right @ right.T
+    threshold = np.abs(Y).max()
+    for _ in range(30):
+        residuals = Y - low_rank
+        deviation = 1.48 * np.median(np.abs(residuals[::37]))  # of a normal distribution with this median
+        threshold = max(0.7 * threshold, 3 * deviation)
+        filled = np.where(np.abs(residuals) > threshold, low_rank, Y)
+        right = np.linalg.qr(filled.T @ (filled @ right))[0]
+        low_rank = filled @ right @ right.T
+    return low_rank
+
+
 def robust_pca_job(Y, clean, rank):
     """The part of low rank of `Y` is compared with the matrix `clean`."""
 

@@ -3,7 +3,7 @@
 import numpy as np
 
 from benchmarks.jobs.data import fashion, gray_square, indian_pines, not_mnist, package_folder
-from benchmarks.jobs.low_rank import robust_pca_job
+from benchmarks.jobs.low_rank import alternating_projections, robust_pca_job
 from benchmarks.jobs.registry import compare
 
 FRAMES = 200
@@ -17,21 +17,6 @@ SIDE = 32  # from this size on the default network is convolutional
 BLUR_WIDTH = 1.0  # the standard deviation of the Gaussian, in pixels
 NOISE = 0.05
 SHRINKAGE = 0.3  # of the peer's covariance toward its diagonal, since there are fewer examples than pixels
-
-
-def alternating_projections(Y, rank):
-    """AltProj (Netrapalli and others 2014) with a falling threshold, and one step of subspace iteration for each."""
-    right = np.linalg.eigh(Y.T @ Y)[1][:, -rank:]
-    low_rank = Y @ right @ right.T
-    threshold = np.abs(Y).max()
-    for _ in range(30):
-        residuals = Y - low_rank
-        deviation = 1.48 * np.median(np.abs(residuals[::37]))  # of a normal distribution with this median
-        threshold = max(0.7 * threshold, 3 * deviation)
-        filled = np.where(np.abs(residuals) > threshold, low_rank, Y)
-        right = np.linalg.qr(filled.T @ (filled @ right))[0]
-        low_rank = filled @ right @ right.T
-    return low_rank
 
 
 def video_job(scene, seed):

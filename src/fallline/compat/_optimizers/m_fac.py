@@ -186,9 +186,9 @@ def _choose_damping(group: ParamGroup, group_state: State, squared_norm: Tensor)
     # The stored damping is 0 until a nonzero gradient arrives. Set it once, and keep it afterward.
     stored_damping = group_state["lam"]
     stored_damping.copy_(torch.where(stored_damping > 0, stored_damping, default_for_this_gradient))
-    return torch.where(
-        stored_damping > 0, stored_damping, 1
-    )  # while all gradients are zero, any positive number will do
+
+    # While all gradients are zero, any positive number will do.
+    return torch.where(stored_damping > 0, stored_damping, 1)
 
 
 def _inverse_column(gram: Tensor, damping: Tensor | float, column: int) -> Tensor:

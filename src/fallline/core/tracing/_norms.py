@@ -192,9 +192,11 @@ class NormFinder:
         # Bring the comparison into the form `compared <relation> 0`. For example, 0 < s becomes s > 0.
         left, right = eqn.invars
         if self._is_zero(left):
-            compared, relation = right, _MIRRORED.get(eqn.primitive.name)
+            compared = right
+            relation = _MIRRORED.get(eqn.primitive.name)
         elif self._is_zero(right):
-            compared, relation = left, eqn.primitive.name
+            compared = left
+            relation = eqn.primitive.name
         else:
             return None
         if relation not in _RESULT_AT_ZERO:  # Only ==, !=, <= and > tell 0 from a positive number.

@@ -120,7 +120,8 @@ class Pieces(Interpreter[Array]):
         if analysis.compares_reals:
             name, gaps = "comparison", operands[0] - operands[1]
         else:
-            name, gaps = analysis.kink_name, _compute_gaps(eqn, operands)
+            name = analysis.kink_name
+            gaps = _compute_gaps(eqn, operands)
         if gaps is None:  # No formula is known for the gaps of this operation.
             self.unlocated_kinks.append(name)
             return None

@@ -199,7 +199,8 @@ class RoundLoop:
 
         # A checkpoint stores the loss on one batch. A resumed run compares it, to notice a changed loss function.
         if self._checkpoint is None:
-            first_loss, first_batch_checksum = 0.0, np.uint32(0)
+            first_loss = 0.0
+            first_batch_checksum = np.uint32(0)
         else:
             first_loss, first_batch_checksum = self._evaluate_first_batch()
 

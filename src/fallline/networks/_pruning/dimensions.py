@@ -288,7 +288,8 @@ def _find_depth_entry(model: Model, stack: BlockStack) -> BlockStack | None:
     """
     # `build_meta_model` builds a model without weights, with the given changes to its configuration.
     unpruned_model = build_meta_model(model, {})
-    block_count, container_length = len(stack.blocks), stack.length  # The stack's container may hold other modules too.
+    block_count = len(stack.blocks)
+    container_length = stack.length  # The stack's container may hold other modules too.
     if unpruned_model is None or not stack.removable or block_count != container_length:
         return None
     unpruned_shapes = list_parameter_shapes(unpruned_model)
