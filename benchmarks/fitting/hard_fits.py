@@ -2,8 +2,9 @@
 
 The problems are those of `hard_problems.py` with the seeds from 2000 on; the search was developed on lower ones.
 Half are given as a formula and half as a function that hides it. A fit is right if its χ² is within 0.1% of the best
-known one: the least of this fit, of lmfit's, and of SciPy's from the true parameters. lmfit needs a start, and gets the
-true parameters, each off by up to 10%. Times are CPU seconds of whole calls, compiling included.
+known one: the least of this fit, of lmfit's, and of SciPy's from the true parameters. lmfit needs a start, and gets one
+as if read from a plot, as its manual advises: centers within half a width, frequencies within a quarter of a cycle over
+the data, and the other parameters within 10%. Times are CPU seconds of whole calls, compiling included.
 
 The optional arguments are the number of problems of each family, and a file that keeps the rows, for resuming.
 """
@@ -33,11 +34,14 @@ def residuals(problem: Problem, values) -> np.ndarray:
 def by_lmfit(problem: Problem, seed: int) -> float:
     import lmfit
 
-    factors = np.random.default_rng(seed).uniform(0.9, 1.1, len(problem.true))
-    start = lmfit.create_params(**dict(zip(problem.true, factors * list(problem.true.values()), strict=True)))
+    random = np.random.default_rng(seed)
+    start = lmfit.Parameters()
+    for name, true_value in problem.true.items():
+        max_error = problem.reading_errors.get(name, 0.1 * abs(true_value))
+        start.add(name, true_value + max_error * random.uniform(-1, 1))
     try:
         with np.errstate(all="ignore"):
-            return lmfit.minimize(lambda p: residuals(problem, p.valuesdict().values()), start, max_nfev=2000).chisqr
+            return lmfit.minimize(lambda p: residuals(problem, p.valuesdict().values()), start).chisqr
     except ValueError:  # NaN from the model
         return np.inf
 
@@ -83,7 +87,7 @@ def main() -> None:
             "right with a warning": int(np.sum(right & warns)),
             "median s": float(np.median(seconds)),
             "most s": float(seconds.max()),
-            f"right by {versioned('lmfit')} from a start within 10%": sum(row["peer"] for row in rows),
+            f"right by {versioned('lmfit')} from a good start": sum(row["peer"] for row in rows),
         }
     report(
         f"{count} problems of each family, without a start", table, "95% right within 5 s; none wrong without a warning"

@@ -10,7 +10,10 @@ from scipy import special
 
 
 class Problem(NamedTuple):
-    """One model as a function and as a formula, data, and the parameters that made them."""
+    """One model as a function and as a formula, data, and the parameters that made them.
+
+    `reading_errors` says how far off the centers and frequencies may be if they are read from a plot of the data.
+    """
 
     function: Callable[..., np.ndarray]
     formula: str
@@ -18,9 +21,10 @@ class Problem(NamedTuple):
     y: np.ndarray
     sigma: np.ndarray | None
     true: dict[str, float]
+    reading_errors: dict[str, float]
 
 
-def _problem(formula, true, x, noisy, is_relative=False) -> Problem:
+def _problem(formula, true, x, noisy, reading_errors, is_relative=False) -> Problem:
     """The function converts its input to an array, as many do, so that the fit cannot see its formula."""
     code = compile(formula.replace("^", "**"), "model", "eval")
     names = list(true)
@@ -30,7 +34,7 @@ def _problem(formula, true, x, noisy, is_relative=False) -> Problem:
         return eval(code, known | {"x": np.asarray(x)} | dict(zip(names, values, strict=True)))
 
     y = noisy(function(x, *true.values()))
-    return Problem(function, formula, x, y, np.abs(y) if is_relative else None, true)
+    return Problem(function, formula, x, y, np.abs(y) if is_relative else None, true, reading_errors)
 
 
 def _voigt(x, area, center, sigma, gamma):
@@ -73,7 +77,8 @@ def spectrum(seed: int) -> Problem:
     ]
     true["c"] = height * random.uniform(0, 2)
     noise = height * 0.005 * 4 ** random.random()
-    return _problem(" + ".join(terms), true, x, lambda y: y + noise * random.normal(size=len(y)))
+    half_widths = {f"m{i}": unit * width / 2 for i, width in enumerate(widths, 1)}
+    return _problem(" + ".join(terms), true, x, lambda y: y + noise * random.normal(size=len(y)), half_widths)
 
 
 def sinusoids(seed: int) -> Problem:
@@ -95,7 +100,9 @@ def sinusoids(seed: int) -> Problem:
         true[f"p{i}"] = random.uniform(-np.pi, np.pi)
     true["c"] = height * random.normal()
     noise = height * random.uniform(0.02, 0.2)
-    return _problem(" + ".join([*terms, "c"]), true, x, lambda y: y + noise * random.normal(size=count))
+    quarter_cycles = {f"w{i}": true[f"w{i}"] / (4 * cycle_count) for i, cycle_count in enumerate(cycles, 1)}
+    formula = " + ".join([*terms, "c"])
+    return _problem(formula, true, x, lambda y: y + noise * random.normal(size=count), quarter_cycles)
 
 
 def circuit(seed: int) -> Problem:
@@ -120,7 +127,7 @@ def circuit(seed: int) -> Problem:
         f"R0 + 1/({one} + 1/(R1 + 1/(1/R2 + {two})))" if is_nested else f"R0 + R1/(1 + R1*{one}) + R2/(1 + R2*{two})"
     )
     noise = 0.01 * (random.normal(size=57) + 1j * random.normal(size=57))
-    return _problem(formula, true, x, lambda z: z * (1 + noise), is_relative=True)
+    return _problem(formula, true, x, lambda z: z * (1 + noise), reading_errors={}, is_relative=True)
 
 
 FAMILIES = {"spectra": spectrum, "sinusoids": sinusoids, "circuits": circuit}

@@ -10,6 +10,7 @@ found, relative to it if it is above 1.
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import sys
 import time
@@ -25,6 +26,7 @@ from benchmarks.global_minima.scipy_functions import deterministic, scaled
 from benchmarks.timing import report
 
 CALLS_PER_VARIABLE = 1000
+SEARCH_FRACTION = 0.8  # the rest of the calls suffices for about 100 iterations of a polish by finite differences
 
 
 class Spent(BaseException):
@@ -68,9 +70,21 @@ def shgo(f, attempt):
     raise Spent
 
 
-def direct(f, attempt):
-    options = {"locally_biased": not attempt, "vol_tol": 0, "len_tol": 0}
-    optimize.direct(f, f.bounds, maxfun=f.budget, maxiter=10**4, **options)
+def differential_evolution(f, attempt):
+    """Limit the generations, so that calls remain for the final polish by L-BFGS-B."""
+    population = 15 * len(f.lower)  # SciPy's default
+    generations = int(SEARCH_FRACTION * (f.budget - f.calls) / population) - 1
+    optimize.differential_evolution(f, f.bounds, maxiter=max(generations, 1), rng=attempt)
+
+
+def direct(f, attempt, locally_biased):
+    """DIRECT has no local stage, so L-BFGS-B polishes its best point. It would repeat itself if restarted."""
+    max_calls = int(SEARCH_FRACTION * f.budget)
+    best = optimize.direct(
+        f, f.bounds, maxfun=max_calls, maxiter=10**4, locally_biased=locally_biased, vol_tol=0, len_tol=0
+    )
+    optimize.minimize(f, best.x, bounds=f.bounds, method="L-BFGS-B")
+    raise Spent
 
 
 def ours(f, attempt):
@@ -81,8 +95,9 @@ def ours(f, attempt):
 SOLVERS = {
     "global_minimize": ours,
     "dual_annealing": lambda f, attempt: optimize.dual_annealing(f, f.bounds, rng=attempt),
-    "differential_evolution": lambda f, attempt: optimize.differential_evolution(f, f.bounds, rng=attempt),
-    "direct": direct,
+    "differential_evolution": differential_evolution,
+    "direct, polished": functools.partial(direct, locally_biased=True),
+    "direct without local bias, polished": functools.partial(direct, locally_biased=False),
     "shgo": shgo,
     "CMA-ES with restarts": cma_es,
 }

@@ -1,8 +1,9 @@
-"""CUTEst problems of at most 200 coordinates: who ends at the lowest value, at what cost, and in what time.
+"""CUTEst problems of at most 200 coordinates: which solver ends at the lowest value, and at what cost.
 
-Needs `pip install --no-deps sif2jax`. All solvers have their defaults, and the same compiled functions. Times are
-without compiling and without the certificate, which SciPy does not give. The cost is in gradients: a Hessian counts as
-two for each coordinate. Names of problems may be given as arguments.
+Needs `pip install --no-deps sif2jax`. All solvers get the same compiled functions. fallline has its defaults. Each of
+SciPy's methods runs with its defaults, and with the tight tolerances that the criterion of the lowest value calls for.
+The cost is in gradients, without the certificate, which SciPy does not give. A Hessian counts as two gradients for each
+coordinate. Names of problems may be given as arguments.
 """
 
 from __future__ import annotations
@@ -11,6 +12,9 @@ import contextlib
 import sys
 import time
 import warnings
+from collections import Counter, defaultdict
+from collections.abc import Callable
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -23,79 +27,106 @@ from benchmarks.solvers.cutest_problems import problems
 from benchmarks.timing import report
 
 SLOW = {"COATING", "DMN15102LS", "DMN15103LS", "DMN15332LS", "DMN15333LS", "DMN37142LS", "DMN37143LS"}  # to compile
-PEERS = ("trust-exact", "BFGS", "L-BFGS-B")
+TIGHT_OPTIONS = {
+    "trust-exact": {"gtol": 1e-12, "maxiter": 10**5, "max_trust_radius": 1e10},
+    "BFGS": {"gtol": 1e-12, "maxiter": 10**5},
+    "L-BFGS-B": {"gtol": 1e-12, "ftol": 0, "maxiter": 10**5, "maxfun": 10**6, "maxcor": 30},
+}
 PRICES = {"value": 0.5, "gradient": 1, "hvp": 2, "minibatch": 1, "tangent": 1}
-SECONDS = 20.0  # the most that a method of SciPy's gets for a problem
+MAX_COORDINATES = 200
+PEER_SECONDS = 20.0  # the CPU time after which one of SciPy's methods is stopped; few runs come near it
+VALUE_TOLERANCE = 1e-6  # relative to the lowest value, or to this number itself where the lowest value is smaller
+SADDLE_CURVATURE = -1e-6  # relative to the largest eigenvalue, which is far beyond the rounding errors of the Hessian
 
 
-def peer(method, value_and_gradient, hessian, x0):
-    """The lowest value, the cost in gradients, the seconds."""
-    calls = [0, 0]
+class Outcome(NamedTuple):
+    """The lowest value that a solver saw, and the cost of its run in gradients."""
+
+    value: float
+    cost: float
+
+
+def run_scipy(
+    method: str, options: dict[str, float], value_and_gradient: Callable, hessian: Callable, x0: np.ndarray
+) -> Outcome:
+    """Run one of SciPy's methods. If it fails or runs out of time, the lowest value that it has seen counts."""
+    cost = 0
     lowest = np.inf
-    began = time.perf_counter()
+    deadline = time.process_time() + PEER_SECONDS
 
-    def both(x):
-        nonlocal lowest
-        if time.perf_counter() - began > SECONDS:
+    def counted_value_and_gradient(x: np.ndarray) -> tuple[float, np.ndarray]:
+        nonlocal cost, lowest
+        if time.process_time() > deadline:
             raise TimeoutError
         value, gradient = value_and_gradient(x)
-        calls[0] += 1
-        lowest = min(lowest, float(value)) if np.isfinite(value) else lowest
+        cost += 1
+        if np.isfinite(value):
+            lowest = min(lowest, float(value))
         return float(value), np.asarray(gradient)
 
-    def second(x):
-        calls[1] += 1
+    def counted_hessian(x: np.ndarray) -> np.ndarray:
+        nonlocal cost
+        cost += 2 * len(x0)
         return np.asarray(hessian(x))
 
-    options = {"hess": second} if method == "trust-exact" else {}
-    with contextlib.suppress(TimeoutError, ValueError, np.linalg.LinAlgError):  # what was reached counts
-        scipy.optimize.minimize(both, x0, jac=True, method=method, **options)
-    return lowest, calls[0] + 2 * len(x0) * calls[1], time.perf_counter() - began
+    hess = counted_hessian if method == "trust-exact" else None
+    with contextlib.suppress(TimeoutError, ValueError, np.linalg.LinAlgError):
+        scipy.optimize.minimize(counted_value_and_gradient, x0, jac=True, hess=hess, method=method, options=options)
+    return Outcome(lowest, cost)
+
+
+def solve_with_all(objective: Callable, x0: np.ndarray) -> tuple[dict[str, Outcome], bool]:
+    """Return the outcome of each solver, and whether fallline has converged at a saddle."""
+    solution = fl.minimize(objective, x0, progress=False)
+    cost = float(solution.calls.cost(PRICES))
+    if solution.certificate is not None:
+        cost -= float(solution.certificate.calls.cost(PRICES))
+    outcomes = {"fallline": Outcome(float(solution.value), cost)}
+
+    value_and_gradient = jax.jit(jax.value_and_grad(objective))
+    hessian = jax.jit(jax.hessian(objective))
+    curvatures = np.linalg.eigvalsh(hessian(solution.x))
+    is_saddle = bool(solution.status.converged and curvatures[0] < SADDLE_CURVATURE * curvatures[-1])
+
+    for method, tight_options in TIGHT_OPTIONS.items():
+        outcomes[method] = run_scipy(method, {}, value_and_gradient, hessian, x0)
+        outcomes[f"{method}, tight tolerances"] = run_scipy(method, tight_options, value_and_gradient, hessian, x0)
+    return outcomes, is_saddle
 
 
 def main() -> None:
     jax.config.update("jax_enable_x64", True)
     warnings.simplefilter("ignore")
-    lowest = dict.fromkeys(("fallline", *PEERS), 0)
+    hits = Counter()
+    relative_costs = defaultdict(list)
     saddles = 0
-    costs = []
-    times = []
-    whole = []
-    for problem in {p.name: p for p in problems()}.values():
+    for problem in {problem.name: problem for problem in problems()}.values():
         start, rebuild = ravel_pytree(problem.y0)
-        if start.size > 200 or problem.name in SLOW or (sys.argv[1:] and problem.name not in sys.argv[1:]):
+        is_selected = not sys.argv[1:] or problem.name in sys.argv[1:]
+        if start.size > MAX_COORDINATES or problem.name in SLOW or not is_selected:
             continue
-        x0 = np.asarray(start, float)
 
-        def f(x, problem=problem, rebuild=rebuild):
+        def objective(x, problem=problem, rebuild=rebuild):
             return jnp.asarray(problem.objective(rebuild(x), problem.args), float)
 
-        for _ in range(2):  # the second run compiles nothing
-            found = fl.minimize(f, x0, progress=False)
-        value_and_gradient = jax.jit(jax.value_and_grad(f))
-        hessian = jax.jit(jax.hessian(f))
-        jax.block_until_ready((value_and_gradient(x0), hessian(x0)))
-        proof = found.certificate
-        cost = [float(calls.cost(PRICES)) for calls in (found.calls, proof.calls)] if proof else [np.nan, 0.0]
-        results = {"fallline": (float(found.value), cost[0] - cost[1], found.seconds - (proof.seconds if proof else 0))}
-        results |= {method: peer(method, value_and_gradient, hessian, x0) for method in PEERS}
-        best = min(value for value, *_ in results.values())
-        reached = {name: value <= best + 1e-6 * max(abs(best), 1e-6) for name, (value, *_) in results.items()}
-        for name, is_lowest in reached.items():
-            lowest[name] += is_lowest
-        curvature = np.linalg.eigvalsh(hessian(found.x))
-        saddles += bool(found.status.converged and curvature[0] < -1e-6 * curvature[-1])
-        costs.append(results["fallline"][1] / results["trust-exact"][1])
-        times.append(results["fallline"][2] / results["trust-exact"][2])
-        whole.append(found.seconds / results["trust-exact"][2])
-        words = "  ".join(f"{value:13.6g}{' ' if reached[name] else '*'}" for name, (value, *_) in results.items())
-        ratios = f"{costs[-1]:.2f}, {times[-1]:.2f}"
-        print(f"{problem.name:12s}{len(x0):4d} {words} {found.status.name}, {ratios}", flush=True)
-    rows = {f"{name}: lowest value": count for name, count in lowest.items()} | {"problems": len(costs)}
-    rows |= {"fallline: converged at a saddle": saddles, "median cost, trust-exact = 1": float(np.median(costs))}
-    rows |= {"median time, trust-exact = 1": float(np.median(times))}
-    rows |= {"the same with the certificate": float(np.median(whole))}
-    report("CUTEst, at most 200 coordinates", rows, "the lowest value in 122 of 126, cost and time at most 1")
+        outcomes, is_saddle = solve_with_all(objective, np.asarray(start, float))
+        saddles += is_saddle
+        lowest = min(outcome.value for outcome in outcomes.values())
+        threshold = lowest + VALUE_TOLERANCE * max(abs(lowest), VALUE_TOLERANCE)
+        for solver, outcome in outcomes.items():
+            hits[solver] += outcome.value <= threshold
+            relative_costs[solver].append(outcome.cost / outcomes["fallline"].cost)
+        misses = [solver for solver, outcome in outcomes.items() if outcome.value > threshold]
+        print(f"{problem.name}: {lowest:.6g}, missed by {misses}", flush=True)
+        jax.clear_caches()
+
+    rows = {
+        solver: {"reaches the lowest value": hits[solver], "median cost / fallline's": float(np.median(costs))}
+        for solver, costs in relative_costs.items()
+    }
+    rows["fallline"]["converged at a saddle"] = saddles
+    problem_count = len(relative_costs["fallline"])
+    report(f"{problem_count} CUTEst problems of at most {MAX_COORDINATES} coordinates", rows, "the most lowest values")
 
 
 if __name__ == "__main__":

@@ -92,15 +92,22 @@ def small_fits():
 
 
 def million():
-    """A fit of one million points; the peer is `curve_fit`."""
+    """A fit of one million points; the peer is `curve_fit` with a Jacobian by hand."""
     import jax.numpy as jnp
     from scipy.optimize import curve_fit
 
     (x, y) = decay(1_000_000)
     fit = fit_with(jnp)
 
+    def model(x, a, k, c):
+        return a * np.exp(-k * x) + c
+
+    def jacobian(x, a, k, c):
+        exponential = np.exp(-k * x)
+        return np.array([exponential, -a * x * exponential, np.ones_like(x)])
+
     def peer():
-        residuals = curve_fit(lambda x, a, k, c: a * np.exp(-k * x) + c, x, y, np.ones(3), full_output=True)[2]["fvec"]
+        residuals = curve_fit(model, x, y, np.ones(3), jac=jacobian, col_deriv=True, full_output=True)[2]["fvec"]
         return residuals @ residuals / 2
 
     return compared(lambda: fit(x, y), peer, 2)
@@ -283,7 +290,7 @@ def lasso():
 
 
 def least_deviations():
-    """L1 regression on 10,000 rows of 20 uncentered columns; the peer is HiGHS on the dual linear program."""
+    """L1 regression on 10,000 rows of 20 uncentered columns; the peer is HiGHS's IPM on the dual linear program."""
     import jax.numpy as jnp
     from scipy.optimize import linprog
 
@@ -294,18 +301,19 @@ def least_deviations():
     y = a @ random.standard_normal(20) + random.standard_t(2, 10_000)
     return compared(
         lambda: fl.minimize(lambda w: jnp.sum(jnp.abs(a @ w - y)), np.zeros(20)),
-        lambda: -linprog(-y, A_eq=a.T, b_eq=np.zeros(20), bounds=(-1, 1)).fun,
+        lambda: -linprog(-y, A_eq=a.T, b_eq=np.zeros(20), bounds=(-1, 1), method="highs-ipm").fun,
         1,
     )
 
 
 def ipopt(x, objective, start, rows=None, **limits):
-    """A call of IPOPT, with the building of its derivatives."""
+    """Return a call of IPOPT. Its derivatives are built here, once, as ours are compiled only in the first call."""
     import casadi as ca
 
     problem = {"x": x, "f": objective} | ({} if rows is None else {"g": rows})
     quiet = {"ipopt.print_level": 0, "print_time": 0, "ipopt.sb": "yes"}
-    return float(ca.nlpsol("solve", "ipopt", problem, quiet)(x0=start, **limits)["f"])
+    solver = ca.nlpsol("solve", "ipopt", problem, quiet)
+    return lambda: float(solver(x0=start, **limits)["f"])
 
 
 def smoothing(count, with_peer=True):
@@ -323,14 +331,14 @@ def smoothing(count, with_peer=True):
             args=(y,),
         )
 
-    def peer():
+    def build_peer():
         import casadi as ca
 
         x = ca.SX.sym("x", count)
         bends = x[2:] - 2 * x[1:-1] + x[:-2]
         return ipopt(x, ca.sum1(ca.sqrt(1 + (x - y) ** 2)) + 1e7 * ca.sumsqr(bends), np.zeros(count))
 
-    return compared(ours, peer) if with_peer else alone(ours)
+    return compared(ours, build_peer()) if with_peer else alone(ours)
 
 
 def control(count, with_peer=True):
@@ -361,14 +369,14 @@ def control(count, with_peer=True):
             constraints=lambda x: rows(x, jnp.append),
         )
 
-    def peer():
+    def build_peer():
         import casadi as ca
 
         x = ca.SX.sym("x", 3 * n)
         limits = {"lbx": lower, "ubx": upper, "lbg": 0, "ubg": 0}
         return ipopt(x, h * ca.sumsqr(x), np.zeros(3 * n), ca.vertcat(*rows(x, ca.vertcat)), **limits)
 
-    return compared(ours, peer) if with_peer else alone(ours)
+    return compared(ours, build_peer()) if with_peer else alone(ours)
 
 
 def alone(ours):
