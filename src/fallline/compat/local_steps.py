@@ -190,7 +190,7 @@ class CO2:
         weights with those of the first process.
 
         The saved state decides whether the workers average their models or take the paper's outer step with momentum.
-        It also decides the option `lookahead`. All runs up to release 0.5 were saved with the outer step.
+        It also decides the option `lookahead`. All runs before release 0.5.0 were saved with the outer step.
 
         **Raises:** `InputError` for the state of another shard, or of a run with another codec.
         """

@@ -128,7 +128,7 @@ class _UnaveragedMemSGD(MemSGD):
         return MemSGD(self.solver, self.power, self.shift)
 
     def tuned(self, problem: Problem, x: PyTree) -> Solver:
-        """Continue the average of a stored run that has one, as all runs up to release 0.5.0 do."""
+        """Continue the average of a stored run that has one, as all runs before release 0.5.0 do."""
         averaged = self.as_released()
         return averaged if resumed_solver_name() == averaged.name else self
 

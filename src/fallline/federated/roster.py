@@ -26,10 +26,10 @@ NO_ANSWER = NodeMessage({"error": "it did not answer"})
 class Roster:
     """Greets the nodes, and numbers those that agree: in the order of the word `"place"` of their answers, if any.
 
-    A client is known by its place and its number of rows. `client_identities` has these pairs, `nodes` each client's
-    present node
-    or None, and `data_description` the form and the columns of the data. `known` has seats and table of a run that is
-    resumed. `suits_model(data_description)` says whether the server can work with a description of the data.
+    A client is identified by its place and its number of rows. `client_identities` holds these pairs, `nodes` each
+    client's present node or None, and `data_description` the form and the columns of the data. `known` holds the
+    identities and the description of a run that is resumed. `suits_model(data_description)` says whether the server
+    can work with such data.
 
     **Raises:** `RunError` if no node agrees.
     """

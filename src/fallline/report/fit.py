@@ -71,10 +71,9 @@ def choose_curve_points(x: Numbers) -> Numbers:
 class FitPlot:
     """What is drawn of a fit.
 
-    The data are `targets` ± `sigma` over `x`, where the model has the values `fitted`. The model's `curve_y` ±
-    `band_half_width` and
-    the `terms` of its formula's sum, by their text, are given over the denser points `curve_x`. `axis_labels` name both
-    axes.
+    The data are `targets` ± `sigma` over `x`, where the model has the values `fitted`. The model's curve, `curve_y` ±
+    `band_half_width`, is given over the denser points `curve_x`. So are the `terms` of its formula's sum, by their
+    text. `axis_labels` name both axes.
     """
 
     axis_labels: tuple[str, str]

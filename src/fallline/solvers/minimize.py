@@ -108,7 +108,7 @@ def minimize(
       solver does not compute are known at the records only, so stopping rules are checked only there. On large data
       they are estimated from a fixed 1/32 of the rows, unless you give `every` or a rule that reads them; a
       `call_budget` is then checked at every step.
-    - `callback`: called with a `Progress` about twice a second and at the end, as a `Monitor` may be; a true answer
+    - `callback`: called with a `Progress` a few times a second and at the end, as a `Monitor` may be; a true answer
       ends the run.
     - `checkpoint`: a folder for this run alone, or a `Checkpoint`. The run is saved there every few seconds; the same
       call then continues it, and the result is bitwise identical to that of an uninterrupted run, with or without a

@@ -345,10 +345,9 @@ def solve_marginal_system(
     """Find the changes p and q of a plan's potentials that change its row sums by g and its column sums by h.
 
     They solve rows·p + P q = g and Pᵀp + columns·q = h, where `row_sums` and `column_sums` are the present sums, and
-    `multiply` and `multiply_transposed` multiply by P and Pᵀ. Eliminating p halves the number of steps: conjugate
-    gradients solve
-    (columns − Pᵀ rows⁻¹ P) q = h − Pᵀ rows⁻¹ g in at `max_steps` so many, which are counted in the third result. By
-    default the preconditioner divides by `column_sums`.
+    `multiply` and `multiply_transposed` multiply by P and Pᵀ. Eliminating p halves the number of steps. So conjugate
+    gradients solve (columns − Pᵀ rows⁻¹ P) q = h − Pᵀ rows⁻¹ g, in at most `max_steps` steps. The third result is the
+    number of steps. By default the preconditioner divides by `column_sums`.
     """
     right = h - multiply_transposed(g / row_sums)
     right = right - column_sums * (jnp.sum(right) / jnp.sum(column_sums))  # shifting all of q changes nothing

@@ -92,12 +92,10 @@ def copy_with_parameters(module: Module, x: Mapping[str, Tensor]) -> Module:
 class TorchModel(Model):
     """A `torch.nn.Module` on any device. Batches go to the loss as the loader made them.
 
-    `parameters`: the module's own that are trained, by name; `machine_epsilon`: the machine epsilon of the coarsest
-    one.
-    `has_exact_hvp` turns False where an operation has no second derivative, or a custom one has a wrong one; products
-    then
-    come from central differences of the gradient. `loss_function` is the loss. Its backward pass begins with
-    `loss_scale`, as under `torch.amp.GradScaler`.
+    `parameters` holds the module's trained parameters by name, and `machine_epsilon` is that of the coarsest one.
+    `has_exact_hvp` turns False if an operation has no second derivative, or a custom one has a wrong one. Products
+    with the Hessian then come from central differences of the gradient. The backward pass of the loss, `loss_function`,
+    begins with `loss_scale`, as under `torch.amp.GradScaler`.
     """
 
     def __init__(

@@ -53,7 +53,7 @@ compile_clock = _CompileClock()
 )
 @dataclasses.dataclass(frozen=True)
 class Progress:
-    """What a callback receives about twice a second, and at the end of a run.
+    """What a callback receives a few times a second, and at the end of a run.
 
     `measures` has the problem's metrics at the current point by name; `value` and `gradient_norm` are also attributes.
     They are known already and cost nothing; `point()` copies the point to the host, and `state()` the solver's state.

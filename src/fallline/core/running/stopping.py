@@ -296,7 +296,7 @@ class _TimeLimit(StoppingRule):
 
 
 def time_limit(seconds: float) -> StoppingRule:
-    """Stop after this much run time. It is checked about twice a second, and cannot be used inside `jit`.
+    """Stop after this much run time. It is checked a few times a second, and cannot be used inside `jit`.
 
     **Arguments:** `seconds` — the wall-clock limit.
 

@@ -42,9 +42,8 @@ class Pieces(Interpreter[Array]):
     of the point.
 
     **Attributes:** for each operation with gaps, `operation_names` has its name, `collected_gaps` its gaps, and
-    `has_sides` whether its
-    sides can be given; where they cannot, it is evaluated as it is. `unlocated_kinks` names the operations whose gaps
-    cannot be computed.
+    `has_sides` whether its sides can be given; where they cannot, it is evaluated as it is. `unlocated_kinks` names the
+    operations whose gaps cannot be computed.
     """
 
     skips_unused = True

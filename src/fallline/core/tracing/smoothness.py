@@ -108,9 +108,8 @@ class KinkSite(NamedTuple):
     """What is known of an equation whose results vary with the point.
 
     **Fields:** `kink_name` — the name of its own kink, or ""; `compares_reals` — whether it compares real numbers, and
-    so locates
-    the kink of a later `where`; `may_be_norm` — whether it is a square root; `inner_kink_maps` — the maps of its inner
-    programs.
+    so locates the kink of a later `where`; `may_be_norm` — whether it is a square root; `inner_kink_maps` — the maps of
+    its inner programs.
     """
 
     kink_name: str

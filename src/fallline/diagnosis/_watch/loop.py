@@ -64,9 +64,8 @@ class LoopWatcher:
     """Follows `models` and `optimizers`, or all that run where none are given.
 
     Each sign of a fault goes to `report`, and the exception of a check that fails goes to `warn`. `step_event_order`
-    has the
-    events of one whole step, such as "forward", "backward" and "step"; `event_counts` has the number of each kind of
-    event.
+    lists the events of one whole step, such as "forward", "backward" and "step". `event_counts` counts the events of
+    each kind.
     """
 
     def __init__(

@@ -69,10 +69,9 @@ class Node(NamedTuple):
 class Graph:
     """The operations of one forward pass, in their order. `nodes_by_layer` has the nodes of each layer.
 
-    `router_weight_names` names the weights of the layers whose outputs become indices, as in a mixture of experts. The
-    nodes in
-    `row_selection_nodes` hold rows that the model selects by their values, such as the tokens of one expert or detected
-    boxes.
+    `router_weight_names` names the weights of the layers whose outputs become indices, as in a mixture of experts.
+    The nodes in `row_selection_nodes` hold rows that the model selects by their values, such as the tokens of one
+    expert or detected boxes.
     """
 
     def __init__(self) -> None:

@@ -177,7 +177,7 @@ def complete_matrix(
     A factor model is fitted without some held-out entries, which measure its error, and then to all entries. An exact
     fit or the predictions of a normal model replace it where they are better.
     """
-    # Releases up to 0.5.0 began with full covariances at every size, and their checkpoints go on with these.
+    # Releases before 0.5.0 began with full covariances at every size, and their checkpoints go on with these.
     tries_mean_field = suits_mean_field(observed_entries) and not resumes_state_without("prior_variance")
     if tries_mean_field and standardize is None and _has_one_unit(observed_entries):
         standardize = False
