@@ -52,9 +52,10 @@ CURVE_INTERVAL = 100
 ALL_REDUCE = "all-reduce"
 COMPRESSED = "CO2, TopK(density=0.04)"
 POWER_SGD = "PyTorch's PowerSGD, rank 2"
+WARM_POWER_SGD = "PyTorch's PowerSGD, rank 2, after 80 plain steps"
 DILOCO = "DiLoCo, 100 local steps (our code)"
 MAIN_METHODS = ALL_REDUCE, COMPRESSED, POWER_SGD, DILOCO
-OTHER_METHODS = "CO2", 'CO2, penalty="norm"', "majority_vote", "top_k", "double_squeeze"
+OTHER_METHODS = WARM_POWER_SGD, "CO2", 'CO2, penalty="norm"', "majority_vote", "top_k", "double_squeeze"
 
 # For each title: the workers, the width of the model, and the peak learning rates that every method tries.
 TASKS = {
@@ -120,9 +121,8 @@ class DiLoCo:
             nn.utils.vector_to_parameters(self.common.clone(), self.parameters)
 
 
-def power_sgd(model):
-    # With error feedback, PyTorch needs at least two uncompressed steps.
-    state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=2, start_powerSGD_iter=2)
+def power_sgd(model, plain_steps):
+    state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=2, start_powerSGD_iter=plain_steps)
     model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
 
 
@@ -133,7 +133,8 @@ def compressed_co2(optimizer):
 
 HOOKS = {
     ALL_REDUCE: lambda model: None,
-    POWER_SGD: power_sgd,
+    POWER_SGD: functools.partial(power_sgd, plain_steps=2),  # the fewest that PyTorch allows with error feedback
+    WARM_POWER_SGD: functools.partial(power_sgd, plain_steps=STEPS // 10),  # as PyTorch's documentation advises
     "majority_vote": ddp.majority_vote,
     "top_k": ddp.top_k,
     "double_squeeze": ddp.double_squeeze,
