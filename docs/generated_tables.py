@@ -36,7 +36,7 @@ RAW = {
     "distributed/fashion_mnist": TRAINING_DETAILS,
     "federated/fashion_mnist": TRAINING_DETAILS,
     "networks/pretrained_pruning": ("GB before", "CPU s"),
-    "networks/pruning_to_speed": ("success", "stated speed-up", "CPU minutes for the batches"),
+    "networks/pruning_to_speed": ("stated speed-up", "CPU minutes for the batches"),
     "solvers/cutest_inequalities": ("not solved by fallline", "left out"),
     "solvers/whole_calls": ("value / peer's", "steps", "verdict", "standard errors", "success", "largest difference"),
 }
