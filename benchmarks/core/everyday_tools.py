@@ -1,4 +1,4 @@
-"""Every tool of the catalog with default options, against the tool that is commonly used for its job.
+"""Every tool of the catalog against the tool that is commonly used for its job.
 
     python -m benchmarks.core.everyday_tools [--again] [--data development] [tool ...]
 
@@ -63,7 +63,7 @@ def save(tables: dict[str, dict[str, Row]]) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("tools", nargs="*", help="as `fallline list` names them; by default all")
+    parser.add_argument("tools", nargs="*", help="as `fallline list` names them, or 'tool, task'; by default all")
     parser.add_argument("--again", action="store_true", help="replace recorded results")
     parser.add_argument("--data", choices=("new", "development"), default="new")
     options = parser.parse_args()

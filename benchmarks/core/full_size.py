@@ -144,13 +144,8 @@ def race_on_video(size: float, frame_count: int = 400) -> Sides:
 
 
 def race_on_labels(size: float) -> Sides:
-    """With the neighbors of Faiss and a longer reach, `LabelSpreading` is faster and better than with its defaults."""
+    """With the neighbors of Faiss, `LabelSpreading` is faster than with those of scikit-learn."""
     images, labels = fashion(round(60_000 * size))
-    points = project(images, 64)
-    ours, _, error = few_labels_job(points, labels, 5)
-    given = np.full(len(labels), -1)
-    for label in np.unique(labels):
-        given[np.flatnonzero(labels == label)[:5]] = label
 
     def link_neighbors(points: np.ndarray, _: np.ndarray):
         from scipy import sparse
@@ -163,12 +158,7 @@ def race_on_labels(size: float) -> Sides:
         links = sparse.csr_matrix((np.ones(len(neighbors)), neighbors, np.arange(0, len(neighbors) + 1, 10)))
         return links + links.T
 
-    def peer():
-        from sklearn.semi_supervised import LabelSpreading
-
-        return LabelSpreading(kernel=link_neighbors, alpha=0.99, max_iter=100).fit(points, given).transduction_
-
-    return ours, peer, error
+    return few_labels_job(project(images, 64), labels, 5, link_neighbors)
 
 
 def race_on_transport(size: float) -> Sides:

@@ -2,6 +2,7 @@
 
 `benchmarks.core.everyday_tools` runs them, and `benchmarks.core.tenfold` runs them at ten times their size.
 
-fallline has its default options, apart from what the job has to say, such as a rank. Defaults may be tuned on a job's
-development data only. Peers are imported where they are used, so that a missing one stops no other job.
+fallline has its default options, apart from what a job sets, such as a rank or a step size. A peer has the settings
+that its documentation advises, or the best of a few. Either side may be tuned on a job's development data only. Peers
+are imported where they are used, so that a missing one stops no other job.
 """

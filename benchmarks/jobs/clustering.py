@@ -39,7 +39,16 @@ def galaxies_job(_scale):
     return patches_job(hubble_deep_field() / 255)
 
 
-def few_labels_job(X, y, per_class):
+def link_neighbors(points, _):
+    """Return the symmetric graph that links each point to its ten nearest, of which it is one itself."""
+    from sklearn.neighbors import kneighbors_graph
+
+    links = kneighbors_graph(points, 10, include_self=True)
+    return links + links.T
+
+
+def few_labels_job(X, y, per_class, kernel=link_neighbors):
+    """With a symmetric graph and a longer reach, `LabelSpreading` makes far fewer errors than with its defaults."""
     given = np.full(len(y), -1)
     for label in np.unique(y):
         given[np.flatnonzero(y == label)[:per_class]] = label
@@ -52,7 +61,7 @@ def few_labels_job(X, y, per_class):
     def peer():
         from sklearn.semi_supervised import LabelSpreading
 
-        return LabelSpreading(kernel="knn").fit(X, given).transduction_
+        return LabelSpreading(kernel=kernel, alpha=0.99, max_iter=100).fit(X, given).transduction_
 
     return ours, peer, lambda labels: np.mean((labels != y)[given < 0])
 

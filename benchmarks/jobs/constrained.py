@@ -62,7 +62,7 @@ def connected_pixels_job(images, ratio):
     def peer():
         from sklearn.linear_model import LassoCV
 
-        return [LassoCV(fit_intercept=False, alphas=20, cv=3).fit(A, y).coef_ for A, y, *_ in cases]
+        return [LassoCV(fit_intercept=False).fit(A, y).coef_ for A, y, *_ in cases]
 
     def error(found):
         errors = [

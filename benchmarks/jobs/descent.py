@@ -107,7 +107,10 @@ def optimizer_job(name, rates, source, width=64, max_steps=math.inf):
 
         return [train(getattr(fallline.compat.torch, name), rate) for rate in rates]
 
-    return ours, lambda: [train(torch.optim.AdamW, rate) for rate in (3e-3, 1e-2, 3e-2)], np.nanmin
+    def peer():
+        return [train(functools.partial(torch.optim.AdamW, fused=True), rate) for rate in (3e-3, 1e-2, 3e-2)]
+
+    return ours, peer, np.nanmin
 
 
 def pruning_job(X, y, width=64):
@@ -187,7 +190,7 @@ def adaptive_batches_job(X, y):
 
 
 def hinge_job(X, y):
-    """A support vector machine by ten passes of single rows."""
+    """A support vector machine by single rows. Ours takes ten passes, the peer the million steps that it advises."""
     X = np.c_[X, np.ones(len(y))]
 
     def loss(w, batch):
@@ -200,7 +203,9 @@ def hinge_job(X, y):
     def peer():
         from sklearn.linear_model import SGDClassifier
 
-        return SGDClassifier(alpha=1e-3, fit_intercept=False, max_iter=10, tol=None, random_state=0).fit(X, y).coef_[0]
+        passes = math.ceil(1e6 / len(y))
+        model = SGDClassifier(alpha=1e-3, fit_intercept=False, max_iter=passes, tol=None, random_state=0)
+        return model.fit(X, y).coef_[0]
 
     return ours, peer, lambda w: np.mean(loss(w, (X, y)))
 

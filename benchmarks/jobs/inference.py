@@ -6,6 +6,9 @@ import numpy as np
 from benchmarks.jobs.data import insured_wives, personality_answers, r_table, standardized
 from benchmarks.jobs.registry import compare
 
+# ETS fits each of these with a damped trend and without a trend, and keeps the form with the least AICc.
+ETS_ERRORS_AND_SEASONS = ("add", None), ("add", "add"), ("mul", None), ("mul", "mul")
+
 
 def forecast_job(series, steps, season):
     """The interval score of 90% intervals, relative to the seasonal changes in the past of each series (MSIS)."""
@@ -20,10 +23,19 @@ def forecast_job(series, steps, season):
         import pandas
         from statsmodels.tsa.exponential_smoothing.ets import ETSModel
 
+        def fit_forms(y):
+            for error, seasonal in ETS_ERRORS_AND_SEASONS:
+                if error == "mul" and y.min() <= 0:
+                    continue
+                for trend in (None, "add"):
+                    model = ETSModel(pandas.Series(y), error, trend, trend is not None, seasonal, season)
+                    yield model.fit(disp=False)
+
         def interval(y):
-            seasons = {"seasonal": "add", "seasonal_periods": season} if season > 1 else {}
-            fit = ETSModel(pandas.Series(y), trend="add", damped_trend=True, **seasons).fit(disp=False)
-            return fit.get_prediction(len(y), len(y) + steps - 1).pred_int(0.1).to_numpy().T
+            best = min(fit_forms(y), key=lambda fit: fit.aicc)
+            # The intervals of multiplicative forms are simulated.
+            prediction = best.get_prediction(len(y), len(y) + steps - 1, rng=0)
+            return prediction.pred_int(0.1).to_numpy().T
 
         return [interval(y[:-steps]) for y in series]
 
@@ -63,7 +75,8 @@ def ridership_forecasts(scale):
     return forecast_job(list(stations.to_numpy(float).T), 14, 7)
 
 
-def variational_job(model, data):
+def variational_job(model, data, particles=1):
+    """Ours averages eight particles. The peer keeps its default of one where that reaches the same ELBO."""
     import numpyro
     from numpyro.infer import SVI, Trace_ELBO, autoguide
 
@@ -75,7 +88,7 @@ def variational_job(model, data):
         return jax.block_until_ready(fit(model, guide, data).params)
 
     def peer():
-        svi = SVI(model, guide, numpyro.optim.Adam(0.01), Trace_ELBO())
+        svi = SVI(model, guide, numpyro.optim.Adam(0.01), Trace_ELBO(particles))
         return jax.block_until_ready(svi.run(jax.random.key(0), 2000, *data, progress_bar=False).params)
 
     def negative_elbo(params):
@@ -240,7 +253,7 @@ def crossed_job(table, first, second, outcome):
                 mean += numpyro.sample(f"effects {k}", dist.Normal(0, spread))[index]
         numpyro.sample("y", dist.Normal(mean, numpyro.sample("noise", dist.HalfNormal(10))).to_event(1), obs=y)
 
-    return variational_job(model, (np.array(levels), np.float32(table[outcome])))
+    return variational_job(model, (np.array(levels), np.float32(table[outcome])), particles=8)
 
 
 def grouped_table_job(table, group, columns, outcome, new):

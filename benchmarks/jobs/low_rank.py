@@ -51,7 +51,7 @@ def answers_job(_scale):
 
 
 def missing_values_job(table, rank):
-    """A fifth of the entries is removed at random. The columns keep their units."""
+    """A fifth of the entries is removed at random. The columns keep their units, so the peer standardizes them."""
     gone = np.random.default_rng(0).random(table.shape) < 0.2
     holed = np.where(gone, np.nan, table)
 
@@ -66,8 +66,10 @@ def missing_values_job(table, rank):
     def peer():
         from sklearn.experimental import enable_iterative_imputer  # noqa: F401
         from sklearn.impute import IterativeImputer
+        from sklearn.preprocessing import StandardScaler
 
-        return IterativeImputer(random_state=0).fit_transform(holed)
+        scaler = StandardScaler()
+        return scaler.inverse_transform(IterativeImputer(random_state=0).fit_transform(scaler.fit_transform(holed)))
 
     def rmse(filled):
         return np.sqrt(np.mean(((filled - table) / table.std(axis=0))[gone] ** 2))

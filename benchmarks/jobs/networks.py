@@ -137,7 +137,10 @@ def matching_job(X, y, width):
     def peer():
         from scipy.optimize import linear_sum_assignment
 
-        return linear_sum_assignment(correlate(), maximize=True)[1]
+        first, second = (np.float32(layer - layer.mean(axis=0)) for layer in layers)
+        products = first.T @ second
+        norms = np.outer(*(np.sqrt(np.einsum("ij,ij->j", layer, layer)) for layer in (first, second)))
+        return linear_sum_assignment(np.nan_to_num(products / norms), maximize=True)[1]
 
     return (
         lambda: fl.landscape.match_units(*layers).one_to_one.partners,

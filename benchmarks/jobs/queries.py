@@ -100,14 +100,14 @@ def black_box_job(function, lower, upper, calls):
         def run(seed):
             draw = np.random.default_rng(seed)
             options = {"bounds": [0, 1], "maxfevals": calls, "seed": seed + 1, "verbose": -9}
-            strategy = cma.fmin2(
-                lambda u: function(lower + u * (upper - lower)),
-                lambda: draw.random(len(lower)),
-                0.25,
-                options,
-                restarts=9,
-            )[1]
-            return strategy.result.fbest
+            values = []
+
+            def evaluate(unit_point):
+                values.append(function(lower + unit_point * (upper - lower)))
+                return values[-1]
+
+            cma.fmin2(evaluate, lambda: draw.random(len(lower)), 0.25, options, restarts=9)
+            return min(values)  # of all restarts
 
         return [run(seed) for seed in range(3)]
 

@@ -52,11 +52,17 @@ def compare(tool: str, task: str, measure: str, peer: str, **details: object) ->
 
 
 def load_jobs(tools: list[str]) -> list[Job]:
-    """Import the modules that register jobs, and return the jobs of these tools, or all for an empty list."""
+    """Import the modules that register jobs, and return the jobs of these tools, or all for an empty list.
+
+    "tool, task" stands for one job of a tool.
+    """
     for module in pkgutil.walk_packages([str(Path(__file__).parent)], f"{__package__}."):
         importlib.import_module(module.name)
 
-    unknown = set(tools) - {job.tool for job in JOBS}
+    def get_names(job: Job) -> set[str]:
+        return {job.tool, f"{job.tool}, {job.task}"}
+
+    unknown = set(tools).difference(*map(get_names, JOBS))
     if unknown:
         raise SystemExit(f"There is no job for {', '.join(sorted(unknown))}.")
-    return [job for job in JOBS if not tools or job.tool in tools]
+    return [job for job in JOBS if not tools or get_names(job) & set(tools)]

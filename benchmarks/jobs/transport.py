@@ -46,7 +46,10 @@ def new_points_job(x, y, new_x, new_y):
     def peer():
         import ot.da
 
-        return ot.da.EMDTransport().fit(Xs=x, Xt=y).transform(Xs=new_x)
+        # On the development data this is better than `EMDTransport`, than `reg_e=1`, and than 0.1 after 200 iterations.
+        # More iterations do not lower its error there.
+        transport = ot.da.SinkhornTransport(reg_e=0.3, max_iter=60, out_of_sample_map="continuous")
+        return transport.fit(Xs=x, Xt=y).transform(Xs=new_x)
 
     def error(moved):
         import ot
@@ -127,7 +130,7 @@ compare(
     "monge-gap",
     "a map for new points",
     "distance from the exact map",
-    "POT's EMDTransport",
+    "POT's SinkhornTransport",
     development=("2,000 diamonds of two cuts", diamonds_job),
     new=("2,000 comedies and dramas", films_job),
     size="points",

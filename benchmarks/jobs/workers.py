@@ -16,9 +16,13 @@ from benchmarks.jobs.registry import compare
 from fallline import distributed as fd
 from fallline import federated as ff
 
+# With momentum, the best of 0.01, 0.03 and 0.1 on the development data. Plain SGD at 0.1 makes more errors there,
+# also under attack.
+ALL_REDUCE_RATE = 0.03
+
 
 def all_reduce(aggregator=None, attack=None):
-    server = fd.Step(optax.sgd, learning_rate=0.1)
+    server = fd.Step(optax.sgd, learning_rate=ALL_REDUCE_RATE, momentum=0.9)
     return fd.Round(fd.Gradient(), fd.Plain(), aggregator or fd.Mean(), fd.Plain(), server, attack=attack)
 
 
@@ -53,8 +57,8 @@ def thin_classes(X, y):
     return split_unevenly(X[kept], y[kept])
 
 
-def train_clients(clients, method, start=None):
-    return ff.train(losses, start or initial_weights(), clients, method, rounds=50, held_out=0, key=0)
+def train_clients(clients, method, start=None, loss=losses):
+    return ff.train(loss, start or initial_weights(), clients, method, rounds=50, held_out=0, key=0)
 
 
 def clients_job(X, y, method, peer=ff.fed_avg, split=split_unevenly):
@@ -68,10 +72,17 @@ def clients_job(X, y, method, peer=ff.fed_avg, split=split_unevenly):
 
 
 def attacked_job(X, y):
-    """The test images may change by 0.1 in each pixel."""
+    """The test images may change by 0.1 in each pixel. The peer trains on the loss under such an attack."""
     from fallline.parts.attack import worst_inputs
 
-    ours, peer, _ = clients_job(X, y, lambda: ff.fed_adversarial(radius=0.1, lower=0, upper=1))
+    clients = split_unevenly(small_images(X[:-TEST_SIZE]), y[:-TEST_SIZE])
+
+    def ours():
+        return train_clients(clients, ff.fed_adversarial(radius=0.1, lower=0, upper=1)).common
+
+    def peer():
+        robust_losses = fl.networks.adversarial(losses, 0.1, lower=0, upper=1)
+        return train_clients(clients, ff.fed_avg(), loss=robust_losses).common
 
     def attack(weights):
         worst, _ = worst_inputs(lambda rows: losses(weights, (rows, y)), small_images(X), 0.1, lower=0, upper=1)
@@ -163,7 +174,10 @@ compare_errors(
     fd.diff2,
     lambda: fd.diff2(restart=1),
 )
-compare_errors("fed-speed", "uneven clients", "`fed_avg`", clients_job, ff.fed_speed)
+# FedSpeed takes two gradients in each of its 10 local steps.
+compare_errors(
+    "fed-speed", "uneven clients", "`fed_avg`", clients_job, ff.fed_speed, lambda: ff.fed_avg(local_steps=20)
+)
 compare_errors("ferret", "few numbers a round", "`fed_avg`", clients_job, ff.ferret)
 compare_errors("fed-curricula", "wrong labels", "`fed_avg`", clients_job, ff.fed_curricula, ff.fed_avg, flip_labels)
 compare_errors(
@@ -176,7 +190,7 @@ compare_errors(
     thin_classes,
     is_limit=True,
 )
-compare_errors("fed-adversarial", "attacked images", "`fed_avg`", attacked_job)
+compare_errors("fed-adversarial", "attacked images", "`fed_avg` on an adversarial loss", attacked_job)
 compare_errors("fot", "two tasks in turn", "`fed_avg`", two_tasks_job)
 compare(
     "fzoos",

@@ -6,7 +6,7 @@ begin at the projected leading eigenvector and end at the same objective to 1e-1
 checks the matrix, finds its own initial point and certifies the optimum, which pymanopt does not.
 
 Alignment: 200 items with 10 labels at 1.5 times the information limit. The dense side makes L, 2000 × 2000, and its
-eigenvectors, which is only the start of the method.
+10 leading eigenvectors, which is only the start of the method.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from scipy.sparse.linalg import eigsh
 from threadpoolctl import threadpool_limits
 
 from benchmarks.timing import first_and_later, profile, report, versioned
@@ -100,14 +101,14 @@ def dense_start(i: np.ndarray, j: np.ndarray, y: np.ndarray, n: int, m: int) -> 
     big = np.zeros((n, m, n, m))
     for a in range(m):
         big[i, a, j, (a - y) % m] = big[j, (a - y) % m, i, a] = 1
-    return np.linalg.eigh(big.reshape(n * m, n * m))[1][:, -m:]
+    return eigsh(big.reshape(n * m, n * m), m, which="LA", v0=np.random.default_rng(0).normal(size=n * m))[1]
 
 
 def alignment() -> None:
     pairs = differences(200, 10)
     runs = {
         "joint_alignment": lambda: np.asarray(joint_alignment(*pairs, 10).x),
-        "its initialization alone, by NumPy's dense eigh": lambda: dense_start(*pairs, 200, 10),
+        "its initialization alone, by SciPy's eigsh": lambda: dense_start(*pairs, 200, 10),
     }
     report("alignment of 200 items, 10 labels", first_and_later(runs, 1), "at most 0.5 s")
 

@@ -13,12 +13,16 @@ from fallline import distributed as fd
 from fallline import federated as ff
 from fallline.parts.averaging import Averaged
 
-# The simulated clock of a slow link, in milliseconds. An exchange takes as long as the local steps of a round.
+# The simulated clock of a slow link, in milliseconds. An exchange takes as long as CO2's local steps of a round.
 STEP_TIME = 100
 EXCHANGE_TIME = 1000
 TOTAL_TIME = 100_000
 LOCAL_STEPS = 10
-LOCAL_STEP_SIZE = 0.3  # within 1% of the best for the peer on the development data
+LOCAL_STEP_SIZE = 0.3  # within 1% of the best for plain local SGD with 10 steps, on the development data
+
+# The peer's best on the development data, of 10, 20 or 50 local steps with an outer momentum of 0 or 0.5.
+PEER_LOCAL_STEPS = 50
+PEER_MOMENTUM = 0.5
 
 # The peer's best of four settings on the development data.
 FINE_TUNING_STEPS = 100
@@ -29,6 +33,7 @@ FZOOS_QUERIES = 106
 FED_ZO_QUERIES = 210
 FED_ZO_ROUNDS = 5
 QUERIED_VARIABLES = 300
+FED_ZO_STEP_SIZE = 0.03  # the best of 0.01, 0.03 and 0.1 on the development data
 
 
 def slow_link_job(X, y):
@@ -49,8 +54,10 @@ def slow_link_job(X, y):
         return train(fd.co2(LOCAL_STEP_SIZE), rounds)
 
     def peer():
-        local_sgd = fd.co2(LOCAL_STEP_SIZE, local_steps=LOCAL_STEPS, momentum=0.0, penalty=None, overlap=False)
-        return train(local_sgd, TOTAL_TIME // (computing_time + EXCHANGE_TIME))
+        local_sgd = fd.co2(
+            LOCAL_STEP_SIZE, local_steps=PEER_LOCAL_STEPS, momentum=PEER_MOMENTUM, penalty=None, overlap=False
+        )
+        return train(local_sgd, TOTAL_TIME // (PEER_LOCAL_STEPS * STEP_TIME + EXCHANGE_TIME))
 
     return ours, peer, lambda weights: np.mean(losses(weights, training))
 
@@ -167,10 +174,17 @@ def equal_queries_job(X, y):
         return np.mean(loss(np.float64(w), (X, signs))) - np.mean(loss(best, (X, signs)))
 
     fzoos_rounds = FED_ZO_ROUNDS * FED_ZO_QUERIES // FZOOS_QUERIES
-    return lambda: train(ff.fzoos(), fzoos_rounds), lambda: train(ff.fed_zo(), FED_ZO_ROUNDS), excess
+    return lambda: train(ff.fzoos(), fzoos_rounds), lambda: train(ff.fed_zo(FED_ZO_STEP_SIZE), FED_ZO_ROUNDS), excess
 
 
-compare("co2", "equal time on a slow link", "training loss", "local SGD", **on_images(slow_link_job), size="images")
+compare(
+    "co2",
+    "equal time on a slow link",
+    "training loss",
+    "local SGD with outer momentum",
+    **on_images(slow_link_job),
+    size="images",
+)
 compare(
     "mem-sgd",
     "logistic regression with 3 entries a message",
