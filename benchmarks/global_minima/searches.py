@@ -13,7 +13,6 @@ import contextlib
 import functools
 import itertools
 import sys
-import time
 import warnings
 from collections import Counter
 
@@ -120,11 +119,7 @@ def lowest(solver, function):
 def compare(title, functions, is_known):
     counts = {name: Counter() for name in SOLVERS}
     for name, function in functions.items():
-        values = {}
-        for solver in SOLVERS:
-            began = time.process_time()
-            values[solver] = lowest(SOLVERS[solver], function)
-            counts[solver]["CPU seconds"] += time.process_time() - began
+        values = {solver: lowest(SOLVERS[solver], function) for solver in SOLVERS}
         best = np.nanmin([*values.values(), function.fglob if is_known(function) else np.inf])
         enough = best + 1e-5 * max(1, abs(best))
         is_off_center = not function.fun(np.mean(function.bounds, axis=1)) <= enough
