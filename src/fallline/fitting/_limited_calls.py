@@ -5,6 +5,7 @@ The limit is a number of Python calls rather than a time, so that a fit is the s
 
 from __future__ import annotations
 
+import gc
 import inspect
 import sys
 from collections.abc import Callable
@@ -49,9 +50,14 @@ class CallLimit:
         else:
             return function(*args)
 
+        # A garbage collection calls Python functions too, such as a callback of JAX. They would make the count differ
+        # from run to run, so that a plain model would be taken for one with an adaptive solver.
+        was_collecting = gc.isenabled()
+
         # The hook inspects the stack up to this frame, and raises `_CallLimitExceeded` inside the function.
         self._caller = inspect.currentframe()
         try:
+            gc.disable()
             set_hook(self._count_call)
             return function(*args)
         except _CallLimitExceeded:
@@ -59,6 +65,8 @@ class CallLimit:
         finally:
             set_hook(None)
             self._caller = None
+            if was_collecting:
+                gc.enable()
 
     def _count_call(self, frame: FrameType, event: str, _: object) -> None:
         """Count an event of Python's tracing hook, and end the run if it has made too many calls."""
