@@ -11,6 +11,7 @@ from pathlib import Path
 from unittest import mock
 
 import numpy as np
+from packaging.version import Version
 
 import fallline as fl
 
@@ -119,19 +120,25 @@ TORCH_RUNS = {
     "federated_module": federated_module,
     "federated_batch_norm": federated_batch_norm,
 }
+SINCE_FA6809C = {
+    "distill_weights": lambda **options: prune("weights", distill=12, **options),
+    "distill_units": lambda **options: prune("units", distill=12, **options),
+}
 
 
 class Killed(BaseException):
     pass
 
 
-def run_until_killed(run, folder):
+def run_until_killed(run, folder, stage=""):
+    """Only the checkpoints of loops whose label begins with `stage` count."""
     write_checkpoint = HostLoop.write
     writes = []
 
-    def write_and_die(*arguments):
-        write_checkpoint(*arguments)
-        writes.append(None)
+    def write_and_die(loop, *arguments):
+        write_checkpoint(loop, *arguments)
+        if not stage or loop.label.startswith(stage):
+            writes.append(None)
         if len(writes) == WRITES_BEFORE_KILL:
             raise Killed
 
@@ -140,8 +147,9 @@ def run_until_killed(run, folder):
 
 
 def write(folder):
-    for name, run in (RUNS | TORCH_RUNS).items():
-        run_until_killed(run, folder / name)
+    distillations = SINCE_FA6809C if Version(fl.__version__) >= Version("0.5.0") else {}
+    for name, run in (RUNS | TORCH_RUNS | distillations).items():
+        run_until_killed(run, folder / name, "distill" if name in distillations else "")
         np.save(folder / f"{name}.npy", np.asarray(run()))
 
 

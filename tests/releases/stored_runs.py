@@ -16,6 +16,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import optax
+from packaging.version import Version
 
 import fallline as fl
 from fallline.cli import main
@@ -78,9 +79,9 @@ def target_surrogate():
     )
 
 
-def rounds(name, *arguments):
+def rounds(name, *arguments, **options):
     workers = find("Sharded", "distributed")(losses, (ROWS.reshape(3, 4, 4), LABELS.reshape(3, 4)), 2)
-    return call(workers, find(name, "distributed")(*arguments))
+    return call(workers, find(name, "distributed")(*arguments, **options))
 
 
 def power_k_means():
@@ -128,6 +129,10 @@ DEFAULT_SOLVER_IN_FLOAT64 = {
     },
     "oracles": lambda: {"problem": fl.Oracles(lambda x: float(np.sum(np.cosh(3 * x - 4)))), "x0": X0.astype(float)},
 }
+SINCE_FA6809C = {
+    "co2_top_k": lambda: rounds("co2", 0.1, local_steps=2, codec=fl.distributed.TopK(2)),
+    "mem_sgd": lambda: rounds("mem_sgd", fl.distributed.TopK(2), 0.1),
+}
 
 
 def fit():
@@ -139,6 +144,7 @@ def write(folder):
         RUNS
         | (DEFAULT_SOLVER if HAS_DEFAULT_SOLVER else {})
         | (DEFAULT_SOLVER_IN_FLOAT64 if hasattr(fl, "fit") else {})
+        | (SINCE_FA6809C if Version(fl.__version__) >= Version("0.5.0") else {})
     )
     for name, make in runs.items():
         fl.minimize(**make(), steps=STORED_STEPS, checkpoint=fl.Checkpoint(folder / name, seconds=1e6))

@@ -2,7 +2,7 @@
 
     stored_torch.py optimizers FOLDER              store each optimizer
     stored_torch.py store FOLDER SCRATCH RANK      store each hook and CO2, as one of two Gloo processes
-    stored_torch.py resume FOLDER SCRATCH RANK     load these, and check that they reach the stored weights
+    stored_torch.py resume FOLDER SCRATCH RANK     load those of all releases in FOLDER, and compare the later weights
 
 A file has the module and the `state_dict` after `BEFORE` steps, and the weights after `AFTER` more.
 """
@@ -13,11 +13,13 @@ from pathlib import Path
 
 import optax
 import torch
+from packaging.version import Version
 from torch import nn
 
+import fallline as fl
 import fallline.compat.torch as ft
 from fallline.compat import ddp
-from fallline.distributed import TopK
+from fallline.distributed import RandomK, TopK
 
 # CO2 is then within a round, and has an exchange pending
 BEFORE = 7
@@ -50,6 +52,7 @@ LOCAL_STEPS = {
     "co2_coordinates": {"penalty": "coordinates"},
     "local_steps": {"momentum": 0.0, "penalty": None},
 }
+SINCE_FA6809C = {"co2_default": {}, "co2_top_k": {"codec": TopK(5)}, "co2_random_k": {"codec": RandomK(5)}}
 
 
 def network():
@@ -99,7 +102,7 @@ class Process:
         else:
             inner = torch.optim.SGD(self.module.parameters(), 0.02, momentum=0.5)
             self.model = self.module
-            self.optimizer = self.stateful = ddp.CO2(inner, local_steps=3, **LOCAL_STEPS[name])
+            self.optimizer = self.stateful = ddp.CO2(inner, local_steps=3, **(LOCAL_STEPS | SINCE_FA6809C)[name])
 
     def train(self, steps):
         for _ in range(steps):
@@ -124,14 +127,27 @@ def resume(process, file):
     stored = torch.load(file, weights_only=True)
     process.module.load_state_dict(stored["module"])
     process.stateful.load_state_dict(stored["state"])
-    torch.testing.assert_close(process.end(), stored["later"], rtol=0, atol=1e-5, msg=lambda m: f"{file.name}: {m}")
+    torch.testing.assert_close(process.end(), stored["later"], rtol=0, atol=1e-5, msg=lambda m: f"{file}: {m}")
+
+
+def store_all(folder, rank):
+    has_codecs = Version(fl.__version__) >= Version("0.5.0")
+    for name in HOOKS | LOCAL_STEPS | (SINCE_FA6809C if has_codecs else {}):
+        store(Process(name, rank), folder / f"{name}.{rank}.pt")
+
+
+def resume_all(folder, rank):
+    for name in HOOKS | LOCAL_STEPS | SINCE_FA6809C:
+        files = sorted(folder.glob(f"*_torch/{name}.{rank}.pt"))
+        assert files, name
+        for file in files:
+            resume(Process(name, rank), file)
 
 
 def distributed(action, folder, scratch, rank):
     torch.set_num_threads(1)
     torch.distributed.init_process_group("gloo", f"file://{scratch}/store", rank=rank, world_size=2)
-    for name in [*HOOKS, *LOCAL_STEPS]:
-        action(Process(name, rank), folder / f"{name}.{rank}.pt")
+    action(folder, rank)
     torch.distributed.barrier()
     torch.distributed.destroy_process_group()
 
@@ -140,4 +156,5 @@ if __name__ == "__main__":
     if sys.argv[1] == "optimizers":
         store_optimizers(Path(sys.argv[2]))
     else:
-        distributed({"store": store, "resume": resume}[sys.argv[1]], Path(sys.argv[2]), sys.argv[3], int(sys.argv[4]))
+        action = {"store": store_all, "resume": resume_all}[sys.argv[1]]
+        distributed(action, Path(sys.argv[2]), sys.argv[3], int(sys.argv[4]))

@@ -10,21 +10,16 @@ import numpy as np
 import optax
 import pytest
 from releases import stored_runs
-from releases.stored_runs import DEFAULT_SOLVER, DEFAULT_SOLVER_IN_FLOAT64, ROWS, RUNS, STORED_STEPS, X0
+from releases.stored_runs import DEFAULT_SOLVER, DEFAULT_SOLVER_IN_FLOAT64, ROWS, RUNS, SINCE_FA6809C, STORED_STEPS, X0
 
 import fallline as fl
 from fallline.cli import main
 
 FILES = Path(__file__).parent / "files"
-RELEASES = {"1e5e96e": 1, "7e26f2f": 2, "7c39463": 3, "7a1f4e5": 3, "52d5664": 3}
-ALL_RUNS = RUNS | DEFAULT_SOLVER | DEFAULT_SOLVER_IN_FLOAT64
-FAST = ("adam", "tree", "converged", "minibatch")
-STORED = [
-    pytest.param(release, name, marks=[] if name in FAST else [pytest.mark.slow])
-    for name in ALL_RUNS
-    for release in RELEASES
-    if name in RUNS or (name in DEFAULT_SOLVER and release != "1e5e96e") or RELEASES[release] >= 3
-]
+RELEASES = {"1e5e96e": 1, "7e26f2f": 2, "7c39463": 3, "7a1f4e5": 3, "52d5664": 3, "fa6809c": 3}
+PAPERS_RUNS = RUNS | SINCE_FA6809C
+ALL_RUNS = PAPERS_RUNS | DEFAULT_SOLVER | DEFAULT_SOLVER_IN_FLOAT64
+STORED = [(release, name) for name in ALL_RUNS for release in RELEASES if (FILES / release / name).exists()]
 
 
 def copy(release, name, tmp_path):
@@ -42,7 +37,7 @@ def resume(folder, **call):
 @pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), STORED)
 def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path):
-    call = ALL_RUNS[name]() | {"steps": 12 if name in RUNS else 1000}
+    call = ALL_RUNS[name]() | {"steps": 12 if name in PAPERS_RUNS else 1000}
     folder = copy(release, name, tmp_path)
     stored = fl.read_checkpoint(folder)
     resumed, said = resume(folder, **call)
@@ -54,7 +49,7 @@ def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path):
     for column, rows in stored.history.items():
         np.testing.assert_array_equal(resumed.history[column][: len(rows)], rows)
     assert fl.read_checkpoint(folder).seconds >= stored.seconds > 0
-    if name in RUNS:  # the default solver's steps are not fixed by a paper
+    if name in PAPERS_RUNS:  # the default solver's steps are not fixed by a paper
         assert "other steps" not in said
         assert resumed.calls.as_dict() == unbroken.calls.as_dict() and str(resumed.status) == str(unbroken.status)
         np.testing.assert_allclose(resumed.history["value"], unbroken.history["value"], rtol=1e-3)
@@ -98,7 +93,7 @@ def test_a_checkpoint_is_read_without_its_problem(release):
     jax.tree.map(lambda a, b: np.testing.assert_allclose(a, b, rtol=1e-5), saved.history, run.history)
 
 
-@pytest.mark.parametrize("release", ["7e26f2f", "7c39463", "7a1f4e5", "52d5664"])
+@pytest.mark.parametrize("release", ["7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c"])
 def test_a_saved_solution_opens_whole(release):
     found = fl.load(FILES / release / "fit.solution")
     x, (squares,), *_ = np.linalg.lstsq(ROWS.astype(float), stored_runs.LABELS)

@@ -5,23 +5,28 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from releases.stored_host_loop import RUNS, TORCH_RUNS
+from releases.stored_host_loop import RUNS, SINCE_FA6809C, TORCH_RUNS
 
 import fallline as fl
 
-STORED = Path(__file__).parent / "files" / "52d5664_host_loop"
+FILES = Path(__file__).parent / "files"
+STORED = [
+    *((release, name) for name in RUNS | TORCH_RUNS for release in ("52d5664", "fa6809c")),
+    *(("fa6809c", name) for name in SINCE_FA6809C),
+]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", RUNS | TORCH_RUNS)
-def test_a_killed_run_is_continued(name, tmp_path):
-    if name in TORCH_RUNS:
+@pytest.mark.parametrize(("release", "name"), STORED)
+def test_a_killed_run_is_continued(release, name, tmp_path):
+    if name not in RUNS:
         pytest.importorskip("torch")
-    run = (RUNS | TORCH_RUNS)[name]
-    folder = shutil.copytree(STORED / name, tmp_path / name)
+    run = (RUNS | TORCH_RUNS | SINCE_FA6809C)[name]
+    stored = FILES / f"{release}_host_loop"
+    folder = shutil.copytree(stored / name, tmp_path / name)
     assert fl.read_checkpoint(folder).seconds > 0
 
     answer = run(checkpoint=folder)
 
-    np.testing.assert_allclose(answer, np.load(STORED / f"{name}.npy"), rtol=1e-3, atol=1e-4)
+    np.testing.assert_allclose(answer, np.load(stored / f"{name}.npy"), rtol=1e-3, atol=1e-4)
     np.testing.assert_array_equal(run(checkpoint=folder), answer)

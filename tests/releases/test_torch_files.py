@@ -12,7 +12,7 @@ from fallline.core.arrays import trees
 
 torch = pytest.importorskip("torch")
 stored_torch = pytest.importorskip("releases.stored_torch")
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("release", ["7c39463", "7a1f4e5", "52d5664"])]
+pytestmark = pytest.mark.slow
 
 FILES = Path(__file__).parent / "files"
 
@@ -30,6 +30,7 @@ def released_vectors(stored_key):
     return draw
 
 
+@pytest.mark.parametrize("release", ["7c39463", "7a1f4e5", "52d5664", "fa6809c"])
 @pytest.mark.parametrize("name", stored_torch.OPTIMIZERS)
 def test_an_optimizer_continues(release, name, monkeypatch):
     stored = torch.load(FILES / f"{release}_torch" / f"{name}.pt", weights_only=True)
@@ -44,8 +45,8 @@ def test_an_optimizer_continues(release, name, monkeypatch):
     torch.testing.assert_close(later, stored["later"], rtol=0, atol=1e-5)
 
 
-def test_the_hooks_and_co2_continue_on_two_processes(release, tmp_path, child_environment):
-    command = [sys.executable, stored_torch.__file__, "resume", FILES / f"{release}_torch", tmp_path]
+def test_the_hooks_and_co2_continue_on_two_processes(tmp_path, child_environment):
+    command = [sys.executable, stored_torch.__file__, "resume", FILES, tmp_path]
     loopback = child_environment | {"GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
     processes = [subprocess.Popen([*command, rank], env=loopback) for rank in "01"]
     try:
