@@ -61,7 +61,7 @@ if TYPE_CHECKING:  # editors and type checkers do not run `__getattr__`
     from . import structure as structure
     from . import transport as transport
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 __all__ = [
     "Calls",
