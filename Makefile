@@ -67,17 +67,21 @@ PIP     = $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-
 demo: .venv/library.stamp  ## A network, a diagnosis, a recovered image, a proof and a fit; writes a report to demo-report/
 	@$(BIN)/python examples/demo.py
 
+# Tracing and compiling allocate many small objects. They are faster with mimalloc on huge pages, where it is installed.
+MIMALLOC  := $(shell /sbin/ldconfig -p 2>/dev/null | grep -om1 'libmimalloc\.so\.[0-9]*$$')
+ALLOCATOR ?= $(if $(MIMALLOC),LD_PRELOAD=$(MIMALLOC) MIMALLOC_LARGE_OS_PAGES=1 PYTHONMALLOC=malloc)
+
 PYTEST := -m pytest -n $(JOBS) --dist worksteal --durations=10
 FAST   := -m "not slow and not release"
 
 test: .venv/dev.stamp  ## The fast tests: known answers of every method, the solver, certificates, files and the CLI
-	@$(BIN)/python $(PYTEST) $(FAST)
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) $(FAST)
 
 test-slow: .venv/torch.stamp  ## The other tests: conformance, several processes, PyTorch
-	@$(BIN)/python $(PYTEST) -m "slow and not release"
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m "slow and not release"
 
 test-all: .venv/torch.stamp  ## Both, and those of `make claims`; hours
-	@$(BIN)/python $(PYTEST) -m ""
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m ""
 
 test-torch: .venv/torch.stamp  ## Only the tests that need PyTorch
 	@$(BIN)/python -m pytest tests/*/test_torch*.py
@@ -101,7 +105,7 @@ compare: .venv/dev.stamp  ## Whether results equal those of BASE=commit to the b
 
 # Sphinx does not read unchanged pages again. After a warning it must, or the next build would not see the warning.
 define SPHINX
-env -u MPLBACKEND $(BIN)/python -m sphinx -q -j $(JOBS) -W --keep-going -D nb_execution_mode=$(1) \
+env -u MPLBACKEND $(ALLOCATOR) $(BIN)/python -m sphinx -q -j $(JOBS) -W --keep-going -D nb_execution_mode=$(1) \
     -d docs/_build/doctrees docs docs/_build/html || { rm -rf docs/_build/doctrees; exit 1; }
 endef
 
@@ -134,14 +138,14 @@ docs-executed: .venv/docs.stamp  ## The documentation with the outputs of its ex
 	@echo "docs/_build/html/index.html"
 
 claims: .venv/torch.stamp  ## The tests marked `release`: every claim at the scale smoke, and the docs' code blocks
-	@$(BIN)/python $(PYTEST) -m release
+	@$(ALLOCATOR) $(BIN)/python $(PYTEST) -m release
 
 # Tests in a new environment: its name, its Python, how versions are chosen, and the arguments of pytest.
 # With PYENV_VERSION uv finds that Python among pyenv's; if it finds none, it downloads one.
 define WITH_VERSIONS
 PYENV_VERSION=$(2) $(BIN)/uv venv --quiet --clear --python $(2) .venv/$(1) \
   && $(BIN)/uv pip install --quiet --python .venv/$(1) --resolution $(3) -e ".[test]" \
-  && .venv/$(1)/bin/python $(PYTEST) $(4)
+  && $(ALLOCATOR) .venv/$(1)/bin/python $(PYTEST) $(4)
 endef
 
 test-oldest: .venv/dev.stamp  ## The fast tests with the oldest versions that pyproject.toml allows

@@ -10,6 +10,7 @@ from pathlib import Path
 # Set before JAX and NumPy load, so that a bare `pytest` computes what `make test` does.
 os.environ["JAX_ENABLE_X64"] = "0"
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+os.environ.setdefault("OMP_NUM_THREADS", "1")  # idle threads of PyTorch would spin on the core of another test process
 os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")  # no test reads the Python stack of a compiled operation
 if importlib.metadata.version("jaxlib").startswith("0.10."):
     # Its older emitters compile a fifth faster. And no core is free to compile the parts of a program side by side.
@@ -18,6 +19,14 @@ if importlib.metadata.version("jaxlib").startswith("0.10."):
 import jax
 import numpy as np
 import pytest
+
+import overheads
+
+# Importing and tracing make many objects, and with its usual thresholds the collector scans them again and again.
+gc.set_threshold(50_000, 20, 50)
+
+if jax.__version__.startswith("0.10."):
+    overheads.share_mlir_contexts()
 
 # The background of a script ignores Ctrl-C, and would hand that down to what the tests start and interrupt.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -66,9 +75,14 @@ def pytest_collection_modifyitems(items):
 
 
 def pytest_collection_finish(session):
-    """Tracing makes many short-lived objects. Keep the collector from scanning all modules and tests for them."""
+    """Keep the collector from scanning all modules and tests, which live to the end."""
     gc.freeze()
-    gc.set_threshold(50_000, 20, 50)
+
+
+@overheads.with_large_frame
+def pytest_runtest_protocol(item, nextitem):
+    """Run a test and its fixtures as pytest does, but below a large frame."""
+    return item.config.pluginmanager.get_plugin("runner").pytest_runtest_protocol(item, nextitem)
 
 
 @pytest.fixture(scope="session")

@@ -4,6 +4,7 @@ This module has the names that every problem needs. The published methods are in
 `fallline.descent.diffgrad`, `fallline.recovery.phase_retrieval`. A subpackage is imported at its first use.
 """
 
+import functools
 import importlib
 import pkgutil
 from typing import TYPE_CHECKING, Any
@@ -118,6 +119,7 @@ __all__ = [
 ]
 
 
+@functools.cache
 def _subpackage_names() -> set[str]:
     return {module.name for module in pkgutil.iter_modules(__path__) if module.ispkg}
 
