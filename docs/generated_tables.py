@@ -18,7 +18,7 @@ from fallline.claims.registry import catalog
 DOCS = Path(__file__).parent
 ROOT = DOCS.parent
 SUBPACKAGES = sorted({row.room for row in catalog().values()})
-NOT_SHOWN = ("profile:", "curves:")  # titles of results that are not tables for a reader
+NOT_SHOWN = ("profile:", "curves:", "runs:")  # titles of results that are not tables for a reader
 # Single cases and intermediate figures, which stay in the result files: names of tables, rows or columns.
 TRAINING_DETAILS = ("step sizes tried", "second, s", "peak GB")
 RAW = {
