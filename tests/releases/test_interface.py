@@ -11,14 +11,19 @@ from functools import reduce
 from pathlib import Path
 
 import pytest
+from releases.snapshot import is_ours, own_members
 
 import fallline as fl
 from fallline._deprecated.decorators import old_keywords
 from fallline._deprecated.moved_modules import MOVED_MODULES
 from fallline._deprecated.places import absolute, current, current_module
 from fallline._deprecated.renamed import NAMES
+from fallline._deprecated.renamed_members import MEMBERS
+from fallline._deprecated.renamed_parameters import KEYWORDS
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
+
+RELEASES = ("1e5e96e", "7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c")
 
 # Signatures that an adapter serves, so that `inspect` does not show them. `test_programs.py` calls each.
 ADAPTED = {
@@ -47,6 +52,8 @@ ADAPTED = {
     },
 }
 
+REPLACED = set()
+
 # Results with a field inserted among the optional ones: their constructors hold by keyword only.
 BY_KEYWORD = {"1e5e96e": {":Certificate"}}
 
@@ -56,11 +63,15 @@ SLOW_GROUPS = {"claims", "torch"}
 
 
 def read_snapshots():
-    """The lines by release and subpackage, and the commands."""
+    """The lines by their first release and their subpackage, and the commands."""
     lines = defaultdict(list)
     commands = []
-    for file in sorted(Path(__file__).with_name("interfaces").glob("*.txt")):
+    seen = set()
+    for file in (Path(__file__).with_name("interfaces") / f"{release}.txt" for release in RELEASES):
         for line in file.read_text("utf-8").splitlines():
+            if line in seen:
+                continue
+            seen.add(line)
             kind, _, rest = line.partition(" ")
             if kind == "command":
                 commands.append(pytest.param(rest, id=f"{file.stem}-{rest.partition(':')[0]}"))
@@ -81,7 +92,9 @@ def find(place):
 
 
 def function_of(thing):
-    return thing.__init__ if inspect.isclass(thing) else thing
+    if inspect.isclass(thing):
+        return thing.__new__ if issubclass(thing, tuple) else thing.__init__
+    return getattr(thing, "__func__", thing)
 
 
 def check_module(release, line):
@@ -95,25 +108,18 @@ def check_bases(release, line):
     return [f"it is no {base}" for base in bases.split() if not issubclass(find(place), find(base))]
 
 
-def old_attributes(cls):
-    return {old: new for parent in cls.__mro__ for old, new in vars(parent).get("_renamed_attributes", {}).items()}
+def members_of(cls):
+    """Today's members, without aliases."""
+    ours = [parent for parent in cls.__mro__ if is_ours(parent)]
+    inherited = {name for parent in cls.__mro__ if parent not in ours for name in vars(parent)}
+    return inherited.union(*map(own_members, ours))
 
 
 def check_members(release, line):
     place, names = line.split(": ")
     cls = find(place)
-    members = {*dir(cls), *(name for parent in cls.__mro__ for name in inspect.get_annotations(parent))}
-    members |= {old for old, new in old_attributes(cls).items() if new.partition(".")[0] in members}
-    members |= set(fl.Calls().counts) if cls is fl.Calls else set()
-    return [f"{name} is gone" for name in names.split() if name not in members]
-
-
-def find_callable(place):
-    owner, dot, method = place.partition(":")[2].partition(".")
-    if dot:
-        cls = find(f"{place.partition(':')[0]}:{owner}")
-        return getattr(cls, old_attributes(cls).get(method, method))
-    return find(place)
+    members = {*dir(cls), *members_of(cls), *(fl.Calls().counts if cls is fl.Calls else ())}
+    return [f"{name} is gone" for name in names.split() if name not in members and f"{place}.{name}" not in REPLACED]
 
 
 def incompatibilities(old, new, renames, by_keyword=False):
@@ -124,6 +130,8 @@ def incompatibilities(old, new, renames, by_keyword=False):
     always_given = set()
     for position, p in enumerate(old.parameters.values()):
         name = renames.get(p.name, p.name)
+        if not name and p.kind is p.KEYWORD_ONLY:  # it is accepted and ignored
+            continue
         if p.kind in (p.VAR_POSITIONAL, p.VAR_KEYWORD):
             found += [] if p.kind in kinds else [f"{p} is gone"]
             continue
@@ -149,7 +157,9 @@ def signature_of(parameters):
 
 def check_call(release, line):
     place, _, parameters = line.removesuffix(")").partition("(")
-    thing = find_callable(place)
+    if place in REPLACED and release in RELEASES[:4]:
+        return []
+    thing = find(place)
     if place in ADAPTED.get(release, ()):
         is_adapted = Path(function_of(thing).__code__.co_filename).parent.name == "_deprecated"
         return [] if is_adapted else ["it has no adapter"]
@@ -160,7 +170,13 @@ def check_call(release, line):
     return incompatibilities(signature_of(parameters), inspect.signature(thing), renames, by_keyword)
 
 
-CHECKS = {"module": check_module, "bases": check_bases, "members": check_members, "call": check_call}
+CHECKS = {
+    "module": check_module,
+    "names": check_module,
+    "bases": check_bases,
+    "members": check_members,
+    "call": check_call,
+}
 
 
 @pytest.mark.parametrize(
@@ -221,6 +237,34 @@ def test_every_old_name_warns_and_is_todays_object():
             assert getattr(module, name) is find(current(old)), old
         assert {warning.filename for warning in caught} == {__file__}, old
         assert name not in getattr(module, "__all__", ()), old
+
+
+def list_rows(table):
+    return [(f"{path}:{name}", renames) for path, rows in table.items() for name, renames in rows.items()]
+
+
+def list_family(cls):
+    return [cls, *(member for child in filter(is_ours, cls.__subclasses__()) for member in list_family(child))]
+
+
+@pytest.mark.slow
+def test_every_old_member_leads_to_one_of_today_and_hides_none():
+    wrong = []
+    for cls, renames in [(find(place), renames) for place, renames in list_rows(MEMBERS)]:
+        for old, new in renames.items():
+            if old not in vars(cls) or not (find(new) if ":" in new else new.partition(".")[0] in members_of(cls)):
+                wrong.append(f"{cls.__name__}.{old} does not lead to {new}")
+            wrong += [f"{user.__name__} still uses {old}" for user in list_family(cls) if old in members_of(user)]
+    assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.slow
+def test_every_old_keyword_leads_to_one_of_today_and_hides_none():
+    for place, renames in list_rows(KEYWORDS):
+        function = function_of(find(place))
+        parameters = inspect.signature(function).parameters.keys()
+        assert renames.items() <= old_keywords(function).items(), place
+        assert set(renames.values()) - {""} <= parameters and parameters.isdisjoint(renames), place
 
 
 def test_no_old_path_hides_a_module():

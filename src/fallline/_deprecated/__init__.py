@@ -1,7 +1,7 @@
 """The modules, names and call forms of earlier releases, mapped to today's with a `DeprecationWarning`.
 
-A function or class with an old keyword, attribute or call form has a decorator from here, and a module with old names
-ends with `serve_old_names(__name__)`. The import hook serves the paths in `moved_modules.py` and no others.
+A module with old names, members or keywords ends with `serve_old_names(__name__)`, which applies its rows of the tables
+here. A function with an old call form has a decorator. The import hook serves the paths in `moved_modules.py` only.
 """
 
 from .call_forms import (
@@ -17,7 +17,7 @@ from .call_forms import (
     accepts_weights,
 )
 from .command_line import current_options, current_solver_name, old_method_keys
-from .decorators import renamed_attributes, renamed_hyperparameters, renamed_keywords, with_current_keywords
+from .decorators import renamed_hyperparameters, renamed_keywords, with_current_keywords
 from .importing import install
 from .old_names import keep_module_attributes, serve_old_names
 from .subclasses import adapt_old_problem, adapt_old_state
@@ -39,7 +39,6 @@ __all__ = [
     "current_solver_name",
     "keep_module_attributes",
     "old_method_keys",
-    "renamed_attributes",
     "renamed_hyperparameters",
     "renamed_keywords",
     "serve_old_names",

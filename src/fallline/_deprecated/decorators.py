@@ -1,11 +1,9 @@
-"""Decorators for renamed keywords and attributes. Type checkers and `inspect` see today's names only."""
+"""Decorators for renamed keywords. Type checkers and `inspect` see today's names only."""
 
 import functools
 import inspect
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from operator import attrgetter
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar, cast
 
@@ -52,9 +50,8 @@ def renamed_keywords(**renames: str) -> Decorator:
 
         # Checkpoints identify an optimizer by the closure of its factory: keep the names `adapter`, `name`, `renames`.
         def adapter(function: Function, /, *args: Any, **kwargs: Any) -> Any:
-            if function.__name__ == "__init__":  # `dataclasses.replace` also passes the field under its current name
-                replaced = [renames[old] for old in kwargs if old in renames]
-                kwargs = {keyword: value for keyword, value in kwargs.items() if keyword not in replaced}
+            if function.__name__ == "__init__":
+                kwargs = _without_replaced_fields(renames, kwargs)
             return function(*args, **_translate(name, renames, kwargs))
 
         wrapper = call_form(adapter)(target)
@@ -96,28 +93,20 @@ def renamed_hyperparameters(**renames: str) -> Decorator:
     return decorate
 
 
-def renamed_attributes(**renames: str) -> Decorator:
-    """Serve each attribute `old="new"` of a class's instances. `new` may be dotted; "a or b" is the first that exists.
+def accept_old_keywords(function: Function, renames: Mapping[str, str], name: str) -> Function:
+    """Wrap a function for its row of a table. Calls in today's form cost little more, since inner loops make them."""
+    old_names = frozenset(renames)
 
-    It adds a `__getattr__`, so the old names are not in `dir`, and a subclass may use them as its own.
-    """
+    @functools.wraps(function)
+    def wrapper(*args: object, **kwargs: object) -> object:
+        if kwargs and not old_names.isdisjoint(kwargs):
+            if function.__name__ == "__init__":
+                kwargs = _without_replaced_fields(renames, kwargs)
+            kwargs = _translate(name, renames, kwargs)
+        return function(*args, **kwargs)
 
-    def decorate(cls: Any, /) -> Any:
-        fallback = getattr(cls, "__getattr__", object.__getattribute__)
-
-        def __getattr__(self: object, name: str) -> Any:
-            for new in renames[name].split(" or ") if name in renames else ():
-                with suppress(AttributeError):
-                    value = attrgetter(new)(self)
-                    warn(f"{cls.__name__}.{name}", f"{cls.__name__}.{new}")
-                    return value
-            return fallback(self, name)
-
-        cls.__getattr__ = __getattr__
-        cls._renamed_attributes = renames
-        return cls
-
-    return decorate
+    vars(wrapper)["_renamed_keywords"] = {**old_keywords(function), **renames}
+    return wrapper
 
 
 def old_keywords(function: object) -> Mapping[str, str]:
@@ -130,10 +119,16 @@ def with_current_keywords(function: Function, keywords: Mapping[str, Any]) -> di
     return _translate(getattr(function, "__name__", ""), old_keywords(function), keywords)
 
 
+def _without_replaced_fields(renames: Mapping[str, str], keywords: Mapping[str, object]) -> dict[str, object]:
+    """`dataclasses.replace(x, old=value)` also passes the field's present value under its current name. Drop that."""
+    replaced = [renames[old] for old in keywords if old in renames]
+    return {keyword: value for keyword, value in keywords.items() if keyword not in replaced}
+
+
 def _translate(name: str, renames: Mapping[str, str], keywords: Mapping[str, Any]) -> dict[str, Any]:
     for old, new in renames.items():
         if old in keywords:
             if new in keywords:
                 raise TypeError(f"{name}() got both {new!r} and its deprecated name {old!r}")
-            warn(f"{name}({old}=...)", f"{name}({new}=...)")
-    return {renames.get(keyword, keyword): value for keyword, value in keywords.items()}
+            warn(f"{name}({old}=...)", f"{name}({new}=...)" if new else f"{name}() without it")
+    return {renames.get(keyword, keyword): value for keyword, value in keywords.items() if renames.get(keyword) != ""}

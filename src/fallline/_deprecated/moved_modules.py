@@ -18,6 +18,7 @@ MOVED_MODULES: dict[str, str] = {
     "certification.stationarity": "_engine.certificate.stationarity",
     "certification.value_search": "_engine.certificate.value_search",
     "cli.curve": "_deprecated.curve",
+    "core._proof": "core.results._proof",
     "fitting.curve": "_deprecated.curve",
     "cli.formula": "fitting.formula",
     "cli.starts": "fitting.starts",

@@ -1,25 +1,72 @@
-"""Names that a module no longer has."""
+"""Names, members and keywords that a module no longer has."""
 
 import importlib
 import importlib.util
 import sys
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
+from .decorators import accept_old_keywords
 from .importing import OLD_PATHS, old_spec
+from .members import serve_old_members
+from .pickles import ADDED_ATTRIBUTES, accept_old_pickles
 from .places import RENAMED, absolute, current, load, warn
 from .renamed import REPLACEMENTS
+from .renamed_members import MEMBERS
+from .renamed_parameters import KEYWORDS
+
+_PATHS_WITH_OLD_NAMES = {place.partition(":")[0] for place in RENAMED}
+_OLD_SUBMODULES: dict[str, dict[str, str]] = {}  # by package and name
+for _path in OLD_PATHS:
+    _package, _, _name = _path.rpartition(".")
+    _OLD_SUBMODULES.setdefault(_package, {})[_name] = _path
+
+
+class _ModuleWithOldNames(ModuleType):
+    """A module in which an assignment to an old name changes what the library reads today."""
+
+    def __setattr__(self, name: str, value: object) -> None:
+        place = f"{self.__name__.partition('.')[2]}:{name}"
+        if place not in RENAMED:
+            return super().__setattr__(name, value)
+        replaced = getattr(self, name)
+        vars(self).setdefault("__replaced__", {}).setdefault(name, []).append(replaced)
+        return _assign(self, place, value)
+
+    def __delattr__(self, name: str) -> None:
+        """Undo the last `__setattr__`: tools that patch a name which is not in `vars` delete it afterward."""
+        if replaced := vars(self).get("__replaced__", {}).get(name):
+            _assign(self, f"{self.__name__.partition('.')[2]}:{name}", replaced.pop())
+        else:
+            super().__delattr__(name)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return importlib.import_module, (self.__name__,)
+
+
+def _assign(old_module: ModuleType, place: str, value: object) -> None:
+    """Set an old name where it is defined today, and in its old module if that imports it."""
+    path, _, name = current(place).partition(":")
+    if name in vars(old_module) and vars(old_module)[name] is load(place):
+        vars(old_module)[name] = value
+    setattr(importlib.import_module(absolute(path)), name, value)
 
 
 def serve_old_names(module_name: str) -> None:
-    """Give a module a `__getattr__` for its rows of `NAMES` and its moved submodules, in front of its own.
+    """Apply a module's rows of the tables. For old names and submodules it gets a `__getattr__`, in front of its own.
 
     Call it in the module's last line. A type checker would accept any name if the module defined `__getattr__` itself.
     """
     module = sys.modules[module_name]
     path = module_name.partition(".")[2]
     own = vars(module).get("__getattr__")
-    children = {old.rpartition(".")[2]: old for old in OLD_PATHS if old.rpartition(".")[0] == path}
+    children = _OLD_SUBMODULES.get(path, {})
+
+    _serve_old_keywords(module, path)
+    _serve_old_classes(module, path)
+    if path in _PATHS_WITH_OLD_NAMES and "__path__" not in vars(module):  # a package only passes names on
+        module.__class__ = _ModuleWithOldNames
 
     def __getattr__(name: str) -> Any:
         place = f"{path}:{name}"
@@ -38,6 +85,28 @@ def serve_old_names(module_name: str) -> None:
     for name, old in children.items():
         if name in vars(module) or name in vars(module).get("__all__", ()) or f"{path}:{name}" in RENAMED:
             sys.modules[absolute(old)] = importlib.util.module_from_spec(old_spec(old))
+
+
+def _serve_old_keywords(module: ModuleType, path: str) -> None:
+    for qualified_name, renames in KEYWORDS.get(path, {}).items():
+        class_name, _, name = qualified_name.rpartition(".")
+        owner = vars(module).get(class_name) if class_name else module
+        function = getattr(owner, "__dict__", {}).get(name)
+        label = qualified_name.removesuffix(".__init__")
+        if isinstance(function, staticmethod | classmethod):
+            setattr(owner, name, type(function)(accept_old_keywords(function.__func__, renames, label)))
+        elif function is not None:  # an outdated row fails a test, and not the import
+            setattr(owner, name, accept_old_keywords(function, renames, label))
+
+
+def _serve_old_classes(module: ModuleType, path: str) -> None:
+    members = MEMBERS.get(path, {})
+    added = ADDED_ATTRIBUTES.get(path, {})
+    names = {*members, *added, *(name.rpartition(".")[0] for name in KEYWORDS.get(path, {}))}
+    for name, cls in list(vars(module).items()):  # in the order of definition, which has the bases first
+        if name in names:
+            serve_old_members(cls, members.get(name, {}))
+            accept_old_pickles(cls, added.get(name, {}))
 
 
 def keep_module_attributes(*functions: Callable[..., object]) -> None:

@@ -47,6 +47,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_fraction, check_positive
@@ -394,3 +395,6 @@ def bo_rep(
         refinement=refinement,
         normalized=bool(normalized),
     )
+
+
+serve_old_names(__name__)

@@ -48,6 +48,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, is_traced
@@ -597,3 +598,6 @@ def multi_block_bilevel(
         blocks=None if blocks is None else int(blocks),
         matrices=bool(matrices),
     )
+
+
+serve_old_names(__name__)

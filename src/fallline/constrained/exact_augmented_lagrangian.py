@@ -42,6 +42,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Bool, Float, PyTree, Scalar
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_flag, check_positive
@@ -557,3 +558,6 @@ def exact_augmented_lagrangian(
     return ExactAugmentedLagrangian(
         tolerance=tolerance, relaxation=relaxation, armijo=armijo, growth=growth, inner=inner, superlinear=superlinear
     )
+
+
+serve_old_names(__name__)

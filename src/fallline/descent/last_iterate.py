@@ -50,7 +50,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
-from .._deprecated import accepts_kind_first, renamed_hyperparameters, renamed_keywords
+from .._deprecated import accepts_kind_first, renamed_hyperparameters, renamed_keywords, serve_old_names
 from ..core.errors import (
     InputError,
     check_choice,
@@ -306,3 +306,6 @@ def last_iterate(
         moment=moment,
     )
     return prox_mirror(schedule, mirror, prox)
+
+
+serve_old_names(__name__)

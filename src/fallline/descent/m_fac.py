@@ -48,6 +48,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Bool, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.memory import check_fits_in_memory
 from ..core.errors import (
@@ -310,3 +311,6 @@ def _choose_damping(state: MFacState, lam: float | None) -> Scalar:
         return jnp.where(state.lam > 0, state.lam, 1)
     assert lam is not None
     return lam
+
+
+serve_old_names(__name__)

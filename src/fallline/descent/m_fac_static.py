@@ -48,6 +48,7 @@ import numpy as np
 from jax.typing import DTypeLike
 from jaxtyping import Array, Bool, Float, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.arrays.inputs import as_arrays, as_floats
 from ..core.arrays.memory import check_fits_in_memory
@@ -661,3 +662,6 @@ def _count_gradients(gradients: GradientFunction, params: PyTree) -> int:
     if not (has_structure and has_shapes and gradient_count):
         raise InputError("gradients", got=[trees.describe_array(leaf) for leaf in leaves], expected=expected)
     return gradient_count
+
+
+serve_old_names(__name__)

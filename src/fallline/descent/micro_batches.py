@@ -9,6 +9,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.objectives.problem import EmpiricalRisk
 from ..core.tracing._outer_products import FactoredGradient, OuterProductFactors
@@ -208,3 +209,6 @@ def _compute_losses_and_gradients(problem: EmpiricalRisk, x: PyTree, rows: PyTre
         return problem.losses(x, rows), problem.per_example_gradients(x, rows)
     losses, gradients = jax.vmap(_differentiate_example(problem), in_axes=(None, 0))(x, rows)
     return losses, jax.tree.map(jnp.conj, gradients)
+
+
+serve_old_names(__name__)

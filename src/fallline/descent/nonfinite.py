@@ -10,6 +10,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Bool, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, check_choice
 from ..parts._transformations import is_transformation, make_extra_args_transformation
 
@@ -84,3 +85,6 @@ def _all_finite(tree: PyTree) -> Bool[Array, ""]:
     if not leaves:
         return jnp.bool_(True)
     return jnp.stack([jnp.all(jnp.isfinite(leaf)) for leaf in leaves]).all()
+
+
+serve_old_names(__name__)

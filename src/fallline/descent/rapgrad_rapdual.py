@@ -54,7 +54,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Int, PyTree
 
-from .._deprecated import renamed_attributes
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_flag
@@ -71,7 +71,6 @@ __all__ = ["ProximalPoint", "rapgrad_rapdual"]
 _GRADIENT_TOLERANCE = 1e-6  # the default of all solvers
 
 
-@renamed_attributes(component_calls="calls.component or calls.block")
 class ProximalState(State):
     """`x` is the center; `value` and `gradient_norm` are None with a warm start.
 
@@ -271,3 +270,6 @@ def rapgrad_rapdual(
         return ProximalPoint(RaDual(mu, smoothness, inner_steps, bool(merged)))
     label = problem.label if isinstance(problem, Problem) else type(problem).__name__
     raise InputError("problem", got=label, expected="a FiniteSum, or a MultiBlock")
+
+
+serve_old_names(__name__)

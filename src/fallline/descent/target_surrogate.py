@@ -56,7 +56,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from .._deprecated import renamed_attributes, renamed_keywords, serve_old_names
+from .._deprecated import renamed_keywords, serve_old_names
 from ..core.algorithms.optimizer import Optimizer, optimizer
 from ..core.algorithms.solver import ONE_GRADIENT_CALL, ONE_MINIBATCH_CALL, Solver, State
 from ..core.arrays import trees
@@ -251,7 +251,6 @@ def _descend_surrogate(
     return trees.cast_like(_InnerState(x, optimizer_state, counts_as_int32(state.calls + search_calls)), state)
 
 
-@renamed_attributes(target_gradients="calls.target_gradient")
 class TargetState(State):
     """`seen` has the results of a pass over all examples at `x`. It is None with minibatches, as `value` then is."""
 
@@ -267,7 +266,6 @@ class _InnerState(NamedTuple):
     calls: Calls
 
 
-@renamed_attributes(eta="step_size")
 class TargetSurrogate(Solver):
     """See the module's docstring for the algorithm and the names."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from .._deprecated import serve_old_names
 from ..core.models import is_weight
 from .measurements import Estimate
 from .result import Diagnosis, Finding, LayerReport, Trial
@@ -177,3 +178,6 @@ def find_unusually_sized_weights(layers: Sequence[LayerReport]) -> list[LayerRep
     if large:
         return large
     return small if 2 * len(small) >= len(by_size) else []
+
+
+serve_old_names(__name__)

@@ -61,6 +61,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, ArrayLike, Float, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.checkpoints.checkpoint import Checkpoint
@@ -646,3 +647,6 @@ def co2_overlapped(
     if solver.measured:  # the user has left the step size open
         setup = with_default_step_size(setup, checkpoint)
     return OverlappedRun(setup).run(rounds, checkpoint)
+
+
+serve_old_names(__name__)

@@ -43,6 +43,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Bool, Int, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.arrays import trees
 from ..core.errors import check_choice, check_count, check_flag, check_nonnegative, check_positive
 from ..core.results.calls import Calls
@@ -283,3 +284,6 @@ def decentralized_noise(
         optimizer=optimizer,
         measured=tunable_settings,
     )
+
+
+serve_old_names(__name__)

@@ -51,7 +51,7 @@ import numpy as np
 from jaxtyping import Array, Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import renamed_keywords
+from .._deprecated import renamed_keywords, serve_old_names
 from ..core.algorithms.solver import numbers_as_arrays
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_count, check_flag, check_nonnegative, check_positive, warn_user
@@ -735,3 +735,6 @@ def network_lasso_path(
     if unfinished:
         warn_user(f"the network lasso did not converge for the strengths {', '.join(unfinished)}")
     return path
+
+
+serve_old_names(__name__)

@@ -18,6 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError, summarize_error
 from ..core.models.tensors import Module, Tensor, as_array, import_torch, is_tensor
 from ..core.models.torch_model import copy_with_parameters, trainable_parameters
@@ -310,3 +311,6 @@ def _call_on_host(callback: _Callback, template: PyTree, *arguments: PyTree) -> 
 
 def _as_float32(tensor: Tensor) -> np.ndarray:
     return as_array(tensor).astype(np.float32, copy=False)
+
+
+serve_old_names(__name__)

@@ -38,7 +38,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from .._deprecated import accepts_box
+from .._deprecated import accepts_box, serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.models.tensors import arrays_by_path, is_tensor, map_arrays
@@ -319,3 +319,6 @@ def fed_adversarial(
         evaluations=evaluations,
         has_default_attack=has_default_attack,
     )
+
+
+serve_old_names(__name__)

@@ -40,7 +40,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, Float, PyTree
 
-from .._deprecated import accepts_box
+from .._deprecated import accepts_box, serve_old_names
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
 from ..core.objectives.problem import Problem
@@ -352,3 +352,6 @@ def fzoos(
         nearest=int(nearest),
         measured=tunable_settings,
     )
+
+
+serve_old_names(__name__)

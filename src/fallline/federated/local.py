@@ -3,8 +3,9 @@
     client i:   y ← x;   K_i times  y ← y − η g,  g = ∇f_i(y; batch);   sends y − x
     server:     x ← x + η_s Σ_i w_i (y_i − x) / Σ_i w_i      over the sampled clients
 
-Other methods of this package are subclasses of `FedAvg` too. They replace `start`, `direction`, `report` or `combine`.
-Their arithmetic is that of `core/arrays/_arrays.py`, so that the same rule runs on JAX arrays and on PyTorch tensors.
+Other methods of this package are subclasses of `FedAvg` too. They replace `local_start`, `local_direction`,
+`make_client_message` or `combine_replies`. Their arithmetic is that of `core/arrays/_arrays.py`, so that the same rule
+runs on JAX arrays and on PyTorch tensors.
 """
 
 from __future__ import annotations

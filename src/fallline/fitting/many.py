@@ -12,6 +12,7 @@ import jax
 import numpy as np
 from jaxtyping import PyTree
 
+from .._deprecated import serve_old_names
 from ..core.errors import InputError
 from ..core.objectives.losses import deviance_residuals
 from ..core.results.certificate import Verdict
@@ -725,3 +726,6 @@ def _compute_total_squares(block: DataBlock) -> np.ndarray:
     weights = np.broadcast_to(mask / variances, block.y.shape)
     mean = np.sum(weights * block.y, axis=1, keepdims=True) / weights.sum(axis=1, keepdims=True)
     return np.sum(weights * (block.y - mean) ** 2, axis=1)
+
+
+serve_old_names(__name__)

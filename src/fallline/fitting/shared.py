@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from .._deprecated import serve_old_names
 from .._engine.loop import RunOptions
 from .._engine.problem.functions import Stacked
 from .._engine.problem.objectives import Squares
@@ -314,3 +315,6 @@ def _join_constraints(parts: list[HostProblem], indices: list[np.ndarray]) -> Co
         np.concatenate([constraint.most for constraint in constraints]),
         np.concatenate([constraint.kept for constraint in constraints]),
     )
+
+
+serve_old_names(__name__)

@@ -16,6 +16,7 @@ from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 from scipy.spatial.distance import pdist, squareform
 
+from .._deprecated import serve_old_names
 from ..core.errors import FalllineError
 from ..core.results.result import Quality, Result
 from ..core.results.status import Status
@@ -288,3 +289,6 @@ def _sample_conditional(conditional: Conditional, conditions: np.ndarray, rng: n
     """Draw one sample of a conditional distribution for each row of `conditions`."""
     noise = rng.normal(size=(len(conditions), conditional.noises)).astype(conditions.dtype)
     return np.asarray(apply_to_rows(conditional, conditions, noise))
+
+
+serve_old_names(__name__)

@@ -52,7 +52,7 @@ import optax
 from jaxtyping import Array, Bool, Float, Int, PyTree
 from numpy.typing import ArrayLike
 
-from .._deprecated import renamed_hyperparameters
+from .._deprecated import renamed_hyperparameters, serve_old_names
 from ..core.algorithms.extra_arguments import check_extra_arguments
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_fraction, check_nonnegative, check_positive, is_traced
@@ -526,3 +526,6 @@ def _read_failure_probability(delta: float) -> float:
     check_fraction("failure_probability", delta)
     check_positive("failure_probability", delta)
     return float(delta)
+
+
+serve_old_names(__name__)

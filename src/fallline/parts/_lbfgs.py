@@ -9,6 +9,8 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, Float
 
+from .._deprecated import serve_old_names
+
 __all__ = ["Memory"]
 
 _NUM_STORED_PAIRS = 20  # steps that the curvature is estimated from; the upper end of the usual range, 3 to 20
@@ -71,3 +73,6 @@ class Memory(NamedTuple):
         weight = self.weights[-1]
         change = self.changes[-1]
         return jnp.where(weight > 0, 1 / (weight * jnp.vdot(change, change)), 1 / jnp.maximum(1, jnp.linalg.norm(g)))
+
+
+serve_old_names(__name__)

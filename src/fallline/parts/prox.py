@@ -36,7 +36,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, ArrayLike, Float, PyTree
 
-from .._deprecated import renamed_attributes, renamed_keywords
+from .._deprecated import renamed_keywords, serve_old_names
 from ..core.arrays import inputs, trees
 from ..core.errors import InputError, check_choice, check_nonnegative, check_positive, is_traced
 
@@ -154,7 +154,6 @@ class _Projection(Prox):
         return jax.tree.map(lambda new, old: new.astype(old.dtype), projection, v)
 
 
-@renamed_attributes(low="lower", high="upper")
 class Box(_Projection):
     """The real points with lower ≤ x ≤ upper in each entry.
 
@@ -340,3 +339,6 @@ def _broadcast_to_leaves(name: str, value: PyTree, like: PyTree) -> PyTree:
         got = f"the structure {jax.tree.structure(value)}"
         raise InputError(name, got, expected=f"one array, or {jax.tree.structure(like)} as the point")
     return value
+
+
+serve_old_names(__name__)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+from .._deprecated import serve_old_names
 from ..core.checkpoints.checkpoint import Checkpoint
 from ..core.checkpoints.saved_run import STAGED_HEADER_FIELD
 from ..core.running._job import current_job
@@ -74,3 +75,6 @@ def first_format(checkpoint: Checkpoint | str | Path | None) -> int | None:
         if saved.format == number or marker.exists():
             return number
     return None
+
+
+serve_old_names(__name__)

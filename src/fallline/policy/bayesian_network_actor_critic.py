@@ -48,6 +48,7 @@ import optax
 from jaxtyping import Array, Float, PyTree
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_count, check_nonnegative, check_positive
@@ -386,3 +387,6 @@ def bayesian_network_actor_critic(
         return policy, team_ppo() if solver is None else solver
 
     return train_policy(problem, setup, steps=steps, every=every, key=key, **options)
+
+
+serve_old_names(__name__)

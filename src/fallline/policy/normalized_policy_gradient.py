@@ -52,6 +52,7 @@ import jax.numpy as jnp
 import optax
 from jaxtyping import Array, PyTree, Scalar
 
+from .._deprecated import serve_old_names
 from ..core.algorithms.solver import Solver, State
 from ..core.arrays import trees
 from ..core.errors import InputError, check_choice, check_count, check_flag, check_fraction, check_positive
@@ -534,3 +535,6 @@ def normalized_policy_gradient(
         if stopping_rule is not None:
             options["stop"] = stopping_rule
     return train_policy(problem, setup, steps=steps, every=every, key=key, **options)
+
+
+serve_old_names(__name__)

@@ -10,6 +10,7 @@ import jax
 import jax.numpy as jnp
 from jaxtyping import Array, ArrayLike, Bool, Float, PyTree
 
+from ..._deprecated import serve_old_names
 from ...core.algorithms.solver import Solver, State
 from ...core.arrays import trees
 from ...core.objectives.problem import Problem
@@ -376,3 +377,6 @@ def _multiply_rows(product: Callable[[Array], Array], basis: Array) -> Array:
         k for k in range(_PRODUCTS_PER_BLOCK, 0, -1) if n % k == 0
     )  # a smaller last block would be compiled separately
     return jax.lax.map(product, basis, batch_size=block)
+
+
+serve_old_names(__name__)

@@ -13,7 +13,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, ArrayLike, PyTree
 
-from ..._deprecated import renamed_attributes, with_current_keywords
+from ..._deprecated import serve_old_names, with_current_keywords
 from ..arrays import trees
 from ..errors import (
     FalllineError,
@@ -57,7 +57,6 @@ class OptimizerState(State):
     iterate: PyTree = None
 
 
-@renamed_attributes(extra="extra_arguments")
 class Optimizer(Solver):
     """Runs an Optax transformation: gradient, `update`, `apply_updates`.
 
@@ -704,3 +703,6 @@ def _compute_dummy_update(transformation: optax.GradientTransformation, params: 
     extra = {name: dummies[name] for name in find_extra_arguments(transformation) & dummies.keys()}
     updates, _ = transformation.update(gradient, state, params, **search_arguments, **extra)
     return updates
+
+
+serve_old_names(__name__)

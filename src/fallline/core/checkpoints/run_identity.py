@@ -280,7 +280,7 @@ def _hash_solver_code(solver: Solver) -> str:
     visited = set()
     contents = []
     while pending:
-        item = pending.pop()
+        item = inspect.unwrap(pending.pop())
         if item in visited:
             continue
         visited.add(item)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypedDict
 
+from ..._deprecated import serve_old_names
 from ..checkpoints.checkpoint import Checkpoint
 from ..errors import check_choice
 from .progress import Progress
@@ -48,3 +49,6 @@ def check_options(options: Mapping[str, Any], options_type: Any = LoopOptions, a
     """Refuse an option that the `TypedDict` `options_type` does not have, naming the nearest one."""
     for name in options:
         check_choice(argument, name, options_type.__optional_keys__)
+
+
+serve_old_names(__name__)

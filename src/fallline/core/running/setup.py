@@ -11,7 +11,7 @@ import jax
 import numpy as np
 from jaxtyping import Array, PyTree
 
-from ..._deprecated import renamed_attributes, serve_old_names
+from ..._deprecated import serve_old_names
 from ..algorithms.solver import Solver, init_solver_state, numbers_as_arrays
 from ..arrays import trees
 from ..errors import InputError, check_count, is_inside_jit, is_traced
@@ -34,7 +34,6 @@ _MAX_STEPS = 2**31 - 1
 _MAX_SMALL_SIZE = 100_000  # with up to so many numbers in point and data, a run takes milliseconds
 
 
-@renamed_attributes(numbers="settings")
 @dataclasses.dataclass(frozen=True)
 class RunSetup:
     """The checked arguments of a run, with all numbers as arrays.

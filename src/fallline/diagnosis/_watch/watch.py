@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from ..._deprecated import serve_old_names
 from ...core.errors import InputError, summarize_error
 from ...core.models.tensors import import_torch, is_torch_module
 from ...data.reading import escape_control_characters
@@ -353,3 +354,6 @@ def watch(
     if log is not None and not callable(log):
         raise InputError("log", got=repr(log), expected="a function, or None")
     return Watch(models, optimizers, log)
+
+
+serve_old_names(__name__)

@@ -43,7 +43,7 @@ import numpy as np
 import optax
 from jaxtyping import Array, ArrayLike, Bool, Float, Int, PyTree
 
-from ..._deprecated import renamed_hyperparameters
+from ..._deprecated import renamed_hyperparameters, serve_old_names
 from ...core.arrays import trees
 from ...core.errors import InputError, check_choice, check_count, check_nonnegative
 from ...parts._number_types import Scalar
@@ -374,3 +374,6 @@ def _find_state_axes(state: optax.OptState, params: PyTree, unit_axes_by_leaf: P
         return -1
 
     return jax.tree.map_with_path(find_axis, state)
+
+
+serve_old_names(__name__)

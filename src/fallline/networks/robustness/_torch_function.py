@@ -15,6 +15,7 @@ import numpy as np
 from jax.tree_util import Partial
 from jaxtyping import Array
 
+from ..._deprecated import serve_old_names
 from ...core.models.tensors import as_array, import_torch
 from ...core.objectives.host_calls import call_on_host, reraising_callback_errors
 
@@ -132,3 +133,6 @@ def _call_with_handle(
 
     # `user_functions` would add functions to the fingerprint that identifies a checkpoint.
     return call_on_host(host_function, output_size, *vectors, user_functions=())
+
+
+serve_old_names(__name__)

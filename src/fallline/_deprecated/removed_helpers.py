@@ -1,0 +1,63 @@
+"""Released helpers of the methods that were merged into other code, in terms of that code."""
+
+import jax.numpy as jnp
+from jaxtyping import Array, ArrayLike, PyTree
+
+from .places import load
+
+
+def _count_component_calls(state: PyTree) -> Array:
+    return state.calls.component if "component" in state.calls.counts else state.calls.block
+
+
+# The `doc` of a property is what its warning recommends.
+component_calls = property(_count_component_calls, doc="ProximalState.calls.component, or calls.block with RapDual")
+independence = property(lambda system: system.gram_eigenvalues[0], doc="System.gram_eigenvalues[0]")
+
+
+def shaken(batch: Array, center: Array, solver: PyTree, noise: Array, key: Array) -> Array:
+    """Return the particles of consensus-based optimization after drift and noise."""
+    return solver._drift_and_diffuse(batch, center, noise, key)
+
+
+def decreasing(t: Array, eta: ArrayLike, p: ArrayLike) -> Array:
+    """Return the step size η / t^{1/p}."""
+    return load("descent.last_iterate:_convex_step_size")("decreasing", t, eta, None, p)
+
+
+def linear(t: Array, eta: ArrayLike, steps: ArrayLike, p: ArrayLike) -> Array:
+    """Return the step size η (T − t + 1) / T^{1 + 1/p}."""
+    return load("descent.last_iterate:_convex_step_size")("linear", t, eta, steps, p)
+
+
+def two_phase(t: Array, steps: int, mu: float, shift: float) -> Array:
+    """Return the step size 1/(μ c) up to τ = ⌈T/2⌉, and then 2/(μ (2c + t − τ)), where c = 1 + `shift`."""
+    return 2 / (mu * (2 * (1 + shift) + jnp.maximum(t - jnp.ceil(steps / 2), 0)))
+
+
+def too_large(found: object, trials: object, prefix: str = "") -> list[object]:
+    """Return a finding if smaller steps, or steps with less noise, lead clearly further down."""
+    return load("diagnosis.step_rules:_find_large_steps")(found, trials, from_new_weights=bool(prefix))
+
+
+def solve(
+    lines: object,
+    masses: Array,
+    sums: Array,
+    gamma: ArrayLike,
+    price: ArrayLike | None,
+    tolerance: ArrayLike,
+    steps: ArrayLike,
+    key: Array,
+    *,
+    k: int,
+    dual: bool = False,
+    batch_size: int | None = None,
+    span: ArrayLike = 0.0,
+    so_far: PyTree = None,
+    **options: int,
+) -> tuple[Array, ...]:
+    """Return the fields of a `SparsePlan`. The `options` are `sweeps` and `is_feasible`."""
+    make_dual = load("transport.sparse_dual:Dual")
+    problem = make_dual(lines, masses, sums, gamma, price, tolerance, steps, key, span, k, dual, batch_size)
+    return load("transport.sparsity_constrained_ot:find_sparse_plan")(problem, so_far, **options)

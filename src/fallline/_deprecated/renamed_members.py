@@ -1,0 +1,615 @@
+"""Methods and attributes that have been renamed. The module that defines their class calls `serve_old_names`."""
+
+# "module": {"Class": {"old": "new"}}, with today's module and class. Subclasses inherit a row. "new" may be dotted, or
+# the `module:name` of a function or property outside the class. Names with an underscore are here for old pickles.
+MEMBERS: dict[str, dict[str, dict[str, str]]] = {
+    "_engine.trust_region.compiled": {"TrustRegion": {"falls_beyond": "falls_beyond_newton_step"}},
+    "_engine.trust_region.step": {
+        "Box": {
+            "free": "is_free",
+            "free_part": "projected_gradient",
+            "snapped": "snap_to_bounds",
+            "within": "best_projected_step",
+        }
+    },
+    "bilevel.bilevel_penalty": {
+        "_Penalty": {"begin": "_make_common_fields", "penalty": "_compute_sigma", "rate": "_choose_lower_rate"}
+    },
+    "bilevel.bo_rep": {"BoRep": {"measures": "uses_measured_curvature"}},
+    "bilevel.multi_block_bilevel": {
+        "MultiBlockBilevel": {"drawn": "_count_drawn"},
+        "_Derivatives": {"slope": "lower_gradient", "direct": "x_gradient", "upper": "upper_gradient"},
+    },
+    "blackbox.estimators": {"Differences": {"correct": "correct_gradient"}},
+    "cli.activity": {
+        "IdleTimes": {"leaders": "leader_pids", "idle": "stopped_seconds", "stopped": "_processor_seconds"},
+        "ProcessActivity": {"seconds": "processor_seconds"},
+    },
+    "cli.fit_data": {"FitColumns": {"lines": "line_numbers", "groups": "group_labels"}},
+    "cli.processes": {
+        "Processes": {
+            "read": "handle_next_message",
+            "until": "handle_messages_until",
+            "ask": "request_locations",
+            "place": "script_location",
+            "living": "living_ranks",
+            "send": "send_signal",
+            "leave": "wait_for_exit",
+            "ends": "script_exits",
+            "gone": "exited_ranks",
+            "answers": "answering_ranks",
+            "last_lines": "last_error_lines",
+            "output_closed": "is_output_closed",
+        },
+        "ScriptExit": {"code": "exit_code", "words": "error_message", "lost_another": "has_lost_peer"},
+    },
+    "cli.target": {
+        "CommandProblem": {
+            "chosen": "chosen_options",
+            "begin": "initial_point_source",
+            "measure": "compute_metrics",
+            "draw": "draw_point",
+            "judge": "review_solution",
+            "read": "describe_readings",
+            "start": "initial_point",
+            "starts": "initial_point_function",
+            "point": "read_point",
+            "about": "describe_problem",
+        }
+    },
+    "constrained.exact_augmented_lagrangian": {
+        "System": {
+            "spectrum": "gram_eigenvalues",
+            "hardness": "inverse_bound",
+            "size": "derivative_bound",
+            "independence": "_deprecated.removed_helpers:independence",
+        },
+        "_ScaledProblem": {"value": "objective_unit", "rows": "constraint_units", "lagrangian_gradient": "evaluate"},
+    },
+    "constrained.linear_fits": {
+        "LinearObjective": {
+            "exact": "exact_fit_level",
+            "far": "divergence_limit",
+            "misfit": "value",
+            "refitted": "refit_on_support",
+            "slopes": "scaled_loss_derivatives",
+            "block": "make_block_gradient",
+            "columns": "extract_columns",
+        },
+        "SmoothLoss": {"first": "initial_loss"},
+    },
+    "constrained.sets": {"Within": {"average": "average_by_factor", "has": "contains"}},
+    "constrained.steiner": {
+        "Graph": {"_edges": "_edge_list", "_costs": "_cost_list"},
+        "GraphProjection": {"_last": "_last_multiplier"},
+    },
+    "core.algorithms.optax_protocols": {"ObjectiveCallbacks": {"calls": "count_calls"}},
+    "core.algorithms.optimizer": {
+        "Optimizer": {"begin": "init_optax_state", "move": "apply_update", "extra": "extra_arguments"}
+    },
+    "core.checkpoints.checkpoint": {"CheckpointManager": {"about": "run_header"}},
+    "core.checkpoints.resume": {"VerifiedCheckpoint": {"begin": "restore_loop_state"}},
+    "core.models.pytree_model": {"PytreeModel": {"call": "uncompiled_loss", "with_function": "with_loss"}},
+    "core.models.torch_model": {
+        "TorchModel": {
+            "gathered": "join_into_vector",
+            "pieces": "split_into_tensors",
+            "named": "split_by_name",
+            "at": "using_parameters",
+            "value": "loss_tensor",
+            "slope": "flat_gradient_of",
+            "function": "loss_function",
+            "rounding": "machine_epsilon",
+            "is_exact": "has_exact_hvp",
+        }
+    },
+    "core.models.torch_problem": {"TorchProblem": {"flat": "flatten_point"}},
+    "core.objectives.batch_reader": {"BatchReader": {"take": "next_batch"}},
+    "core.objectives.host_functions": {
+        "Flattener": {"name": "coordinate_name", "complex": "is_complex"},
+        "HostFunctions": {"ask": "call_by_name"},
+        "HostObjective": {"errors": "estimate_errors", "form": "flattener"},
+    },
+    "core.objectives.prepared": {"PreparedProblem": {"at": "with_point", "retraced": "retrace_at"}},
+    "core.results.history": {"History": {"restored": "from_table", "table": "numbers_and_rows"}},
+    "core.running.chunk": {
+        "Carry": {"watch": "monitor", "extra": "loop_calls"},
+        "Plan": {"best": "best_metric_column", "keep_last": "keep_last_finite", "each": "record_each_step"},
+        "RunOutcome": {"measures": "metrics", "test": "rule_index", "laps": "overflows"},
+    },
+    "core.running.execution": {
+        "RunExecutor": {
+            "traced": "run_inside_jit",
+            "hosted": "run_in_chunks",
+            "split": "leaves_and_static",
+            "untraced": "plain_objective",
+            "parts": "loop_arguments",
+            "names": "rule_names",
+        }
+    },
+    "core.running.hosts": {
+        "ProcessTeam": {"agree": "max_over_processes", "many": "is_multiprocess", "speaks": "is_primary"}
+    },
+    "core.running.pacing": {
+        "ChunkPace": {"seconds": "seconds_per_step", "steps": "chunk_steps", "start": "plan_first_chunk"}
+    },
+    "core.running.setup": {"RunSetup": {"parts": "loop_arguments", "numbers": "settings"}},
+    "core.running.stopping": {"RunObservation": {"own": "solver_calls"}, "StoppingRule": {"leaves": "alternatives"}},
+    "core.tracing.pieces": {
+        "Pieces": {"names": "operation_names", "found": "collected_gaps", "unknown": "unlocated_kinks"}
+    },
+    "core.tracing.program": {
+        "JaxprKeyBuilder": {
+            "array": "array_key",
+            "parameter": "parameter_key",
+            "unknown": "opaque_key",
+            "parameters": "equation_parameters_key",
+            "jaxpr": "jaxpr_key",
+        },
+        "Program": {
+            "results": "output_types",
+            "kinks": "nonsmooth_operations",
+            "squares": "find_square_terms",
+            "squared": "evaluate_square_bases",
+        },
+        "StaticPart": {"rest": "static_leaves", "tree": "treedef"},
+    },
+    "core.tracing.smoothness": {
+        "KinkMap": {"has_switch": "has_real_comparison", "names": "kink_names"},
+        "KinkSite": {"kink": "kink_name", "is_switch": "compares_reals", "inner": "inner_kink_maps"},
+    },
+    "data.examples": {"LabeledExamples": {"owners": "clients"}},
+    "data.grid": {"CellGrid": {"above": "nonblank_lines_above", "durations": "duration_columns"}},
+    "data.layout": {
+        "TableLayout": {
+            "numeric": "numeric_columns",
+            "first": "first_data_line",
+            "support": "fit_score",
+            "text": "mean_text_length",
+        }
+    },
+    "data.numbers": {"NumberColumn": {"bad": "is_faulty"}},
+    "data.options": {"TableOptions": {"of": "from_mapping", "given": "explicit_options"}},
+    "data.reading": {"ReadSummary": {"noting": "with_notes", "without": "with_dropped_lines", "about": "as_json_dict"}},
+    "data.series": {"TimeSeries": {"time": "time_column", "following": "next_times"}},
+    "data.table": {
+        "Table": {
+            "rename": "rename_columns",
+            "copies": "duplicate_column_names",
+            "find": "resolve_column_name",
+            "position": "column_position",
+            "index": "index_column",
+            "counts_rows": "is_row_counter",
+            "kind": "column_kind",
+            "is_labels": "can_label_rows",
+            "numbers": "read_numbers",
+            "dates": "read_dates",
+            "texts": "read_texts",
+            "check_clock": "check_times_unambiguous",
+            "twice": "duplicate_names",
+        }
+    },
+    "descent.micro_batches": {
+        "Batch": {
+            "passes": "num_micro_batches",
+            "nothing": "empty_moments",
+            "add_mean": "accumulate_mean",
+            "add_examples": "accumulate_moments",
+            "slopes": "directional_moments",
+        }
+    },
+    "descent.rapdual": {
+        "RaDual": {
+            "count": "count_blocks",
+            "steps": "count_inner_steps",
+            "measure": "estimate_curvature_moduli",
+            "begin": "evaluate_first_center",
+            "numbers": "coefficients",
+            "look": "evaluate",
+        }
+    },
+    "descent.rapgrad": {
+        "RaGrad": {
+            "steps": "count_inner_steps",
+            "measure": "estimate_curvature_moduli",
+            "begin": "evaluate_first_center",
+            "look": "evaluate",
+        }
+    },
+    "descent.rapgrad_rapdual": {"ProximalState": {"component_calls": "_deprecated.removed_helpers:component_calls"}},
+    "descent.target_surrogate": {
+        "TargetState": {"target_gradients": "calls.target_gradient"},
+        "TargetSurrogate": {"eta": "step_size"},
+    },
+    "diagnosis._watch.watch": {
+        "Watch": {
+            "_given": "_models",
+            "_signs": "_signs_by_name",
+            "_loop": "_loop_watcher",
+            "_failure": "_check_failure_text",
+        }
+    },
+    "diagnosis.examination": {
+        "Examination": {
+            "steps": "trial_steps",
+            "rest": "training_batches",
+            "held": "held_out_batches",
+            "found": "diagnosis",
+        }
+    },
+    "diagnosis.measurements": {
+        "GradientStatistics": {"mean": "mean_gradient", "reacts": "data_dependent_mask", "losses": "batch_losses"},
+        "NonFiniteBatchError": {"batch": "batch_index"},
+    },
+    "diagnosis.monitor": {
+        "Monitor": {
+            "_accumulation": "_batches_per_step",
+            "_began": "_start_time",
+            "_spent": "_measuring_seconds",
+            "_last": "_last_measurement_seconds",
+            "_steps": "_step_count",
+            "_before": "_previous_batch",
+            "_scatter": "_noise_samples",
+            "_sizes": "_peak_eigenvalue_magnitudes",
+            "_failures": "_parts_warned_about",
+            "_directions": "_eigenvector_estimates",
+            "_shifts": "_spectral_shifts",
+        }
+    },
+    "diagnosis.steps": {
+        "OptaxAdapter": {
+            "left_out": "unoptimized_names",
+            "follow": "take_step",
+            "begun": "start_new_run",
+            "response": "compute_response",
+            "start": "current_run",
+        },
+        "OptimizerAdapter": {
+            "start": "current_run",
+            "left_out": "unoptimized_names",
+            "follow": "take_step",
+            "begun": "start_new_run",
+            "response": "compute_response",
+        },
+    },
+    "diagnosis.torch_steps": {
+        "TorchOptimizerAdapter": {
+            "begun": "start_new_run",
+            "extended": "with_extra_parameters",
+            "squared_gradient": "estimate_squared_gradient_norm",
+            "follow": "take_step",
+            "response": "compute_response",
+            "given": "user_optimizer",
+            "left_out": "unoptimized_names",
+            "is_restarted": "is_schedule_restarted",
+            "start": "current_run",
+        }
+    },
+    "diagnosis.training": {
+        "MeasurementBudget": {
+            "steps": "trial_steps",
+            "batches": "max_batches",
+            "curvature": "num_curvature_batches",
+            "probes": "num_trace_probes",
+            "directions": "computes_eigenvectors",
+        },
+        "Training": {
+            "accumulation": "batches_per_step",
+            "given_loss": "user_loss",
+            "given_model": "user_model",
+            "stopped": "stop_gradient_names",
+            "loader_size": "loader_batch_size",
+            "effort": "budget",
+            "is_restarted": "is_schedule_restarted",
+            "has_ended": "has_schedule_ended",
+            "tick": "before_each_pass",
+        },
+    },
+    "distributed.client": {"Client": {"everything": "full_batch"}},
+    "distributed.decentralized_noise": {"DecentralizedNoise": {"noise": "draw_noise"}},
+    "distributed.federation": {
+        "AggregatedReplies": {"share": "total_weight"},
+        "Federation": {
+            "server_memory": "init_server_memory",
+            "client_memory": "init_client_memory",
+            "replay": "replay_update",
+            "deployed": "for_deployment",
+            "personal": "personal_model",
+            "first_memory": "init_memory_of_client",
+            "play": "run_phase",
+        },
+        "Method": {"inherited": "inherited_variables", "prepared": "prepare_run"},
+        "Network": {
+            "sample": "sample_clients",
+            "mark": "make_client_mask",
+            "divide": "divide_by_weight",
+            "count": "num_clients",
+            "requests": "num_requests",
+        },
+        "Request": {"may_repeat": "can_repeat_client", "sent": "compress_message"},
+    },
+    "distributed.network_lasso": {
+        "NetworkLasso": {
+            "edges": "edge_endpoints_and_strengths",
+            "lengths": "edge_distances",
+            "moves": "compute_edge_moves",
+            "shrunk": "shrink_distances",
+            "clustered": "cluster_models",
+            "failure": "explain_failure",
+            "restored": "to_original_units",
+        }
+    },
+    "distributed.node_problems": {
+        "LinearLoss": {"parts": "split_batch"},
+        "NodeSolver": {"first_memory": "initial_memory", "own": "local_data", "like": "template"},
+    },
+    "distributed.processes": {"LaunchSettings": {"environment": "to_environment", "found": "from_environment"}},
+    "distributed.replicas": {"Arrivals": {"there": "reaches_server", "back": "reaches_worker"}},
+    "distributed.workers": {
+        "Workers": {
+            "devices": "num_devices",
+            "local": "workers_per_device",
+            "ids": "local_worker_ids",
+            "put": "put_on_devices",
+            "spread": "run_on_devices",
+            "are_side_by_side": "can_vectorize",
+            "each": "map_workers",
+            "update": "map_with_memory",
+            "gathered": "map_and_gather",
+        }
+    },
+    "federated._projection": {
+        "Projection": {
+            "split": "split_into_blocks",
+            "norms": "block_norms",
+            "allot": "allocate_directions",
+            "add": "add_decoded",
+        }
+    },
+    "federated._released_ferret": {
+        "Ferret": {
+            "probe": "measure_slope_and_curvature",
+            "longest_step": "max_server_step_size",
+            "blocks": "flatten_to_blocks",
+            "sizes": "block_sizes",
+        }
+    },
+    "federated._torch_loss": {"TorchLoss": {"start": "initial_weights", "module": "export_module"}},
+    "federated.agreement": {
+        "Agreement": {
+            "released": "for_legacy_run",
+            "terms": "settings_fingerprint",
+            "key_of": "key_for_step",
+            "is_released": "is_legacy_run",
+            "user": "user_model",
+        },
+        "NodeMessage": {"words": "header", "of": "pack", "read": "unpack"},
+        "Party": {
+            "begin": "initial_state",
+            "restore": "restore_state",
+            "expect": "describe_exchange",
+            "shapes": "state_template",
+            "log": "update_log_template",
+        },
+    },
+    "federated.conditioning": {"Sample": {"shares": "client_weights", "pooled": "pooled_batch"}},
+    "federated.fed_curricula": {"FedCurricula": {"exposed": "count_admitted"}},
+    "federated.ferret": {
+        "Ferret": {
+            "projection": "make_projection",
+            "catch_up": "sync_client_versions",
+            "probe": "measure_slope_and_curvature",
+            "longest_step": "federated._released_ferret:Ferret.max_server_step_size",
+            "blocks": "federated._released_ferret:Ferret.flatten_to_blocks",
+            "sizes": "federated._released_ferret:Ferret.block_sizes",
+        }
+    },
+    "federated.fzoos": {
+        "FZooS": {
+            "explore": "query_uncertain_points",
+            "process": "fit_local_process",
+            "shared": "shared_features",
+            "around": "draw_points_around",
+            "inside": "clip_to_box",
+        }
+    },
+    "federated.local": {
+        "ClientContext": {"told": "server_extras"},
+        "FedAvg": {
+            "tell": "make_server_extras",
+            "combine": "combine_replies",
+            "moved": "apply_server_step",
+            "train": "train_locally",
+            "steps": "count_local_steps",
+            "most_steps": "max_local_steps",
+            "calls": "calls_per_step",
+            "start": "local_start",
+            "direction": "local_direction",
+            "report": "make_client_message",
+        },
+    },
+    "federated.parties": {
+        "Server": {
+            "write": "send_to_clients",
+            "leave_out": "log_excluded_client",
+            "read": "unpack_client_arrays",
+            "agreed": "agreement",
+            "post": "deliver_messages",
+            "say": "log_line",
+            "connected": "list_connected_nodes",
+            "facts": "node_info",
+            "run": "run_id",
+            "taken": "accepted_reply_counts",
+            "before": "initial_losses",
+            "saved": "committed_reply_counts",
+            "doubts": "caveats",
+            "was_spoiled": "has_nonfinite_reply",
+            "versions": "client_versions",
+        }
+    },
+    "federated.roster": {
+        "Roster": {"reordered": "reordered_nodes", "seats": "client_identities", "table": "data_description"}
+    },
+    "federated.streams": {
+        "Loaders": {"weights": "resolve_weights", "held_out": "read_held_out", "stream": "make_stream_problem"}
+    },
+    "federated.surrogate": {
+        "Process": {"uncertainty": "gradient_uncertainty"},
+        "Queries": {"is_known": "has_finite_value"},
+    },
+    "federated.variables": {"Variables": {"are_changed": "changes_variables"}},
+    "fitting._fitted_curve": {
+        "Curve": {
+            "at": "evaluate_at",
+            "fitted": "fitted_values",
+            "judgment": "judge_residuals",
+            "has_no_counts": "predicts_zero_counts",
+            "squares": "sum_of_squares",
+        }
+    },
+    "fitting._task": {"Task": {"member": "for_data_set"}},
+    "fitting.data_sets": {"DataSet": {"residuals": "build_residual_problem", "rows": "select_rows"}},
+    "fitting.formula": {
+        "Formula": {"substituted": "substitute", "linear": "find_linear_names", "units": "derive_units"}
+    },
+    "fitting.many": {"Grouped": {"some": "take_as_rows"}, "Stack": {"some": "take_as_rows"}},
+    "fitting.model": {"Model": {"vector": "to_parameter_vector"}},
+    "fitting.vectorized": {
+        "BatchFitter": {"run": "map_over_data_sets", "normal": "normal_equations"},
+        "BatchResults": {"values": "parameters", "inverse": "inverse_curvature"},
+    },
+    "inference.calendar_terms": {"Terms": {"size": "num_coefficients", "at": "regressors_at"}},
+    "inference.choices": {
+        "ProgramRun": {
+            "picks": "overrides",
+            "repeats": "repetitions",
+            "is_held": "stops_gradients",
+            "is_whole": "uses_all_rows",
+            "is_first": "finds_parameters",
+            "terms": "collect_terms",
+            "total": "sum_terms",
+            "setting": "override_fields",
+            "repeat": "repeat_for_particles",
+            "averages": "repetitions_by_draw",
+            "drawn": "drawn_sites",
+            "scales": "minibatch_scales",
+            "weighed": "weighted_plates",
+            "costs": "added_costs",
+        },
+        "Term": {"axis": "find_plate_axis", "by_row": "sum_by_plate_row"},
+    },
+    "inference.critic": {
+        "Game": {"review": "compute_validation_loss"},
+        "Units": {"of": "from_rows", "balanced": "from_rows_with_shared_scale"},
+    },
+    "inference.density_ratio": {
+        "NetworkFactory": {"dense": "make_dense_network", "critic": "make_critic", "hidden": "num_hidden_layers"}
+    },
+    "inference.episodes": {"Episodes": {"of_all": "map_over_tasks"}, "Evidence": {"look": "take_em_step"}},
+    "inference.local_posterior": {
+        "Gaussian": {"divergence": "kl_divergence"},
+        "Quadratic": {"missed": "remaining_gain", "mean_under": "expectation_under"},
+    },
+    "inference.niw_meta": {"_Adaptation": {"exactly": "laplace_posterior"}},
+    "inference.refinement": {
+        "NewtonRefinement": {
+            "tolerance": "gain_tolerance",
+            "propose": "propose_newton_point",
+            "finish": "take_newton_steps",
+            "calls": "oracle_calls",
+            "steps": "num_steps",
+        }
+    },
+    "inference.regression": {
+        "Regression": {
+            "design": "build_design_matrix",
+            "student": "compute_predictive_t_parameters",
+            "beyond": "find_rows_outside_span",
+            "draw": "draw_parameters",
+        }
+    },
+    "inference.restricted_critics": {"Neurons": {"expected": "expectation_under_normal"}},
+    "landscape.activations": {
+        "Activations": {"examples": "num_examples", "units": "num_units", "take": "select_examples"}
+    },
+    "landscape.attention_inputs": {
+        "AttentionSamples": {"allowed": "attention_mask", "shape": "query_shape"},
+        "ScoreMatrix": {"constant": "has_bias_column"},
+    },
+    "landscape.least_norm": {
+        "BilinearConstraints": {"exact": "is_equality", "combine": "apply_adjoint", "scores": "evaluate_left_sides"}
+    },
+    "landscape.linearized": {
+        "Linearization": {
+            "predicted": "predictions",
+            "left": "left_singular_vectors",
+            "singular": "singular_values",
+            "shape": "output_shape",
+        }
+    },
+    "landscape.polish": {
+        "_LineMinimum": {"share": "step_fraction", "kink": "kink_index"},
+        "_NormalSpace": {
+            "triangle": "triangular_factor",
+            "depends": "is_dependent",
+            "of": "factorize",
+            "along": "project_on_tangents",
+            "change": "solve_min_norm_step",
+            "multipliers": "solve_multipliers",
+        },
+    },
+    "networks.convex.two_layers": {
+        "TwoLayerNetwork": {
+            "outputs": "output_weights",
+            "offset": "output_bias",
+            "biased": "has_biases",
+            "columns": "make_design_matrix",
+            "of_rows": "absorb_standardization",
+            "layers": "to_dense_network",
+        }
+    },
+    "networks.equations.elliptic_equation": {
+        "EllipticEquation": {
+            "values": "evaluate_at_nodes",
+            "project": "project_onto_modes",
+            "integral": "integrate",
+            "excess": "compute_reaction_minus_source",
+            "derivative": "compute_energy_gradient",
+            "slopes": "bound_reaction_derivative",
+            "error": "bound_l2_error",
+            "weights": "quadrature_weights",
+            "sines": "sines_at_nodes",
+            "laplacian": "laplacian_eigenvalues",
+            "source": "source_at_nodes",
+        }
+    },
+    "networks.segmentation.freenet": {
+        "FreeNetSetup": {"names": "class_names", "of": "from_arguments", "land_cover": "make_land_cover"}
+    },
+    "parts._lbfgs": {"Memory": {"add": "add_pair", "times": "apply_inverse_hessian"}},
+    "parts.prox": {"Box": {"low": "lower", "high": "upper"}},
+    "policy.rollout": {"EpisodeSolver": {"begun": "make_initial_state_fields", "moved": "make_next_state_fields"}},
+    "recovery.learned.gram": {
+        "Gram": {"on_tiles": "transfer_to_tiles", "pull": "back_project", "product": "multiply_by_operator"}
+    },
+    "recovery.learned.wiener": {"Wiener": {"stacked": "stack_measurements"}},
+    "recovery.phase.phase_retrieval": {
+        "Method": {"enough": "min_measurements", "condition": "requirement_text", "own_step": "default_step_size"}
+    },
+    "recovery.synchronization.pair_scores": {
+        "PairScores": {"at": "multiply_at_frequency", "back": "inverse_transform"}
+    },
+    "recovery.synchronization.pairs": {
+        "Pairs": {"like": "vector_template", "count": "num_pairs", "total": "max_value"}
+    },
+    "report.fit": {
+        "FitPlot": {"labels": "axis_labels", "line": "curve_x", "curve": "curve_y", "band": "band_half_width"}
+    },
+    "solvers.nearby": {"NearbySearch": {"is_least": "finds_no_lower_point", "is_flat": "has_flat_direction"}},
+    "structure.scores": {"LogisticScore": {"bits": "binary_data"}},
+    "transport.cost": {"Distances": {"moved_to": "with_sources"}},
+    "transport.monge_map": {"Frame": {"moved": "apply_map"}},
+    "transport.newton": {"Iterate": {"error": "marginal_error", "value": "dual_value", "measures": "error_and_value"}},
+    "transport.sparse_dual": {"Dual": {"start": "initial_state", "until": "run_until", "end": "extract_solution"}},
+    "transport.sparse_refit": {"SparseSupport": {"places": "indices", "prices": "costs", "error": "marginal_error"}},
+}

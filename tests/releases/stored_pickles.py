@@ -1,0 +1,209 @@
+"""Pickles of a release's results, solvers, states and estimators. Every release and the current code can run this.
+
+    PYTHONPATH=<a checkout>/src python tests/releases/stored_pickles.py tests/releases/files/<commit>_pickles.zip
+
+The objects come from the calls in that checkout's conformance suite. Beside each pickle it stores the numbers that the
+release read from the object's attributes. It prints what the release could not make or pickle.
+"""
+
+import contextlib
+import dataclasses
+import enum
+import functools
+import importlib
+import inspect
+import io
+import json
+import pickle
+import sys
+import warnings
+import zipfile
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+import fallline as fl
+
+MAX_BYTES = 400_000  # larger objects are data sets
+TIMES = np.linspace(0, 3, 20)
+DECAY = 2 * np.exp(-TIMES) + 0.01 * np.sin(np.arange(20) ** 2)
+CLASSES = np.arange(30) % 2
+ROWS = np.sin(np.arange(120) ** 1.5).reshape(30, 4) + 3 * np.eye(4)[CLASSES]
+PAIRS = np.argwhere(np.ones(ROWS.shape))
+
+# The data to fit, and the method that answers for the first of these arrays.
+ESTIMATORS = {
+    "clustering.PowerKMeans": ((ROWS,), "transform"),
+    "clustering.SimpleBinaryClassifier": ((ROWS, CLASSES), "predict"),
+    "clustering.TransductiveFewShot": ((ROWS, np.where(np.arange(30) < 8, CLASSES, -1)), "predict"),
+    "inference.ConfidenceRegressor": ((ROWS[:, 1:], ROWS[:, 0]), "predict"),
+    "recovery.RatingPredictor": ((PAIRS, ROWS.ravel()), "predict"),
+    "recovery.LowRankImputer": ((np.where(np.arange(120).reshape(30, 4) % 7, ROWS, np.nan),), "transform"),
+    "recovery.RobustLowRank": ((ROWS,), "transform"),
+}
+
+
+def wells(x):
+    return jnp.sum((x**2 - 1) ** 2) + 3
+
+
+def decay(x, a, b):
+    return a * np.exp(-b * x)
+
+
+def sgd():
+    return fl.optimizer(optax.sgd, learning_rate=0.25)
+
+
+def fit(**options):
+    return fl.fit("a*exp(-b*x)", TIMES, DECAY, **options)
+
+
+FURTHER_CALLS = {
+    "sgd": sgd,
+    "sequence": lambda: fl.sequence((sgd(), 1), sgd()),
+    "minimum": lambda: fl.minimize(wells, np.full(2, 0.5)),
+    "minimum_by_sgd": lambda: fl.minimize(wells, jnp.ones(2), sgd(), steps=2),
+    "minimum_of_starts": lambda: fl.minimize(wells, np.full(2, 0.5), lower=-2.0, upper=0.9, starts=3, key=0),
+    "constrained_minimum": lambda: fl.minimize(wells, np.full(2, 0.5), constraints=lambda x: x @ x - 1),
+    "least_squares": lambda: fl.minimize(fl.Residuals(lambda x, rows: rows @ x, ROWS, 1.0 * CLASSES), np.ones(4)),
+    "saddle": lambda: fl.certify(wells, jnp.zeros(2)),
+    "global_minimum": lambda: fl.global_minimize(wells, lower=[-2.0], upper=2),
+    "stopping_rule": lambda: fl.gradient_norm(1e-3) | fl.decrease(1e-9) & fl.call_budget(50),
+    "fit": fit,
+    "fit_with_proof": lambda: fit(lower=0, upper=5, prove=True),
+    "fit_with_weights": lambda: fit(sigma=np.full(20, 0.01), loss="huber", fixed={"a": 2.0}),
+    "grouped_fits": lambda: fit(by=np.arange(20) % 2),
+    "shared_fit": lambda: fit(by=np.arange(20) % 2, shared=["b"]),
+}
+
+
+class Pickler(pickle.Pickler):
+    """Leaves out the functions and objects of the tests, which stand for those of a user."""
+
+    def persistent_id(self, value):
+        module = value.__module__ if inspect.isfunction(value) else type(value).__module__
+        return "user's" if str(module).startswith(("conformance", "__main__")) else None
+
+
+class Unpickler(pickle.Unpickler):
+    def persistent_load(self, name):
+        return wells
+
+
+def is_ours(value):
+    return type(value).__module__.startswith("fallline.") and not isinstance(value, enum.Enum)
+
+
+def stored_attributes(value):
+    if dataclasses.is_dataclass(value) and not hasattr(value, "__dict__"):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    return value._asdict() if hasattr(value, "_asdict") else getattr(value, "__dict__", {})
+
+
+def walk(value, path="", parents=()):
+    """Yield an object and its parts, each with the expression that reads it, such as `.state.x[0]`."""
+    if id(value) in parents:
+        return
+    yield path, value
+    parts = {}
+    if is_ours(value):
+        parts = {f".{name}": part for name, part in stored_attributes(value).items()}
+    elif isinstance(value, list | tuple):
+        parts = {f"[{index}]": part for index, part in enumerate(value[:3])}
+    elif isinstance(value, dict):
+        parts = {f"[{key!r}]": part for key, part in value.items() if type(key) in (str, int)}
+    for step, part in parts.items():
+        yield from walk(part, path + step, (*parents, id(value)))
+
+
+def checksum(value):
+    """A number that depends on each entry of an array and on its position; None for anything else."""
+    if isinstance(value, int | float | np.generic | np.ndarray | jax.Array):
+        with contextlib.suppress(TypeError, ValueError):  # random keys and text
+            entries = np.nan_to_num(np.real(np.asarray(value)).astype(float).ravel(), nan=7, posinf=8, neginf=9)
+            return float(entries @ np.linspace(1, 2, len(entries)))
+    return None
+
+
+def answer(name, estimator):
+    data, method = ESTIMATORS[name]
+    return getattr(estimator, method)(data[0])
+
+
+def read_numbers(name, value):
+    """The checksums of all public attributes and properties that can be reached from an object."""
+    numbers = {"answer": checksum(answer(name, value))} if name in ESTIMATORS else {}
+    for path, part in list(walk(value)):
+        numbers[path] = checksum(part)
+        for attribute in dir(type(part)) if is_ours(part) else ():
+            if isinstance(getattr(type(part), attribute, None), property):
+                with contextlib.suppress(Exception):  # not every result has every property
+                    numbers[f"{path}.{attribute}"] = checksum(getattr(part, attribute))
+    return {path: number for path, number in numbers.items() if number is not None and "._" not in path}
+
+
+def fit_estimator(name):
+    package, _, cls = name.partition(".")
+    options = {"measurements": 10, "levels": 2} if cls == "SimpleBinaryClassifier" else {}  # for a small file
+    return getattr(importlib.import_module(f"fallline.{package}"), cls)(**options).fit(*ESTIMATORS[name][0])
+
+
+def blank_state(case):
+    """A solver's state with ones in its arrays, which needs no compilation."""
+    problem = case.problem("float32", None)
+    shapes = jax.eval_shape(lambda x: case.solver().init(problem, x, key=jax.random.key(0)), case.start("float32"))
+    return jax.tree.map(lambda a: np.ones(a.shape, a.dtype) if isinstance(a.dtype, np.dtype) else None, shapes)
+
+
+def call_briefly(function, arguments):
+    parameters = inspect.signature(function).parameters
+    keywords = {name: 4 for name in ("steps", "rounds") if name in parameters} | arguments
+    positional = [keywords.pop(name) for name, p in parameters.items() if p.kind is p.POSITIONAL_ONLY]
+    return function(*positional, **keywords)
+
+
+def list_calls():
+    """The calls by name: those above, each solver, and one for each class that a public function returns."""
+    sys.path.insert(0, str(Path(fl.__file__).parents[2] / "tests"))
+    from conformance import cases
+
+    calls = FURTHER_CALLS | {name: functools.partial(fit_estimator, name) for name in ESTIMATORS}
+    for name, case in cases.CASES.items():
+        calls[f"solver.{name}"] = case.solver
+        calls[f"state.{name}"] = functools.partial(blank_state, case)
+
+    covered = {fl.Solution}
+    for function, arguments in getattr(cases, "CALLS", {}).items():
+        annotation = str(getattr(function, "__annotations__", {}).get("return"))
+        returned = vars(sys.modules[function.__module__]).get(annotation.partition("[")[0])
+        cls = function if inspect.isclass(function) else returned
+        if arguments is not None and str(getattr(cls, "__module__", "")).startswith("fallline.") and cls not in covered:
+            covered.add(cls)
+            name = f"call.{function.__module__.split('.')[1]}.{function.__name__}"
+            calls[name] = functools.partial(call_briefly, function, arguments)
+    return calls
+
+
+def write(file):
+    numbers = {}
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
+        for name, call in list_calls().items():
+            try:
+                Pickler(stream := io.BytesIO()).dump(call())
+                content = stream.getvalue()
+                assert len(content) <= MAX_BYTES, "too large"
+                numbers[name] = read_numbers(name, Unpickler(io.BytesIO(content)).load())
+            except Exception as error:
+                print(f"{name}: {error!r:.150}", flush=True)
+            else:
+                archive.writestr(name, content)
+        archive.writestr("numbers.json", json.dumps(numbers))
+
+
+if __name__ == "__main__":
+    warnings.simplefilter("ignore")
+    write(sys.argv[1])

@@ -1,0 +1,97 @@
+"""The results, solvers, states and estimators that each release pickled load whole, and give the same numbers."""
+
+import dataclasses
+import io
+import json
+import zipfile
+from pathlib import Path
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from releases.snapshot import assigned_attributes
+from releases.stored_pickles import Unpickler, answer, checksum, is_ours, walk
+
+import fallline as fl
+from conformance.cases import CASES
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")]
+
+RELEASES = ("1e5e96e", "7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c")
+
+
+def read(release, name):
+    with zipfile.ZipFile(Path(__file__).parent / "files" / f"{release}_pickles.zip") as archive:
+        return archive.read(name)
+
+
+def load(release, name):
+    return Unpickler(io.BytesIO(read(release, name))).load()
+
+
+def missing_attributes(value):
+    """The attributes that today's constructor would have set."""
+    names = [field.name for field in dataclasses.fields(value)] if dataclasses.is_dataclass(value) else []
+    return [name for name in {*names, *assigned_attributes(type(value).__init__)} if not hasattr(value, name)]
+
+
+def find_faults(release, name, numbers):
+    value = load(release, name)
+    for _, part in walk(value):
+        if is_ours(part) and (missing := missing_attributes(part)):
+            yield f"{type(part).__module__}:{type(part).__name__} lacks {sorted(missing)}"
+    for path, expected in numbers.items():
+        number = checksum(answer(name, value) if path == "answer" else eval(f"value{path}"))
+        if number != pytest.approx(expected, rel=1e-4, abs=1e-5):
+            yield f"{path} gives {number}, not {expected}"
+    assert str(value)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_pickle_loads_whole(release):
+    faults = []
+    for name, numbers in json.loads(read(release, "numbers.json")).items():
+        try:
+            faults += (f"{name}: {fault}" for fault in find_faults(release, name, numbers))
+        except Exception as error:
+            faults.append(f"{name}: {error!r}")
+    assert not faults, "\n".join(faults)
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_pickled_solver_is_todays_or_takes_a_step(name):
+    case = CASES[name]
+    checked = [jax.tree.structure(case.solver())]
+
+    def take_step(solver):
+        problem = case.problem("float32", None)
+        state = solver.init(problem, case.start("float32"), key=jax.random.key(0))
+        return solver.step(problem, state, key=jax.random.key(1)).x
+
+    for release in RELEASES:
+        if f"solver.{name}" in json.loads(read(release, "numbers.json")):
+            solver = load(release, f"solver.{name}")
+            assert isinstance(solver, fl.Solver)
+            if jax.tree.structure(solver) not in checked:
+                checked.append(jax.tree.structure(solver))
+                assert jax.tree.leaves(jax.eval_shape(lambda solver=solver: take_step(solver))), release
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_pickled_optimizer_runs(release):
+    solution = fl.minimize(lambda x: jnp.sum(x**2), jnp.ones(1), load(release, "sgd"), steps=2)
+    np.testing.assert_allclose(solution.x, [0.25])
+
+
+@pytest.mark.parametrize("release", RELEASES[2:])
+def test_a_pickled_fit_predicts(release):
+    np.testing.assert_allclose(load(release, "fit").predict([0.0, 1.0]), [2, 2 / np.e], atol=0.02)
+
+
+@pytest.mark.parametrize("release", RELEASES[4:])
+def test_pickled_proofs_hold(release):
+    assert load(release, "global_minimum").lower_bound == pytest.approx(3, abs=1e-3)
+    fit = load(release, "fit_with_proof")
+    assert fit.proof.is_complete
+    np.testing.assert_allclose(fit.predict([0.0, 1.0]), [2, 2 / np.e], atol=0.02)
