@@ -50,10 +50,6 @@ def wells(x):
     return jnp.sum((x**2 - 1) ** 2) + 3
 
 
-def decay(x, a, b):
-    return a * np.exp(-b * x)
-
-
 def sgd():
     return fl.optimizer(optax.sgd, learning_rate=0.25)
 

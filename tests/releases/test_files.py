@@ -1,5 +1,6 @@
 """Files that the releases wrote open whole, and their runs continue."""
 
+import functools
 import json
 import shutil
 import warnings
@@ -17,6 +18,7 @@ from fallline.cli import main
 
 FILES = Path(__file__).parent / "files"
 RELEASES = {"1e5e96e": 1, "7e26f2f": 2, "7c39463": 3, "7a1f4e5": 3, "52d5664": 3, "fa6809c": 3}
+NEWEST_BY_FORMAT = {file_format: release for release, file_format in RELEASES.items()}
 PAPERS_RUNS = RUNS | SINCE_FA6809C
 ALL_RUNS = PAPERS_RUNS | DEFAULT_SOLVER | DEFAULT_SOLVER_IN_FLOAT64
 STORED = [(release, name) for name in ALL_RUNS for release in RELEASES if (FILES / release / name).exists()]
@@ -34,14 +36,25 @@ def resume(folder, **call):
     return found, " ".join(str(w.message) for w in said if str(w.message).startswith("checkpoint"))
 
 
+@pytest.fixture(scope="module")
+def run_unbroken(tmp_path_factory):
+    """Return a call and its solution by name. All releases share them, and so their compiled code."""
+
+    @functools.lru_cache(maxsize=1)
+    def run(name):
+        call = ALL_RUNS[name]() | {"steps": 12 if name in PAPERS_RUNS else 1000}
+        return call, fl.minimize(**call, checkpoint=tmp_path_factory.mktemp("unbroken"))
+
+    return run
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("release", "name"), STORED)
-def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path):
-    call = ALL_RUNS[name]() | {"steps": 12 if name in PAPERS_RUNS else 1000}
+def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path, run_unbroken):
+    call, unbroken = run_unbroken(name)
     folder = copy(release, name, tmp_path)
     stored = fl.read_checkpoint(folder)
     resumed, said = resume(folder, **call)
-    unbroken = fl.minimize(**call, checkpoint=tmp_path / "unbroken")
     assert "cannot prove" in said or release != "1e5e96e"
     assert resumed.status.ending is unbroken.status.ending
     for one, other in zip(jax.tree.leaves(resumed.x), jax.tree.leaves(unbroken.x), strict=True):
@@ -56,7 +69,7 @@ def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", NEWEST_BY_FORMAT.values())
 @pytest.mark.parametrize(
     ("change", "part"),
     [

@@ -54,8 +54,8 @@ ADAPTED = {
 
 REPLACED = set()
 
-# Results with a field inserted among the optional ones: their constructors hold by keyword only.
-BY_KEYWORD = {"1e5e96e": {":Certificate"}}
+# Classes with a field inserted among the optional ones: their constructors hold by keyword only.
+BY_KEYWORD = {"1e5e96e": {":Certificate"}, "52d5664": {"federated.fed_loge:FedLoGe"}}
 
 # Modules that import PyTorch as they load. They are a group of their own, since only the slow tests have PyTorch.
 NEED_TORCH = {"compat.torch_optimizers", "compat.torch_trainer"}

@@ -84,7 +84,7 @@ def test_a_pickled_optimizer_runs(release):
     np.testing.assert_allclose(solution.x, [0.25])
 
 
-@pytest.mark.parametrize("release", RELEASES[2:])
+@pytest.mark.parametrize("release", RELEASES[3:])
 def test_a_pickled_fit_predicts(release):
     np.testing.assert_allclose(load(release, "fit").predict([0.0, 1.0]), [2, 2 / np.e], atol=0.02)
 

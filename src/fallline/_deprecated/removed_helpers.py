@@ -1,5 +1,7 @@
 """Released helpers of the methods that were merged into other code, in terms of that code."""
 
+from collections.abc import Callable
+
 import jax.numpy as jnp
 from jaxtyping import Array, ArrayLike, PyTree
 
@@ -33,6 +35,11 @@ def linear(t: Array, eta: ArrayLike, steps: ArrayLike, p: ArrayLike) -> Array:
 def two_phase(t: Array, steps: int, mu: float, shift: float) -> Array:
     """Return the step size 1/(μ c) up to τ = ⌈T/2⌉, and then 2/(μ (2c + t − τ)), where c = 1 + `shift`."""
     return 2 / (mu * (2 * (1 + shift) + jnp.maximum(t - jnp.ceil(steps / 2), 0)))
+
+
+def step_information(power: Array, dimension: int, log1p: Callable[[Array], Array] = jnp.log1p) -> tuple[Array, Array]:
+    """Return two bounds on the information of a noisy step about its batch."""
+    return load("inference.sgld_generalization:bound_step_information")(power, dimension, log1p)
 
 
 def too_large(found: object, trials: object, prefix: str = "") -> list[object]:

@@ -89,6 +89,7 @@ MEMBERS: dict[str, dict[str, dict[str, str]]] = {
     },
     "core.checkpoints.checkpoint": {"CheckpointManager": {"about": "run_header"}},
     "core.checkpoints.resume": {"VerifiedCheckpoint": {"begin": "restore_loop_state"}},
+    "core.compilation._bounded_jit": {"BoundedCacheJit": {"for_arguments": "jitted_for_arguments"}},
     "core.models.pytree_model": {"PytreeModel": {"call": "uncompiled_loss", "with_function": "with_loss"}},
     "core.models.torch_model": {
         "TorchModel": {

@@ -424,7 +424,6 @@ KEYWORDS: dict[str, dict[str, dict[str, str]]] = {
         "Regression.draw_parameters": {"draws": "num_draws", "random": "rng"},
         "Regression.find_rows_outside_span": {"seen": "training_rows"},
     },
-    "inference.sgld_generalization": {"bound_step_information": {"power": "signal_to_noise"}},
     "inference.surrogate_program": {"vmap_in_batches": {"over": "inputs"}},
     "inference.tasks": {"trace_task_sampler": {"draw": "draw_task"}},
     "landscape.activations": {"estimate_mutual_information": {"bins": "num_bins"}},

@@ -17,6 +17,7 @@ from typing import Any
 import jax
 from jaxtyping import PyTree
 
+from ..._deprecated import serve_old_names
 from ..errors import is_inside_jax_transform
 
 __all__ = ["BoundedCacheJit", "JitVariant"]
@@ -127,3 +128,6 @@ class BoundedCacheJit:
     def _cache_size(self) -> int:
         """Number of programs that were compiled, the released ones included."""
         return self._num_released + sum(variant.num_compiled() for variant in self._variants.values())
+
+
+serve_old_names(__name__)

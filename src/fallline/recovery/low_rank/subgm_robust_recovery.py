@@ -55,7 +55,7 @@ import jax.numpy as jnp
 import numpy as np
 from jaxtyping import Array, Float, PyTree
 
-from ..._deprecated import accepts_solver_options
+from ..._deprecated import accepts_solver_options, serve_old_names
 from ...core.algorithms.solver import ONE_GRADIENT_CALL, Solver, State
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_floats
@@ -474,3 +474,6 @@ def _run_with_slow_enough_decay(problem: Recovery, start: Start, solver: SubGM, 
             # The longer run has not helped, and the earlier run has converged or the call was stopped.
             break
     return mark_if_stopped(result)
+
+
+serve_old_names(__name__)
