@@ -82,7 +82,8 @@ def assigned_attributes(member: object) -> frozenset[str]:
 def own_members(cls: type) -> set[str]:
     """The members of a class and the attributes of its instances, without inherited ones and aliases."""
     members = {name: member for name, member in vars(cls).items() if "_deprecated" not in type(member).__module__}
-    methods = filter(inspect.isfunction, members.values())
+    is_engine_of_0_2 = cls.__module__.startswith("fallline.parts.host.")
+    methods = [] if is_engine_of_0_2 else filter(inspect.isfunction, members.values())
     return {*members, *inspect.get_annotations(cls)}.union(*map(assigned_attributes, methods))
 
 
@@ -147,7 +148,7 @@ def pickled_classes(file: str) -> set[type]:
 def reachable_classes(roots: list[Any]) -> list[type]:
     reached = set()
     while roots:
-        if is_ours(thing := roots.pop()) and thing not in reached:
+        if is_ours(thing := roots.pop()) and "_deprecated" not in thing.__module__ and thing not in reached:
             reached.add(thing)
             roots += annotated_classes(thing)
     return sorted(filter(inspect.isclass, reached), key=place_of)

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :Deprecati
 
 RELEASES = ("1e5e96e", "7e26f2f", "7c39463", "7a1f4e5", "52d5664", "fa6809c")
 
-# Signatures that an adapter serves, so that `inspect` does not show them. `test_programs.py` calls each.
+# Signatures that an adapter serves, so that `inspect` does not show them. `test_programs.py` or a pickle calls each.
 ADAPTED = {
     "1e5e96e": {
         ":Calls",
@@ -50,9 +50,30 @@ ADAPTED = {
         "networks:robust_accuracy",
         "parts.attack:worst_inputs",
     },
+    "7c39463": {"federated.ferret:Server", "federated.ferret:Update"},
 }
 
-REPLACED = set()
+# Undocumented helpers whose form of 0.2.0 or 0.3.0 ended with their algorithm. A renamed thing never belongs here.
+REPLACED = {
+    "constrained.exact_augmented_lagrangian:System",
+    "core.execution:Run.hosted",
+    "core.host_functions:HostObjective.product",
+    "core.stream_run:StreamRun.hosted",
+    "core.tracing.program:Program",
+    "core.tracing.program:Reader.opaque",
+    "federated.ferret:Ferret",
+    "federated.ferret:Ferret.probe",
+    *(f"federated.ferret:Update.{name}" for name in ("budget", "coefficients", "seed")),
+    "inference.refinement:Refinement.finish",
+    "online.online_newton:play_by_newton",
+    "policy.gymnasium_episodes:GymnasiumEpisodes.__call__",
+    "transport.quasi_newton:Run",
+    *(f"transport.quasi_newton:Run.{name}" for name in ("high", "length", "low", "trials")),
+    "transport.sparse_dual:Dual.if_long",
+}
+
+# Helpers that moved into `_engine` from a module that stayed outside. Like the rest there, they keep only their names.
+NOW_IN_ENGINE = tuple(f"certification.certify:{name}" for name in ("Certified", "Limits", "certified"))
 
 # Classes with a field inserted among the optional ones: their constructors hold by keyword only.
 BY_KEYWORD = {"1e5e96e": {":Certificate"}, "52d5664": {"federated.fed_loge:FedLoGe"}}
@@ -69,7 +90,7 @@ def read_snapshots():
     seen = set()
     for file in (Path(__file__).with_name("interfaces") / f"{release}.txt" for release in RELEASES):
         for line in file.read_text("utf-8").splitlines():
-            if line in seen:
+            if line in seen or line.partition(" ")[2].startswith(NOW_IN_ENGINE):
                 continue
             seen.add(line)
             kind, _, rest = line.partition(" ")

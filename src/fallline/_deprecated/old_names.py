@@ -10,7 +10,7 @@ from typing import Any
 from .decorators import accept_old_keywords
 from .importing import OLD_PATHS, old_spec
 from .members import serve_old_members
-from .pickles import ADDED_ATTRIBUTES, accept_old_pickles
+from .pickles import ADDED_ATTRIBUTES, CONVERSIONS, accept_old_pickles
 from .places import RENAMED, absolute, current, load, warn
 from .renamed import REPLACEMENTS
 from .renamed_members import MEMBERS
@@ -102,11 +102,13 @@ def _serve_old_keywords(module: ModuleType, path: str) -> None:
 def _serve_old_classes(module: ModuleType, path: str) -> None:
     members = MEMBERS.get(path, {})
     added = ADDED_ATTRIBUTES.get(path, {})
-    names = {*members, *added, *(name.rpartition(".")[0] for name in KEYWORDS.get(path, {}))}
+    conversions = CONVERSIONS.get(path, {})
+    renamed = {*members, *(name.rpartition(".")[0] for name in KEYWORDS.get(path, {}))}
     for name, cls in list(vars(module).items()):  # in the order of definition, which has the bases first
-        if name in names:
+        if name in renamed:
             serve_old_members(cls, members.get(name, {}))
-            accept_old_pickles(cls, added.get(name, {}))
+        if name in members or name in added or name in conversions:
+            accept_old_pickles(cls, added.get(name, {}), conversions.get(name))
 
 
 def keep_module_attributes(*functions: Callable[..., object]) -> None:

@@ -39,6 +39,7 @@ NAMES: dict[str, str] = {
     "core.running.chunk:choose": "core.running.chunk:select_tree",
     "core.running.hosts:placed": "core.running.hosts:place_like",
     "core.running.progress:show_progress": "core.running.progress:iterate_with_progress",
+    "core.running.stopping:_GradientNorm": "core.running.stopping:_Below",
     "core.running.stopping:Seen": "core.running.stopping:RunObservation",
     "descent.batch_size:check_sizes": "descent.batch_size:check_batch_size_settings",
     "descent.batch_size:checked_test": "descent.batch_size:resolve_batch_size_test",

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from jaxtyping import PyTree
 
+from ..._deprecated import serve_old_names
 from ..errors import join_first_names
 from .calls import Calls
 
@@ -196,3 +197,6 @@ class Certificate:
         if self.decrease is not None:
             rows.append(("escape", f"step {self.step:.3g} along v lowers the value by {self.decrease:.6g}"))
         return rows
+
+
+serve_old_names(__name__)

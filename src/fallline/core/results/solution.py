@@ -9,7 +9,7 @@ import equinox as eqx
 import numpy as np
 from jaxtyping import PyTree
 
-from ..._deprecated import accepts_measures_as_fields
+from ..._deprecated import accepts_measures_as_fields, serve_old_names
 from ..errors import InputError, RunError, is_traced
 from ._proof import Proof
 from .calls import Calls
@@ -205,3 +205,6 @@ class Solution(eqx.Module, Result):
 
     def __repr__(self) -> str:
         return f"<Solution: {'; '.join(str(self).splitlines())}>"
+
+
+serve_old_names(__name__)
