@@ -59,6 +59,7 @@ def test_every_pickle_loads_whole(release):
     assert not faults, "\n".join(faults)
 
 
+@pytest.mark.filterwarnings("ignore:Explicitly requested dtype")  # one case builds its solver from data in float64
 @pytest.mark.parametrize("name", CASES)
 def test_a_pickled_solver_is_todays_or_takes_a_step(name):
     case = CASES[name]

@@ -108,7 +108,7 @@ def _serve_old_classes(module: ModuleType, path: str) -> None:
         if name in renamed:
             serve_old_members(cls, members.get(name, {}))
         if name in members or name in added or name in conversions:
-            accept_old_pickles(cls, added.get(name, {}), conversions.get(name))
+            accept_old_pickles(cls, added.get(name), conversions.get(name))
 
 
 def keep_module_attributes(*functions: Callable[..., object]) -> None:

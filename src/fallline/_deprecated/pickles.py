@@ -4,8 +4,10 @@ import copy
 import functools
 import math
 import sys
+import types
 from collections.abc import Callable, Mapping
 
+import jax
 from jaxtyping import PyTree
 
 from .members import renamed_attributes
@@ -14,22 +16,41 @@ from .places import absolute
 State = dict[str, PyTree]
 
 # "module": {"Class": {"attribute": value}}, for attributes that old pickles lack and that have no plain default in the
-# class. With the value the object behaves as it did before it had the attribute.
+# class. With the value the object behaves as it did before it had the attribute. A class with a row, even an empty one,
+# also gets the fields that have a `default_factory`.
 ADDED_ATTRIBUTES: dict[str, dict[str, dict[str, object]]] = {
-    "constrained.graph_sto_iht": {"GraphSignal": {"undetermined": {}}},
-    "core.results.certificate": {"Certificate": {"multipliers": {}}},
+    "clustering._binary_classifier": {"SimpleBinaryClassifier": {"standardize": False}},
+    "clustering._few_shot_estimator": {"TransductiveFewShot": {"standardize": False}},
+    "clustering._k_means_estimator": {"PowerKMeans": {"standardize": False}},
+    "constrained.graph_sto_iht": {"GraphSignal": {}},
+    "core.objectives.residuals": {
+        "Residuals": {"sigma_x": None, "whitener": None, "kept": None, "omitted": 0, "is_part": False}
+    },
+    "core.results.certificate": {"Certificate": {}},
     "core.running.stopping": {"_Below": {"measure": "gradient_norm"}},
     "descent.rapgrad_rapdual": {"ProximalState": {"moduli": None}},
     "descent.target_surrogate": {"TargetSurrogate": {"mirror": "euclidean"}},
     "diagnosis.monitor": {
-        "Monitor": {"_batches_per_step": 1, "_parts_warned_about": set(), "_peak_eigenvalue_magnitudes": {}}
+        "Monitor": {
+            "_batches_per_step": 1,
+            "_parts_warned_about": set(),
+            "_peak_eigenvalue_magnitudes": {},
+            "_spectral_shifts": {},
+        }
     },
-    "diagnosis.result": {"Diagnosis": {"remedies": {}}},
+    "diagnosis.result": {"Diagnosis": {}},
     "federated.ferret": {"Ferret": {"shared": True, "dense": True}},
     "federated.fot": {"FOT": {"variables": None, "centered": False}},
+    "federated.trained": {"Trained": {}},
+    "inference.critic": {"CriticDistance": {}},
     "landscape.polish": {"PolishState": {"near": None}},
+    "networks.approximation.sparse_relu_regression": {"SparseRegression": {}},
+    "networks.segmentation.freenet": {"LandCover": {}},
+    "policy.networks": {"Policy": {"observation_units": None}},
+    "policy.rollout": {"EpisodeProblem": {"level": None}},
+    "policy.team": {"TeamPolicy": {"observation_units": None}},
     "recovery.low_rank.subgm_robust_recovery": {"SubGM": {"noise": math.inf}},
-    "recovery.result": {"Recovered": {"undetermined": {}}},
+    "recovery.result": {"Recovered": {"is_final": False}},
 }
 
 
@@ -46,6 +67,15 @@ def _count_target_gradients(state: State) -> State:
     return state
 
 
+def _add_search_status(state: State) -> State:
+    """A search has converged if most of its runs agree."""
+    if "status" not in state:
+        module = sys.modules[absolute("core.results.status")]
+        ending = module.Ending.CONVERGED if 2 * state["agreeing"] > len(state["values"]) else module.Ending.BUDGET
+        state["status"] = module.Status(ending, 0, module.NO_STOPPING_RULE, solver="search")
+    return state
+
+
 def _build_released_ferret_tuple(name: str, /, *fields: object, **named_fields: object) -> object:
     """Build a part of the state of Ferret as it was up to 0.3.0. The first form of `Server` lacked the last fields."""
     cls = getattr(sys.modules[absolute("federated._released_ferret")], name)
@@ -55,6 +85,11 @@ def _build_released_ferret_tuple(name: str, /, *fields: object, **named_fields: 
 # "module": {"Class": function}, for other changes. The function turns a stored state of any release into today's.
 # For a named tuple it gets the fields that today's constructor has refused, and returns the object.
 CONVERSIONS: dict[str, dict[str, Callable[..., PyTree]]] = {
+    "_engine.trust_region.step": {"Model": lambda: types.SimpleNamespace()},  # before 0.2.0 it was stored by attributes
+    "blackbox.search": {"Found": _add_search_status},
+    "core.objectives.residuals": {
+        "Residuals": lambda state: {"integers": (False,) * len(jax.tree.leaves(state["inputs"])), **state}
+    },
     "core.results.calls": {
         "Calls": functools.partial(_gather, into="counts", names=("gradient", "value", "hvp", "minibatch"))
     },
@@ -64,17 +99,23 @@ CONVERSIONS: dict[str, dict[str, Callable[..., PyTree]]] = {
     "descent.target_surrogate": {"TargetState": _count_target_gradients},
     "distributed.byzantine_pgd": {"EscapeState": lambda state: {"batch_value": state["round"].batch_value, **state}},
     "federated.ferret": {name: functools.partial(_build_released_ferret_tuple, name) for name in ("Server", "Update")},
+    "recovery.deconvolution.bilinear": {
+        "Convolutions": lambda state: {"window": ((0, 0),) * len(state["grid"]), **state}
+    },
 }
 
 
-def accept_old_pickles(cls: type, added: Mapping[str, object], convert: Callable[..., PyTree] | None) -> None:
+def accept_old_pickles(cls: type, added: Mapping[str, object] | None, convert: Callable[..., PyTree] | None) -> None:
     """Give a class a `__setstate__` that renames the stored attributes, and applies its rows of the tables above."""
     renames = {old: new for old, new in renamed_attributes(cls).items() if "." not in new}
     restore = getattr(cls, "__setstate__", lambda self, state: vars(self).update(state))
     create: Callable[..., object] = cls.__new__
 
     def __setstate__(self: object, stored: State) -> None:
-        state = {**copy.deepcopy(added), **{renames.get(name, name): value for name, value in stored.items()}}
+        state = {**copy.deepcopy(added or {}), **{renames.get(name, name): value for name, value in stored.items()}}
+        for field in getattr(cls, "__dataclass_fields__", {}).values():
+            if field.name not in state and callable(field.default_factory):
+                state[field.name] = field.default_factory()
         restore(self, convert(state) if convert else state)
 
     @functools.wraps(create)
@@ -87,5 +128,5 @@ def accept_old_pickles(cls: type, added: Mapping[str, object], convert: Callable
     if issubclass(cls, tuple):  # it is stored by position, and rebuilt by its constructor
         if convert:
             setattr(cls, __new__.__name__, __new__)
-    elif renames or added or convert:
+    elif renames or added is not None or convert:
         setattr(cls, __setstate__.__name__, __setstate__)

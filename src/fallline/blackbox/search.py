@@ -18,6 +18,7 @@ import numpy as np
 from jaxtyping import Float
 from numpy.typing import ArrayLike
 
+from .._deprecated import serve_old_names
 from .._global.batches import BatchedFunction, Workers, compile_in_blocks
 from .._global.search import BoxSearchResult, search_box
 from .._global.unit_cube import Points, Values
@@ -454,3 +455,6 @@ def _as_bound(argument: str, bound: ArrayLike) -> np.ndarray:
     if not (is_real_vector and np.isfinite(array).all()):
         raise InputError(argument, got=repr(bound), expected="finite numbers, one for each variable")
     return array.astype(np.float64)
+
+
+serve_old_names(__name__)

@@ -13,6 +13,7 @@ from sklearn.cluster import KMeans as Lloyd
 from sklearn.metrics import pairwise_distances_argmin
 from sklearn.utils.validation import check_is_fitted, validate_data
 
+from .._deprecated import serve_old_names
 from ..core.arrays.inputs import as_float64, masked_to_nan
 from ..core.errors import InputError, check_count, warn_user
 from ..parts.scaling import ColumnScales
@@ -165,3 +166,6 @@ def _as_sample_weights(sample_weight: ArrayLike | None, count: int) -> Float[np.
     if weights.min() < 0 or not weights.any():
         raise InputError("sample_weight", got=f"a weight of {weights.min():g}", expected=expected)
     return weights * np.ones(count)
+
+
+serve_old_names(__name__)

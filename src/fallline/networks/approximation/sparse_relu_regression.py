@@ -47,7 +47,7 @@ import numpy.typing as npt
 import optax
 from jaxtyping import Array, Float, Int, PyTree
 
-from ..._deprecated import renamed_keywords
+from ..._deprecated import renamed_keywords, serve_old_names
 from ...core.arrays import trees
 from ...core.arrays.inputs import as_float64
 from ...core.arrays.memory import check_fits_in_memory
@@ -702,3 +702,6 @@ def _compose_affine(
     weights[-1] = as_array(output_scale) * weights[-1]
     biases[-1] = as_array(output_scale) * biases[-1] + as_array(output_shift)
     return DenseNetwork(tuple(weights), tuple(biases), network.activations)
+
+
+serve_old_names(__name__)
