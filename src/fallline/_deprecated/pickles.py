@@ -7,7 +7,6 @@ import sys
 import types
 from collections.abc import Callable, Mapping
 
-import jax
 from jaxtyping import PyTree
 
 from .members import renamed_attributes
@@ -24,7 +23,7 @@ ADDED_ATTRIBUTES: dict[str, dict[str, dict[str, object]]] = {
     "clustering._k_means_estimator": {"PowerKMeans": {"standardize": False}},
     "constrained.graph_sto_iht": {"GraphSignal": {}},
     "core.objectives.residuals": {
-        "Residuals": {"sigma_x": None, "whitener": None, "kept": None, "omitted": 0, "is_part": False}
+        "Residuals": {"sigma_x": None, "whitener": None, "kept": None, "omitted": 0, "integers": (), "is_part": False}
     },
     "core.results.certificate": {"Certificate": {}},
     "core.running.stopping": {"_Below": {"measure": "gradient_norm"}},
@@ -71,7 +70,7 @@ def _add_search_status(state: State) -> State:
     """A search has converged if most of its runs agree."""
     if "status" not in state:
         module = sys.modules[absolute("core.results.status")]
-        ending = module.Ending.CONVERGED if 2 * state["agreeing"] > len(state["values"]) else module.Ending.BUDGET
+        ending = module.Ending.CONVERGED if 2 * state["agreeing"] > len(state["values"]) > 1 else module.Ending.BUDGET
         state["status"] = module.Status(ending, 0, module.NO_STOPPING_RULE, solver="search")
     return state
 
@@ -87,9 +86,6 @@ def _build_released_ferret_tuple(name: str, /, *fields: object, **named_fields: 
 CONVERSIONS: dict[str, dict[str, Callable[..., PyTree]]] = {
     "_engine.trust_region.step": {"Model": lambda: types.SimpleNamespace()},  # before 0.2.0 it was stored by attributes
     "blackbox.search": {"Found": _add_search_status},
-    "core.objectives.residuals": {
-        "Residuals": lambda state: {"integers": (False,) * len(jax.tree.leaves(state["inputs"])), **state}
-    },
     "core.results.calls": {
         "Calls": functools.partial(_gather, into="counts", names=("gradient", "value", "hvp", "minibatch"))
     },
