@@ -28,10 +28,15 @@ def draw(*shape):
     return np.sin(np.arange(np.prod(shape)) ** 1.5 + shape[0]).reshape(shape)
 
 
-LOW_RANK = draw(30, 2) @ draw(2, 20)
+def draw_exact(*shape):
+    """The same with 10 bits. A checkpoint hashes its data, whose last bits in float64 would depend on the processor."""
+    return np.round(1024 * draw(*shape)) / 1024
+
+
+LOW_RANK = draw_exact(30, 2) @ draw_exact(2, 20)
 SPIKED = LOW_RANK + 10 * (np.arange(600).reshape(30, 20) % 17 == 0)
 CLASSES = np.arange(60) % 3
-POINTS = draw(60, 4) + 3 * np.eye(4)[CLASSES]
+POINTS = draw_exact(60, 4) + 3 * np.eye(4)[CLASSES]
 ROWS = draw(96, 6).astype(np.float32)
 
 
@@ -42,7 +47,7 @@ def robust_pca(**options):
 
 def matrix_completion(**options):
     rows, columns = np.nonzero(np.arange(600).reshape(30, 20) % 3)
-    values = (LOW_RANK + 0.05 * draw(30, 20))[rows, columns]
+    values = (LOW_RANK + 0.05 * draw_exact(30, 20))[rows, columns]
     left, right = fl.recovery.matrix_completion(rows, columns, values, (30, 20), 2, **options).x
     return left @ right.T
 
@@ -55,7 +60,7 @@ def search(**options):
 
 
 def transport(**options):
-    return fl.transport.sinkhorn_newton_sparse(draw(25, 2), draw(20, 2) + 0.5, **options).cost
+    return fl.transport.sinkhorn_newton_sparse(draw_exact(25, 2), draw_exact(20, 2) + 0.5, **options).cost
 
 
 def few_shot(**options):
@@ -64,7 +69,7 @@ def few_shot(**options):
 
 
 def causal_graph(**options):
-    table = draw(80, 4) @ np.triu(np.ones((4, 4)))
+    table = draw_exact(80, 4) @ np.triu(np.ones((4, 4)))
     return fl.structure.notears_topo(table[:, ::-1], **options).x
 
 

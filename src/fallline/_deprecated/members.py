@@ -219,7 +219,7 @@ def _adapt_construction(cls: type) -> None:
     def __new__(subclass: type, /, *args: object, **kwargs: object) -> object:
         if not old_keywords(subclass.__init__):  # `__init__` is generated only after `__init_subclass__`
             _accept_old_fields(subclass)
-        return create(subclass) if create is object.__new__ else create(subclass, *args, **kwargs)
+        return create(subclass, *args, **kwargs) if inspect.isfunction(create) else cast(Function, create)(subclass)
 
     def __setattr__(self: object, name: str, value: object) -> None:
         assign(self, renames.get(name, name), value)
