@@ -60,8 +60,8 @@ def test_a_resumed_run_agrees_with_an_unbroken_one(release, name, tmp_path, run_
     for one, other in zip(jax.tree.leaves(resumed.x), jax.tree.leaves(unbroken.x), strict=True):
         np.testing.assert_allclose(one, other, rtol=1e-3, atol=1e-4)
     for column, rows in stored.history.items():
-        # The default solver computes its last stored step again, with the rounding of this processor.
-        copied = len(rows) if name in PAPERS_RUNS else len(rows) - 1
+        # The default solver repeats its last stored step, and so the rows at both ends of it, with its own rounding.
+        copied = len(rows) if name in PAPERS_RUNS else len(rows) - 2
         np.testing.assert_array_equal(resumed.history[column][:copied], rows[:copied])
         np.testing.assert_allclose(resumed.history[column][: len(rows)], rows, rtol=1e-4, atol=1e-6)
     assert fl.read_checkpoint(folder).seconds >= stored.seconds > 0
