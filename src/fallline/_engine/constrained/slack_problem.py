@@ -256,11 +256,14 @@ class SlackProblem:
     def infeasibility(self, point: SlackPoint) -> float:
         """The largest violation, relative to the change of its constraint when each variable moves by its size."""
         x = self.to_user_point(point.v)
-        return float(
-            np.max(
-                relative_violations_of(point.violation / self.scaling.rows, self.constraints.function.jacobian(x), x)
-            )
-        )
+        jacobian = self.constraints.function.jacobian(x)
+        violations = point.violation / self.scaling.rows
+
+        # A constant constraint such as 0 ≥ 0 holds, although the barrier keeps its slack from ever reaching the limit.
+        is_constant = abs(jacobian) @ np.ones(self.n) == 0
+        if is_constant.any():
+            violations = np.where(is_constant, self.constraints.excess(x), violations)
+        return float(np.max(relative_violations_of(violations, jacobian, x)))
 
     def metrics_at(self, point: SlackPoint, dual_residual: np.ndarray) -> tuple[float, float, float]:
         """Value, stationarity and infeasibility in the user's units."""

@@ -25,11 +25,13 @@ class Function:
     - `is_approximate`: whether its second derivatives come from finite differences.
     - `is_smooth`: False if it is known to have kinks.
     - `is_piecewise`: whether its second derivatives have jumps.
+    - `is_linear`: whether it is given as a matrix.
     """
 
     is_approximate: bool = False
     is_smooth: bool = True
     is_piecewise: bool = False
+    is_linear: bool = False
     # whether the factor of its sparse curvature would cost more than conjugate gradients
     has_large_fill_in: bool = False
     num_products: int = 0  # of the curvature with a vector so far, where it is computed from such products
@@ -95,6 +97,8 @@ class Function:
 class Linear(Function):
     """F(x) = A x."""
 
+    is_linear = True
+
     def __init__(self, matrix: Matrix):
         self.matrix = matrix
 
@@ -119,6 +123,7 @@ class Stacked(Function):
         self.places = places
         self.part_ends = np.cumsum(sizes)[:-1]
         self.is_smooth = all(part.is_smooth for part in parts)
+        self.is_linear = all(part.is_linear for part in parts)
 
     @property
     def is_approximate(self) -> bool:  # type: ignore[override]
