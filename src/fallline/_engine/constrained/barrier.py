@@ -21,6 +21,7 @@ Large-Scale Nonlinear Programming*, Math. Program. 106 (2006). Constants that ar
 
 Departures: variables, objective and constraints are scaled both up and down, and again where the run has gone far. The
 run ends by the decrease that a step promises, which has no units. The restoration is Levenberg and Marquardt's method.
+Every step preserves linear constraints, so with these the run may start far away, and ends by an extrapolation to μ = 0.
 """
 
 from __future__ import annotations
@@ -38,12 +39,14 @@ from ..problem.active_set import polish_by_newton, variable_sizes_of
 from ..problem.factor import Factor
 from ..problem.matrices import Matrix, is_dense, plus_diagonal, saddle_matrix, summed
 from ..problem.problem import HostProblem
+from .far_start import choose_far_start
 from .slack_problem import Scaling, SlackPoint, SlackProblem, choose_scaling
 
 __all__ = ["barrier_on_host"]
 
 _EPS = float(np.finfo(np.float64).eps)
 _REGULARIZATION = 1e-10  # on the diagonal, so that no pivoting is needed and constraints may repeat each other
+_LEAST_SQUARES_REGULARIZATION = 1e-8  # the same for estimates, which need only half of the digits
 _MIN_DUAL_REGULARIZATION = 1e-15  # a few units of rounding
 # γ_θ and γ_φ, of the filter
 _VIOLATION_MARGIN = 1e-5
@@ -66,6 +69,10 @@ _SOLVED_ERROR_FACTOR = 10  # κ_ε: a barrier problem is solved if its optimalit
 _BARRIER_FACTOR = 0.2  # κ_μ
 _BARRIER_EXPONENT = 1.5  # θ_μ
 _FINAL_BARRIER_MARGIN = 1.5  # μ is not lowered once it is within this factor of its final value
+
+# The extrapolation to μ = 0 covers the whole distance to an active bound, and half of it if the multiplier is 0.
+_ACTIVE_DISTANCE_FRACTION = 0.6
+_MAX_EXTRAPOLATION = 0.1  # relative to a variable; after a longer step, the path has not been near its end
 
 # The tests for convergence. A gain is relative to the objective's value, and an infeasibility is relative too.
 _MIN_VALUE_SCALE = 1e-16
@@ -103,6 +110,9 @@ def barrier_on_host(problem: HostProblem, x: np.ndarray, monitor: IterationMonit
     checkpoint = monitor.restart_state
     if checkpoint is None:
         run = _BarrierMethod.start_at(problem, x, monitor, attempt=0)
+        far_start = run.find_far_start()
+        if far_start is not None:
+            run = _BarrierMethod.start_at(problem, far_start, monitor, attempt=0)
     else:
         run = _BarrierMethod.resume(problem, checkpoint, monitor)
 
@@ -153,6 +163,14 @@ class _NewtonStep(NamedTuple):
 
 _NewtonSolver = Callable[[np.ndarray, np.ndarray], _NewtonStep]
 """The Newton step for a gradient and a violation."""
+
+
+class _PathEnd(NamedTuple):
+    """The end of the central path, with two rows of masks: the active lower bounds and the active upper bounds."""
+
+    v: np.ndarray
+    multipliers: np.ndarray
+    is_active: np.ndarray
 
 
 class _RestorationOutcome(enum.Enum):
@@ -256,6 +274,22 @@ class _BarrierMethod:
             hessian = state[_HESSIAN_KEY.format(i)]
             run.past_barriers_and_hessians.append((float(barrier), hessian))
         return run
+
+    @property
+    def _has_linear_constraints(self) -> bool:
+        """Whether all constraints are matrices, and may be violated on the way."""
+        constraints = self.slack_problem.constraints
+        return constraints.function.is_linear and not constraints.kept.any()
+
+    def find_far_start(self) -> np.ndarray | None:
+        """Return a better initial point if bounds obstruct a long way to linear constraints, and otherwise None."""
+        if self.monitor.has_ended or not (self._has_linear_constraints and self.slack_problem.num_bounds):
+            return None
+        v = self.current.v
+        solve = self._factorize_without_hessian(np.ones(len(v)), _LEAST_SQUARES_REGULARIZATION)
+        if solve is None:
+            return None
+        return choose_far_start(self.slack_problem, v, solve(np.zeros(len(v)), self.current.violation).v)
 
     def _restart_state(self) -> dict[str, np.ndarray | float]:
         """Return the named arrays from which `resume` can continue this run bit for bit."""
@@ -520,7 +554,7 @@ class _BarrierMethod:
         reduced_matrix = plus_diagonal(kkt, np.concatenate([variable_diagonal, dual_diagonal]))
         factor = Factor(reduced_matrix, before=self._factor)  # The last factor supplies its sparse ordering.
         self._factor = factor
-        if not factor.has_inertia(negative=len(dual_diagonal)):
+        if not (factor.has_inertia(negative=len(dual_diagonal)) or self._is_sparse_and_convex(factor.matrix)):
             return None
 
         def solve(gradient: np.ndarray, violation: np.ndarray) -> _NewtonStep:
@@ -539,6 +573,16 @@ class _BarrierMethod:
 
         return solve
 
+    def _is_sparse_and_convex(self, matrix: Matrix) -> bool:
+        """Whether a sparse Newton system with linear constraints has a positive definite block H + D.
+
+        Its inertia is then right, although a factorization without pivoting miscounts it if constraints are dependent.
+        """
+        if is_dense(matrix) or not self._has_linear_constraints:
+            return False
+        n = self.slack_problem.n
+        return Factor(matrix[:n, :n], definite=True).has_inertia()
+
     def _factorize_without_hessian(self, diagonal: np.ndarray, dual_regularization: float) -> _NewtonSolver | None:
         """Return the solver of the same system with H = 0, which is a least-squares problem."""
         n = self.slack_problem.n
@@ -549,7 +593,7 @@ class _BarrierMethod:
     def _estimate_multipliers(self) -> None:
         """Take the least-squares multipliers, unless they are huge (section 3.6, λ_max = 1e3)."""
         self.multipliers = np.zeros(len(self.current.violation))
-        if solve := self._factorize_without_hessian(np.ones(len(self.current.v)), 1e-8):
+        if solve := self._factorize_without_hessian(np.ones(len(self.current.v)), _LEAST_SQUARES_REGULARIZATION):
             estimate = solve(self._dual_residual(), self.multipliers).multipliers
             if np.max(np.abs(estimate)) <= 1e3 * len(estimate):
                 self.multipliers = estimate
@@ -893,20 +937,47 @@ class _BarrierMethod:
         slack_problem = self.slack_problem
         problem = slack_problem.problem
         n = slack_problem.n
-        at_lower, at_upper = self._find_active_bounds()  # of the n variables, and then of the slacks
+        end = self._extrapolate_path() or _PathEnd(self.current.v, self.multipliers, self._find_active_bounds())
+        at_lower, at_upper = end.is_active  # of the n variables, and then of the slacks
 
-        multipliers = self.multipliers.copy()
+        multipliers = end.multipliers.copy()
         is_inactive = ~(at_lower[n:] | at_upper[n:])
         multipliers[slack_problem.inequality_indices[is_inactive]] = 0
 
         x = slack_problem.to_user_point(self.current.v)
-        on_bounds = np.where(at_lower[:n], problem.lower, x)
+        on_bounds = np.where(at_lower[:n], problem.lower, slack_problem.to_user_point(end.v))
         on_bounds = np.where(at_upper[:n], problem.upper, on_bounds)
 
         # Move only if the constraints with `keep_feasible` hold there, and if the objective is defined there.
         if slack_problem.meets_kept_constraints(on_bounds):
             x = problem.keep_if_defined(x, on_bounds)
         return x, slack_problem.unscale_multipliers(multipliers)
+
+    def _extrapolate_path(self) -> _PathEnd | None:
+        """Follow the tangent of the central path to μ = 0. Return None unless linear constraints have been solved.
+
+        Moving only the active variables onto their bounds would violate the constraints. This step moves all.
+        """
+        has_converged = self.controls.is_settled and not self.monitor.has_ended
+        if not (has_converged and self._has_linear_constraints and self.slack_problem.num_bounds):
+            return None
+        solve = self._factorize_with_inertia_shift()
+        if solve is None:
+            return None
+
+        v = self.current.v
+        step = solve(-self.slack_problem.barrier_gradient(v, self.controls.barrier), np.zeros(len(self.multipliers)))
+        if not np.all(np.abs(step.v) <= _MAX_EXTRAPOLATION * variable_sizes_of(v)):
+            return None
+        covered_fractions = np.stack([-step.v, step.v]) / self.slack_problem.distances_to_bounds(v)
+        is_active = self._find_touching_bounds() | (covered_fractions > _ACTIVE_DISTANCE_FRACTION)
+        return _PathEnd(v + step.v, self.multipliers + step.multipliers, is_active)
+
+    def _find_touching_bounds(self) -> np.ndarray:
+        """Return two rows of masks: the lower and the upper bounds that v has reached, with a multiplier."""
+        v = self.current.v
+        distances = self.slack_problem.distances_to_bounds(v)
+        return (distances <= 1e-10 * (1 + np.abs(v))) & (self.bound_multipliers > distances)
 
     def _find_active_bounds(self) -> np.ndarray:
         """Return two rows of masks: the active lower bounds and the active upper bounds of v = (x, slacks).
@@ -917,7 +988,7 @@ class _BarrierMethod:
         v = self.current.v
         barrier = self.controls.barrier
         distances = self.slack_problem.distances_to_bounds(v)
-        is_touching = (distances <= 1e-10 * (1 + np.abs(v))) & (self.bound_multipliers > distances)
+        is_touching = self._find_touching_bounds()
 
         # Compare the curvature with the curvature for the latest barrier parameter that was much larger.
         for past_barrier, past_curvature in reversed(self.past_barriers_and_hessians):
