@@ -17,6 +17,7 @@ from ..core.errors import call_or_raise_input_error
 from ..core.objectives.oracles import Oracles
 from .problem.compiled import Compiled
 from .problem.functions import MAX_DENSE_VARIABLES
+from .problem.matrices import dense, equilibrated, scaled
 from .problem.problem import HostProblem
 
 __all__ = [
@@ -68,6 +69,7 @@ class ProblemTraits:
         self._x = x
         self.n = len(x)
         self.is_constrained = problem.constraints is not None
+        self.has_linear_constraints = problem.constraints is not None and problem.constraints.function.is_linear
         self.is_small = (
             self.n + (len(problem.constraints.least) if problem.constraints else 0) <= MAX_SMALL_PROBLEM_SIZE
         )
@@ -85,6 +87,18 @@ class ProblemTraits:
         compiled = [part for part in self._problem.unstacked_functions if isinstance(part, Compiled)]
         is_exact = isinstance(self._problem.objective.function, Compiled) and all(f.has_all_modes for f in compiled)
         return is_exact and self._problem.traced() is not None
+
+    @functools.cached_property
+    def is_convex_quadratic_program(self) -> bool:
+        """Whether the problem is such a program, in which no point is lower than a stationary one."""
+        if not (self.is_small and self._problem.is_quadratic_program):
+            return False
+        hessian = dense(self._problem.objective.hessian(self._x))
+        if not np.isfinite(hessian).all():
+            return False
+        scales = equilibrated(hessian)
+        eigenvalues = np.linalg.eigvalsh(scaled(hessian, scales, scales))
+        return bool(eigenvalues[0] >= -self.n * self._problem.rounding * eigenvalues[-1])
 
     @functools.cached_property
     def has_symmetry(self) -> bool:
@@ -124,6 +138,13 @@ _FACTORIZATION, _SPECTRUM = CurvatureSource
 
 # The first row that applies counts.
 PLANS = (
+    Plan(
+        f"only `LinearConstraint`; JAX without kinks; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints",
+        lambda p: p.has_linear_constraints and p.is_small and not p.has_kinks and p.has_jax_hessians,
+        (_BARRIER,),
+        _FACTORIZED,
+        (_FACTORIZATION, _SPECTRUM),
+    ),
     Plan(
         f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints; float32",
         lambda p: p.is_constrained and p.is_small and p.is_float32 and p.has_jax_hessians,

@@ -31,7 +31,7 @@ from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host
 from .nonsmooth_search import nonsmooth_search
-from .plan import MAX_SMALL_PROBLEM_SIZE, Algorithm, choose_plan
+from .plan import Algorithm, ProblemTraits, choose_plan
 from .problem.active_set import ActiveSetModel, variable_sizes_of
 from .problem.differences import Numerical
 from .problem.functions import MAX_DENSE_VARIABLES
@@ -350,7 +350,7 @@ class DefaultSolver:
         The restarts are short and tentative. One that is lower and no less feasible is continued with all remaining
         steps. Return None if there is none, or if a restart cannot help with this verdict.
         """
-        distances = self._choose_restart_distances(verdict, num_variables=len(run.x))
+        distances = self._choose_restart_distances(verdict, run.x)
         if not distances:
             return None
 
@@ -373,18 +373,16 @@ class DefaultSolver:
             return restart
         return None
 
-    def _choose_restart_distances(self, verdict: Verdict, num_variables: int) -> tuple[float, ...]:
+    def _choose_restart_distances(self, verdict: Verdict, x: np.ndarray) -> tuple[float, ...]:
         """Return the relative distances at which to restart from a point with this verdict; none if that is useless."""
-        constraints = self.problem.constraints
-        lower_limits = () if constraints is None else constraints.least  # one for each constraint
-        is_small = num_variables + len(lower_limits) <= MAX_SMALL_PROBLEM_SIZE
+        traits = ProblemTraits(self.problem, x)
 
         # Where the Hessian is singular, a curved path may still lead down.
-        if verdict is Verdict.SECOND_ORDER_STATIONARY and is_small:
+        if verdict is Verdict.SECOND_ORDER_STATIONARY and traits.is_small and not traits.is_convex_quadratic_program:
             return _RESTART_DISTANCES
 
         # Even a restart at the same point can help, because it resets the trust radius and the scaling.
-        if verdict is Verdict.NOT_STATIONARY and constraints is None:
+        if verdict is Verdict.NOT_STATIONARY and not traits.is_constrained:
             return (0.0,)
         return ()
 

@@ -8,8 +8,10 @@ Hessian at 0 is ZᵀHZ with the Hessian H of the Lagrangian.
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any, NamedTuple, cast
 
+import equinox as eqx
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -20,6 +22,7 @@ from ...core.arrays import trees
 from ...core.compilation.compiling import jit_with_problem
 from ...core.objectives.constrained import Constrained, describe_dependent_constraints
 from ...core.objectives.problem import Problem
+from ...core.tracing._affine import has_constant_derivative
 
 __all__ = ["ConstraintSurface"]
 
@@ -108,6 +111,13 @@ class ConstraintSurface:
             upper=v_upper.astype(dtype),
             sizes=np.where(constraint_scales > 0, constraint_scales, 1).astype(dtype),
         )
+
+        # Linear constraints need no Newton iteration in the compiled code. One correction here reaches their plane.
+        if _has_linear_constraints(problem, x):
+            violation = constraint_values - feasible_values + jacobian @ (active_bounds.v - v)
+            correction = normal_basis @ np.linalg.lstsq(jacobian @ normal_basis, violation, rcond=None)[0]
+            origin = (active_bounds.v - correction).astype(dtype)
+            self.problem = dataclasses.replace(self.problem, origin=origin, is_plane=True)
 
     def _describe_constraints(
         self, violations: np.ndarray, typical_changes: np.ndarray, jacobian: np.ndarray, is_equation: np.ndarray
@@ -200,6 +210,11 @@ class ConstraintSurface:
         x_and_slacks = np.asarray(_point_on_surface(self.problem, tangent_coordinates.astype(dtype)), np.float64)
         x = x_and_slacks[: self.flat_point.size]
         return x - self.flat_point
+
+
+def _has_linear_constraints(problem: Constrained, x: PyTree) -> bool:
+    flat_template = np.zeros(trees.flat_size(x), trees.real_dtype(x))
+    return has_constant_derivative(lambda flat: problem.constraint(trees.unflatten(flat, x)), flat_template)
 
 
 def _describe_violations(
@@ -370,6 +385,7 @@ class OnSurface(Problem):
     lower: np.ndarray
     upper: np.ndarray
     sizes: np.ndarray  # of the constraints
+    is_plane: bool = eqx.field(static=True, default=False)  # whether the surface is its own tangent plane
 
     def lift_to_surface(self, u: Array) -> Array:
         """Return the point v = (x, slacks) of the constraint surface that has the tangent coordinates `u`.
@@ -377,6 +393,8 @@ class OnSurface(Problem):
         Newton's method starts on the tangent plane, and moves along the normals until the constraints hold. The
         derivative dv/du comes from the implicit function theorem, not from differentiating these iterations.
         """
+        if self.is_plane:
+            return self.origin + jnp.matmul(self.tangent, u)
         constrained_problem = self.inner
         x_template = self.full_point  # gives the pytree structure of x
 
@@ -412,6 +430,8 @@ class OnSurface(Problem):
 
     def _tangent_basis(self, surface_point: Array) -> Array:
         """The derivative of `surface_point` with respect to u: a basis of the tangent space there."""
+        if self.is_plane:
+            return jnp.asarray(self.tangent)
         jacobian = self.inner.slack_jacobian(surface_point, self.full_point)
         return self.tangent - self._normal_step(jacobian, jacobian @ self.tangent)  # pyright: ignore[reportReturnType]
 

@@ -254,14 +254,22 @@ def _is_decisive(problem: HostProblem, x: np.ndarray, certificate: Certificate) 
 
     The certificate must prove a minimum, with no kink between `x` and that minimum. It must not depend on a symmetry
     or a lower bound that the user has declared, since only the spectrum tests such declarations.
+
+    A flat point of a convex quadratic program is final too, and so is a violation of linear constraints.
     """
+    traits = ProblemTraits(problem, x)
+    if traits.has_linear_constraints and (certificate.infeasibility or 0) > certificate.tolerance:
+        return True
+    if certificate.verdict is Verdict.SECOND_ORDER_STATIONARY and problem.lower_bound is None:
+        return traits.is_convex_quadratic_program
+
     # A data fit, which has `statistics`, gets its lower bound from its loss and not from the user.
     is_data_fit = problem.statistics is not None
     meets_declared_bound = certificate.verdict is Verdict.GLOBAL_MINIMUM and not is_data_fit
     min_eigenvalue_bound = certificate.lower or 0
     is_positive_definite = min_eigenvalue_bound > 0
     depends_on_declared_bound = meets_declared_bound and not is_positive_definite
-    if not certificate.is_minimum or depends_on_declared_bound or ProblemTraits(problem, x).has_symmetry:
+    if not certificate.is_minimum or depends_on_declared_bound or traits.has_symmetry:
         return False
     if all(function.is_smooth for function in problem.functions):
         return True

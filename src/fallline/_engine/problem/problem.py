@@ -8,12 +8,13 @@ from collections.abc import Callable
 
 import jax
 import numpy as np
-from jaxtyping import PyTree
+from jaxtyping import Array, PyTree
 
 from ...core.arrays import trees
 from ...core.objectives.host_functions import Flattener
 from ...core.objectives.prepared import PreparedProblem
 from ...core.results.calls import Calls
+from ...core.tracing._affine import has_constant_derivative
 from ..named_arrays import NamedArrays, extract_section, join_sections
 from .functions import Function, Stacked
 from .matrices import Matrix
@@ -114,6 +115,21 @@ class HostProblem:
     def is_bounded(self) -> bool:
         """Whether any variable has a bound."""
         return bool(np.isfinite(self.lower).any() or np.isfinite(self.upper).any())
+
+    @functools.cached_property
+    def is_quadratic_program(self) -> bool:
+        """Whether the constraints are matrices, and JAX's trace shows an objective of at most the second degree."""
+        if self.constraints is None or not self.constraints.function.is_linear:
+            return False
+        function = self.objective.function
+        prepared = self.traced() if function.is_smooth and not function.is_approximate else None
+        if prepared is None:
+            return False
+
+        def gradient(x: Array) -> Array:
+            return trees.flatten(prepared.problem.gradient(trees.unflatten(x, self.like)))
+
+        return has_constant_derivative(gradient, np.zeros(len(self.lower), self.dtype))
 
     @functools.cached_property
     def names(self) -> tuple[str, ...]:

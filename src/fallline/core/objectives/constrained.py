@@ -26,6 +26,16 @@ __all__ = ["Constrained", "describe_dependent_constraints", "trace_constraints"]
 _MAX_DEPENDENT_SINGULAR_VALUE = 1e-6
 
 
+class MatrixProducts:
+    """A constraint function that only multiplies by finite matrices. No code need be compiled to check its values."""
+
+    def __init__(self, function: Callable[..., PyTree]):
+        self._function = function
+
+    def __call__(self, x: PyTree, *args: PyTree) -> PyTree:
+        return self._function(x, *args)
+
+
 class Constrained(Problem):
     """An objective with constraints: `c(x)` must be 0, or between two limits.
 
@@ -82,7 +92,8 @@ class Constrained(Problem):
 
     def of_arrays(self, x: PyTree, rebuild: Callable[[PyTree], PyTree]) -> Problem:
         """Trace the objective and the constraints at the shapes of `x`, and give each constraint its two limits."""
-        constraints = trace_constraints(self.constraints, x, rebuild, self.args)
+        needs_check = not isinstance(self.constraints, MatrixProducts)
+        constraints = trace_constraints(self.constraints, x, rebuild, self.args, is_checked=needs_check)
         count = sum(result.size for result in constraints.program.output_types)
         try:
             limits = [np.broadcast_to(limit, (count,)) for limit in (self.least, self.most)]

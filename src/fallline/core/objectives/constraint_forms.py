@@ -16,7 +16,7 @@ from numpy.typing import ArrayLike
 from ..._deprecated import serve_old_names
 from ..arrays import trees
 from ..errors import InputError, call_or_raise_input_error
-from .constrained import Constrained
+from .constrained import Constrained, MatrixProducts
 from .problem import Objective, Problem
 
 __all__ = [
@@ -93,7 +93,8 @@ def attach_constraints(
         values = [spec.evaluate(x, *args) for spec in specs]
         return [jnp.asarray(leaf) * 1.0 for leaf in jax.tree.leaves(values)]  # Integers become floats.
 
-    return Constrained(problem, all_rows, args, least=lower, most=upper)
+    is_linear = all(spec.matrix is not None for spec in specs)
+    return Constrained(problem, MatrixProducts(all_rows) if is_linear else all_rows, args, least=lower, most=upper)
 
 
 def _broadcast_limits(spec: ConstraintSpec, point: PyTree, args: tuple) -> tuple[np.ndarray, np.ndarray]:
@@ -208,6 +209,8 @@ def _parse_scipy_object(name: str, item: Any, n: int) -> ConstraintSpec:
             raise InputError(
                 name, got=f"a matrix of shape {matrix.shape}", expected=f"{n} columns, one for each variable"
             )
+        if not np.isfinite(abs(matrix).sum()):
+            raise InputError(name, got="a matrix with entries that are not finite", expected="finite numbers")
 
         def product(x: PyTree) -> jax.Array:
             dense = matrix.toarray() if hasattr(matrix, "toarray") else matrix
