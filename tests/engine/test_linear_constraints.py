@@ -1,0 +1,65 @@
+"""Constraints that are matrices: known optima of degenerate and badly scaled programs, and nothing to compile."""
+
+import logging
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from scipy import sparse
+from scipy.optimize import LinearConstraint, linprog
+
+import fallline as fl
+from fallline.compat.scipy import minimize as scipy_minimize
+
+
+@pytest.mark.parametrize("form", [np.array, sparse.csr_array])
+def test_a_new_matrix_compiles_nothing(form, caplog):
+    def loss(x):  # Its minima form a line segment.
+        return (x[0] + x[1] - 3) ** 2 + x[2]
+
+    def solve(num_rows, limit):
+        rows = LinearConstraint(form(np.ones((num_rows, 3))), -np.inf, limit + np.arange(num_rows))
+        solution = fl.minimize(loss, np.zeros(3), lower=0, constraints=rows)
+        return solution, fl.certify(loss, solution.x64, lower=0, constraints=rows)
+
+    solve(1, limit=1)
+    with jax.log_compiles(), caplog.at_level(logging.WARNING):
+        solution, certificate = solve(4 if form is np.array else 5, limit=2)
+        infeasible, _ = solve(2, limit=-1)
+    assert "Compiling" not in caplog.text
+    assert solution.success and solution.value == pytest.approx(1)
+    assert certificate.verdict is fl.Verdict.SECOND_ORDER_STATIONARY
+    assert not infeasible.success
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_far_linear_program_with_an_empty_row_takes_few_steps(seed):
+    random = np.random.default_rng(seed)
+    matrix = random.normal(size=(12, 30)) * (random.random((12, 30)) < 0.3)
+    targets = matrix @ random.uniform(0, 1e4, 30)
+    costs = 10 ** random.uniform(-2, 2, 30)
+    rows = [LinearConstraint(matrix, targets, targets), LinearConstraint(np.zeros((1, 30)), 0, np.inf)]
+
+    solution = fl.minimize(lambda x: costs @ x, np.zeros(30), lower=0, constraints=rows, steps=50)
+    assert solution.success
+    assert solution.x64 == pytest.approx(linprog(costs, A_eq=matrix, b_eq=targets).x, abs=1e-6)
+
+
+def test_a_far_constraint_does_not_send_the_start_up_an_exponential():
+    total = LinearConstraint([[1, 1]], 1000, 1000)
+    solution = fl.minimize(lambda x: jnp.exp(x[0]) + 2 * x[1], np.zeros(2), lower=0, constraints=total, steps=100)
+    assert solution.success
+    assert solution.x64[0] == pytest.approx(np.log(2))
+
+
+def test_a_flat_point_of_a_cubic_is_not_taken_for_that_of_a_quadratic_program():
+    equal = LinearConstraint([[1, -1]], 0, 0)
+    solution = fl.minimize(lambda x: x[0] ** 3, np.zeros(2), lower=-1, upper=1, constraints=equal)
+    assert solution.value == pytest.approx(-1)
+
+
+@pytest.mark.parametrize("minimize", [fl.minimize, scipy_minimize])
+def test_a_matrix_with_nan_is_refused(minimize):
+    with pytest.raises(ValueError, match="not finite"):
+        minimize(lambda x: x @ x, np.ones(2), constraints=LinearConstraint([[1, np.nan]], 0, 1))
