@@ -17,6 +17,7 @@ from jaxtyping import Array, PyTree
 from ..core.arrays import trees
 from ..core.compilation.compiling import jit_with_problem
 from ..core.objectives.problem import Problem
+from ..core.tracing._discarded import DiscardedEntries
 from ..core.tracing.pieces import Pieces
 from ._gap_layout import GapLayout, describe_gaps
 from .sampling import unit_vector
@@ -68,6 +69,37 @@ def nearest_kinks(
       pieces, such as z and −z for |z|.
     - `unknown`: the operations whose kinks cannot be located.
     """
+    kinks = _locate_kinks(problem, x, random, size, rounding)
+    if not (kinks.on and _find_discarded_entries(problem, x).may_hide_kink):
+        return kinks
+
+    # Discarded kinks are dropped only if no others remain, since a condition that switches at x could select them.
+    kept_kinks = _locate_kinks(_KeptBranches(problem, x), x, random, size, rounding)
+    return kinks if kept_kinks.on or kept_kinks.unknown else kept_kinks
+
+
+def _find_discarded_entries(problem: Problem, x: PyTree) -> DiscardedEntries:
+    program = jax.make_jaxpr(problem.value)(x)
+    return DiscardedEntries(program, [True] * len(jax.tree.leaves(x)), for_derivatives=False)
+
+
+class _KeptBranches(Problem):
+    """An objective whose entries that are discarded at `center` stay constant. It is exact until a condition flips."""
+
+    objective: Problem
+    center: PyTree
+
+    def value(self, x: PyTree) -> Array:
+        entries = _find_discarded_entries(self.objective, x)
+        values = entries.compute_values(jax.tree.leaves(self.center))
+        masks = entries.compute_masks_around(values)
+        return entries.evaluate(jax.tree.leaves(x), masks, values)[0]
+
+
+def _locate_kinks(
+    problem: Problem, x: PyTree, random: np.random.Generator, size: float, rounding: float | None
+) -> Kinks:
+    """Do the work of `nearest_kinks` for all kinks of the program, also those that it discards."""
     # The layout lists the nonsmooth operations, and `layout.sizes` has the number of gaps of each.
     layout = describe_gaps(problem, x)
 

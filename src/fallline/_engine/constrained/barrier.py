@@ -21,7 +21,7 @@ Large-Scale Nonlinear Programming*, Math. Program. 106 (2006). Constants that ar
 
 Departures: variables, objective and constraints are scaled both up and down, and again where the run has gone far. The
 run ends by the decrease that a step promises, which has no units. The restoration is Levenberg and Marquardt's method.
-Every step preserves linear constraints, so with these the run may start far away, and ends by an extrapolation to μ = 0.
+Every step preserves linear constraints, so with these the run may start far away, and ends by extrapolating to μ = 0.
 """
 
 from __future__ import annotations

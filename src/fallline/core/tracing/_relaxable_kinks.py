@@ -13,6 +13,7 @@ import jax.extend.core as jex
 import jax.numpy as jnp
 from jaxtyping import Array
 
+from ._discarded import MASKED_CALL
 from ._norms import RESHAPES, Norm, NormFinder, is_complex
 from ._slope_sets import Block, SubgradientSet
 from ._traversal import Atom, Interpreter, apply_equation, array_type
@@ -44,7 +45,7 @@ class _Inliner(Interpreter[Array]):
         if name == "jit" and call_name(eqn) == "hypot" and _is_from_jax(body):
             return [jnp.sqrt(sum(jnp.square(operand) for operand in jnp.broadcast_arrays(*operands)))]
         is_rectifier = name == "custom_jvp_call" and call_name(eqn) in _RECTIFIERS
-        if name in PLAIN_CALLS or is_rectifier:
+        if name in PLAIN_CALLS or is_rectifier or call_name(eqn) == MASKED_CALL:
             return self.run(body, operands)
         return apply_equation(eqn, operands)
 

@@ -26,6 +26,7 @@ import numpy as np
 from jaxtyping import Array, ArrayLike, PyTree
 
 from ..._deprecated import serve_old_names
+from ._masked_derivatives import evaluate_with_masked_derivatives, needs_masked_derivatives
 from ._traversal import Atom, array_type
 from .layout import constants_to_inputs, evaluate_jaxpr, trace_custom_vjp
 from .primitives import KNOWN_PRIMITIVES
@@ -287,15 +288,18 @@ def _get_default_operand_settings() -> dict[str, tuple[object]]:
 class Program:
     """A traced function without its data, which are the first inputs of `jaxpr`. Equal code makes equal programs."""
 
+    _masks_derivatives = False
+
     def __init__(self, jaxpr: jex.Jaxpr, in_tree: PyTree, out_tree: PyTree):
         self.jaxpr = jaxpr
         self.in_tree = in_tree
         self.out_tree = out_tree
         try:
             code_key = JaxprKeyBuilder().jaxpr_key(jaxpr)
+            self._masks_derivatives = needs_masked_derivatives(jaxpr, self._is_first_argument)
         except _UNKNOWN_LAYOUT:
             code_key = object()  # equals no other
-        self.key = (code_key, in_tree, out_tree)
+        self.key = (code_key, in_tree, out_tree, self._masks_derivatives)
         self._hash = hash(self.key)
 
     def __eq__(self, other: object) -> bool:
@@ -312,7 +316,13 @@ class Program:
         leaves, structure = jax.tree.flatten(args)
         if structure != self.in_tree:
             raise TypeError(f"this program was traced for {self.in_tree}, not {structure}")
-        return jax.tree.unflatten(self.out_tree, evaluate_jaxpr(self.jaxpr, [*consts, *leaves]))
+        return jax.tree.unflatten(self.out_tree, self._evaluate(self.jaxpr, [*consts, *leaves]))
+
+    def _evaluate(self, jaxpr: jex.Jaxpr, inputs: Sequence[ArrayLike]) -> list[Array]:
+        """Evaluate this program's jaxpr, or a copy with other outputs."""
+        if self._masks_derivatives:
+            return evaluate_with_masked_derivatives(jaxpr, inputs, self._is_first_argument)
+        return evaluate_jaxpr(jaxpr, inputs)
 
     @property
     def output_types(self) -> list[jax.ShapeDtypeStruct]:
@@ -323,13 +333,16 @@ class Program:
     def _constant_count(self) -> int:
         return len(self.jaxpr.invars) - self.in_tree.num_leaves
 
+    @property
+    def _is_first_argument(self) -> list[bool]:
+        """For each input of the jaxpr, whether it belongs to the function's first argument."""
+        first_argument_size = sum(argument.num_leaves for argument in self.in_tree.children()[:1])
+        first_argument = range(self._constant_count, self._constant_count + first_argument_size)
+        return [index in first_argument for index in range(len(self.jaxpr.invars))]
+
     def nonsmooth_operations(self) -> list[str]:
         """Name the operations that may make the function non-smooth in its first argument."""
-        first_argument_size = self.in_tree.children()[0].num_leaves
-        first_argument = range(self._constant_count, self._constant_count + first_argument_size)
-        return find_nonsmooth_primitives(
-            self.jaxpr, [index in first_argument for index in range(len(self.jaxpr.invars))]
-        )
+        return find_nonsmooth_primitives(self.jaxpr, self._is_first_argument)
 
     def find_square_terms(self, *, up_to_constant: bool = True) -> tuple[Term, ...]:
         """Return the terms of the function if it is a sum of squares, by default up to a constant; else no terms."""
@@ -340,7 +353,7 @@ class Program:
 
     def evaluate_square_bases(self, terms: tuple[Term, ...], consts: Sequence[ArrayLike], *args: PyTree) -> list[Array]:
         """Compute at `args` the arrays that these terms square."""
-        return compute_square_bases(self.jaxpr, terms, [*consts, *jax.tree.leaves(args)])
+        return compute_square_bases(self.jaxpr, terms, [*consts, *jax.tree.leaves(args)], self._evaluate)
 
 
 def trace_to_program(fn: Callable[..., PyTree], *args: PyTree) -> tuple[Program, list[PyTree]]:

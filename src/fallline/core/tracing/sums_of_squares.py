@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import jax.extend.core as jex
@@ -149,13 +149,18 @@ def _read_number(atom: Atom) -> float | None:
     return None
 
 
-def compute_square_bases(jaxpr: jex.Jaxpr, terms: Sequence[Term], inputs: Sequence[ArrayLike]) -> list[Array]:
+def compute_square_bases(
+    jaxpr: jex.Jaxpr,
+    terms: Sequence[Term],
+    inputs: Sequence[ArrayLike],
+    evaluate: Callable[[jex.Jaxpr, Sequence[ArrayLike]], list[Array]] = evaluate_jaxpr,
+) -> list[Array]:
     """Compute the array that each term squares, for these inputs of the program."""
     bases = []
     for term in terms:
         variables = jaxpr.invars if term.equation == _INPUT else jaxpr.eqns[term.equation].outvars
         bases.append(variables[term.place])
-    return evaluate_jaxpr(jaxpr.replace(outvars=bases), inputs)
+    return evaluate(jaxpr.replace(outvars=bases), inputs)
 
 
 serve_old_names(__name__)
