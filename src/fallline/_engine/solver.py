@@ -26,7 +26,7 @@ from .certificate.plateau import check_plateau
 from .certificate.rule import default_tolerance
 from .compiled_solver import DEFAULT_STEPS, CompiledSolver
 from .constrained.barrier import barrier_on_host
-from .constrained.interior_point_host import interior_point_on_host
+from .constrained.interior_point_host import interior_point_on_host, is_interior_point_restart
 from .journal import Journal, is_host_journal
 from .kinks.method import solve_with_kinks
 from .loop import HostMethod, Run, RunOptions, StepCallback, run_on_host
@@ -167,11 +167,16 @@ class DefaultSolver:
         problem = self.problem
         start = problem.inside(start)
         _check_kkt_matrix_fits(problem, start)
-        name, method = _METHODS[algorithm or choose_plan(problem, start).algorithms[0]]
 
         journal_entry = None
         if self.journal is not None:
             journal_entry = self.journal.open_next_entry(start, previous_run, is_tentative=is_tentative)
+
+            # A run continues with the method that has stored it, although an earlier release had another plan.
+            if journal_entry.restart is not None and is_interior_point_restart(journal_entry.restart):
+                algorithm = Algorithm.INTERIOR_POINT
+
+        name, method = _METHODS[algorithm or choose_plan(problem, start).algorithms[0]]
         step_callback = None if is_tentative else self.step_callback
         run = run_on_host(name, method, problem, start, steps, self.options, step_callback, journal_entry)
         return run.appended_to(previous_run)
