@@ -46,11 +46,11 @@ def test_a_far_linear_program_with_an_empty_row_takes_few_steps(seed):
     assert solution.x64 == pytest.approx(linprog(costs, A_eq=matrix, b_eq=targets).x, abs=1e-6)
 
 
-def test_a_far_constraint_does_not_send_the_start_up_an_exponential():
-    total = LinearConstraint([[1, 1]], 1000, 1000)
-    solution = fl.minimize(lambda x: jnp.exp(x[0]) + 2 * x[1], np.zeros(2), lower=0, constraints=total, steps=100)
+def test_a_far_constraint_does_not_move_the_start_out_of_the_domain():
+    total = LinearConstraint([[1, 1]], 100, 100)
+    solution = fl.minimize(lambda x: x[1] - 10 * jnp.log(40 - x[0]), np.zeros(2), lower=0, constraints=total)
     assert solution.success
-    assert solution.x64[0] == pytest.approx(np.log(2))
+    assert solution.x64 == pytest.approx([30, 70])
 
 
 def test_a_flat_point_of_a_cubic_is_not_taken_for_that_of_a_quadratic_program():

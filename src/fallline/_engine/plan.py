@@ -139,22 +139,15 @@ _FACTORIZATION, _SPECTRUM = CurvatureSource
 # The first row that applies counts.
 PLANS = (
     Plan(
-        f"only `LinearConstraint`; JAX; no kinks; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints; float32",
-        lambda p: p.has_linear_constraints and p.is_small and p.is_float32 and not p.has_kinks and p.has_jax_hessians,
-        (_BARRIER, _INTERIOR_POINT),
-        _FACTORIZED,
-        (_FACTORIZATION, _SPECTRUM),
-    ),
-    Plan(
-        f"only `LinearConstraint`; JAX; no kinks; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints",
-        lambda p: p.has_linear_constraints and p.is_small and not p.has_kinks and p.has_jax_hessians,
-        (_BARRIER,),
-        _FACTORIZED,
-        (_FACTORIZATION, _SPECTRUM),
-    ),
-    Plan(
-        f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints; float32",
-        lambda p: p.is_constrained and p.is_small and p.is_float32 and p.has_jax_hessians,
+        f"constraints; JAX; up to {MAX_SMALL_PROBLEM_SIZE} variables and constraints; float32; "
+        "kinks, or a constraint that is no `LinearConstraint`",
+        lambda p: (
+            p.is_constrained
+            and (p.has_kinks or not p.has_linear_constraints)
+            and p.is_small
+            and p.is_float32
+            and p.has_jax_hessians
+        ),
         (_INTERIOR_POINT,),
         _DENSE,
         (_SPECTRUM,),

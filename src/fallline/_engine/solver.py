@@ -57,6 +57,7 @@ _FINAL_TERMINATIONS = (Ending.CONVERGED, Ending.INTERRUPTED, Ending.BUDGET)  # a
 _SEARCH_EXTRA_VARIABLES = 5  # are added to the number of variables, so that tiny problems get enough steps too
 _SEARCH_MIN_DECREASE = 1e-3  # of a certificate's tolerance: the relative decrease that makes such a search useful
 _NEGLIGIBLE_INFEASIBILITY = 1e-9  # a restart may always end with this violation of the constraints
+_HIGHS_INFEASIBLE = 2  # a status of `scipy.optimize.milp`
 
 _METHODS: dict[Algorithm, tuple[str, HostMethod]] = {
     Algorithm.TRUST_REGION: ("TrustRegion", functools.partial(solve_with_kinks, trust_region_on_host)),
@@ -136,6 +137,9 @@ class DefaultSolver:
             return solved
 
         if len(algorithms) > 1 and run.start is not None:
+            if solved.termination is Ending.INFEASIBLE and _has_empty_polyhedron(self.problem, run.x):
+                return solved
+
             # Try the second algorithm from the initial point `run.start`. Keep its result only if it converges or is
             # stopped.
             retry = self.run_algorithm(run.start, remaining_steps, previous_run=solved.run, algorithm=algorithms[1])
@@ -400,6 +404,17 @@ def _check_kkt_matrix_fits(problem: HostProblem, x: np.ndarray) -> None:
     description = f"{len(x)} variables with dense derivatives and {num_constraints} constraints"
     num_bytes = _KKT_BYTES_PER_ENTRY * (len(x) + num_constraints) ** 2
     check_fits_in_memory("x0", description, num_bytes, "fewer variables, or sparse derivatives")
+
+
+def _has_empty_polyhedron(problem: HostProblem, x: np.ndarray) -> bool:
+    """Whether the constraints are matrices, and HiGHS finds that no point within the bounds meets them."""
+    constraints = problem.constraints
+    if constraints is None or not constraints.function.is_linear:
+        return False
+    from scipy.optimize import LinearConstraint, milp  # Unlike `linprog`, `milp` takes rows with two limits.
+
+    rows = LinearConstraint(constraints.function.jacobian(x), constraints.least, constraints.most)
+    return milp(np.zeros(len(x)), constraints=rows, bounds=(problem.lower, problem.upper)).status == _HIGHS_INFEASIBLE
 
 
 def _random_direction(n: int) -> np.ndarray:
