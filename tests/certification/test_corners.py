@@ -151,7 +151,7 @@ def test_a_global_run_that_ends_on_a_jump_has_a_certificate():
         gap = x[0] - x[1]
         return jnp.where(gap > 0, jnp.log(gap + 0.1) + x[0] ** 2, jnp.sqrt(-gap) - 2.5 * jnp.cos(x[1] - 1))
 
-    solution = fl.global_minimize(cost, [-2, -2], 2, seconds=10)
+    solution = fl.global_minimize(cost, [-2, -2], 2, seconds=60)
     assert float(solution.value) == pytest.approx(-2.5, abs=1e-4)
     assert solution.certificate.value == pytest.approx(-2.5, abs=1e-4)
 

@@ -413,7 +413,7 @@ def _has_empty_polyhedron(problem: HostProblem, x: np.ndarray) -> bool:
         return False
     from scipy.optimize import LinearConstraint, milp  # Unlike `linprog`, `milp` takes rows with two limits.
 
-    rows = LinearConstraint(constraints.function.jacobian(x), constraints.least, constraints.most)
+    rows = LinearConstraint(constraints.function.jacobian(x), constraints.least, constraints.most)  # pyright: ignore[reportArgumentType]
     return milp(np.zeros(len(x)), constraints=rows, bounds=(problem.lower, problem.upper)).status == _HIGHS_INFEASIBLE
 
 

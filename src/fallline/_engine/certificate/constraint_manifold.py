@@ -394,7 +394,7 @@ class OnSurface(Problem):
         derivative dv/du comes from the implicit function theorem, not from differentiating these iterations.
         """
         if self.is_plane:
-            return self.origin + jnp.matmul(self.tangent, u)
+            return jnp.matmul(self.tangent, u) + self.origin
         constrained_problem = self.inner
         x_template = self.full_point  # gives the pytree structure of x
 
